@@ -61,8 +61,10 @@ from echomq.protocol.limits.calls import (
 )
 from echomq.protocol.limits.records import RateLimit
 from echomq.protocol.maintenance.calls import (
+    find_due,
     greap_group,
     index_lanes,
+    lead_sweeps,
     list_features,
     promote,
     purge,
@@ -552,6 +554,8 @@ SAMPLES: Final = (
     Sample("index_results", lambda c: (c.seed(), index_results(c.keys, "t", [J1], size=9, ttl_ms=HOUR))),
     Sample("measure_records", lambda c: (c.seed().dead(J1), measure_records(c.keys))),
     Sample("drop_records", lambda c: (c.seed().dead(J1), drop_records(c.keys, "dead", keep_bytes=0))),
+    Sample("find_due", lambda c: (c.seed().active(J1, 1, expires=-1), find_due(c.keys))),
+    Sample("lead_sweeps", lambda c: (c.seed(), lead_sweeps(None, "group", "a", ttl_ms=HOUR))),
     Sample("list_features", lambda c: (_lanes(c), list_features(c.keys))),
     Sample("recount_lanes", lambda c: (_lanes(c).in_flight(BLUE, 3), recount_lanes(c.keys, max_active=10))),
     Sample("counts", lambda c: (c.seed().pending(J1).completed(1).failed(1), counts(c.keys))),

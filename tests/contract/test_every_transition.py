@@ -179,7 +179,7 @@ def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
         "set_control",
         "store_stacks",
         *("declare", "hand_over_schedule"),
-        *("add_markers", "reserve_token", "campaign"),
+        *("add_markers", "reserve_token", "campaign", "lead_sweeps"),
     ):
         case.assert_state({})
 

@@ -42,7 +42,7 @@ class Releases:
     async def start(self, app: EchoMQ, **options: Any) -> AsyncExitStack:
         """Start a worker, which runs until the result is closed."""
         stack = await self._stack.enter_async_context(AsyncExitStack())
-        worker = Worker(app, options=fast_options(schedule_interval=0.02, **options))
+        worker = Worker(app, options=fast_options(maintenance_interval=0.02, **options))
         await stack.enter_async_context(running_worker(worker))
         return stack
 

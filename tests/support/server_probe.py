@@ -24,7 +24,7 @@ _PERIODIC = {
     "TIME",
 }
 _PERIODIC |= {"declared_limits", "index_lanes", "recount_lanes", "list_features"}
-_PERIODIC |= {"declare", "confirm_schedules"}
+_PERIODIC |= {"declare", "confirm_schedules", "lead_sweeps"}
 _PERIODIC |= {"has_dependents"}  # Sent about once per second while jobs complete.
 _PERIODIC |= {"reserve_start"}  # Sent if a busy machine delays a start.
 

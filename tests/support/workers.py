@@ -32,7 +32,7 @@ __all__ = [
     "worker_process",
 ]
 
-FAST_INTERVALS: Final = {"reap_interval": 0.05, "promote_interval": 0.05, "poll_interval": 0.1}
+FAST_INTERVALS: Final = {"maintenance_interval": 0.05, "poll_interval": 0.1}
 _ROOT = Path(__file__).parents[2]
 
 repeated = pytest.mark.parametrize("repetition", range(int(os.environ.get("ECHOMQ_KILLS", "3"))))

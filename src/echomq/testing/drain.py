@@ -36,11 +36,11 @@ from echomq.worker.execution.dependencies import enter_lifespans
 from echomq.worker.execution.executor import Executor, WorkerResources
 from echomq.worker.execution.invoke import TaskResolver
 from echomq.worker.execution.thread_pool import ThreadPool
+from echomq.worker.features.notices import NoticeReader
 from echomq.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.options import WorkerOptions
 from echomq.worker.services.cancellation import CancellationListener, CancellationTracker
-from echomq.worker.services.notices import NoticeReader
 from echomq.worker.services.scheduler import ScheduleFilter, Scheduler
 from echomq.worker.stats import WorkerStats
 

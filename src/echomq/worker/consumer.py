@@ -5,8 +5,8 @@
        +------free capacity------+                                                   |
        +------due times of retries---------------------------------------------------+
 
-`Heartbeat` renews each job's lease from the claim until the acknowledgement, and `Maintenance` and the
-`WorkflowPump` run alongside. What happens to a single job is decided by its state machine, in `attempt/state.py`.
+`Heartbeat` renews each job's lease from the claim until the acknowledgement, and `Maintenance` and each
+`Feature` run alongside. What happens to a single job is decided by its state machine, in `attempt/state.py`.
 
 A shutdown (`QueueConsumer._shut_down`) stops fetching, releases the waiting jobs, lets the running ones finish for
 `shutdown_timeout`, interrupts the rest, and abandons those that still run `cancel_timeout` later. `ShutdownPhase`
@@ -20,39 +20,43 @@ without running it.
 
 import asyncio
 from collections.abc import Collection, Sequence
+from functools import partial
 from typing import Final
 
 from echomq._utils.aio import wait_for_any
 from echomq._utils.clock import Clock
 from echomq.app import EchoMQ
-from echomq.protocol import Completion
 from echomq.protocol.ids import JobId
 from echomq.tasks.definition import TaskDefinition
-from echomq.worker.ack.acker import Acker, AckRecorder, PendingAck, involves_workflow
+from echomq.worker.ack.acker import Acker, AckRecorder, PendingAck
 from echomq.worker.ack.delay import AckDelay
 from echomq.worker.ack.history import HistoryWriter
 from echomq.worker.attempt.lease import failover_grace_ms
 from echomq.worker.attempt.outcome import AckAction
 from echomq.worker.attempt.state import Event, Phase
 from echomq.worker.execution.executor import WorkerResources
+from echomq.worker.features.base import Feature
+from echomq.worker.features.cleanup import Cleanup
+from echomq.worker.features.gates import GateServices
+from echomq.worker.features.notices import NoticeReader, NoticeService
+from echomq.worker.features.workflows import WorkflowPump
 from echomq.worker.fetch.slots import JobLimit, SlotAllocation
+from echomq.worker.fetch.wakeups import SharedWakeups
 from echomq.worker.fetcher import Fetcher
 from echomq.worker.job import ActiveJob, QueueResources
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.monitoring.metrics import QueueMetrics
 from echomq.worker.run_queue import RunQueue
-from echomq.worker.service import OutageLogger, Service, wait_for_first_crash
+from echomq.worker.service import OutageLogger, PeriodicService, Service, wait_for_first_crash
 from echomq.worker.services.cancellation import CancellationTracker
-from echomq.worker.services.gates import GateServices
 from echomq.worker.services.heartbeat import Heartbeat
+from echomq.worker.services.leadership import Leadership
 from echomq.worker.services.lease_keeper import LeaseKeeper
 from echomq.worker.services.maintenance import Maintenance, RecoveryWindow
-from echomq.worker.services.notices import NoticeReader
 from echomq.worker.services.recovery import JobRecovery
 from echomq.worker.services.retention import RetentionKeeper
 from echomq.worker.services.scheduler import ScheduleFilter, Scheduler
-from echomq.worker.services.workflows import WorkflowPump
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport, ShutdownReportBuilder
 from echomq.worker.stats import ConsumerHealth
 
@@ -76,6 +80,8 @@ class QueueConsumer:
         slots: This queue's share of the worker's slots.
         tasks: The tasks that are expected in the queue.
         heartbeat: The worker's heartbeat, which `ConsumerSet` starts and stops.
+        leadership: Shows whether this worker sweeps.
+        wakeups: The blocking connection, if the worker has several consumers.
         retention: Counts what finished jobs leave on the server.
         outage: Logs connection failures.
         schedule_filter: Selects the schedules to fire.
@@ -102,6 +108,8 @@ class QueueConsumer:
         slots: SlotAllocation,
         tasks: Collection[TaskDefinition],
         heartbeat: Heartbeat,
+        leadership: Leadership,
+        wakeups: SharedWakeups | None,
         retention: RetentionKeeper,
         outage: OutageLogger,
         schedule_filter: ScheduleFilter | None,
@@ -137,12 +145,16 @@ class QueueConsumer:
         executor = self.executor = self.run_queue.executor
         heartbeat.add_queue(jobs.keys, queue.active, self._on_lease_lost)
         self.cancellations = CancellationTracker(queue, executor)
-        self._notices = NoticeReader(queue, executor.hooks)
-        self._pump = WorkflowPump(
-            queue.workflows(name, shard), options, stats, queue.fetch, executor.running, rng=rng, outage=outage
-        )
-        self._gates = GateServices(queue.gates, options, stats, queue=describe_shard(jobs.keys), rng=rng, outage=outage)
-        self.recovery = JobRecovery(queue, executor, self._acker, self._pump, options, clock)
+        periodic = partial(PeriodicService, queue=describe_shard(jobs.keys), stats=stats, rng=rng, outage=outage)
+        gates = GateServices(queue.gates, periodic, leadership, 2 * options.maintenance_interval_ms)
+        self._features: list[Feature] = [
+            WorkflowPump(queue.workflows(name, shard), queue.fetch, periodic, leadership, options.poll_interval_ms),
+            gates,
+            Cleanup(jobs, app.session, options, stats, periodic=periodic, leadership=leadership),
+        ]
+        if (notices := NoticeReader(queue, executor.hooks)).is_enabled:
+            self._features.append(NoticeService(notices, queue.fetch, periodic, leadership, options.poll_interval_ms))
+        self.recovery = JobRecovery(queue, executor, self._acker, self._features, options, clock)
         scheduler = Scheduler(
             app.aschedules(name).shard(shard),
             stats,
@@ -154,7 +166,8 @@ class QueueConsumer:
             app.session,
             options,
             stats,
-            rng=rng,
+            periodic=periodic,
+            leadership=leadership,
             fetch=queue.fetch,
             recovery=RecoveryWindow(
                 options.lease_ms,
@@ -163,11 +176,8 @@ class QueueConsumer:
                 opens_at_start=job_limit is None,  # Workers that never outlive the window would never reap.
             ),
             scheduler=scheduler,
-            notices=self._notices,
-            outage=outage,
+            features=self._features,
             reaped_jobs=self.recovery,
-            workflows=self._pump.services,
-            gates=[self._gates.sweeper],
         )
         self._fetcher = Fetcher(
             jobs.consumer,
@@ -181,21 +191,21 @@ class QueueConsumer:
             rng=rng,
             outage=outage,
             limits=app.async_clients.limits if name in app.declared_limits else None,
+            wakeups=wakeups,
         )
-        queue.gates.watch(self._gates.opener.trigger, self._fetcher.job_scheduled)
+        queue.gates.watch(gates.opener.trigger, self._fetcher.job_scheduled)
 
     def health(self) -> ConsumerHealth:
         """Return a snapshot for health checks."""
         fetch, running = self.queue.fetch, self.executor.running
         stuck = sum(job.phase in (Phase.STUCK, Phase.ABANDONED) for job in running)
         has_jobs = len(running) > stuck or not self.run_queue.is_empty or self.recovery.is_acking
-        has_jobs |= self.queue.gates.is_busy or (self.queue.gates.has_gates and self._acker.pending_count > 0)
         return ConsumerHealth(
             queue=self.queue.jobs.queue,
             last_fetch_ms=fetch.last_fetch_ms,
             last_successful_fetch_ms=fetch.last_successful_fetch_ms,
             has_capacity=self.run_queue.has_capacity,
-            is_idle=fetch.is_queue_empty and not (has_jobs or self._pump.is_busy or self._notices.is_busy),
+            is_idle=fetch.is_queue_empty and not (has_jobs or any(feature.is_busy for feature in self._features)),
             crash="" if self._crash is None else repr(self._crash),
             stuck=stuck,
             slots=self.run_queue.concurrency,
@@ -211,13 +221,8 @@ class QueueConsumer:
 
         If a service crashes or this coroutine is cancelled, the consumer shuts down immediately and re-raises.
         """
-        services = [
-            self._acker,
-            self._fetcher,
-            *self._gates.services,
-            *self._maintenance.services,
-            *self._pump.services,
-        ]
+        services: list[Service] = [self._acker, self._fetcher, *self._maintenance.services]
+        services += [service for feature in self._features for service in feature.services]
         for service in services:
             service.start()
         if (keys := self.queue.jobs.keys).shard == 0:
@@ -247,6 +252,8 @@ class QueueConsumer:
         self.queue.is_stopping = True
         for service in (self._fetcher, *self._maintenance.services):
             service.stop()
+        for feature in self._features:
+            feature.stop()
         self._draining.set()
         if phase is not ShutdownPhase.DRAINING:
             self._isolation.close()
@@ -265,16 +272,15 @@ class QueueConsumer:
     # `AckListener`
 
     def acks_sending(self, acks: Sequence[PendingAck]) -> None:
-        """Pipeline the next step of a chain behind the acknowledgement of the previous one."""
-        if len(acks) == 1 and involves_workflow(acks) and type(acks[0].action) is Completion:
-            self._pump.pipeline_behind_ack()
-            self._fetcher.expect_job()
+        """Pipeline a fetch behind acknowledgements that will lead to a new job."""
+        for feature in self._features:
+            if feature.acks_sending(acks):
+                self._fetcher.expect_job()
 
     def acks_flushed(self, acks: Sequence[PendingAck]) -> None:
-        """Advance workflows and gates, and resume fetching if it was waiting for the acknowledgements."""
-        self._pump.record_acks(has_steps=involves_workflow(acks))
-        for ack in acks:
-            self.queue.gates.record_ack(ack.job.job_id, ack.job.gates, ack.action)
+        """Notify the features, and resume fetching if it was waiting for the acknowledgements."""
+        for feature in self._features:
+            feature.acks_flushed(acks)
         self.run_queue.wake_fetcher()
 
     def job_scheduled(self, job_id: JobId, delay_ms: int) -> None:
@@ -344,8 +350,7 @@ class QueueConsumer:
         self._acker.stop()
         services = (self._acker, *self._maintenance.services)
         await asyncio.gather(*(service.join(timeout_ms=timeout_ms) for service in services))
-        await self._pump.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS)
-        await self._gates.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS)
+        await asyncio.gather(*(feature.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS) for feature in self._features))
         for job in self._acker.unacknowledged:
             self._report.record("abandoned", job.job_id)
             self.queue.active.discard([job])  # stop renewing its lease while other queues are still shutting down

@@ -9,8 +9,7 @@ token instead. If a token is lost anyway, for example in a crash, `poll_interval
 `fetch/idle.py` describes the two ways to wait. A long poll is the normal one. The loop parks instead if it has no slot
 to spare, or if a `BLPOP` would have to end at a due time, which the server's timer is too coarse for.
 
-A long poll reserves no slots. Queues and shards that share slots therefore park unless there are enough for all of
-them, and release at once what a long poll returns after the slots have run out.
+A worker with several queues or shards always parks, on one connection for all of them. See `fetch/wakeups.py`.
 """
 
 import asyncio
@@ -35,6 +34,7 @@ from echomq.worker.attempt.lease import Lease, failover_grace_ms
 from echomq.worker.fetch.batching import Linger
 from echomq.worker.fetch.idle import NOT_WOKEN, DueTimer, IdleWaiter, parse_wakeup_count
 from echomq.worker.fetch.plan import Step, next_step
+from echomq.worker.fetch.wakeups import SharedWakeups
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.options import WorkerOptions
@@ -51,7 +51,7 @@ _FORWARD_TIMEOUT_S: Final = 1.0
 # How long a fetch may reserve slots that other queues and shards could use, in case its node has stopped responding.
 _MAX_RESERVATION_S: Final = 0.2
 
-# How long a shard keeps a wake-up token while it waits for its turn.
+# How long a queue or shard keeps a wake-up token while it waits for its turn.
 _MAX_TOKEN_HOLD_MS: Final = 50
 
 # How often a worker with a backlog has the server wake parked workers. This recovers from a lost token, and from
@@ -110,6 +110,7 @@ class Fetcher(Service):
         rng: RandomSource,
         outage: OutageLogger,
         limits: AsyncLimitDeclarer | None = None,
+        wakeups: SharedWakeups | None = None,
     ) -> None:
         super().__init__("fetcher")
         self._jobs = jobs
@@ -132,7 +133,7 @@ class Fetcher(Service):
         self._watcher_id = SYSTEM_RANDOM.token_hex(8)
 
         self._linger = Linger(options.batch_window_ms)
-        self._waiter = IdleWaiter(jobs.keys, session, stats, self._capacity)
+        self._waiter = IdleWaiter(jobs.keys, wakeups or session, stats, self._capacity)
         self._due_timer = DueTimer(self._on_due)
 
         # A few rounds without progress are normal, since another worker may have been faster.
@@ -264,11 +265,10 @@ class Fetcher(Service):
             self._slots.request_turn()
 
     async def _wait_for_jobs(self, wait: _IdleWait) -> None:
-        slots = self._slots
-        free = self._run_queue.free_for_queue() if slots.takes_turns else self._capacity.free()
+        slots, free = self._slots, self._capacity.free()
         if free <= 0 and not slots.takes_turns:
             return  # The last reply will be outdated by the time a slot is free, so a fetch has to follow.
-        size = 0 if wait.park_only else min(free, self._capacity.max_batch, slots.max_long_poll_size())
+        size = 0 if wait.park_only or slots.is_shared else min(free, self._capacity.max_batch)
         deadline_ms = self._clock.monotonic_ms() + wait.timeout_ms
         if size <= 0 or not await self._long_poll(size, wait.timeout_ms):
             await self._park(max(0, deadline_ms - self._clock.monotonic_ms()))
@@ -425,7 +425,7 @@ class Fetcher(Service):
         self._enter(_State.FETCHING)
         self._record_success(has_backlog=isinstance(verdict, Taken) and verdict.more)
         self.status.is_queue_empty = not isinstance(verdict, Taken)
-        self._maintenance.record_contact()
+        self._maintenance.record_fetch()
         if isinstance(verdict, Paused):
             self.status.is_idle = False
             self._slots.fetch_finished(is_backlogged=False)
@@ -471,8 +471,6 @@ class Fetcher(Service):
             for job in verdict.jobs
         ]
         self._run_queue.add(jobs)
-        if request.is_long_poll and self._slots.is_shared:
-            self._run_queue.release(job for job in jobs if job in self._run_queue.waiting)
 
     async def _become_idle(self, verdict: Taken, request: _FetchRequest, *, lingers: bool) -> None:
         self.status.is_queue_empty = not verdict.jobs

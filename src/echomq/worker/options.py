@@ -19,9 +19,7 @@ _MIN_DURATIONS_MS: Final = {
     "poll_interval": 1,
     "shutdown_timeout": 0,
     "cancel_timeout": 0,
-    "reap_interval": 1,
-    "promote_interval": 1,
-    "schedule_interval": 1,
+    "maintenance_interval": 1,
     "purge_interval": 1,
     "batch_window": 0,
     "report_interval": 10,
@@ -69,9 +67,7 @@ class WorkerOptions:
         shutdown_timeout: How long running jobs may continue after `Worker.stop` before they are cancelled and released.
         cancel_timeout: How long a handler may take to exit after a cancellation, or after a timeout if the task has no
             `hard_timeout`.
-        reap_interval: How often a busy worker recovers jobs whose lease has expired.
-        promote_interval: How often a busy worker makes due jobs pending.
-        schedule_interval: How often a busy worker checks for new or changed schedules.
+        maintenance_interval: How often a busy worker checks for expired leases, due jobs and changed schedules.
         purge_dead_after: Delete jobs that have been dead for this long, by default 90 days. None keeps them,
             even beyond `retention_bytes`.
         retention_bytes: How much of a server's memory the history, charts, finished workflows, results and dead jobs
@@ -105,9 +101,7 @@ class WorkerOptions:
     result_ttl: Duration | None = None
     shutdown_timeout: Duration = 20
     cancel_timeout: Duration = 2
-    reap_interval: Duration = 1
-    promote_interval: Duration = 0.5
-    schedule_interval: Duration = 0.5
+    maintenance_interval: Duration = 0.5
     purge_dead_after: Duration | None = DEFAULT_PURGE_DEAD_AFTER
     retention_bytes: int | None = None
     purge_interval: Duration = 60
@@ -125,9 +119,7 @@ class WorkerOptions:
     result_ttl_ms: int | None = field(init=False, repr=False)
     shutdown_timeout_ms: int = field(init=False, repr=False)
     cancel_timeout_ms: int = field(init=False, repr=False)
-    reap_interval_ms: int = field(init=False, repr=False)
-    promote_interval_ms: int = field(init=False, repr=False)
-    schedule_interval_ms: int = field(init=False, repr=False)
+    maintenance_interval_ms: int = field(init=False, repr=False)
     purge_dead_after_ms: int | None = field(init=False, repr=False)
     purge_interval_ms: int = field(init=False, repr=False)
     batch_window_ms: int = field(init=False, repr=False)

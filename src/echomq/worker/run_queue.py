@@ -240,11 +240,7 @@ class RunQueue:
     @property
     def has_capacity(self) -> bool:
         """Whether the queue could accept a job, even if it is another shard's turn to fetch."""
-        return self.free_for_queue() > 0
-
-    def free_for_queue(self) -> int:
-        """Return how many jobs could be claimed now, regardless of which shard's turn it is."""
-        return self._limit(self.slots.free_for_queue())
+        return self._limit(self.slots.free_for_queue()) > 0
 
     def free(self) -> int:
         """Return how many jobs may be claimed now."""

@@ -26,6 +26,7 @@ __all__ = [
     "OutageLogger",
     "PeriodicService",
     "Service",
+    "ServiceFactory",
     "wait_for_first_crash",
 ]
 
@@ -182,12 +183,13 @@ class PeriodicService(Service):
         name: The service name, for logging.
         step: Processes one batch.
         queue: The queue name, for logging.
-        interval_ms: Time between runs, unless a step reports an earlier `next_ms`.
+        interval_ms: Time between runs, unless a step reports an earlier `next_ms`. By default, it only runs when it is
+            triggered.
         stats: The worker's counters.
         rng: Source of jitter.
         outage: Logs connection failures.
         is_suspended: Periodic runs are skipped while this returns true. `trigger` still works.
-        sweep_ms: If given, run once at startup and at least this often, even while suspended.
+        min_gap_ms: Periodic runs are also skipped until the last run is as old as this returns.
     """
 
     def __init__(
@@ -196,12 +198,12 @@ class PeriodicService(Service):
         step: Callable[[], Awaitable[BatchResult]],
         *,
         queue: str,
-        interval_ms: int,
+        interval_ms: float = inf,
         stats: WorkerStats,
         rng: RandomSource,
         outage: OutageLogger,
         is_suspended: Callable[[], bool] = lambda: False,
-        sweep_ms: float = inf,
+        min_gap_ms: Callable[[], float] = lambda: 0,
     ) -> None:
         super().__init__(name)
         self._step = step
@@ -211,8 +213,10 @@ class PeriodicService(Service):
         self._rng = rng
         self._outage = outage
         self._is_suspended = is_suspended
-        self._sweep_ms = sweep_ms
-        self._next_sweep_s = -inf if sweep_ms < inf else inf
+        self._min_gap_ms = min_gap_ms
+        self._ran_at_s = -inf
+        self._timer: asyncio.Handle | None = None
+        self._timer_at_s = inf
         self._next_ms = inf
         self._triggered = asyncio.Event()
         self._failures = 0
@@ -223,11 +227,25 @@ class PeriodicService(Service):
     def stop(self) -> None:
         """Stop after the current batch."""
         super().stop()
-        self._triggered.set()
+        self._fire_timer()
 
     def trigger(self) -> None:
         """Run as soon as possible, even if suspended."""
         self._triggered.set()
+
+    def trigger_in(self, delay_ms: float) -> None:
+        """Call `trigger` after a delay. Only the earliest such request is kept."""
+        loop = asyncio.get_running_loop()
+        if (at_s := loop.time() + delay_ms / 1000) < self._timer_at_s and not self.is_stopping:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer, self._timer_at_s = loop.call_at(at_s, self._fire_timer), at_s
+
+    def _fire_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._timer_at_s = None, inf
+        self.trigger()
 
     async def run_batch_now(self) -> bool:
         """Process one batch in the caller's task and leave any remaining work to the background loop.
@@ -243,17 +261,17 @@ class PeriodicService(Service):
         return result.moved
 
     async def _serve(self) -> None:
-        loop = asyncio.get_running_loop()
+        loop, is_periodic = asyncio.get_running_loop(), self._interval_ms < inf
         # A random initial delay staggers workers that start at the same time.
-        triggered = await self._wait_for_trigger(self._interval_ms * self._rng.fraction())
+        triggered = await self._wait_for_trigger(self._interval_ms * self._rng.fraction() if is_periodic else inf)
         while not self.is_stopping:
-            if triggered or not self._is_suspended() or loop.time() >= self._next_sweep_s:
+            if triggered or (not self._is_suspended() and (loop.time() - self._ran_at_s) * 1000 >= self._min_gap_ms()):
                 await self._run_until_done()
             triggered = await self._wait_for_trigger(min(self._interval_ms, self._next_ms))
             self._next_ms = inf
 
     async def _wait_for_trigger(self, timeout_ms: float) -> bool:
-        triggered = await wait_event(self._triggered, timeout_ms / 1000)
+        triggered = await wait_event(self._triggered, timeout_ms / 1000 if timeout_ms < inf else None)
         if triggered:
             self._triggered.clear()
         return triggered
@@ -262,7 +280,8 @@ class PeriodicService(Service):
         while not self.is_stopping:
             result = await self._run_batch()
             if result is None:
-                max_ms = max(MAX_OUTAGE_BACKOFF_MS if self._is_outage else _MAX_RETRY_DELAY_MS, self._interval_ms)
+                max_ms = MAX_OUTAGE_BACKOFF_MS if self._is_outage else _MAX_RETRY_DELAY_MS
+                max_ms = max(max_ms, int(self._interval_ms)) if self._interval_ms < inf else max_ms
                 await self._sleep(backoff_delay_ms(self._failures - 1, self._rng, initial_ms=100, max_ms=max_ms))
             elif not result.more:
                 return
@@ -271,7 +290,7 @@ class PeriodicService(Service):
         """Run one step and return None if it fails."""
         if self.is_stopping:
             return BatchResult(moved=False, more=False)
-        self._next_sweep_s = asyncio.get_running_loop().time() + self._sweep_ms / 1000
+        self._ran_at_s = asyncio.get_running_loop().time()
         try:
             result = await self._step()
         except Exception as error:
@@ -310,3 +329,7 @@ class PeriodicService(Service):
         self._failures = 0
         self._has_logged_failure = False
         self._log_throttle.reset()
+
+
+ServiceFactory = Callable[..., PeriodicService]
+"""`PeriodicService` with the arguments that all services of a shard share."""

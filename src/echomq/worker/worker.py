@@ -38,6 +38,7 @@ from echomq.worker.execution.process_pool import ProcessPool, available_cpus, ch
 from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.fetch.prefetch import PrefetchLimit
 from echomq.worker.fetch.slots import JobLimit, SlotAllocation, check_weights
+from echomq.worker.fetch.wakeups import SharedWakeups
 from echomq.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.worker.job_table import JobTable
 from echomq.worker.log import LOG, enable_loggers, finish_logging_setup
@@ -50,6 +51,7 @@ from echomq.worker.services.cancellation import CancellationListener
 from echomq.worker.services.control import RemoteControl
 from echomq.worker.services.declarations import Declarations
 from echomq.worker.services.heartbeat import Heartbeat
+from echomq.worker.services.leadership import Leadership, group_name
 from echomq.worker.services.maintenance import warn_about_eviction
 from echomq.worker.services.outbox import OutboxRelays
 from echomq.worker.services.retention import RetentionKeeper
@@ -166,6 +168,7 @@ class Worker:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._consumers: ConsumerSet | None = None
         self._declarations: Declarations | None = None
+        self._leadership: Leadership | None = None
         self._stacks: StackReader | None = None
         self._background: _BackgroundRun | None = None
         self._thread: _BackgroundThread | None = None
@@ -321,8 +324,10 @@ class Worker:
             async with contextlib.AsyncExitStack() as stack:
                 resources, processes = await self._open_resources(stack, ctrl_c_raises=ctrl_c_raises)
                 outage = OutageLogger(self._clock)
-                self._declarations = self._create_declarations(weights, outage)
+                self._leadership = self._create_leadership(weights)
+                self._declarations = self._create_declarations(weights, outage, self._leadership)
                 await stack.enter_async_context(self._declarations)
+                await stack.enter_async_context(self._leadership)
                 stack.callback(asyncio.create_task(warn_about_eviction(self._app.session)).cancel)
                 self._consumers = await self._start_services(stack, resources, processes, weights, outage)
                 stack.callback(self._notify_shutdown, ShutdownPhase.CLEANUP)
@@ -336,7 +341,8 @@ class Worker:
                     raise self._error
             return self._report
         finally:
-            self._loop = self._consumers = self._declarations = self._stacks = self._error = self._phase = None
+            self._consumers = self._declarations = self._leadership = self._stacks = None
+            self._loop = self._error = self._phase = None
 
     def stop(self) -> None:
         """Request a shutdown without waiting for it. Safe to call from any thread or from a signal handler.
@@ -447,8 +453,15 @@ class Worker:
             on_interrupt=self._handle_interrupt if ctrl_c_raises and is_main_thread else None,
         ), processes
 
-    def _create_declarations(self, weights: Mapping[str, int], outage: OutageLogger) -> Declarations:
-        list_shards(self._app, weights)  # Rejects too many shards before anything is stored.
+    def _create_leadership(self, weights: Mapping[str, int]) -> Leadership:
+        app, options = self._app, self._options
+        group = group_name(app, weights, options, is_raw=self._raw_invoker is not None)
+        shard_count = len(list_shards(app, weights))  # Rejects too many shards before anything is stored.
+        return Leadership(app.session, app.namespace, group, shard_count=shard_count, lease_ms=options.lease_ms)
+
+    def _create_declarations(
+        self, weights: Mapping[str, int], outage: OutageLogger, leadership: Leadership
+    ) -> Declarations:
         return Declarations(
             self._app,
             weights,
@@ -456,6 +469,7 @@ class Worker:
             stats=self._stats,
             rng=self._rng,
             outage=outage,
+            leadership=leadership,
             on_mismatch=self._handle_shard_mismatch,
         )
 
@@ -528,7 +542,9 @@ class Worker:
         app, options, is_raw = self._app, resources.options, self._raw_invoker is not None
         shards = list_shards(app, weights)
         assert self._declarations is not None
-        schedule_filters = self._declarations.filters
+        assert self._leadership is not None
+        schedule_filters, leadership = self._declarations.filters, self._leadership
+        wakeups = SharedWakeups(app.session, options.poll_interval_ms) if len(shards) > 1 else None
         table = None if self._supervision is None else self._supervision.table
         prefetch = PrefetchLimit(options.max_prefetch if self._can_prefetch() else 0, concurrency=options.concurrency)
 
@@ -543,6 +559,8 @@ class Worker:
                 slots=slots,
                 tasks=[] if is_raw else _expected_tasks(app, queue),
                 heartbeat=heartbeat,
+                leadership=leadership,
+                wakeups=wakeups,
                 retention=retention,
                 outage=outage,
                 schedule_filter=schedule_filters[queue, shard],
@@ -583,7 +601,9 @@ class Worker:
             outbox=relays,
         )
         recorded = queues if options.record_metrics else []
-        return status, [SeriesWriter(app.session, options, keys, self._metrics.queues[keys.queue]) for keys in recorded]
+        return status, [
+            SeriesWriter(app.session, options, keys, self._metrics.queues[keys.queue], len(queues)) for keys in recorded
+        ]
 
     def _handle_shard_mismatch(self, error: ShardCountError) -> None:
         LOG.error("Shutting down: %s", error)
@@ -598,9 +618,10 @@ class Worker:
         self._forward_stop()
 
     def _forward_stop(self) -> None:
-        if self._consumers is None or self._declarations is None or self._phase is None:
+        if self._consumers is None or self._declarations is None or self._leadership is None or self._phase is None:
             return
         self._declarations.stop()
+        self._leadership.stop()
         if self._phase is ShutdownPhase.GRACEFUL and self._options.shutdown_timeout_ms and self.running:
             LOG.info(
                 "Shutting down: waiting up to %gs for %s to finish. A second Ctrl-C skips the wait.",

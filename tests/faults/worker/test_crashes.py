@@ -15,7 +15,7 @@ from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker, 
 pytestmark = pytest.mark.slow
 
 LEASE_MS = 4_000  # Renewal tolerates a stall of about 2 seconds.
-OPTIONS = {"lease": LEASE_MS / 1000, "reap_interval": 0.1, "promote_interval": 0.05, "poll_interval": 0.2}
+OPTIONS = {"lease": LEASE_MS / 1000, "maintenance_interval": 0.05, "poll_interval": 0.2}
 
 
 @pytest.mark.extended

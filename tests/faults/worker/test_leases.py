@@ -220,7 +220,7 @@ def _lost_attempts(caplog: pytest.LogCaptureFixture) -> list[tuple[str, int]]:
 
 def _without_maintenance(lease_ms: int = 6_000) -> WorkerOptions:
     """Return options for a worker that does not interfere with `_steal`."""
-    return WorkerOptions(lease=lease_ms / 1000, concurrency=1, reap_interval=3600, promote_interval=3600)
+    return WorkerOptions(lease=lease_ms / 1000, concurrency=1, maintenance_interval=3600)
 
 
 async def _steal(jobs: AsyncJobs, probe: ServerProbe) -> Claimed:

@@ -13,7 +13,7 @@ from tests.support.servers import RealServer
 from tests.support.workers import eventually, task_worker_process, wait_for_counts
 
 CONCURRENCY, JOBS_PER_KEY = 2, 8
-OPTIONS = {"lease": 5, "reap_interval": 0.1, "poll_interval": 0.2, "concurrency": 8, "max_crashes": 100}
+OPTIONS = {"lease": 5, "maintenance_interval": 0.1, "poll_interval": 0.2, "concurrency": 8, "max_crashes": 100}
 
 
 def define(app: EchoMQ, queue: str, name: str, limit: Limit) -> Task[[str, str, int], None]:

@@ -213,7 +213,7 @@ async def test_uses_script_without_permission_for_native_take(
 async def test_delayed_job_starts_without_waiting_for_a_poll(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     """Only the due time can end the wait. The unit tests of the fetcher cover the timer that makes it precise."""
     recorder = RecordingHandler()
-    options = WorkerOptions(poll_interval=3600, reap_interval=3600, promote_interval=3600, schedule_interval=3600)
+    options = WorkerOptions(poll_interval=3600, maintenance_interval=3600)
     async with running_worker(Worker.raw(app, queue, recorder, options=options)):
         await probe.wait_for_blocked(1)
         await app.ajobs(queue).enqueue_in(b"", delay_ms=100)
@@ -224,7 +224,7 @@ async def test_delayed_job_starts_without_waiting_for_a_poll(app: EchoMQ, queue:
 async def test_maintenance_runs_on_paused_queue(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     jobs, recorder = app.ajobs(queue), RecordingHandler()
     await jobs.pause()
-    options = WorkerOptions(poll_interval=0.1, reap_interval=0.05, promote_interval=0.05)
+    options = WorkerOptions(poll_interval=0.1, maintenance_interval=0.05)
     async with running_worker(Worker.raw(app, queue, recorder, options=options)):
         await probe.wait_for_blocked(1)
         await jobs.enqueue_in(b"", delay_ms=100)
@@ -234,15 +234,17 @@ async def test_maintenance_runs_on_paused_queue(app: EchoMQ, queue: str, probe: 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("poll_interval", "promote_interval"), [(0.1, 3600), (3600, 0.05)], ids=["poll", "promote"])
+@pytest.mark.parametrize(
+    ("poll_interval", "maintenance_interval"), [(0.1, 3600), (3600, 0.05)], ids=["poll", "promote"]
+)
 @module_only
 async def test_job_due_after_resume_is_run(
-    app: EchoMQ, queue: str, probe: ServerProbe, poll_interval: float, promote_interval: float
+    app: EchoMQ, queue: str, probe: ServerProbe, poll_interval: float, maintenance_interval: float
 ) -> None:
     """Resuming wakes no worker while the job is not due, so polling or periodic promotion has to find it."""
     jobs, recorder = app.ajobs(queue), RecordingHandler()
     await jobs.pause()
-    options = WorkerOptions(poll_interval=poll_interval, reap_interval=3600, promote_interval=promote_interval)
+    options = WorkerOptions(poll_interval=poll_interval, maintenance_interval=maintenance_interval)
     async with running_worker(Worker.raw(app, queue, recorder, options=options)):
         await probe.wait_for_blocked(1)
         await jobs.enqueue_in(b"", delay_ms=500)
@@ -255,7 +257,7 @@ async def test_maintenance_resumes_if_queue_is_paused_during_long_poll(
     app: EchoMQ, queue: str, probe: ServerProbe
 ) -> None:
     jobs, recorder = app.ajobs(queue), RecordingHandler()
-    options = WorkerOptions(poll_interval=0.1, reap_interval=0.05, promote_interval=0.05)
+    options = WorkerOptions(poll_interval=0.1, maintenance_interval=0.05)
     async with running_worker(Worker.raw(app, queue, recorder, options=options)):
         await probe.wait_for_blocked(1)
         await jobs.pause()

@@ -19,7 +19,7 @@ from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, runn
 pytestmark = pytest.mark.slow
 
 # Longer than any test waits, so only a wake-up or a due time can start a job.
-NO_POLLING = {"poll_interval": 600, "promote_interval": 600, "reap_interval": 600}
+NO_POLLING = {"poll_interval": 600, "maintenance_interval": 600}
 
 
 @pytest.mark.parametrize("how", ["restart", "crash"])

@@ -22,8 +22,7 @@ pytestmark = pytest.mark.slow
 LEASE_MS = 3_000
 OPTIONS = {
     "lease": LEASE_MS / 1000,
-    "reap_interval": 0.1,
-    "promote_interval": 0.05,
+    "maintenance_interval": 0.05,
     "poll_interval": 0.2,
     "process_pool_size": 2,
 }

@@ -39,9 +39,7 @@ class Fleet:
         options = WorkerOptions(
             concurrency=1,
             poll_interval=3600,
-            reap_interval=3600,
-            promote_interval=3600,
-            schedule_interval=3600,
+            maintenance_interval=3600,
         )
         self.workers = [Worker.raw(app, queue, self._handle, options=options) for _ in range(size)]
 
@@ -261,7 +259,7 @@ async def test_idle_worker_sends_one_or_two_commands_per_poll_interval(
     queue: str, server_arguments: tuple[str, ...]
 ) -> None:
     poll_interval, size = 0.2, 5
-    options = WorkerOptions(poll_interval=poll_interval, reap_interval=0.1, promote_interval=0.1, schedule_interval=0.1)
+    options = WorkerOptions(poll_interval=poll_interval, maintenance_interval=0.1)
 
     async def handler(ctx: Context) -> None: ...
 
@@ -370,7 +368,7 @@ async def test_first_due_job_starts_before_all_are_promoted(app: EchoMQ, queue: 
 
     await asyncio.gather(*[jobs.enqueue_at(b"", at_ms=1, lane=f"lane-{number % 10}") for number in range(total)])
     await wait_for_counts(jobs, schedule=total)
-    options = WorkerOptions(concurrency=10, poll_interval=3600, promote_interval=3600)
+    options = WorkerOptions(concurrency=10, poll_interval=3600, maintenance_interval=3600)
     async with running_worker(Worker.raw(app, queue, handler, options=options)):
         await wait_for_counts(jobs, completed=total, schedule=0)
     assert scheduled_at_first_start[0] > total / 2
@@ -386,7 +384,7 @@ async def test_worker_tracks_due_time_of_its_own_retries(app: EchoMQ, queue: str
             raise ValueError("first time")
         second.set()
 
-    options = WorkerOptions(poll_interval=3600, promote_interval=3600, backoff=Backoff.fixed(0.05))
+    options = WorkerOptions(poll_interval=3600, maintenance_interval=3600, backoff=Backoff.fixed(0.05))
     async with running_worker(Worker.raw(app, queue, handler, options=options)):
         await probe.wait_for_blocked(1)
         await app.ajobs(queue).enqueue(b"")

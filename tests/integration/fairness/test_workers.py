@@ -22,7 +22,7 @@ from tests.support.servers import RealServer, built_module, valkey_server
 
 ROOT = Path(__file__).parents[3]
 WAIT_TIMEOUT_S = 120.0  # only reached if the test fails
-OPTIONS = {"lease": 2, "reap_interval": 0.1, "poll_interval": 0.4, "concurrency": 10, "max_attempts": 100}
+OPTIONS = {"lease": 2, "maintenance_interval": 0.1, "poll_interval": 0.4, "concurrency": 10, "max_attempts": 100}
 MIN_BACKLOG = 180
 BACKLOGS = {"tenant-0": 1_500, **{f"tenant-{number}": MIN_BACKLOG for number in range(1, 10)}}
 LIMITS = {"one": 1, "three": 3}

@@ -27,9 +27,7 @@ from tests.support.workers import WAIT_TIMEOUT_S, eventually, running_worker, wa
 def without_polling(concurrency: int = 4) -> WorkerOptions:
     """Return options under which a missed wake-up makes the test time out."""
     hour = 3600
-    return WorkerOptions(
-        concurrency=concurrency, poll_interval=hour, promote_interval=hour, reap_interval=hour, lease=2 * hour
-    )
+    return WorkerOptions(concurrency=concurrency, poll_interval=hour, maintenance_interval=hour, lease=2 * hour)
 
 
 def define(app: EchoMQ, queue: str, on_start: Callable[[str], object]) -> Task[[str], None]:

@@ -20,9 +20,7 @@ from tests.support.workers import WAIT_TIMEOUT_S, eventually, running_worker, wa
 HOUR_MS: Final = 3_600_000
 NO_POLLING: Final = {
     "poll_interval": 3600,
-    "reap_interval": 3600,
-    "promote_interval": 3600,
-    "schedule_interval": 3600,
+    "maintenance_interval": 3600,
 }
 
 
@@ -100,7 +98,7 @@ async def test_fires_while_all_slots_are_busy(app: EchoMQ, queue: str) -> None:
     async def handler(_: Context) -> None:
         await proceed.wait()
 
-    busy = Worker.raw(app, queue, handler, options=WorkerOptions(concurrency=1, schedule_interval=0.02))
+    busy = Worker.raw(app, queue, handler, options=WorkerOptions(concurrency=1, maintenance_interval=0.02))
     await app.ajobs(queue).enqueue(b"")
     async with running_worker(busy):
         await wait_for_counts(app.ajobs(queue), active=1)
@@ -112,7 +110,7 @@ async def test_fires_while_all_slots_are_busy(app: EchoMQ, queue: str) -> None:
 async def test_fires_while_queue_is_paused(app: EchoMQ, queue: str) -> None:
     await app.ajobs(queue).pause()
     await app.aschedules(queue).register("s", Every.from_ms(20), b"")
-    async with running_worker(make_worker(app, queue, RecordingHandler(1), schedule_interval=0.01)):
+    async with running_worker(make_worker(app, queue, RecordingHandler(1), maintenance_interval=0.01)):
         await wait_for_pending(app, queue)
 
 
@@ -122,7 +120,7 @@ async def test_fires_while_queue_is_paused(app: EchoMQ, queue: str) -> None:
 @pytest.mark.slow
 async def test_competing_workers_fire_each_tick_once(app: EchoMQ, queue: str) -> None:
     recorder = RecordingHandler(120)
-    workers = [make_worker(app, queue, recorder, schedule_interval=(1 + index) / 1000) for index in range(4)]
+    workers = [make_worker(app, queue, recorder, maintenance_interval=(1 + index) / 1000) for index in range(4)]
     await app.aschedules(queue).register("s", Every.from_ms(10), b"", misfire=MisfirePolicy.all(max_catch_up=1000))
     async with (
         running_worker(workers[0]),
@@ -193,7 +191,7 @@ async def test_long_overdue_schedule_is_fired_at_startup(app: EchoMQ, queue: str
     assert registered.next_at_ms is not None
     await probe.client.command("ZADD", QueueKeys(queue).schedules, registered.next_at_ms - 30 * HOUR_MS, "s")
     recorder = RecordingHandler(1)
-    async with running_worker(make_worker(app, queue, recorder, schedule_interval=0.05)):
+    async with running_worker(make_worker(app, queue, recorder, maintenance_interval=0.05)):
         await recorder.done()
     schedule = await load_schedule(app, queue, "s")
     assert (schedule.fires, schedule.dropped, schedule.next_at_ms) == (1, 29, registered.next_at_ms)
@@ -231,7 +229,7 @@ async def test_schedule_continues_after_its_job_is_removed(app: EchoMQ, queue: s
     jobs, schedules = app.ajobs(queue), app.aschedules(queue)
     await jobs.pause()
     await schedules.register("s", Every.from_ms(50), b"")
-    async with running_worker(make_worker(app, queue, RecordingHandler(1), schedule_interval=0.01)):
+    async with running_worker(make_worker(app, queue, RecordingHandler(1), maintenance_interval=0.01)):
         await wait_for_pending(app, queue, minimum=1)
         first = (await load_schedule(app, queue, "s")).last_job_id
         assert first is not None

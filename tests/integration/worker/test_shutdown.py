@@ -31,8 +31,7 @@ from tests.support.workers import (
 OPTIONS = {
     "lease": 300,
     "cancel_timeout": 120,
-    "reap_interval": 0.1,
-    "promote_interval": 0.05,
+    "maintenance_interval": 0.05,
     "poll_interval": 0.1,
 }
 
@@ -413,7 +412,7 @@ async def test_restarts_leak_no_tasks_threads_or_sockets(app: EchoMQ, queue: str
         app,
         queue,
         handler,
-        options=WorkerOptions(poll_interval=0.01, reap_interval=0.005, promote_interval=0.005, lease=300),
+        options=WorkerOptions(poll_interval=0.01, maintenance_interval=0.005, lease=300),
     )
     await asyncio.gather(worker.arun(), _stop_soon(worker, 0))
     tasks, threads, files = asyncio.all_tasks(), set(threading.enumerate()), _open_files()

@@ -29,7 +29,7 @@ def define_add(app: EchoMQ, queue: str, **options: Any) -> Task[[int, int], int]
 async def test_steps_follow_each_other_without_the_periodic_pump(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("echomq.worker.services.workflows._BUSY_INTERVAL_MS", 10**7)
+    monkeypatch.setattr("echomq.worker.features.workflows._BUSY_INTERVAL_MS", 10**7)
     add, other = define_add(app, queue, result_ttl=None), f"{queue}-other"
     steps = [add.options(queue=[queue, other][number % 2], lane="a").step(1) for number in range(10)]
     async with running_worker(Worker(app, [queue, other], options=fast_options(poll_interval=600))):
@@ -43,7 +43,7 @@ async def test_steps_of_a_chain_are_fetched_without_a_wakeup_each(
 ) -> None:
     # A timer that fires or a script that is reloaded costs a wake-up, and a slow machine would see more of both.
     monkeypatch.setattr("echomq.worker.fetch.batching.MAX_LINGER_MS", 600_000)
-    monkeypatch.setattr("echomq.worker.services.workflows._BUSY_INTERVAL_MS", 600_000)
+    monkeypatch.setattr("echomq.worker.features.workflows._BUSY_INTERVAL_MS", 600_000)
     with valkey_server(*server_arguments, exclusive=True) as server:
         async with EchoMQ(server.url) as app:
             add = define_add(app, queue)
@@ -59,7 +59,7 @@ async def test_steps_of_a_chain_are_fetched_without_a_wakeup_each(
 async def test_idle_worker_pumps_an_outbox_that_nobody_else_does(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("echomq.worker.services.workflows._BUSY_INTERVAL_MS", 10**7)
+    monkeypatch.setattr("echomq.worker.features.workflows._BUSY_INTERVAL_MS", 10**7)
     monkeypatch.setattr("echomq.worker.services.maintenance._SWEEP_INTERVAL_MS", 20)
     define_add(app, queue)
     outbox = app.ajobs(queue).keys.flow_outbox

@@ -52,14 +52,14 @@ class Kernel:
         thread.wake()
         return thread
 
-    def run(self, main: "Thread") -> None:
+    def run(self, main: "Thread", max_events: int = _MAX_EVENTS) -> None:
         """Run until a thread has ended. An exception in any thread propagates."""
-        for _ in range(_MAX_EVENTS):
+        for _ in range(max_events):
             if main.dead:
                 return
             self.now, _, callback, args = heapq.heappop(self._events)
             callback(*args)
-        raise LivelockError(f"still busy after {_MAX_EVENTS} events, at {self.now:.3f}")
+        raise LivelockError(f"still busy after {max_events} events, at {self.now:.3f}")
 
     def close(self) -> None:
         """Unwind every thread, because the garbage collector cannot free a suspended greenlet."""

@@ -2,16 +2,18 @@
 
 import hashlib
 import sys
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
+from unittest.mock import patch
 
 import hiredis
 
 from echomq.protocol.call import ErrorReply, Reply, Transition
 from echomq.protocol.scripts import Script, load_script
+from echomq.testing.server import lua
 from echomq.testing.server.commands import execute
 from echomq.testing.server.lua import get_interpreter
 from echomq.testing.server.store import Store
@@ -44,6 +46,7 @@ class Server:
         self._clients: list[Client] = []
         self._fenced = defaultdict[bytes, list[tuple[int, list[bytes]]]](list)
         self._blocked: list[Client] = []
+        self._awaited = Counter[bytes]()
         self._runnable = deque[Client]()
 
     def connect(self, name: str, send: Callable[[bytes], None]) -> Client:
@@ -52,10 +55,14 @@ class Server:
 
     def disconnect(self, client: Client) -> None:
         client.commands.clear()
-        client.blocked_on = None
-        for clients in (self._clients, self._blocked):
-            if client in clients:
-                clients.remove(client)
+        if client.blocked_on is not None:
+            self._end_wait(client)
+        if client in self._clients:
+            self._clients.remove(client)
+
+    @property
+    def connection_count(self) -> int:
+        return len(self._clients)
 
     def receive(self, client: Client, data: bytes) -> None:
         if client in self._clients:
@@ -88,11 +95,17 @@ class Server:
             replies = []
             while client.commands and client.blocked_on is None:
                 replies.append(self._respond(client, client.commands.popleft()))
-                for blocked in list(self._blocked):
-                    if popped := self._pop(blocked.blocked_on or []):
-                        self._unblock(blocked, popped)
+                self._serve_blocked()
             if data := b"".join(replies):
                 client.send(data)
+
+    def _serve_blocked(self) -> None:
+        for key in list(filter(self._store.find, self._awaited)):
+            for client in list(self._blocked):
+                if key in (client.blocked_on or ()):
+                    if not (popped := self._pop([key])):
+                        break
+                    self._unblock(client, popped)
 
     def _respond(self, client: Client, command: list[bytes]) -> bytes:
         match command:
@@ -101,6 +114,7 @@ class Server:
                     return _encode(popped)
                 client.blocked_on = keys
                 self._blocked.append(client)
+                self._awaited.update(keys)
                 self._kernel.call_at(self._kernel.now + float(timeout), self._time_out, client, keys)
                 return b""
             case [b"SUBSCRIBE" | b"UNSUBSCRIBE" as name, *channels]:
@@ -161,9 +175,13 @@ class Server:
                 return [key, execute(self._store, b"LPOP", key)]
         return None
 
-    def _unblock(self, client: Client, reply: Reply) -> None:
+    def _end_wait(self, client: Client) -> None:
+        self._awaited -= Counter(client.blocked_on)
         client.blocked_on = None
         self._blocked.remove(client)
+
+    def _unblock(self, client: Client, reply: Reply) -> None:
+        self._end_wait(client)
         self._runnable.append(client)
         client.send(_encode(reply))
 
@@ -212,3 +230,28 @@ def _encode(reply: object) -> bytes:
         return b"-%b\r\n" % reply.text.encode()
     assert reply is None, reply
     return b"_\r\n"
+
+
+class CountingServer(Server):
+    """Counts commands as a real server does, including those that scripts call.
+
+    Attributes:
+        calls: By transition or command.
+        commands: The same, plus the commands of each transition.
+    """
+
+    def __init__(self, kernel: Kernel, on_error: Callable[[str], None]) -> None:
+        super().__init__(kernel, on_error, None)
+        self.calls, self.commands = Counter[str](), Counter[str]()
+
+    def _respond(self, client: Client, command: list[bytes]) -> bytes:
+        name = _script_names().get(command[1], "script") if command[0] == b"EVALSHA" else command[0].decode()
+        self.calls[name] += 1
+        self.commands[name] += 1
+
+        def count(store: Store, *words: bytes) -> Reply:
+            self.commands[name] += 1
+            return execute(store, *words)
+
+        with patch.object(lua, "execute", count):
+            return super()._respond(client, command)

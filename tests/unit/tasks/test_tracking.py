@@ -20,7 +20,7 @@ from echomq.errors import (
 )
 from echomq.testing import MemoryApp, memory_app
 from echomq.worker import WorkerStats
-from echomq.worker.services.notices import NoticeReader
+from echomq.worker.features.notices import NoticeReader
 from echomq.worker.services.scheduler import Scheduler
 from echomq.workflows import chain
 from tests.support.tracking import Tracking

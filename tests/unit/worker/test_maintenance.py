@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from functools import partial
 from types import SimpleNamespace
 from typing import cast
 
@@ -16,9 +17,11 @@ from echomq.protocol import LanesIndexed, PromotedMany, Purged, Reaped
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.worker.features.cleanup import Cleanup, LaneReconciler
 from echomq.worker.options import WorkerOptions
-from echomq.worker.service import BatchResult, OutageLogger
-from echomq.worker.services.maintenance import LaneReconciler, Maintenance, RecoveryWindow
+from echomq.worker.service import BatchResult, OutageLogger, PeriodicService
+from echomq.worker.services.leadership import Leadership
+from echomq.worker.services.maintenance import Maintenance, RecoveryWindow
 from echomq.worker.services.scheduler import Scheduler
 from echomq.worker.stats import FetchStatus, WorkerStats
 from tests.support.fakes import FakeClock, FixedRandom
@@ -41,14 +44,15 @@ class FakeQueue:
         self.sweeps: list[int] = []
         self.fires: list[BatchResult] = []
         self.calls: list[tuple[object, ...]] = []
-        self.features = ["schedules"]
+        self.features = ["schedules", "dead"]
+        self.due = dict.fromkeys(["leases", "delayed", "schedules"], 0)
         self.recounts = 0
 
     async def run(self, call: Call[object]) -> object:
         """Stand in for the session's connector."""
         self.recounts += call.transition.name == "recount_lanes"
         replies = {"list_features": self.features, "recount_lanes": (), "index_lanes": LanesIndexed(0, None)}
-        return replies[call.transition.name]
+        return {**replies, "find_due": self.due}[call.transition.name]
 
     async def reap(self, *, limit: int, max_attempts: int, max_crashes: int) -> Reaped:
         self.calls.append(("reap", limit, max_attempts))
@@ -90,27 +94,31 @@ class MaintenanceHarness:
         self.has_grace = False
         self.clock = FakeClock()
         self.outage = OutageLogger(FakeClock())
-        intervals = dict.fromkeys(["reap_interval", "promote_interval", "schedule_interval", "purge_interval"], 3600)
+        settings = WorkerOptions(**{"maintenance_interval": 3600, "purge_interval": 3600, **options})  # type: ignore[arg-type]
+        session = cast("Session", SimpleNamespace(aio=self.queue))
+        shared = cast("AsyncJobs", self.queue), session, settings, self.stats
+        periodic = partial(PeriodicService, queue="q", stats=self.stats, rng=FixedRandom(0.0), outage=self.outage)
+        leadership = Leadership(session, None, "group", shard_count=1, lease_ms=LEASE_MS)
+        cleanup = Cleanup(*shared, periodic=periodic, leadership=leadership)
         self.maintenance = Maintenance(
-            cast("AsyncJobs", self.queue),
-            cast("Session", SimpleNamespace(aio=self.queue)),
-            WorkerOptions(**{**intervals, **options}),  # type: ignore[arg-type]
-            self.stats,
-            rng=FixedRandom(0.0),
+            *shared,
+            periodic=periodic,
+            leadership=leadership,
             fetch=self.fetch,
             recovery=RecoveryWindow(LEASE_MS, self.clock, is_enabled=lambda: self.has_grace),
             scheduler=cast("Scheduler", self.queue),
-            outage=self.outage,
+            features=[cleanup],
         )
+        self.services = [*self.maintenance.services, *cleanup.services]
 
     def start(self) -> None:
-        for service in self.maintenance.services:
+        for service in self.services:
             service.start()
 
     async def stop(self) -> None:
-        for service in self.maintenance.services:
+        for service in self.services:
             service.stop()
-        for service in self.maintenance.services:
+        for service in self.services:
             assert await service.join(timeout_ms=60_000)
 
 
@@ -148,7 +156,7 @@ async def test_fetches_show_that_there_was_no_outage() -> None:
     harness.has_grace = True
     harness.queue.reaps = [Reaped((make_job_id(1),), (), (), more=False)]
     for _ in range(5):
-        harness.maintenance.record_contact()
+        harness.maintenance.record_fetch()
         harness.clock.now_ms += LEASE_MS // 4
     assert await harness.maintenance.catch_up()
 
@@ -172,12 +180,12 @@ async def test_promotes_until_nothing_is_due() -> None:
 
 
 async def test_idle_worker_suspends_reap_and_promote_but_not_purge() -> None:
-    harness = MaintenanceHarness(reap_interval=0.001, promote_interval=0.001, purge_interval=0.001, purge_dead_after=60)
+    harness = MaintenanceHarness(maintenance_interval=0.001, purge_interval=0.001, purge_dead_after=60)
     harness.fetch.is_idle = True
+    harness.queue.features = ["dead"]
     harness.start()
-    await wait_until(lambda: harness.queue.calls.count(("purge", 60_000, 100, None)) == 3)
-    assert {call[0] for call in harness.queue.calls} == {"purge", "fire"}
-    assert harness.queue.calls.count(("fire",)) == 1
+    await wait_until(lambda: harness.queue.calls.count(("purge", 60_000, 100, None)) >= 3)
+    assert {call[0] for call in harness.queue.calls} == {"purge"}
     harness.fetch.is_idle = False
     await wait_until(lambda: {call[0] for call in harness.queue.calls} == {"purge", "reap", "promote", "fire"})
     await harness.stop()
@@ -196,7 +204,7 @@ async def test_trigger_runs_suspended_services() -> None:
 
 async def test_idle_worker_sweeps_the_features_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
     time = ManualLoopTime(monkeypatch)
-    harness = MaintenanceHarness(schedule_interval=1, purge_dead_after=None)
+    harness = MaintenanceHarness(maintenance_interval=1, purge_dead_after=None)
     queue, harness.fetch.is_idle = harness.queue, True
     harness.start()
     await time.advance(0)
@@ -213,7 +221,7 @@ async def test_idle_worker_sweeps_the_features_in_use(monkeypatch: pytest.Monkey
 
 async def test_busy_worker_fires_at_reported_due_time(monkeypatch: pytest.MonkeyPatch) -> None:
     time = ManualLoopTime(monkeypatch)
-    harness = MaintenanceHarness(schedule_interval=1)
+    harness = MaintenanceHarness(maintenance_interval=1)
     harness.queue.features = []
     harness.queue.fires = [
         BatchResult(moved=True, more=False, next_ms=120),
@@ -223,9 +231,9 @@ async def test_busy_worker_fires_at_reported_due_time(monkeypatch: pytest.Monkey
     await time.advance(0)
     await time.advance(119)
     assert harness.queue.calls.count(("fire",)) == 1
-    await time.advance(2)
+    await time.advance(4)
     assert harness.queue.calls.count(("fire",)) == 2
-    await time.advance(999)
+    await time.advance(876)
     assert harness.queue.calls.count(("fire",)) == 2
     await time.advance(2)
     assert harness.queue.calls.count(("fire",)) == 3, "another client may have registered an earlier schedule"
@@ -271,7 +279,7 @@ async def test_unique_keys_are_swept_until_a_batch_is_short() -> None:
 
 async def test_purge_can_be_disabled_and_resumes_from_cursor() -> None:
     harness = MaintenanceHarness(purge_dead_after=None)
-    names = [service.name for service in harness.maintenance.services]
+    names = [service.name for service in harness.services]
     assert "purge" not in names
     harness = MaintenanceHarness(purge_dead_after=60, maintenance_batch_size=5)
     harness.queue.purges = [Purged(5, make_job_id(8)), Purged(1, None)]
@@ -335,7 +343,7 @@ async def test_retries_stay_frequent_during_an_outage(monkeypatch: pytest.Monkey
         return 0
 
     monkeypatch.setattr("echomq.worker.service.backoff_delay_ms", no_wait)
-    harness = MaintenanceHarness(reap_interval=0.001)
+    harness = MaintenanceHarness(maintenance_interval=0.001)
     harness.queue.reap_error = DisconnectedError("not connected")
     harness.start()
     await wait_until(lambda: len(waits_ms) >= 10)
@@ -353,7 +361,7 @@ async def test_persistent_error_is_throttled_and_does_not_block_other_services(
         return 0
 
     monkeypatch.setattr("echomq.worker.service.backoff_delay_ms", no_wait)
-    harness = MaintenanceHarness(reap_interval=0.001)
+    harness = MaintenanceHarness(maintenance_interval=0.001)
     harness.queue.reap_error = WrongTypeError("WRONGTYPE corrupt", operation="reap of q")
     harness.queue.promotes = [PromotedMany(1, more=True)] * 50
     with caplog.at_level(logging.WARNING, "echomq.worker"):

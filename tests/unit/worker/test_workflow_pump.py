@@ -1,12 +1,13 @@
 """Tests for when a worker checks a queue's workflows."""
 
+from functools import partial
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from echomq.protocol.keys import QueueKeys
-from echomq.worker.options import WorkerOptions
-from echomq.worker.services.workflows import WorkflowPump
+from echomq.worker.features.workflows import WorkflowPump
+from echomq.worker.service import PeriodicService
 from echomq.worker.stats import FetchStatus, WorkerStats
 from tests.support.fakes import FixedRandom
 from tests.unit.worker.helpers import ManualLoopTime
@@ -18,15 +19,19 @@ async def test_checks_end_with_the_last_job(has_backlog: bool, monkeypatch: pyte
     workflows = Mock(keys=QueueKeys("q"), pump=AsyncMock(return_value=0), sweep=AsyncMock(return_value=0))
     # The fetch that claimed the job is the latest one until the next poll.
     fetch = FetchStatus(is_idle=not has_backlog, is_queue_empty=False, has_backlog=has_backlog)
-    pump = WorkflowPump(workflows, WorkerOptions(), WorkerStats(), fetch, (), rng=FixedRandom(0.5), outage=Mock())
+    periodic = partial(PeriodicService, queue="q", stats=WorkerStats(), rng=FixedRandom(0.5), outage=Mock())
+    pump = WorkflowPump(workflows, fetch, periodic, Mock(gap_ms=lambda _: 0), 2_000)
     for service in pump.services:
         service.start()
     await time.advance(0)
     workflows.reset_mock()
 
-    pump.record_acks(has_steps=False)
+    pump.acks_flushed([])
     for _ in range(5):
         await time.advance(1_001)
-    await pump.close(timeout_ms=60_000)
+    assert (workflows.pump.await_count, workflows.sweep.await_count) == (1, 0)
 
-    assert (workflows.pump.await_count, workflows.sweep.await_count) == ((5, 5) if has_backlog else (1, 0))
+    pump.work_due("workflows", 0)
+    await time.advance(0)
+    await pump.close(timeout_ms=60_000)
+    assert (workflows.pump.await_count, workflows.sweep.await_count) == (2, 1)

@@ -224,7 +224,7 @@ async def serve(config: DemoWorkerConfig, commands: IO[bytes], handler: DigestHa
         poll_interval=0.1,
         result_ttl=600,
         max_crashes=10,  # Leases this short can also expire on an overloaded machine.
-        reap_interval=0.25,
+        maintenance_interval=0.25,
         shutdown_timeout=5,
     )
     async with EchoMQ(config.url) as app:

@@ -344,7 +344,7 @@ class SyncClients:
     def register_schedule(self, message: Message[Any], schedule: NewSchedule) -> ScheduleRegistered | Deferred:
         """Implement `EchoMQ.schedule`."""
         queue = message.definition.queue
-        if self._backend.middleware.outbox_databases:
+        if self._settings.middleware.outbox_databases:
             message.definition.check_beside_outbox()
         self.references.check([message.definition])
         check_size("payload", schedule.payload, self._settings.max_payload_bytes)

@@ -13,7 +13,7 @@ There are two ways to wait:
 import asyncio
 import math
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from typing import Final, Protocol, TypeVar
 
@@ -52,7 +52,12 @@ _REDIRECT_PAUSE_S: Final = 0.2
 
 
 class LongPollConnection:
-    """Waits for wake-up tokens, for one task at a time. Connects lazily and reconnects."""
+    """Waits for wake-up tokens, for one task at a time. Connects lazily and reconnects.
+
+    Attributes:
+        token_key: The list that the latest token came from.
+        disconnects: How often the connection was lost, and possibly a token with it.
+    """
 
     def __init__(
         self,
@@ -63,7 +68,11 @@ class LongPollConnection:
         on_close: "Callable[[LongPollConnection], None]",
         commands: CommandRunner,
     ) -> None:
-        self._key = key
+        self.token_key = key
+        self.disconnects = 0
+        self._keys: tuple[bytes, ...] = (key,)
+        self._blpop_keys: tuple[bytes, ...] = ()
+        self._blpop_ended: asyncio.Future[Reply] | None = None
         self._interrupt_key = b"%b:%b" % (key, SYSTEM_RANDOM.token_hex(8).encode())
         self._commands = commands
         self._blocked_call: tuple[AsyncConnection, asyncio.Future[Reply]] | None = None
@@ -85,6 +94,15 @@ class LongPollConnection:
     def set_token_callback(self, callback: Callable[[], None]) -> None:
         """Set the callback that runs when a wake-up token is buffered."""
         self._on_token = callback
+
+    def watch(self, keys: Collection[bytes]) -> None:
+        """Make `park` wait on these lists, which must be on one standalone server. Not for use with `run_blocking`.
+
+        An outstanding BLPOP is replaced if it lacks one of them, but may still return a token from any other.
+        """
+        self._keys = tuple(keys)
+        if self._interrupt_task is None and self._lacks_keys():
+            self._interrupt_task = asyncio.ensure_future(self._replace_blpop())
 
     def take_token(self) -> bytes | None:
         """Remove and return the buffered wake-up token, if any."""
@@ -226,19 +244,28 @@ class LongPollConnection:
                 await asyncio.sleep(_REDIRECT_PAUSE_S)
                 return
 
+    def _lacks_keys(self) -> bool:
+        return self._blpop_connection is not None and not self._is_closed and not {*self._keys} <= {*self._blpop_keys}
+
+    async def _replace_blpop(self) -> None:
+        while self._blpop_connection is not None and self._lacks_keys():
+            self._blpop_ended = self._node.loop.create_future()
+            await _interrupt_call(self._blpop_connection, self._blpop_ended, self._end_blpop)
+        self._interrupt_task = None
+
     def _send_blpop(self, connection: AsyncConnection, wait_ms: int, deadline_s: float) -> None:
-        command = pack((b"BLPOP", self._key, self._interrupt_key, b"%d.%03d" % divmod(wait_ms, 1000)))
+        self._blpop_keys = self._keys
+        command = pack((b"BLPOP", *self._keys, self._interrupt_key, b"%d.%03d" % divmod(wait_ms, 1000)))
         connection.send_command(command, deadline=deadline_s, callback=self._handle_blpop_reply)
         self._blpop_connection, self._blpop_deadline_s, self._is_redirected = connection, deadline_s, False
 
     def _handle_blpop_reply(self, reply: Reply) -> None:
-        self._blpop_connection = None
-        self._changed.set()
+        self._forget_blpop()
         match reply:
             case [self._interrupt_key, _]:
                 pass
-            case [_, token] if isinstance(token, bytes):
-                self._token = token
+            case [bytes(key), bytes(token)]:
+                self.token_key, self._token = key, token
                 if self._timeout is None and self._on_token is not None:
                     self._on_token()
             case None | ErrorReply(code="UNBLOCKED"):
@@ -246,7 +273,7 @@ class LongPollConnection:
             case ErrorReply(code=code) if code in CLUSTER_CODES:
                 self._is_redirected = True
             case _:
-                self._error = _reply_error(command_call((b"BLPOP", self._key)), reply)
+                self._error = _reply_error(command_call((b"BLPOP", self.token_key)), reply)
 
     async def _end_blpop(self) -> bool:
         """Return whether the BLPOP was blocked. Both commands go in one write, so that the list is not left behind."""
@@ -255,7 +282,13 @@ class LongPollConnection:
         return deleted == 0
 
     def _handle_disconnect(self) -> None:
-        self._blpop_connection = None
+        self.disconnects += 1
+        self._forget_blpop()
+
+    def _forget_blpop(self) -> None:
+        if self._blpop_ended is not None:
+            self._blpop_ended.set_result(None)
+        self._blpop_connection = self._blpop_ended = None
         self._changed.set()
 
     def _check_open(self) -> None:

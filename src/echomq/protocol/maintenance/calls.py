@@ -15,14 +15,16 @@ from echomq.protocol.decoding import (
     decode_text,
 )
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import LaneName, QueueKeys, check_lane
+from echomq.protocol.keys import LaneName, QueueKeys, check_lane, shared_key
 from echomq.protocol.maintenance.records import LanesIndexed, MiscountedLane, PromotedMany, Purged, Reaped, Repaired
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import check_cursor, check_limit
 
 __all__ = [
+    "FIND_DUE",
     "GREAP_GROUP",
     "INDEX_LANES",
+    "LEAD_SWEEPS",
     "LIST_FEATURES",
     "PROMOTE",
     "PURGE",
@@ -30,8 +32,10 @@ __all__ = [
     "RECOUNT_LANES",
     "REPAIR",
     "SWEEP_EXPIRED",
+    "find_due",
     "greap_group",
     "index_lanes",
+    "lead_sweeps",
     "list_features",
     "promote",
     "purge",
@@ -258,3 +262,26 @@ SWEEP_EXPIRED = Transition(name="sweep_expired", keys=("base",), args=("limit",)
 def sweep_expired(keys: QueueKeys, *, limit: int = 100) -> Call[int]:
     """Delete up to `limit` keys whose time in `expiries` has passed, and return their number. Safe to retry."""
     return SWEEP_EXPIRED.for_queue(keys, (check_limit(limit),), decode_count_reply)
+
+
+FIND_DUE = Transition(name="find_due", keys=("base",), args=(), idempotent=True)
+
+
+def find_due(keys: QueueKeys) -> Call[dict[str, int]]:
+    """Return the milliseconds until `leases`, `delayed`, `schedules` and `workflows` need maintenance. Read-only."""
+    return FIND_DUE.for_queue(keys, (), _decode_due)
+
+
+def _decode_due(reply: Reply) -> dict[str, int]:
+    if not isinstance(reply, list) or len(reply) % 2:
+        raise MalformedReplyError
+    return dict(zip(map(decode_text, reply[::2]), map(decode_count_reply, reply[1::2]), strict=True))
+
+
+LEAD_SWEEPS = Transition(name="lead_sweeps", keys=("leader",), args=("id", "ttl_ms"), idempotent=True)
+
+
+def lead_sweeps(namespace: str | None, group: str, worker_id: str, *, ttl_ms: int) -> Call[int]:
+    """Return 1 if this worker leads its group for `ttl_ms`, and otherwise 0. Safe to retry."""
+    args = worker_id.encode(), check_number("ttl_ms", ttl_ms, maximum=3_600_000)
+    return Call(LEAD_SWEEPS, (shared_key("election", namespace, f"sweeps.{group}"),), args, decode_count_reply, group)

@@ -3,18 +3,20 @@
 -- Keys:
 --   base  the queue's key prefix
 -- Reply:
---   `[name, ...]`: any of "expiries", "gates", "lanes", "moves", "schedules", "tags" and "workflows", which includes the flow outbox
+--   `[name, ...]`: any of "dead", "expiries", "gates", "lanes", "moves", "schedules", "tags", "unique" and "workflows", which includes the flow outbox
 --
 -- For a queue that uses none of them, this replaces the checks with one command.
 
 local base = base_key
 local FEATURES = {
+  dead = { base .. 'dead' },
   expiries = { base .. 'expiries' },
   gates = { base .. 'gates', base .. 'gate_rules' },
   lanes = { base .. 'gactive', base .. 'lanes', base .. 'ring', base .. 'glimit', base .. 'paused' },
   moves = { base .. 'moves' },
   schedules = { base .. 'schedules', base .. 'repeat' },
   tags = { base .. 'tags:due', base .. 'tags:done' },
+  unique = { base .. 'unique' },
   workflows = { base .. 'flow:outbox', base .. 'workflows:busy', base .. 'workflows:targets', base .. 'workflows:due' },
 }
 local all_keys, names = {}, {}
@@ -23,9 +25,9 @@ for _, keys in pairs(FEATURES) do
     all_keys[#all_keys + 1] = key
   end
 end
-if redis.call('EXISTS', unpack(all_keys)) > 0 then
-  for _, name in ipairs({ 'expiries', 'gates', 'lanes', 'moves', 'schedules', 'tags', 'workflows' }) do
-    names[#names + 1] = redis.call('EXISTS', unpack(FEATURES[name])) > 0 and name or nil
-  end
+local unread_keys = redis.call('EXISTS', unpack(all_keys))
+for _, name in ipairs({ 'dead', 'expiries', 'lanes', 'schedules', 'unique', 'gates', 'workflows', 'tags', 'moves' }) do
+  local count = unread_keys > 0 and redis.call('EXISTS', unpack(FEATURES[name])) or 0
+  unread_keys, names[#names + 1] = unread_keys - count, count > 0 and name or nil
 end
 return names

@@ -36,24 +36,38 @@ local function merge(first, second)
   return table.concat(columns, ' ')
 end
 
-local function add_records(key, size)
-  local names = size - call('HEXISTS', key, '*')
-  for i = more_args_at, #ARGV, 2 do
-    local task = ARGV[i]
-    local stored = call('HGET', key, task)
-    if not stored and task ~= '*' then
-      if names < 200 then
-        names = names + 1
-      else
-        task, stored = '(other)', call('HGET', key, '(other)')
-      end
-    end
-    call('HSET', key, task, merge(ARGV[i + 1], stored or ''))
-  end
-  call('PEXPIRE', key, '90000000')
+local tasks = { '*', '(other)' }
+for i = more_args_at, #ARGV, 2 do
+  tasks[#tasks + 1] = ARGV[i]
 end
 
-local minute_size, hour_size = call('HLEN', minute_key), call('HLEN', hour_key)
-add_records(minute_key, minute_size)
-add_records(hour_key, hour_size)
+-- Return the fields and values to write.
+local function plan_records(key)
+  local stored, fields, names = {}, {}, nil
+  for i, record in ipairs(call('HMGET', key, unpack(tasks))) do
+    stored[tasks[i]] = record
+  end
+  local has_total = stored['*']
+  for i = more_args_at, #ARGV, 2 do
+    local task = ARGV[i]
+    if not stored[task] and task ~= '*' then
+      names = (names or call('HLEN', key) - (has_total and 1 or 0)) + 1
+      task = names <= 200 and task or '(other)'
+    end
+    stored[task] = merge(ARGV[i + 1], stored[task] or '')
+    fields[#fields + 1], fields[#fields + 2] = task, stored[task]
+  end
+  return fields
+end
+
+local function write(key, fields)
+  if count > 0 then
+    call('HSET', key, unpack(fields))
+    call('PEXPIRE', key, '90000000')
+  end
+end
+
+local minute_fields, hour_fields = plan_records(minute_key), plan_records(hour_key)
+write(minute_key, minute_fields)
+write(hour_key, hour_fields)
 return count

@@ -14,10 +14,11 @@
 if #ARGV - more_args_at >= 1000 then
   return redis.error_reply('ERR register_queues takes at most 1000 names')
 end
-local now, added = now_ms(), 0
+local now, entries = now_ms(), {}
 for i = more_args_at, #ARGV do
-  added = added + redis.call('ZADD', queues_key, now, ARGV[i])
+  entries[#entries + 1], entries[#entries + 2] = now, ARGV[i]
 end
+local added = entries[1] and redis.call('ZADD', queues_key, unpack(entries)) or 0
 if added > 0 then
   trim_lowest(queues_key, 10000)
 end

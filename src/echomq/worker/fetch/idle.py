@@ -26,6 +26,7 @@ from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.fetch.batching import Capacity
+from echomq.worker.fetch.wakeups import QueueWakeups, SharedWakeups
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.stats import WorkerStats
 
@@ -44,7 +45,7 @@ def parse_wakeup_count(token: bytes) -> int:
 
 
 class IdleWaiter:
-    """Owns the blocking connection of one queue and opens it on first use. Only one task may wait at a time.
+    """Opens a queue's blocking connection, or its part of one, on first use. Only one task may wait at a time.
 
     If the connection fails, `park` degrades to a sleep, so the worker still finds jobs by polling.
 
@@ -55,13 +56,15 @@ class IdleWaiter:
         has_waited: Whether this worker has ever blocked on the server.
     """
 
-    def __init__(self, keys: QueueKeys, session: Session, stats: WorkerStats, capacity: Capacity) -> None:
+    def __init__(
+        self, keys: QueueKeys, connections: Session | SharedWakeups, stats: WorkerStats, capacity: Capacity
+    ) -> None:
         self._keys = keys
         self._queue = describe_shard(keys)
-        self._session = session
+        self._connections = connections
         self._stats = stats
         self._capacity = capacity
-        self._connection: LongPollConnection | None = None
+        self._connection: LongPollConnection | QueueWakeups | None = None
         self._interrupted = asyncio.Event()
         self._log_throttle = LogThrottle()
         self.has_waited = False
@@ -80,6 +83,7 @@ class IdleWaiter:
         """Wait for a connection and return whether `long_poll` may be called. If not, the caller must `park`."""
         try:
             connection = await self._open()
+            assert not isinstance(connection, QueueWakeups)
             if self._interrupted.is_set() or not await connection.wait_until_ready(timeout_ms):
                 return False
         except EchoMQError:
@@ -99,7 +103,7 @@ class IdleWaiter:
             ServerError: The server rejected the fetch.
         """
         connection = self._connection
-        assert connection is not None
+        assert not isinstance(connection, QueueWakeups | None)
         self.has_waited = True
         try:
             result = await connection.run_blocking(call, block_ms)
@@ -128,9 +132,9 @@ class IdleWaiter:
         connection, self._connection = self._connection, None
         return b"" if connection is None else self._consume(await connection.close())
 
-    async def _open(self) -> LongPollConnection:
+    async def _open(self) -> LongPollConnection | QueueWakeups:
         if self._connection is None:
-            self._connection = await self._session.create_long_poll(self._keys)
+            self._connection = await self._connections.create_long_poll(self._keys)
             self._connection.set_token_callback(self._capacity.notify)
         return self._connection
 

@@ -45,11 +45,9 @@ __all__ = [
 MAX_QUEUES: Final = 64
 MAX_QUEUE_WEIGHT: Final = 1_000
 MAX_WORKER_SHARDS: Final = 512
-"""The limit on the shards of all queues together. An idle worker has a connection for each."""
+"""The limit on the shards of all queues together. In a cluster, an idle worker has a connection for each."""
 
 _TURN_MS: Final = 20
-# A reply with fewer jobs than requested reports the next due time, so asking for two saves a fetch after a single job.
-_SHARED_LONG_POLL_SIZE: Final = 2
 
 
 def check_weights(weights: Mapping[str, int]) -> dict[str, int]:
@@ -105,7 +103,6 @@ class SlotPool:
         self._waiting = 0
         self.concurrency = concurrency
         self.running = 0
-        self.long_poll_slots = 0  # how many slots have to be free for the consumers to long poll
 
     @property
     def free(self) -> int:
@@ -267,10 +264,6 @@ class SlotAllocation(ABC):
         """Like `free`, but regardless of whose turn it is."""
         return self.free()
 
-    def max_long_poll_size(self) -> int:
-        """Return how many jobs a long poll may request, or 0 if other consumers are likely to need the slots."""
-        return MAX_BATCH_SIZE
-
     def is_full(self) -> bool:
         """Return whether a claimed job would have no slot, because the queue has no share and all slots are taken."""
         return False
@@ -283,7 +276,7 @@ class SlotAllocation(ABC):
         """Request a turn to fetch. Does not wait for it. Idempotent."""
 
     def is_waiting_for_turn(self) -> bool:
-        """Return whether slots are free, but another shard of the queue gets to fetch first."""
+        """Return whether slots are free, but another queue or shard gets to fetch first."""
         return False
 
     @abstractmethod
@@ -382,7 +375,6 @@ class SharedSlots(SlotAllocation):
         self._pool = pool
         self.prefetch = pool.prefetch
         self._queue = queue
-        pool.long_poll_slots += 1
 
     def free(self) -> int:
         """Return the queue's current fetch limit."""
@@ -392,11 +384,9 @@ class SharedSlots(SlotAllocation):
         """Return whether the queue's share includes prefetched jobs."""
         return self._pool.is_prefetching(self._queue)
 
-    def max_long_poll_size(self) -> int:
-        """Allow a small long poll while every consumer could have a slot and none is working off a backlog."""
-        pool = self._pool
-        is_contended = pool.concurrency - pool.running < pool.long_poll_slots or (pool.running and pool.shares())
-        return 0 if is_contended else _SHARED_LONG_POLL_SIZE
+    def is_waiting_for_turn(self) -> bool:
+        """Return whether the free slots are reserved for another queue's fetch, which may not need them."""
+        return self._pool.free <= 0 < self._pool.concurrency - self._pool.running
 
     def is_full(self) -> bool:
         """Return whether the pool is full and the queue is not backlogged."""
@@ -478,7 +468,6 @@ class ShardSlots(SharedSlots):
         super().__init__(pool, queue)
         self._rotation = rotation
         self._shard = shard
-        pool.long_poll_slots += _SHARED_LONG_POLL_SIZE - 1  # A bulk enqueue fills the long polls of all shards at once.
 
     def free(self) -> int:
         """Return the queue's share during this shard's turn, and otherwise 0."""

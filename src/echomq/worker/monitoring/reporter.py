@@ -56,6 +56,7 @@ T = TypeVar("T")
 _MISSED_REPORTS: Final = 10
 _INTERVALS_PER_REGISTRATION: Final = 10
 _INTERVALS_PER_UNCHANGED_REPORT: Final = 4
+_SERIES_PER_INTERVAL: Final = 4
 _MAX_REPORTED_JOBS: Final = 100
 _STOP_TIMEOUT_MS: Final = 1_000
 
@@ -237,19 +238,30 @@ class StatusReporter(Reporter):
 
 
 class SeriesWriter(Reporter):
-    """Adds what one queue's metrics have gained to the series, which shard 0 holds."""
+    """Adds what one queue's metrics have gained to the series, which shard 0 holds.
 
-    def __init__(self, session: Session, options: WorkerOptions, keys: QueueKeys, metrics: QueueMetrics) -> None:
+    A worker with many queues writes each less often, so that its cost does not grow with their number.
+    """
+
+    def __init__(
+        self, session: Session, options: WorkerOptions, keys: QueueKeys, metrics: QueueMetrics, queue_count: int
+    ) -> None:
         super().__init__(f"series of queue {keys.queue}", session, options)
         self._keys = keys
         self._metrics = metrics
+        self._skipped_intervals = (queue_count - 1) // _SERIES_PER_INTERVAL
+        self._intervals_to_skip = 0
         self._totals = {task.task: _to_row(task) for task in metrics.snapshot()}  # From an earlier `Worker.run`.
         self._unsent: dict[str, bytes] = {}
 
     async def _send(self) -> None:
+        if self._intervals_to_skip and not self.is_stopping:
+            self._intervals_to_skip -= 1
+            return
         self._collect()
         if not self._unsent:
             return
+        self._intervals_to_skip = self._skipped_intervals
         now_ms = await self._session.server_clock.anow_ms()
         records = {**self._unsent, ALL_TASKS: encode_record(merge_records(self._unsent.values()))}
         try:

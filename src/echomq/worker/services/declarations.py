@@ -35,6 +35,7 @@ from echomq.tasks.limits import DeclaredLimits, declare_limited_task
 from echomq.tasks.periodic import PeriodicTask
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.service import BatchResult, OutageLogger, PeriodicService
+from echomq.worker.services.leadership import Leadership
 from echomq.worker.services.scheduler import ScheduleFilter
 from echomq.worker.stats import WorkerStats
 
@@ -46,6 +47,7 @@ _TTL_MS: Final = 15_000
 # A queue that is not sharded has no count to restore. But while it is unused, another process can create it
 # with shards.
 _UNSHARDED_INTERVALS: Final = 3
+_CHECKS_PER_INTERVAL: Final = 3
 
 # While a schedule is in another queue, nobody fires it between the exit of that queue's workers and the next renewal.
 _STANDBY_INTERVAL_MS: Final = 500
@@ -102,6 +104,7 @@ class Declarations:
         stats: The worker's counters.
         rng: Source of jitter.
         outage: Logs connection failures.
+        leadership: Slows down the checks of each shard while another worker makes them.
         on_mismatch: Called if the shard count of a queue turns out to differ after the block was entered. A worker that
             knows too few shards would never see the jobs in the others.
 
@@ -118,10 +121,12 @@ class Declarations:
         stats: WorkerStats,
         rng: RandomSource,
         outage: OutageLogger,
+        leadership: Leadership,
         on_mismatch: Callable[[ShardCountError], None],
     ) -> None:
         self._app = app
         self._without_limits = set() if is_raw else {*queues} - app.declared_limits.keys()
+        self._leadership = leadership
         self._on_mismatch = on_mismatch
         self._new_service = partial(PeriodicService, stats=stats, rng=rng, outage=outage)
         self._worker_id = SYSTEM_RANDOM.token_hex(8)
@@ -141,7 +146,9 @@ class Declarations:
         self._declared = sorted({*subjects, *limits}, key=lambda item: item.subject)
         self._in_effect: list[InEffect | None] = []
         if self._declared:
-            self._renewal = self._add_service("declaration renewal", self._renew, next(iter(queues)), _INTERVAL_MS)
+            self._renewal = self._add_service(
+                "declaration renewal", self._renew, next(iter(queues)), _INTERVAL_MS, is_shared=False
+            )
             self._first_renewal = self._first_rounds[0]
 
         self.filters: dict[tuple[str, int], ScheduleFilter] = {}
@@ -179,7 +186,9 @@ class Declarations:
     def _add_queue(self, queue: str, tasks: frozenset[str] | None) -> None:
         app = self._app
         count = app.shard_count(queue)
-        interval_ms = _INTERVAL_MS * (_UNSHARDED_INTERVALS if count == 1 else 1)
+        interval_ms = _INTERVAL_MS * (
+            max(_UNSHARDED_INTERVALS, self._leadership.shard_count // _CHECKS_PER_INTERVAL) if count == 1 else 1
+        )
         self._add_service("shard count check", partial(self._check_shard_count, queue), queue, interval_ms)
         for shard in range(count):
             keys = app.ajobs(queue).shard(shard).keys
@@ -192,7 +201,13 @@ class Declarations:
                 self._shard_services[queue, shard] = service
 
     def _add_service(
-        self, name: str, step: Callable[[], Awaitable[BatchResult]], queue: str, interval_ms: int
+        self,
+        name: str,
+        step: Callable[[], Awaitable[BatchResult]],
+        queue: str,
+        interval_ms: int,
+        *,
+        is_shared: bool = True,
     ) -> PeriodicService:
         first_round = asyncio.Event()
 
@@ -203,7 +218,8 @@ class Declarations:
                 first_round.set()
 
         self._first_rounds.append(first_round)
-        self._services.append(self._new_service(name, run, queue=queue, interval_ms=interval_ms))
+        gap_ms = partial(self._leadership.gap_ms, interval_ms if is_shared else 0)
+        self._services.append(self._new_service(name, run, queue=queue, interval_ms=interval_ms, min_gap_ms=gap_ms))
         return self._services[-1]
 
     # Which declarations are in effect

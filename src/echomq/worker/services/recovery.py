@@ -15,9 +15,9 @@ from echomq.worker.ack.acker import Acker, PendingAck
 from echomq.worker.attempt.outcome import AckAction, BuryAction, EndAttempt, describe_timeout
 from echomq.worker.attempt.state import Event
 from echomq.worker.execution.executor import Executor
+from echomq.worker.features.base import Feature
 from echomq.worker.job import ActiveJob, EarlierAttempts, QueueResources
 from echomq.worker.options import WorkerOptions
-from echomq.worker.services.workflows import WorkflowPump
 
 __all__ = ["JobRecovery"]
 
@@ -37,14 +37,14 @@ class JobRecovery:
         queue: QueueResources,
         executor: Executor,
         acker: Acker,
-        pump: WorkflowPump,
+        features: Sequence[Feature],
         options: WorkerOptions,
         clock: Clock,
     ) -> None:
         self._queue = queue
         self._executor = executor
         self._acker = acker
-        self._pump = pump
+        self._features = features
         self._options = options
         self._clock = clock
         self._context_vars = copy_context()
@@ -92,8 +92,8 @@ class JobRecovery:
             if isinstance(row := await jobs.get_job(job_id), StoredJob):
                 job = ActiveJob(job_id, Token(row.attempts), row.payload, row.lane, jobs.queue)
                 job.earlier, reason = EarlierAttempts(row.unstarted_claims), row.last_error or reason
-        self._pump.record_acks(has_steps=True)
-        self._queue.gates.record_dead(job_id)
+        for feature in self._features:
+            feature.job_reaped(job_id)
         job.task_name, job.max_attempts = peek_task_name(job.payload) or "", 0
         job.error = JobFailedError(str(job_id), job.task_name, reason, job.attempt)
         self._acker.recorder.record_reaped(job, BuryAction(reason))

@@ -86,10 +86,15 @@ class RetentionKeeper:
         self._written_bytes = 0
         self._check_at_bytes: float = _INDEX_AFTER_BYTES
         self._warned_at: dict[str, float] = {}
-        periodic = partial(PeriodicService, queue="*", interval_ms=_INTERVAL_MS, stats=stats, rng=rng, outage=outage)
-        self._indexer = periodic("result index", self._index, is_suspended=lambda: True)
+        periodic = partial(PeriodicService, queue="*", stats=stats, rng=rng, outage=outage)
+        self._indexer = periodic("result index", self._index)
         settled_at = SYSTEM_CLOCK.monotonic() + _FIRST_CHECK_DELAY_S
-        self._checker = periodic("retention", self._check, is_suspended=lambda: SYSTEM_CLOCK.monotonic() < settled_at)
+        self._checker = periodic(
+            "retention",
+            self._check,
+            interval_ms=_INTERVAL_MS,
+            is_suspended=lambda: SYSTEM_CLOCK.monotonic() < settled_at,
+        )
 
     @asynccontextmanager
     async def run(self) -> AsyncIterator[None]:

@@ -23,7 +23,9 @@ from echomq.protocol.call import ErrorReply
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule
 from echomq.protocol.maintenance.calls import (
+    find_due,
     index_lanes,
+    lead_sweeps,
     list_features,
     promote,
     purge,
@@ -117,6 +119,8 @@ CASES: tuple[CallCase, ...] = (
         ),
     ),
     call_case(drop_records(KEYS, "dead", keep_bytes=5), ".", (b"dead", 5, 0), ([1, 2], Dropped(1, 2))),
+    call_case(find_due(KEYS), ".", (), ([], {}), ([b"leases", 5], {"leases": 5})),
+    CallCase(lead_sweeps(None, "g", "a", ttl_ms=9), (b"{emq}:election:sweeps.g",), (b"a", 9), ((1, 1), (0, 0))),
     call_case(list_features(KEYS), ".", (), ([], ()), ([b"lanes", b"workflows"], ("lanes", "workflows"))),
     call_case(recount_lanes(KEYS, max_active=7, dry_run=True), ".", (7, b"1")),
     call_case(repair(KEYS, cursor="17", budget=5), ".", (b"17", 5)),

@@ -95,7 +95,7 @@ class FakeMaintenance:
     def trigger(self) -> None:
         self.triggers += 1
 
-    def record_contact(self) -> None: ...
+    def record_fetch(self) -> None: ...
 
 
 class FetchHarness:

@@ -1,6 +1,6 @@
 """Runs the hooks of jobs that the server creates or discards by itself. See docs/protocol/notices.md."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import Final
 
@@ -12,13 +12,17 @@ from echomq.tasks.middleware import DiscardedJob, EnqueueRequest
 from echomq.tasks.serialization.envelope import decode_envelope, peek_task_name, replace_headers
 from echomq.tasks.serialization.values import decode_stored_arguments
 from echomq.worker.execution.hooks import OutcomeHooks
+from echomq.worker.features.base import Feature
 from echomq.worker.job import QueueResources
 from echomq.worker.log import LOG
-from echomq.worker.service import BatchResult
+from echomq.worker.service import BatchResult, ServiceFactory
+from echomq.worker.services.leadership import Leadership
+from echomq.worker.stats import FetchStatus
 
-__all__ = ["NoticeReader"]
+__all__ = ["NoticeReader", "NoticeService"]
 
 _BATCH_SIZE: Final = 100
+_INTERVAL_MS: Final = 1_000
 
 
 class NoticeReader:
@@ -103,3 +107,44 @@ class NoticeReader:
             if request.headers != (envelope.headers or {}):
                 jobs.update_data(row.job_id, replace_headers(row.payload, check_headers(request.headers), encoding))
             jobs.promote_now(row.job_id)
+
+
+class NoticeService(Feature):
+    """Runs a `NoticeReader` that is enabled."""
+
+    def __init__(
+        self,
+        reader: NoticeReader,
+        fetch: FetchStatus,
+        periodic: ServiceFactory,
+        leadership: Leadership,
+        poll_interval_ms: int,
+    ) -> None:
+        self._reader = reader
+        interval_ms = min(_INTERVAL_MS, poll_interval_ms)
+        self._service = periodic(
+            "notices",
+            reader.step,
+            interval_ms=interval_ms,
+            is_suspended=lambda: fetch.tracks_due_times and not reader.expects_notices,
+            min_gap_ms=partial(leadership.gap_ms, interval_ms),
+        )
+        self._service.trigger()
+        self.services = [self._service]
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether notices are likely to be waiting."""
+        return self._reader.is_busy
+
+    def sweep(self, in_use: Collection[str]) -> None:
+        """Renew the subscriptions."""
+        self._service.trigger()
+
+    async def fire(self, fire: Callable[[], Awaitable[BatchResult]]) -> BatchResult:
+        """Pass the jobs of schedules through the hooks."""
+        return await self._reader.fire(fire, self._service.trigger)
+
+    def stop(self) -> None:
+        """Leave further notices to other workers."""
+        self._service.stop()

@@ -1,25 +1,28 @@
 """Keeps the workflows and flows of one queue or shard moving.
 
 A finished step only leaves an entry in its queue's outbox. The steps that follow are enqueued when a client pumps that
-outbox, so a worker pumps as soon as it has acknowledged a step. It also pumps periodically, which covers the children
-of flows, jobs that were deleted, and workers that died between the two calls. In an idle worker, that is
-left to the sweep of `Maintenance`.
+outbox, so a worker pumps as soon as it has acknowledged a step. It also pumps within a second of any other job, which
+may be the child of a flow. Jobs that were deleted, and workers that died between the two calls, are found by the checks
+and sweeps of `Maintenance`.
 """
 
 import asyncio
 import contextlib
-from collections.abc import Sized
+from collections.abc import Collection, Sequence
 from functools import partial
 from math import inf
 from typing import Final
 
-from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.errors import EchoMQError
-from echomq.worker.log import describe_shard
-from echomq.worker.options import WorkerOptions
-from echomq.worker.service import BatchResult, OutageLogger, PeriodicService
-from echomq.worker.stats import FetchStatus, WorkerStats
+from echomq.protocol import Completion
+from echomq.protocol.ids import JobId
+from echomq.worker.ack.acker import PendingAck, involves_workflow
+from echomq.worker.features.base import Feature
+from echomq.worker.service import BatchResult, ServiceFactory
+from echomq.worker.services.leadership import Leadership
+from echomq.worker.stats import FetchStatus
 
 __all__ = ["WorkflowPump"]
 
@@ -27,32 +30,19 @@ _BUSY_INTERVAL_MS: Final = 1_000
 _BACKLOG_DELAY_S: Final = 0.05
 """While jobs are waiting anyway, outcomes are collected for this long, so that one pump delivers many."""
 _ACTIVITY_WINDOW_S: Final = 60
-"""For this long after it has advanced a workflow, an idle worker checks as often as a busy one."""
+"""For this long after it has advanced a workflow, a worker pumps periodically."""
 
 
-class WorkflowPump:
-    """The services that pump and sweep one shard. The caller starts the `services` and calls `close`.
-
-    Args:
-        workflows: The client for the shard.
-        options: The worker's options.
-        stats: The worker's counters.
-        fetch: The status of the queue's fetcher.
-        running: The queue's running jobs.
-        rng: Source of jitter.
-        outage: Logs connection failures.
-    """
+class WorkflowPump(Feature):
+    """Pumps and sweeps the workflows of one shard."""
 
     def __init__(
         self,
         workflows: AsyncWorkflows,
-        options: WorkerOptions,
-        stats: WorkerStats,
         fetch: FetchStatus,
-        running: Sized,
-        *,
-        rng: RandomSource,
-        outage: OutageLogger,
+        periodic: ServiceFactory,
+        leadership: Leadership,
+        poll_interval_ms: int,
     ) -> None:
         self._workflows = workflows
         self._fetch = fetch
@@ -64,18 +54,21 @@ class WorkflowPump:
         self._active_until = -inf
 
         def is_quiet() -> bool:
-            return not (fetch.has_backlog or running) and SYSTEM_CLOCK.monotonic() > self._active_until
+            return SYSTEM_CLOCK.monotonic() > self._active_until
 
-        periodic = partial(
-            PeriodicService,
-            queue=describe_shard(workflows.keys),
-            stats=stats,
-            rng=rng,
-            outage=outage,
-            interval_ms=min(_BUSY_INTERVAL_MS, options.poll_interval_ms),
+        interval_ms = min(_BUSY_INTERVAL_MS, poll_interval_ms)
+        gap_ms = partial(leadership.gap_ms, interval_ms)
+        self._pump_service = periodic(
+            "pump",
+            self._pump,
+            interval_ms=interval_ms,
+            is_suspended=lambda: is_quiet() and not self._is_due,
+            min_gap_ms=lambda: 0 if self._is_due else gap_ms(),
         )
-        self._pump_service = periodic("pump", self._pump, is_suspended=lambda: is_quiet() and not self._is_due)
-        self.services = [self._pump_service, periodic("workflow sweep", self._sweep, is_suspended=is_quiet)]
+        sweeper = periodic(
+            "workflow sweep", self._sweep, interval_ms=interval_ms, is_suspended=is_quiet, min_gap_ms=gap_ms
+        )
+        self.services = [self._pump_service, sweeper]
         for service in self.services:
             service.trigger()
 
@@ -84,13 +77,34 @@ class WorkflowPump:
         """Whether a pump that may enqueue jobs is due or in progress."""
         return self._is_due or self._is_pumping
 
-    def pipeline_behind_ack(self) -> None:
-        """Pump without waiting for the reply to the ack that is being sent. This saves chains a round trip."""
-        if not self._fetch.has_backlog:
+    def sweep(self, in_use: Collection[str]) -> None:
+        """Pump and sweep if the shard has workflows."""
+        if "workflows" in in_use:
+            for service in self.services:
+                service.trigger()
+
+    def work_due(self, name: str, delay_ms: int) -> None:
+        """Pump and sweep if that is due now."""
+        if not delay_ms:
+            self.sweep([name])
+
+    def acks_sending(self, acks: Sequence[PendingAck]) -> bool:
+        """Pump without waiting for the reply to the completion of a single step. This saves chains a round trip."""
+        is_chain = len(acks) == 1 and involves_workflow(acks) and type(acks[0].action) is Completion
+        if is_chain and not self._fetch.has_backlog:
             self._is_pipelined = not self._is_pumping
             self._pump_service.trigger()
+        return is_chain
 
-    def record_acks(self, *, has_steps: bool) -> None:
+    def acks_flushed(self, acks: Sequence[PendingAck]) -> None:
+        """Pump soon."""
+        self._record_ends(has_steps=involves_workflow(acks))
+
+    def job_reaped(self, job_id: JobId) -> None:
+        """Pump at once."""
+        self._record_ends(has_steps=True)
+
+    def _record_ends(self, *, has_steps: bool) -> None:
         """Record that jobs have ended. Pumps soon if one is known to be part of a workflow."""
         self._is_due = True
         self._is_urgent |= has_steps
@@ -104,9 +118,7 @@ class WorkflowPump:
     async def close(self, *, timeout_ms: int) -> None:
         """Stop the services, and enqueue the steps that follow the last ones that this worker ran."""
         self._cancel_timer()
-        for service in self.services:
-            service.stop()
-        await asyncio.gather(*(service.join(timeout_ms=timeout_ms) for service in self.services))
+        await super().close(timeout_ms=timeout_ms)
         if self._is_urgent:
             with contextlib.suppress(EchoMQError, TimeoutError):  # Another worker pumps later.
                 await asyncio.wait_for(self._workflows.pump(), timeout_ms / 1000)

@@ -1,0 +1,92 @@
+"""The cost and the recovery of workers with default settings and many queues."""
+
+import asyncio
+
+import pytest
+
+from tests.simulator.fleet import Fleet, run_fleet
+
+pytestmark = pytest.mark.slow
+
+HOUR = 3600
+LEASE = 30
+
+
+async def fill_slots(fleet: Fleet) -> None:
+    for task in fleet.tasks * 3:
+        await task.aenqueue(HOUR)
+    await asyncio.sleep(5)
+
+
+def test_busy_worker_on_50_queues_is_cheap() -> None:
+    async def scenario(fleet: Fleet) -> None:
+        await fleet.start_workers(1)
+        await fill_slots(fleet)
+        await fleet.app.aclose()
+        fleet.reset_counts()
+        await asyncio.sleep(90)
+        assert len(fleet.starts) == 10
+        assert fleet.server.connection_count <= 8
+        assert fleet.server.commands.total() <= 30 * 90, fleet.server.commands
+
+    run_fleet(50, scenario)
+
+
+def test_each_queue_is_swept_once_also_after_the_leader_has_died() -> None:
+    async def scenario(fleet: Fleet) -> None:
+        await fleet.start_workers(5)
+        for leader in fleet.workers[:2]:
+            await asyncio.sleep(20)
+            fleet.reset_counts()
+            await asyncio.sleep(30)
+            assert fleet.server.calls["list_features"] == 2 * 10
+            fleet.kill(leader)
+
+    run_fleet(10, scenario)
+
+
+@pytest.mark.parametrize("dies_after", [1, 7, 14])
+def test_job_of_a_dead_leader_is_recovered_within_its_lease(dies_after: int) -> None:
+    """The other worker is idle, and polls each queue only once a minute."""
+
+    async def scenario(fleet: Fleet) -> None:
+        await fleet.start_workers(1)
+        await fleet.tasks[7].aenqueue(HOUR)
+        await fleet.start_workers(1)
+        await asyncio.sleep(dies_after)
+        fleet.kill(fleet.workers[0])
+        await asyncio.sleep(LEASE)
+        assert [process for _, process in fleet.starts] == fleet.workers
+
+    run_fleet(30, scenario)
+
+
+def test_every_queue_is_woken_after_a_backlog_and_after_a_restart() -> None:
+    async def scenario(fleet: Fleet) -> None:
+        await fleet.start_workers(2)
+        for restarts in (False, True):
+            await asyncio.gather(*(task.aenqueue(0.1) for task in fleet.tasks * 5))
+            await asyncio.sleep(2)
+            if restarts:
+                fleet.restart_server()
+                await asyncio.sleep(5)
+            for task in fleet.tasks:
+                fleet.starts.clear()
+                await task.aenqueue(0)
+                await asyncio.sleep(0.01)
+                assert len(fleet.starts) == 1
+
+    run_fleet(30, scenario)
+
+
+def test_schedule_fires_on_time_while_every_slot_is_taken() -> None:
+    async def scenario(fleet: Fleet) -> None:
+        await fleet.start_workers(1)
+        await fill_slots(fleet)
+        await fleet.app.aschedule("often", fleet.tasks[-1].message(0), every=2)
+        await asyncio.sleep(16)
+        fleet.reset_counts()
+        await asyncio.sleep(20)
+        assert fleet.server.calls["fire_schedule"] == 10
+
+    run_fleet(30, scenario)
