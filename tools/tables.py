@@ -196,6 +196,8 @@ GLOBAL_KEYS = [
     ("{emq}:declarers[:<namespace>]", "zset", "The workers of those releases; score is the expiry (extension)"),
     ("{emq}:markers[:<namespace>]:<name>", "zset", "A set of markers; score is when each was added (extension)"),
     ("{emq}:bucket[:<namespace>]:<name>", "string", "The state of a named rate limit (extension)"),
+    ("{emq}:continuity[:<namespace>]:workers", "zset", "When workers last checked for lost data (extension)"),
+    ("{emq}:election[:<namespace>]:sweeps.<group>", "string", "The worker that sweeps for its group (extension)"),
     ("{emq}:election[:<namespace>]:<name>", "hash", "A leader and its state (extension)"),
     ("{emq}:tasks:<digest>", "string", "The task names that reports refer to; has a TTL (extension)"),
 ]

@@ -75,6 +75,8 @@ from echomq.protocol.maintenance.calls import (
 )
 from echomq.protocol.monitoring.calls import (
     append_audit,
+    check_continuity,
+    list_marks,
     list_queues,
     list_workers,
     publish_events,
@@ -734,6 +736,8 @@ SAMPLES: Final = (
     Sample("get_markers", lambda c: (c.seed(), get_markers(None, "seen", ["a"]))),
     Sample("reserve_token", lambda c: (c.seed(), reserve_token(None, "api", _HOURLY, max_wait_ms=10**9))),
     Sample("campaign", lambda c: (c.seed(), campaign(None, "boss", "a", ttl_ms=HOUR, state=b"s"))),
+    Sample("check_continuity", lambda c: (c.seed(), check_continuity(None, 0))),
+    Sample("list_marks", lambda c: (c.seed(), list_marks(None))),
     Sample("get_election", lambda c: (c.seed(), get_election(None, "boss"))),
     Sample("append_audit", lambda c: (c.seed().list_items(b"{emq}:audit", b"a"), append_audit(None, b"b", keep=9))),
     Sample("read_audit", lambda c: (c.seed().list_items(b"{emq}:audit", b"a"), read_audit(None, start=0, count=9))),

@@ -179,7 +179,7 @@ def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
         "set_control",
         "store_stacks",
         *("declare", "hand_over_schedule"),
-        *("add_markers", "reserve_token", "campaign", "lead_sweeps"),
+        *("add_markers", "reserve_token", "campaign", "lead_sweeps", "check_continuity"),
     ):
         case.assert_state({})
 
@@ -371,10 +371,10 @@ NEEDS_MEMORY = frozenset(
         "add_markers",
         "reserve_token",
         "campaign",
+        "check_continuity",
         "send_signal",
         "lease_node",
         "register_queues",
-        "report_worker",
         "record_series",
         "index_results",
         "set_control",

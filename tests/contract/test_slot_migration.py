@@ -99,7 +99,13 @@ def code_of(reply: Reply) -> object:
 @all_samples
 def test_declared_keys_share_the_slot_of_the_queue(sample: Sample) -> None:
     _, call = sample.build(Case(MemoryBody(), KEYS))
-    is_global = call.transition.name in ("declare", "campaign", "lead_sweeps") or call.transition.name.endswith(
+    is_global = call.transition.name in (
+        "declare",
+        "campaign",
+        "lead_sweeps",
+        "check_continuity",
+        "list_marks",
+    ) or call.transition.name.endswith(
         ("_node", "_audit", "_queue", "_queues", "_worker", "_workers", "_reports", "_markers", "_token", "_election")
     )
     tag = b"{emq}" if is_global else KEYS.base

@@ -36,6 +36,9 @@ class AsyncConnector:
     redirects and waits for a failover for most of the reply timeout. A call raises `ConnectionFailedError` if it was
     not executed, and `OutcomeUnknownError` if it was sent but no reply arrived. Cancelling a caller does not withdraw
     its call or affect other calls.
+
+    Attributes:
+        disconnects: How often a shared connection was lost. Its server may then have lost data.
     """
 
     def __init__(
@@ -46,6 +49,7 @@ class AsyncConnector:
         rng: RandomSource = SYSTEM_RANDOM,
     ) -> None:
         endpoint, options = apply_url(options)
+        self.disconnects = 0
         self._options = options
         self._dispatcher_factory = dispatcher_factory
         self._rng = rng
@@ -263,9 +267,14 @@ class AsyncConnector:
             return recent[1]
         node = self._nodes.get(address)
         if node is None or node.is_retired:
-            node = self._nodes[address] = self._new_connection(address, router=self._router)
+            node = self._nodes[address] = self._new_connection(
+                address, router=self._router, on_disconnect=self._count_disconnect
+            )
         self._recent = (address, node)
         return node
+
+    def _count_disconnect(self) -> None:
+        self.disconnects += 1
 
     def _follow(
         self,

@@ -267,7 +267,8 @@ class SyncConnection:
             raise self._connect_timeout_error() from None
         except OSError as error:
             raise DisconnectedError(
-                f"Lost connection to {self.address} during the handshake ({error}){self._tls_hint()}"
+                f"Lost connection to {self.address} during the handshake ({error}), as happens at `maxclients`"
+                f"{self._tls_hint()}"
             ) from error
         except DisconnectedError as error:
             if hint := self._tls_hint():

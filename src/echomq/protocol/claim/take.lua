@@ -61,10 +61,10 @@ local capacity = math.min(max_count, free_slots)
 
 -- Read the front of the flat set and of the ring, with one entry to spare, which tells whether more are waiting.
 -- One EXISTS counts every key that could matter, and each of the two that is found is subtracted. If none is left, the
--- queue is plain: it has no wake-up tokens, saved rotation, lane settings or scheduled jobs to read.
+-- queue is plain: it has no wake-up tokens, saved rotation, lane settings, scheduled jobs or watcher to read.
 local unread_keys = call('EXISTS', pending_key, ring_key, wake_key,
   base .. 'rota', base .. 'fresh_next', base .. 'throttled', base .. 'glimit', base .. 'gweight', base .. 'paused',
-  base .. 'schedule', base .. 'schedules', base .. 'repeat')
+  base .. 'schedule', base .. 'schedules', base .. 'repeat', base .. 'watch')
 local ids = capacity > 0 and unread_keys > 0 and call('ZRANGE', pending_key, '0', capacity) or {}
 unread_keys = unread_keys - (ids[1] and 1 or 0)
 local groups = capacity > 0 and unread_keys > 0 and call('LRANGE', ring_key, '0', capacity) or {}
@@ -104,7 +104,7 @@ local has_room = #jobs < free_slots
 local due, wait_ms, watch_until, watch, due_ms, watching = 0, 0, nil, nil, nil, nil
 if #jobs < max_count and not (has_room and has_backlog) then
   due_ms = find_next_due(base, active_key, jobs[1] and now + lease, now, is_plain)
-  watching = watcher_name and call('GET', base .. 'watch')
+  watching = watcher_name and not is_plain and call('GET', base .. 'watch')
   due, wait_ms, watch_until, watch = plan_parking(watching, due_ms, watcher_name, now, max_park_ms)
 else
   call('ZCARD', active_key) -- type check

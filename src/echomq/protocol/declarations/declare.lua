@@ -55,9 +55,16 @@ local function is_live(name)
   return liveness[name]
 end
 
-local reply = {}
+local reply, entries = {}, nil
 for i = more_args_at, #ARGV, more_args_width do
-  local stored = call('HGET', declarations_key, ARGV[i]) or ''
+  if #reply % 1000 == 0 then
+    local subjects = {}
+    for pos = i, math.min(i + 999 * more_args_width, #ARGV), more_args_width do
+      subjects[#subjects + 1] = ARGV[pos]
+    end
+    entries = call('HMGET', declarations_key, unpack(subjects))
+  end
+  local stored = entries[#reply % 1000 + 1] or ''
   local holder, version, epoch, location, previous = string.match(stored, '^(%S+) (%S+) (%d+) (%S*) (%S*)$')
   local is_held = holder and is_live(holder)
   if ttl and ttl > 0 and (is_new or not is_held) then

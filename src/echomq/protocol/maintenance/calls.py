@@ -273,7 +273,8 @@ def find_due(keys: QueueKeys) -> Call[dict[str, int]]:
 
 
 def _decode_due(reply: Reply) -> dict[str, int]:
-    if not isinstance(reply, list) or len(reply) % 2:
+    kinds = b"leases", b"delayed", b"schedules", b"workflows"
+    if not isinstance(reply, list) or len(reply) % 2 or any(kind not in kinds for kind in reply[::2]):
         raise MalformedReplyError
     return dict(zip(map(decode_text, reply[::2]), map(decode_count_reply, reply[1::2]), strict=True))
 
@@ -284,4 +285,10 @@ LEAD_SWEEPS = Transition(name="lead_sweeps", keys=("leader",), args=("id", "ttl_
 def lead_sweeps(namespace: str | None, group: str, worker_id: str, *, ttl_ms: int) -> Call[int]:
     """Return 1 if this worker leads its group for `ttl_ms`, and otherwise 0. Safe to retry."""
     args = worker_id.encode(), check_number("ttl_ms", ttl_ms, maximum=3_600_000)
-    return Call(LEAD_SWEEPS, (shared_key("election", namespace, f"sweeps.{group}"),), args, decode_count_reply, group)
+    return Call(
+        LEAD_SWEEPS,
+        (shared_key("election", namespace, f"sweeps.{group}"),),
+        args,
+        decode_count_reply,
+        "the worker registry",
+    )

@@ -1,8 +1,9 @@
 """Transitions for the queue and worker registries, worker control, the series, life-cycle events and the audit log."""
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from echomq._utils.validation import check_number
 from echomq.protocol.call import Call, Reply, Transition
@@ -15,13 +16,16 @@ from echomq.protocol.decoding import (
     decode_text,
     fixed_decoder,
 )
-from echomq.protocol.keys import QUEUES_KEY, QueueKeys, audit_key, task_list_key, worker_key, workers_key
+from echomq.protocol.keys import QUEUES_KEY, QueueKeys, audit_key, shared_key, task_list_key, worker_key, workers_key
 from echomq.protocol.series import MAX_TASKS, MINUTE_MS, hour_period, minute_period
+from echomq.protocol.shared.calls import add_markers
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import check_bytes
 
 __all__ = [
     "APPEND_AUDIT",
+    "CHECK_CONTINUITY",
+    "LIST_MARKS",
     "LIST_QUEUES",
     "LIST_WORKERS",
     "MAX_PERIODS_WITH_ALL_TASKS",
@@ -39,9 +43,13 @@ __all__ = [
     "STORE_STACKS",
     "UNREGISTER_QUEUE",
     "ControlField",
+    "Mark",
     "append_audit",
+    "check_continuity",
+    "list_marks",
     "list_queues",
     "list_workers",
+    "mark_deploy",
     "publish_events",
     "read_audit",
     "read_control",
@@ -309,3 +317,55 @@ def publish_events(keys: QueueKeys, messages: Sequence[bytes]) -> Call[int]:
     """
     check_number("the number of events", len(messages), maximum=MAX_BATCH_SIZE)
     return Call(PUBLISH_EVENTS, (keys.base,), messages, fixed_decoder((len(messages), len(messages))), keys.queue)
+
+
+_MARKS: Final = "echomq.marks"
+_MAX_MARKS: Final = 200
+
+
+class Mark(NamedTuple):
+    """A deploy, with its `release`, or a loss of the data that was written after `lost_from_ms`."""
+
+    at_ms: int
+    release: str | None = None
+    lost_from_ms: int | None = None
+
+
+LIST_MARKS = Transition(name="list_marks", keys=("marks",), args=(), idempotent=True, fails_fast=True)
+
+
+def list_marks(namespace: str | None) -> Call[list[Mark]]:
+    """Return the latest marks, oldest first. Read-only."""
+    return Call(LIST_MARKS, (shared_key("markers", namespace, _MARKS),), (), _decode_marks, _WORKERS)
+
+
+def _decode_marks(reply: Reply) -> list[Mark]:
+    marks = []
+    for name, at_ms in _decode_pairs(reply).items():
+        with suppress(ValueError):  # Anyone can add markers.
+            kind, _, detail = name.split(" ", 2)
+            marks.append(Mark(int(at_ms), detail) if kind == "deploy" else Mark(int(at_ms), None, int(detail)))
+    return marks
+
+
+def mark_deploy(namespace: str | None, release: str, *, previous_ms: int) -> Call[int]:
+    """Mark a deploy. Workers that name the same previous one add a single mark. Safe to retry."""
+    return add_markers(namespace, _MARKS, [f"deploy {previous_ms} {release}"], keep=_MAX_MARKS)
+
+
+CHECK_CONTINUITY = Transition(
+    name="check_continuity", keys=("continuity", "marks"), args=("seen",), idempotent=True, fails_fast=True
+)
+
+
+def check_continuity(namespace: str | None, seen_ms: int) -> Call[tuple[int, int | None]]:
+    """Return the next `seen_ms`, and the time that the server has gone back to, if it has. Safe to retry."""
+    keys = shared_key("continuity", namespace, "workers"), shared_key("markers", namespace, _MARKS)
+    return Call(CHECK_CONTINUITY, keys, (check_number("seen_ms", seen_ms),), _decode_continuity, _WORKERS)
+
+
+def _decode_continuity(reply: Reply) -> tuple[int, int | None]:
+    match reply:
+        case [int(seen_ms), int(lost_from_ms)]:
+            return seen_ms, None if lost_from_ms < 0 else lost_from_ms
+    raise MalformedReplyError

@@ -28,8 +28,10 @@ if has_task_list then
   call('GET', tasks_key) -- type check
 end
 
--- ZADD is both the last check and the first write.
-if call('ZADD', workers_key, now + ttl, id) == 1 then
+-- ZREM is both the last check and the first write, and is allowed at maxmemory.
+local is_new = call('ZREM', workers_key, id) == 0
+call('ZADD', workers_key, now + ttl, id)
+if is_new then
   local expired = call('ZRANGE', workers_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)
   if #expired > 0 then
     call('ZREM', workers_key, unpack(expired))

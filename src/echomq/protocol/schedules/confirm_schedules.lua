@@ -8,7 +8,7 @@
 -- Reply:
 --   `[name, ...]`: the schedules that are missing or were registered with another version
 --
--- `declared_at` is written at most every ten seconds, however many workers there are, and not at all at maxmemory.
+-- `declared_at` is written at most every ten seconds, however many workers there are.
 --@use now_ms
 --@use format_int
 --@use parse_counter
@@ -24,7 +24,8 @@ for i = more_args_at, #ARGV, more_args_width do
   if not row or row.version ~= ARGV[i + 1] then
     outdated[#outdated + 1] = ARGV[i]
   elseif row.declared_at and math.abs(now - (parse_counter(row.declared_at) or 0)) >= 10000 then
-    redis.pcall('HSET', key, 'declared_at', format_int(now))
+    redis.call('HDEL', key, '') -- A deletion first, so that this works at maxmemory.
+    redis.call('HSET', key, 'declared_at', format_int(now))
   end
 end
 return outdated

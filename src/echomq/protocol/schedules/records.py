@@ -4,7 +4,7 @@ A tick is a time at which a schedule is due. An occurrence is the job enqueued f
 """
 
 from enum import StrEnum
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final, Literal
 
 from msgspec import Struct
@@ -38,6 +38,7 @@ __all__ = [
     "StoredSchedule",
 ]
 
+_MAX_COUNTED_SKIPS: Final = 100
 _OVERDUE_AFTER_MS: Final = 60_000
 _UNDECLARED_AFTER_MS: Final = 30_000
 
@@ -303,6 +304,16 @@ class StoredSchedule(Struct, frozen=True, kw_only=True):
     def is_overdue(self, now_ms: int) -> bool:
         """Return whether the schedule has been due for over a minute, which means that no worker is firing it."""
         return self.next_at_ms is not None and now_ms - self.next_at_ms > _OVERDUE_AFTER_MS
+
+    def count_skipped(self) -> int:
+        """Return how many ticks in a row have had no job, up to 100."""
+        most, next_at_ms = min(self.dropped, _MAX_COUNTED_SKIPS), self.next_at_ms
+        if not most or next_at_ms is None or self.trigger is None:
+            return 0
+        if self.last_tick_ms is None:
+            return most
+        ticks = takewhile(lambda tick: tick < next_at_ms, self.trigger.runs_after(self.last_tick_ms))
+        return len(list(islice(ticks, most)))
 
     def next_runs(self, count: int = 5, *, after_ms: int | None = None) -> tuple[int, ...]:
         """Return upcoming run times in Unix ms.

@@ -1,6 +1,7 @@
 """Cases for markers, named rate limits and elections."""
 
 from echomq.protocol.limits.records import RateLimit
+from echomq.protocol.monitoring.calls import Mark, check_continuity, list_marks
 from echomq.protocol.shared.calls import add_markers, campaign, get_election, get_markers, reserve_token
 from echomq.protocol.shared.records import Election
 from tests.unit.protocol.cases.base import CallCase
@@ -30,6 +31,18 @@ CASES: tuple[CallCase, ...] = (
             ([b"renewed"], Election("a")),
             ([b"follower", b"b"], Election("b")),
         ),
+    ),
+    CallCase(
+        check_continuity(None, 5),
+        (b"{emq}:continuity:workers", b"{emq}:markers:echomq.marks"),
+        (5,),
+        (([9, -1], (9, None)), ([9, 0], (9, 0))),
+    ),
+    CallCase(
+        list_marks(None),
+        (b"{emq}:markers:echomq.marks",),
+        (),
+        (([b"deploy 0 v 1", b"5", b"loss 9 7", b"9", b"other", b"9"], [Mark(5, "v 1"), Mark(9, None, 7)]),),
     ),
     CallCase(get_election(None, "boss"), (b"{emq}:election:boss",), (), (([b"", b"s"], Election(None, state=b"s")),)),
 )
