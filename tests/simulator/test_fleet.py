@@ -4,6 +4,8 @@ import asyncio
 
 import pytest
 
+from echomq import EchoMQ, WorkerOptions
+from echomq.worker.services.leadership import group_name
 from tests.simulator.fleet import Fleet, run_fleet
 
 pytestmark = pytest.mark.slow
@@ -90,3 +92,27 @@ def test_schedule_fires_on_time_while_every_slot_is_taken() -> None:
         assert fleet.server.calls["fire_schedule"] == 10
 
     run_fleet(30, scenario)
+
+
+def test_workers_that_differ_in_a_trigger_have_their_own_leaders() -> None:
+    def tick() -> None: ...
+
+    def group(every: int) -> str:
+        app = EchoMQ()
+        app.every(every, name="tick")(app.task(name="tick")(tick))
+        return group_name(app, ["default"], WorkerOptions(), is_raw=False)
+
+    assert group(60) == group(60) != group(30)
+
+
+def test_backlog_does_not_starve_a_queue_that_was_busy_earlier() -> None:
+    async def scenario(fleet: Fleet) -> None:
+        await fleet.start_workers(1)
+        for task, seconds in zip(fleet.tasks, (0, 1), strict=True):
+            await asyncio.gather(*(task.aenqueue(seconds) for _ in range(300)))
+            await asyncio.sleep(2.5)
+        job = await fleet.tasks[0].aenqueue(0)
+        await asyncio.sleep(2)
+        assert (await job.astatus()).state == "completed"
+
+    run_fleet(2, scenario)

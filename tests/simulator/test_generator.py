@@ -82,7 +82,11 @@ CLIENTS: dict[type, Exclusions] = {
         "Ends every promise about the queue, so it can only end a plan": "obliterate",
     },
     AsyncLanes: {READS: "browse depth waiting", LOW_LEVEL: "claim claim_lane claim_weighted reap"},
-    AsyncBulk: {READS: "preview", "Called by the other methods": "apply"},
+    AsyncBulk: {
+        READS: "preview",
+        "Called by the other methods": "apply",
+        "Enqueues new jobs by name, which is a route": "rerun",
+    },
     AsyncSchedules: {WORKERS: "due fire_due fire_repeats register_many", LOW_LEVEL: "register"},
     AsyncWorkers: {READS: "find request_stacks"},
     AsyncWorkflows: {READS: "steps", WORKERS: "draft pump submit sweep"},

@@ -24,7 +24,7 @@ _PERIODIC = {
     "TIME",
 }
 _PERIODIC |= {"declared_limits", "index_lanes", "recount_lanes", "list_features"}
-_PERIODIC |= {"declare", "confirm_schedules", "lead_sweeps"}
+_PERIODIC |= {"declare", "confirm_schedules", "lead_sweeps", "check_continuity"}
 _PERIODIC |= {"has_dependents"}  # Sent about once per second while jobs complete.
 _PERIODIC |= {"reserve_start"}  # Sent if a busy machine delays a start.
 
@@ -36,7 +36,7 @@ class ServerProbe:
         self.client = client
 
     async def wait_for_blocked(self, count: int) -> None:
-        """Wait until exactly `count` connections are blocked, which is one per idle worker and queue."""
+        """Wait until exactly `count` connections are blocked, which is one per idle worker."""
 
         async def count_matches() -> bool:
             return len(await self.blocked_client_ids()) == count

@@ -50,7 +50,9 @@ _LOOPBACK = "127.0.0.1"
 _SERVER_SOURCE = "127.0.0.2"
 
 
-def wait_until(condition: Callable[[], _T | None], description: str, *, timeout_s: float = _TIMEOUT_S) -> _T:
+def wait_until(
+    condition: Callable[[], _T | None], description: str = "the condition", *, timeout_s: float = _TIMEOUT_S
+) -> _T:
     """Poll until the condition returns a true value, and return that value."""
     deadline = time.monotonic() + timeout_s
     while not (value := condition()):

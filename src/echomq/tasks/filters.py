@@ -39,7 +39,7 @@ _MAX_NEEDLES: Final = 3
 _MISSING: Final = object()
 
 # The conditions that have a single value.
-_TEXTS: Final = ("task", "lane", "error", "group", "external_id", "without")
+_TEXTS: Final = ("task", "lane", "error", "group", "external_id", "without", "release")
 _AGES: Final = ("min_age", "max_age")
 _COUNTS: Final = ("min_attempts", "max_attempts")
 _SCALARS: Final = (*_TEXTS, *_AGES, *_COUNTS)
@@ -118,6 +118,7 @@ class JobFilter:
         error: Case-sensitive text in the job's last error, which includes the exception class and the traceback.
         group: The `key` of an `ErrorGroup`.
         external_id: The id of a Celery task, which its retries share.
+        release: The release label of the last recorded attempt.
         min_age: Only jobs that finished at least this long ago, in seconds or as a timedelta.
         max_age: Only jobs that finished at most this long ago. For unfinished jobs, ages count from the enqueue.
         min_attempts: Only jobs that have started at least this many attempts.
@@ -137,6 +138,7 @@ class JobFilter:
     error: str | None = None
     group: str | None = None
     external_id: str | None = None
+    release: str | None = None
     min_age: Duration | None = None
     max_age: Duration | None = None
     min_attempts: int | None = None
@@ -293,6 +295,7 @@ class FilterMatcher:
             and wanted.lane in (None, job.lane)
             and (wanted.min_attempts or 0) <= job.attempt_count <= max_attempts
             and self._earliest_s <= (moment.timestamp() if moment else 0) <= self._latest_s
+            and (wanted.release is None or any(wanted.release == last.release for last in job.attempts[-1:]))
             and (not wanted.tags or self._has_tags(job))
             and (wanted.external_id is None or wanted.external_id == job.external_id)
             and (wanted.group is None or wanted.group == error_group(job.task, summarize_error(job, self._redactor)))

@@ -114,6 +114,7 @@ class Attempt:
         finished_at: When the attempt ended.
         error: None if the attempt succeeded. Otherwise a summary line such as `ValueError: no such user`, followed by
             the traceback.
+        release: The worker's release label, if it had one.
     """
 
     number: int
@@ -121,6 +122,7 @@ class Attempt:
     started_at: datetime
     finished_at: datetime
     error: str | None = None
+    release: str | None = None
 
     @property
     def error_type(self) -> str | None:
@@ -234,7 +236,7 @@ class JobRecord:
 
 
 class StoredAttempt(NamedTuple):
-    """An attempt as it is stored. Times are Unix seconds."""
+    """An attempt as it is stored. Times are Unix seconds, and `worker` ends with a space and any release."""
 
     number: int
     worker: str
@@ -436,11 +438,19 @@ def _to_attempts(stored: Sequence[StoredAttempt], enqueued_at: datetime | None, 
     """Convert attempts, keeping their times in order although they come from different clocks."""
     attempts: list[Attempt] = []
     finished_at = enqueued_at or _EPOCH
-    for number, worker, started_s, finished_s, error in stored:
+    for number, origin, started_s, finished_s, error in stored:
+        worker, _, release = origin.partition(" ")
         started_at = max(finished_at, _from_unix_seconds(started_s) or _EPOCH)
         finished_at = max(started_at, _from_unix_seconds(finished_s) or _EPOCH)
         attempts.append(
-            Attempt(number=earlier + number, worker=worker, started_at=started_at, finished_at=finished_at, error=error)
+            Attempt(
+                number=earlier + number,
+                worker=worker,
+                started_at=started_at,
+                finished_at=finished_at,
+                error=error,
+                release=release or None,
+            )
         )
     return tuple(attempts)
 

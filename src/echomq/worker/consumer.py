@@ -20,7 +20,6 @@ without running it.
 
 import asyncio
 from collections.abc import Collection, Sequence
-from functools import partial
 from typing import Final
 
 from echomq._utils.aio import wait_for_any
@@ -35,7 +34,7 @@ from echomq.worker.attempt.lease import failover_grace_ms
 from echomq.worker.attempt.outcome import AckAction
 from echomq.worker.attempt.state import Event, Phase
 from echomq.worker.execution.executor import WorkerResources
-from echomq.worker.features.base import Feature
+from echomq.worker.feature import Feature
 from echomq.worker.features.cleanup import Cleanup
 from echomq.worker.features.gates import GateServices
 from echomq.worker.features.notices import NoticeReader, NoticeService
@@ -48,7 +47,7 @@ from echomq.worker.log import LOG, describe_shard
 from echomq.worker.monitoring.events import EventPublisher
 from echomq.worker.monitoring.metrics import QueueMetrics
 from echomq.worker.run_queue import RunQueue
-from echomq.worker.service import OutageLogger, PeriodicService, Service, wait_for_first_crash
+from echomq.worker.service import OutageLogger, Service, ServiceContext, wait_for_first_crash
 from echomq.worker.services.cancellation import CancellationTracker
 from echomq.worker.services.heartbeat import Heartbeat
 from echomq.worker.services.leadership import Leadership
@@ -136,7 +135,7 @@ class QueueConsumer:
 
         events = self._events = EventPublisher.for_app(app, jobs.keys)
         recorder = AckRecorder(name, queue.active, stats, self, report=self._report, events=events, metrics=metrics)
-        history = HistoryWriter(app.history_options, clock)
+        history = HistoryWriter(app.history_options, clock, options.release)
         delay = AckDelay(app.session, jobs.keys, queue.fetch, clock)
         self._acker = Acker(jobs.consumer, recorder, options, self, history=history, clock=clock, rng=rng, delay=delay)
         self.run_queue = RunQueue(
@@ -145,15 +144,15 @@ class QueueConsumer:
         executor = self.executor = self.run_queue.executor
         heartbeat.add_queue(jobs.keys, queue.active, self._on_lease_lost)
         self.cancellations = CancellationTracker(queue, executor)
-        periodic = partial(PeriodicService, queue=describe_shard(jobs.keys), stats=stats, rng=rng, outage=outage)
-        gates = GateServices(queue.gates, periodic, leadership, 2 * options.maintenance_interval_ms)
+        context = ServiceContext(queue=describe_shard(jobs.keys), stats=stats, rng=rng, outage=outage)
+        gates = GateServices(queue.gates, context, leadership, 2 * options.maintenance_interval_ms)
         self._features: list[Feature] = [
-            WorkflowPump(queue.workflows(name, shard), queue.fetch, periodic, leadership, options.poll_interval_ms),
+            WorkflowPump(queue.workflows(name, shard), queue.fetch, context, leadership, options.poll_interval_ms),
             gates,
-            Cleanup(jobs, app.session, options, stats, periodic=periodic, leadership=leadership),
+            Cleanup(jobs, app.session, options, stats, context=context, leadership=leadership),
         ]
         if (notices := NoticeReader(queue, executor.hooks)).is_enabled:
-            self._features.append(NoticeService(notices, queue.fetch, periodic, leadership, options.poll_interval_ms))
+            self._features.append(NoticeService(notices, queue.fetch, context, leadership, options.poll_interval_ms))
         self.recovery = JobRecovery(queue, executor, self._acker, self._features, options, clock)
         scheduler = Scheduler(
             app.aschedules(name).shard(shard),
@@ -166,7 +165,7 @@ class QueueConsumer:
             app.session,
             options,
             stats,
-            periodic=periodic,
+            context=context,
             leadership=leadership,
             fetch=queue.fetch,
             recovery=RecoveryWindow(
@@ -199,7 +198,8 @@ class QueueConsumer:
         """Return a snapshot for health checks."""
         fetch, running = self.queue.fetch, self.executor.running
         stuck = sum(job.phase in (Phase.STUCK, Phase.ABANDONED) for job in running)
-        has_jobs = len(running) > stuck or not self.run_queue.is_empty or self.recovery.is_acking
+        is_acking = self._acker.pending_count > 0 or self.recovery.is_acking  # An ack may unblock other jobs.
+        has_jobs = len(running) > stuck or not self.run_queue.is_empty or is_acking
         return ConsumerHealth(
             queue=self.queue.jobs.queue,
             last_fetch_ms=fetch.last_fetch_ms,

@@ -32,7 +32,7 @@ from echomq.protocol.claim.calls import MAX_PARK_MS, take
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.attempt.lease import Lease, failover_grace_ms
 from echomq.worker.fetch.batching import Linger
-from echomq.worker.fetch.idle import NOT_WOKEN, DueTimer, IdleWaiter, parse_wakeup_count
+from echomq.worker.fetch.idle import NOT_WOKEN, DueTimer, IdleWaiter, add_wakeups, parse_wakeup_count
 from echomq.worker.fetch.plan import Step, next_step
 from echomq.worker.fetch.wakeups import SharedWakeups
 from echomq.worker.job import ActiveJob
@@ -126,7 +126,7 @@ class Fetcher(Service):
         self.status = status
         self._outage = outage
         self._limits = limits
-        self._has_stored_limits = False
+        self._limits_stored_at: int | None = None  # The number of disconnects at that time.
         self._lease_ms = options.lease_ms
         self._poll_interval_ms = min(options.poll_interval_ms, MAX_PARK_MS)
         # The server assigns the next due time to one idle worker, the watcher, which it identifies by this id.
@@ -188,7 +188,7 @@ class Fetcher(Service):
                     await self._handle_error(error)
         finally:
             self._due_timer.cancel()
-            self._wakeups = await self._waiter.close() or self._wakeups
+            self._wakeups = add_wakeups(self._wakeups, await self._waiter.close())
         if self._waiter.has_waited and not self._error_backoff.failures:
             # Always wake another worker: a token may have been lost while closing, and the watcher role is now vacant.
             await self._forward_wakeups(self._wakeups, watcher=self._watcher_id)
@@ -244,7 +244,7 @@ class Fetcher(Service):
             self._request_turn()
             if self._capacity.free() > 0:
                 return
-            self._wakeups = self._wakeups or self._waiter.take_buffered_wakeup()
+            self._wakeups = add_wakeups(self._wakeups, self._waiter.take_buffered_wakeup())
             if self._wakeups not in (b"", NOT_WOKEN):
                 if self._slots.is_waiting_for_turn() and (hold_ms := hold_until_ms - self._clock.monotonic_ms()) > 0:
                     await self._capacity.wait_for_change(hold_ms / 1000)
@@ -321,10 +321,8 @@ class Fetcher(Service):
             slots.reserve(size)
             expiry = asyncio.get_running_loop().call_later(_MAX_RESERVATION_S, self._cancel_reservation)
         try:
-            if self._limits is not None and not self._has_stored_limits:
-                self.status.last_fetch_ms = self._clock.monotonic_ms()
-                await self._limits.store(self._jobs.queue, self._jobs.keys.shard)
-                self._has_stored_limits = True
+            if self._limits is not None:
+                await self._store_limits(self._limits)
             if not is_prefetch:
                 await self._run_queue.send_acks()
             request = self._new_request(size, self._poll_interval_ms, is_prefetch=is_prefetch)
@@ -340,6 +338,14 @@ class Fetcher(Service):
             if expiry is not None:
                 expiry.cancel()
         await self._handle_reply(verdict, request)
+
+    async def _store_limits(self, limits: AsyncLimitDeclarer) -> None:
+        """Store the declared limits at the start, and whenever the server may have come back without them."""
+        disconnects = (await self._session.aio.connector()).disconnects
+        if self._limits_stored_at != disconnects:
+            self.status.last_fetch_ms = self._clock.monotonic_ms()
+            await limits.store(self._jobs.queue, self._jobs.keys.shard)
+            self._limits_stored_at = disconnects
 
     def _cancel_reservation(self) -> None:
         """Give up the slots and the turn. Jobs that still arrive wait for a slot inside the worker."""
@@ -400,7 +406,7 @@ class Fetcher(Service):
         self._due_timer.fetch_started()
         now_ms = self.status.last_fetch_ms = self._clock.monotonic_ms()
         buffered = self._waiter.take_buffered_wakeup()
-        self._wakeups = self._wakeups or buffered  # cleared by the reply, so a retry sends it again
+        self._wakeups = add_wakeups(self._wakeups, buffered)  # cleared by the reply, so a retry sends it again
         since_ms = self._backlog_since_ms
         if not self._wakeups and since_ms is not None and now_ms - since_ms >= _BACKLOG_WAKEUP_INTERVAL_MS:
             # If a worker finds a backlog without having been woken, the server wakes the parked workers.
@@ -505,7 +511,7 @@ class Fetcher(Service):
             await self._back_off(delay_ms)
 
     async def _handle_error(self, error: EchoMQError) -> None:
-        self.status.is_idle = self._has_stored_limits = False
+        self.status.is_idle, self._limits_stored_at = False, None
         self._stats.errors += 1
         if not self._outage.report(self._queue, "fetch", error):
             if isinstance(error, OutcomeUnknownError):

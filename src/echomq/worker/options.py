@@ -1,5 +1,7 @@
 """Worker configuration."""
 
+import os
+import re
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -24,6 +26,7 @@ _MIN_DURATIONS_MS: Final = {
     "batch_window": 0,
     "report_interval": 10,
 }
+_RELEASE: Final = re.compile(r"[ -~]{0,64}")
 _MIN_OPTIONAL_NUMBERS: Final = {
     "process_pool_size": 1,
     "max_jobs_per_child": 1,
@@ -82,6 +85,8 @@ class WorkerOptions:
         report_interval: How often the worker reports its state and adds to the series, up to 5 minutes. An idle
             worker skips three of four reports. A worker that is silent for ten intervals is no longer listed.
         name: A name under which tools can find the worker, as `WorkerInfo.name`. Workers may share one.
+        release: A label of up to 64 characters for the deployed code, such as a commit. It is recorded with each
+            attempt, and a new one is marked on the charts. None uses the `ECHOMQ_RELEASE` environment variable.
 
     Raises:
         InvalidOptionError: A value has the wrong type or is out of range.
@@ -111,6 +116,7 @@ class WorkerOptions:
     record_metrics: bool = True
     report_interval: Duration = 2
     name: str | None = None
+    release: str | None = None
 
     # The durations above in milliseconds, converted once because some are read for every job.
     lease_ms: int = field(init=False, repr=False)
@@ -139,6 +145,9 @@ class WorkerOptions:
             raise InvalidOptionError("record_metrics", self.record_metrics, "True or False")
         if not isinstance(self.name, str | None):
             raise InvalidOptionError("name", self.name, "a string or None")
+        object.__setattr__(
+            self, "release", _check_release(self.release or os.environ.get("ECHOMQ_RELEASE", "").strip())
+        )
         if not isinstance(self.backoff, Backoff):
             raise InvalidOptionError("backoff", self.backoff, "a Backoff instance")
 
@@ -151,3 +160,9 @@ class WorkerOptions:
             raise InvalidOptionError("lease", self.lease, "at most one week")
         if self.report_interval_ms > _MAX_REPORT_INTERVAL_MS:
             raise InvalidOptionError("report_interval", self.report_interval, "at most 5 minutes")
+
+
+def _check_release(release: str) -> str | None:
+    if not isinstance(release, str) or not _RELEASE.fullmatch(release):
+        raise InvalidOptionError("release", release, "up to 64 printable ASCII characters")
+    return release or None

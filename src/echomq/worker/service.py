@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from math import inf
-from typing import Final
+from typing import Final, TypedDict, Unpack
 
 from echomq._utils.aio import wait_event
 from echomq._utils.backoff import backoff_delay_ms
@@ -26,7 +26,7 @@ __all__ = [
     "OutageLogger",
     "PeriodicService",
     "Service",
-    "ServiceFactory",
+    "ServiceContext",
     "wait_for_first_crash",
 ]
 
@@ -331,5 +331,25 @@ class PeriodicService(Service):
         self._log_throttle.reset()
 
 
-ServiceFactory = Callable[..., PeriodicService]
-"""`PeriodicService` with the arguments that all services of a shard share."""
+class _Pacing(TypedDict, total=False):
+    interval_ms: float
+    is_suspended: Callable[[], bool]
+    min_gap_ms: Callable[[], float]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServiceContext:
+    """What the periodic services of one shard have in common."""
+
+    queue: str
+    stats: WorkerStats
+    rng: RandomSource
+    outage: OutageLogger
+
+    def periodic(
+        self, name: str, step: Callable[[], Awaitable[BatchResult]], **pacing: Unpack[_Pacing]
+    ) -> PeriodicService:
+        """Return a new service that has yet to be started."""
+        return PeriodicService(
+            name, step, queue=self.queue, stats=self.stats, rng=self.rng, outage=self.outage, **pacing
+        )

@@ -43,7 +43,7 @@ from echomq.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.worker.job_table import JobTable
 from echomq.worker.log import LOG, enable_loggers, finish_logging_setup
 from echomq.worker.monitoring.metrics import MetricsRecorder, TaskMetrics
-from echomq.worker.monitoring.reporter import SeriesWriter, StatusReporter, run_reporters
+from echomq.worker.monitoring.reporter import MarkWriter, SeriesWriter, StatusReporter, run_reporters
 from echomq.worker.options import WorkerOptions
 from echomq.worker.programs import PROGRAMS
 from echomq.worker.service import OutageLogger
@@ -514,7 +514,7 @@ class Worker:
         heartbeat.while_blocked = control.serve_while_blocked
         trackers = [consumer.cancellations for consumer in consumers.consumers]
         await stack.enter_async_context(CancellationListener(trackers, app.session, control))
-        await stack.enter_async_context(run_reporters([status, *series]))
+        await stack.enter_async_context(run_reporters([status, MarkWriter(app, options), *series]))
         await stack.enter_async_context(control)
         return consumers
 

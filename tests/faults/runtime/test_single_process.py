@@ -35,7 +35,7 @@ async def test_job_can_be_cancelled_during_graceful_shutdown(server: RealServer,
     waiting = await shop.wait.aenqueue()
     async with start_worker(server.url, *JSON_LOGS, *LONG_TIMEOUTS) as worker, open_probe(server) as probe:
         await worker.wait_for_output("waiting")
-        await probe.wait_for_blocked(2)  # One long poll per queue.
+        await probe.wait_for_blocked(1)
         worker.signal(signal.SIGTERM)
         await probe.wait_for_blocked(0)
         await waiting.acancel("not wanted")

@@ -81,15 +81,15 @@ def applied(info: WorkerInfo) -> dict[str, ControlOutcome]:
     return {info.id: ControlOutcome.APPLIED}
 
 
-@pytest.mark.parametrize(("queues", "polls"), [(["mail"], 1), (["mail", "sms"], 2), (["wide"], 2)])
+@pytest.mark.parametrize("queues", [["mail"], ["mail", "sms"], ["wide"]])
 async def test_paused_worker_leaves_its_long_poll_and_claims_nothing(
-    app: EchoMQ, probe: ServerProbe, queues: list[str], polls: int
+    app: EchoMQ, probe: ServerProbe, queues: list[str]
 ) -> None:
     @app.task(queue=queues[-1])
     def task() -> None: ...
 
     async with controlled(app, queues, lease=60) as (worker, info):
-        await probe.wait_for_blocked(polls)
+        await probe.wait_for_blocked(1)
         assert await app.aworkers().pause(info, **WAIT) == applied(info)
         assert (await listed(app)).state == "paused"
         if queues == ["mail"]:  # The others may still wait for a wake-up, which claims nothing.

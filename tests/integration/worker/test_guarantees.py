@@ -49,10 +49,9 @@ async def test_full_worker_leaves_the_jobs_of_its_other_queue_to_an_idle_one(
 
 
 @pytest.mark.slow
-async def test_worker_that_fills_up_during_a_long_poll_releases_what_it_returns(
-    server: RealServer, app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
+async def test_worker_that_fills_up_while_it_waits_claims_nothing_more(
+    server: RealServer, app: EchoMQ, queue: str
 ) -> None:
-    monkeypatch.setattr("echomq.worker.run_queue._MAX_CHECKS", 10**6)  # The release must not depend on that rule.
     other, gate = f"{queue}-other", asyncio.Event()
 
     @app.task(queue=queue)
@@ -66,12 +65,12 @@ async def test_worker_that_fills_up_during_a_long_poll_releases_what_it_returns(
     worker = Worker(app, [queue, other], options=fast_options(concurrency=4, poll_interval=1800))
     async with open_probe(server) as probe, running_worker(worker):
         try:
-            await probe.wait_for_blocked(2)
+            await probe.wait_for_blocked(1)
             await occupy.aenqueue_many([()] * 4)
             await poll_until(lambda: worker.running == 4)
             jobs = await attempt.aenqueue_many([()] * 3)
-            await poll_until(lambda: worker.stats.released > 0)
-            await wait_for_counts(app.ajobs(other), pending=3, active=0)
+            await poll_until(lambda: not any(consumer.has_capacity for consumer in worker.health()[1:]))
+            assert worker.stats.claimed == 4
         finally:
             gate.set()
         assert [await job.aresult(timeout=WAIT_TIMEOUT_S) for job in jobs] == [1] * 3

@@ -12,6 +12,7 @@ import pytest
 from echomq import EchoMQ, JobFailedError, Worker, WorkerOptions
 from echomq.worker import run_queue
 from echomq.worker.fetch.slots import SharedSlots
+from tests.integration.worker.helpers import poll_until
 from tests.support.server_probe import open_probe, record_commands
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
@@ -334,16 +335,31 @@ async def test_idle_command_rate_does_not_grow_with_queue_count(queue: str, serv
             probe = await stack.enter_async_context(open_probe(server))
             app = await stack.enter_async_context(EchoMQ(server.url))
             await stack.enter_async_context(
-                running_worker(Worker(app, queues, options=WorkerOptions(poll_interval=poll_interval)))
+                running_worker(worker := Worker(app, queues, options=WorkerOptions(poll_interval=poll_interval)))
             )
-            await probe.wait_for_blocked(len(queues))
+            await poll_until(lambda: sum(health.is_idle for health in worker.health()) == len(queues))
             started_s = loop.time()
             async with record_commands(server, probe) as sent:
                 await asyncio.sleep(1)  # the measurement window
             intervals = (loop.time() - started_s) / poll_interval
-    sweeps = ("due_schedules", "pump", "sweep_workflows")
-    assert max(map(sent.count, sweeps)) <= len(queues), "each queue sweeps at startup and every 15 seconds"
+    sweeps = ("due_schedules", "pump", "sweep_workflows", "LPUSH", "DEL")
+    assert max(map(sent.count, sweeps)) <= len(queues), "each queue sweeps and joins the BLPOP at startup"
     fetches = [name for name in sent if name not in sweeps]
     assert set(fetches) == {"take", "BLPOP"}
     # Allow one extra poll per queue, because a poll can fall on both edges of the window.
     assert len(fetches) <= (intervals + len(queues)) * 2
+
+
+@pytest.mark.parametrize("connections", [1, 2], ids=["shared", "rejected"])
+async def test_queues_share_a_blocking_connection_if_the_server_accepts_that(connections: int) -> None:
+    async def run() -> None: ...
+
+    with valkey_server() as server:
+        if connections > 1:  # Like a sharding proxy, this user may only block on the keys of one queue at a time.
+            server.execute("ACL", "SETUSER", "default", "-blpop", "(+blpop ~emq:{a}:*)", "(+blpop ~emq:{b}:*)")
+        async with open_probe(server) as probe, EchoMQ(server.url) as app:
+            tasks = [app.task(name=name, queue=name)(run) for name in "ab"]
+            async with running_worker(Worker(app, options=WorkerOptions(poll_interval=1800))):
+                for task in tasks * 3:
+                    await probe.wait_for_blocked(connections)
+                    await (await task.aenqueue()).aresult(WAIT_TIMEOUT_S)

@@ -101,7 +101,7 @@ async def test_one_busy_shard_uses_all_slots(app: EchoMQ, queue: str, probe: Ser
     workload = Workload(app, queue)
     workload.gate.clear()
     async with running_worker(Worker(app, options=WorkerOptions(concurrency=8, **NO_POLLING))):
-        await probe.wait_for_blocked(SHARDS)
+        await probe.wait_for_blocked(1)
         await workload.add(4, 20)
         await workload.wait_for_starts(8)
         workload.gate.set()
@@ -113,8 +113,8 @@ async def test_idle_shards_are_not_fetched_until_they_are_woken(
     app: EchoMQ, queue: str, server: RealServer, probe: ServerProbe
 ) -> None:
     workload = Workload(app, queue)
-    async with running_worker(Worker(app, options=WorkerOptions(concurrency=1, **NO_POLLING))):
-        await probe.wait_for_blocked(SHARDS)
+    async with running_worker(worker := Worker(app, options=WorkerOptions(concurrency=1, **NO_POLLING))):
+        await poll_until(lambda: any(health.last_successful_fetch_ms for health in worker.health()))
         async with record_commands(server, probe) as sent:
             await workload.add(2, 30)
             await workload.wait_for_starts(30)
@@ -143,11 +143,11 @@ async def test_busy_worker_leaves_jobs_on_other_shards_to_idle_workers(
     workload.gate.clear()
     busy = Worker(app, options=WorkerOptions(concurrency=1, **NO_POLLING))
     async with running_worker(busy):
-        await probe.wait_for_blocked(SHARDS)
+        await probe.wait_for_blocked(1)
         await workload.add(0)
         await workload.wait_for_starts(1)
         async with running_worker(Worker(app, options=WorkerOptions(**NO_POLLING))):
-            await probe.wait_for_blocked(2 * SHARDS - 1)
+            await probe.wait_for_blocked(2)
             for shard in range(1, SHARDS):  # The busy worker has waited longest, so it receives the wake-ups.
                 await workload.add(shard)
             await workload.wait_for_starts(SHARDS)

@@ -152,14 +152,14 @@ def deferred_collection() -> Iterator[None]:
 
 
 def _collect() -> None:
-    codec_for.cache_clear()  # Its keys lead to the application.
     closed_loop = asyncio.BaseEventLoop()
     closed_loop.close()
     asyncio._set_running_loop(closed_loop)  # Otherwise finalizers would leave tasks on the default loop.
     logging.disable()
     try:
-        while gc.collect():  # Finalizers create more garbage.
-            pass
+        # Finalizers create more garbage, and may fill this cache again, whose keys lead to the application.
+        while gc.collect() or codec_for.cache_info().currsize:
+            codec_for.cache_clear()
     finally:
         logging.disable(logging.NOTSET)
         asyncio._set_running_loop(None)

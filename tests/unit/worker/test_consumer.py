@@ -23,7 +23,7 @@ from echomq.protocol import (
     Taken,
     Token,
 )
-from echomq.protocol.call import Call
+from echomq.protocol.call import Call, Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.worker import ShutdownReport, WorkerOptions
@@ -39,8 +39,11 @@ LEASE_MS = 60_000
 class ConsistentLanes:
     """Stands in for the connection on which maintenance checks the lanes and applies the retention budget."""
 
+    existing_connector = None
+
     async def run(self, call: Call[object]) -> object:
-        return call.decode([b"indexed", b"", 0] if call.transition.name == "index_lanes" else [b"recounted", []])
+        replies: dict[str, Reply] = {"recount_lanes": [b"recounted", []], "lead_sweeps": 1}
+        return call.decode(replies.get(call.transition.name, []))
 
     async def run_all(self, calls: list[Call[object]]) -> list[int]:
         return [0] * len(calls)

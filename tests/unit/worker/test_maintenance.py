@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-from functools import partial
 from types import SimpleNamespace
 from typing import cast
 
@@ -19,7 +18,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.worker.features.cleanup import Cleanup, LaneReconciler
 from echomq.worker.options import WorkerOptions
-from echomq.worker.service import BatchResult, OutageLogger, PeriodicService
+from echomq.worker.service import BatchResult, OutageLogger, ServiceContext
 from echomq.worker.services.leadership import Leadership
 from echomq.worker.services.maintenance import Maintenance, RecoveryWindow
 from echomq.worker.services.scheduler import Scheduler
@@ -35,6 +34,8 @@ class FakeQueue:
 
     queue = "q"
     keys = QueueKeys("q")
+
+    existing_connector = SimpleNamespace(is_single_node=True)
 
     def __init__(self) -> None:
         self.reaps: list[Reaped | BaseException] = []
@@ -97,12 +98,12 @@ class MaintenanceHarness:
         settings = WorkerOptions(**{"maintenance_interval": 3600, "purge_interval": 3600, **options})  # type: ignore[arg-type]
         session = cast("Session", SimpleNamespace(aio=self.queue))
         shared = cast("AsyncJobs", self.queue), session, settings, self.stats
-        periodic = partial(PeriodicService, queue="q", stats=self.stats, rng=FixedRandom(0.0), outage=self.outage)
+        context = ServiceContext(queue="q", stats=self.stats, rng=FixedRandom(0.0), outage=self.outage)
         leadership = Leadership(session, None, "group", shard_count=1, lease_ms=LEASE_MS)
-        cleanup = Cleanup(*shared, periodic=periodic, leadership=leadership)
+        cleanup = Cleanup(*shared, context=context, leadership=leadership)
         self.maintenance = Maintenance(
             *shared,
-            periodic=periodic,
+            context=context,
             leadership=leadership,
             fetch=self.fetch,
             recovery=RecoveryWindow(LEASE_MS, self.clock, is_enabled=lambda: self.has_grace),

@@ -1,13 +1,12 @@
 """Tests for when a worker checks a queue's workflows."""
 
-from functools import partial
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from echomq.protocol.keys import QueueKeys
 from echomq.worker.features.workflows import WorkflowPump
-from echomq.worker.service import PeriodicService
+from echomq.worker.service import ServiceContext
 from echomq.worker.stats import FetchStatus, WorkerStats
 from tests.support.fakes import FixedRandom
 from tests.unit.worker.helpers import ManualLoopTime
@@ -19,8 +18,8 @@ async def test_checks_end_with_the_last_job(has_backlog: bool, monkeypatch: pyte
     workflows = Mock(keys=QueueKeys("q"), pump=AsyncMock(return_value=0), sweep=AsyncMock(return_value=0))
     # The fetch that claimed the job is the latest one until the next poll.
     fetch = FetchStatus(is_idle=not has_backlog, is_queue_empty=False, has_backlog=has_backlog)
-    periodic = partial(PeriodicService, queue="q", stats=WorkerStats(), rng=FixedRandom(0.5), outage=Mock())
-    pump = WorkflowPump(workflows, fetch, periodic, Mock(gap_ms=lambda _: 0), 2_000)
+    context = ServiceContext(queue="q", stats=WorkerStats(), rng=FixedRandom(0.5), outage=Mock())
+    pump = WorkflowPump(workflows, fetch, context, Mock(gap_ms=lambda _: 0), 2_000)
     for service in pump.services:
         service.start()
     await time.advance(0)

@@ -30,6 +30,7 @@ __all__ = [
     "StepInput",
     "StepLink",
     "check_task",
+    "copy_payload",
     "decode_envelope",
     "decompress_payload",
     "peek_step",
@@ -209,6 +210,14 @@ def replace_arguments(payload: bytes, arguments: bytes | Raw, encoding: Encoding
 def replace_headers(payload: bytes, headers: Mapping[str, str], encoding: Encoding) -> bytes:
     """Return a valid envelope with other headers. Unknown keys are preserved."""
     return encode(encoding, {**split_map(encoding, payload), "headers": headers})
+
+
+def copy_payload(payload: bytes, *, tags: Sequence[str], headers: Mapping[str, str]) -> bytes:
+    """Return a valid envelope for a new job that is due now, never expires, and counts as enqueued by name."""
+    encoding = decode_envelope(payload)[1]
+    replaced = (TAGS_FIELD, "expires_at", "expires_in_ms", "delay_ms", "due_at")
+    kept = {name: value for name, value in split_map(encoding, payload).items() if name not in replaced}
+    return encode(encoding, {TAGS_FIELD: " ".join(tags), **kept, "headers": headers, "by_name": True})
 
 
 def peek_step(payload: bytes | None) -> StepLink | None:

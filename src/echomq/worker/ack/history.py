@@ -43,15 +43,16 @@ class HistoryWriter:
     Args:
         options: The limits of the history, or None if it is disabled. Receipts are written either way.
         clock: Source of wall-clock time.
+        release: The worker's release label.
 
     Attributes:
         retention: The limits to send with each batch.
     """
 
-    def __init__(self, options: HistoryOptions | None, clock: Clock) -> None:
+    def __init__(self, options: HistoryOptions | None, clock: Clock, release: str | None = None) -> None:
         self._is_enabled = options is not None
         self._clock = clock
-        self._worker = f"{socket.gethostname()}:{os.getpid()}"
+        self._worker = f"{socket.gethostname()}:{os.getpid()} {release or ''}".rstrip()
         options = options or HistoryOptions()
         self._max_batch_jobs = max(1, options.max_jobs // _MIN_BATCHES)
         self._max_batch_bytes = min(_MAX_BATCH_BYTES, options.max_bytes // _MIN_BATCHES)

@@ -12,10 +12,10 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import index_lanes, recount_lanes, sweep_expired
 from echomq.protocol.search.calls import sweep_tags
-from echomq.worker.features.base import Feature
+from echomq.worker.feature import Feature
 from echomq.worker.log import LOG
 from echomq.worker.options import WorkerOptions
-from echomq.worker.service import BatchResult, PeriodicService, ServiceFactory
+from echomq.worker.service import BatchResult, PeriodicService, ServiceContext
 from echomq.worker.services.leadership import Leadership
 from echomq.worker.stats import WorkerStats
 
@@ -74,7 +74,7 @@ class Cleanup(Feature):
         options: WorkerOptions,
         stats: WorkerStats,
         *,
-        periodic: ServiceFactory,
+        context: ServiceContext,
         leadership: Leadership,
     ) -> None:
         self._jobs = jobs
@@ -91,14 +91,14 @@ class Cleanup(Feature):
             def is_suspended() -> bool:
                 return not (leadership.is_leader and feature in self._in_use)
 
-            return periodic(name, step, interval_ms=interval_ms, is_suspended=is_suspended)
+            return context.periodic(name, step, interval_ms=interval_ms, is_suspended=is_suspended)
 
         lanes = LaneReconciler(session, jobs.keys)
         self._at_each_sweep = {
-            "lanes": periodic("lane recount", lanes.recount),
-            "moves": periodic("moves", self._finish_moves),
-            "tags": periodic("tag sweep", self._sweep_tags),
-            "expiries": periodic("key expiry", self._sweep_expired),
+            "lanes": context.periodic("lane recount", lanes.recount),
+            "moves": context.periodic("moves", self._finish_moves),
+            "tags": context.periodic("tag sweep", self._sweep_tags),
+            "expiries": context.periodic("key expiry", self._sweep_expired),
         }
         unique = slowly("unique key sweep", self._sweep_unique, "unique", options.purge_interval_ms)
         services = [

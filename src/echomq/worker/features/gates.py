@@ -8,9 +8,9 @@ from functools import partial
 from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
 from echomq.worker.ack.acker import PendingAck
-from echomq.worker.features.base import Feature
+from echomq.worker.feature import Feature
 from echomq.worker.gates import GateKeeper
-from echomq.worker.service import BatchResult, ServiceFactory
+from echomq.worker.service import BatchResult, ServiceContext
 from echomq.worker.services.leadership import Leadership
 
 __all__ = ["GateServices"]
@@ -23,10 +23,10 @@ class GateServices(Feature):
         opener: Does the former. It only runs when it is triggered.
     """
 
-    def __init__(self, gates: GateKeeper, periodic: ServiceFactory, leadership: Leadership, interval_ms: int) -> None:
+    def __init__(self, gates: GateKeeper, context: ServiceContext, leadership: Leadership, interval_ms: int) -> None:
         self._gates = gates
-        self.opener = periodic("gate advance", partial(_step, gates.advance))
-        self._sweeper = periodic(
+        self.opener = context.periodic("gate advance", partial(_step, gates.advance))
+        self._sweeper = context.periodic(
             "gate sweep",
             partial(_step, gates.sweep),
             interval_ms=interval_ms,

@@ -12,10 +12,10 @@ from echomq.tasks.middleware import DiscardedJob, EnqueueRequest
 from echomq.tasks.serialization.envelope import decode_envelope, peek_task_name, replace_headers
 from echomq.tasks.serialization.values import decode_stored_arguments
 from echomq.worker.execution.hooks import OutcomeHooks
-from echomq.worker.features.base import Feature
+from echomq.worker.feature import Feature
 from echomq.worker.job import QueueResources
 from echomq.worker.log import LOG
-from echomq.worker.service import BatchResult, ServiceFactory
+from echomq.worker.service import BatchResult, ServiceContext
 from echomq.worker.services.leadership import Leadership
 from echomq.worker.stats import FetchStatus
 
@@ -116,13 +116,13 @@ class NoticeService(Feature):
         self,
         reader: NoticeReader,
         fetch: FetchStatus,
-        periodic: ServiceFactory,
+        context: ServiceContext,
         leadership: Leadership,
         poll_interval_ms: int,
     ) -> None:
         self._reader = reader
         interval_ms = min(_INTERVAL_MS, poll_interval_ms)
-        self._service = periodic(
+        self._service = context.periodic(
             "notices",
             reader.step,
             interval_ms=interval_ms,

@@ -19,8 +19,8 @@ from echomq.errors import EchoMQError
 from echomq.protocol import Completion
 from echomq.protocol.ids import JobId
 from echomq.worker.ack.acker import PendingAck, involves_workflow
-from echomq.worker.features.base import Feature
-from echomq.worker.service import BatchResult, ServiceFactory
+from echomq.worker.feature import Feature
+from echomq.worker.service import BatchResult, ServiceContext
 from echomq.worker.services.leadership import Leadership
 from echomq.worker.stats import FetchStatus
 
@@ -40,7 +40,7 @@ class WorkflowPump(Feature):
         self,
         workflows: AsyncWorkflows,
         fetch: FetchStatus,
-        periodic: ServiceFactory,
+        context: ServiceContext,
         leadership: Leadership,
         poll_interval_ms: int,
     ) -> None:
@@ -58,14 +58,14 @@ class WorkflowPump(Feature):
 
         interval_ms = min(_BUSY_INTERVAL_MS, poll_interval_ms)
         gap_ms = partial(leadership.gap_ms, interval_ms)
-        self._pump_service = periodic(
+        self._pump_service = context.periodic(
             "pump",
             self._pump,
             interval_ms=interval_ms,
             is_suspended=lambda: is_quiet() and not self._is_due,
             min_gap_ms=lambda: 0 if self._is_due else gap_ms(),
         )
-        sweeper = periodic(
+        sweeper = context.periodic(
             "workflow sweep", self._sweep, interval_ms=interval_ms, is_suspended=is_quiet, min_gap_ms=gap_ms
         )
         self.services = [self._pump_service, sweeper]

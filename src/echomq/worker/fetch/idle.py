@@ -30,7 +30,7 @@ from echomq.worker.fetch.wakeups import QueueWakeups, SharedWakeups
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.stats import WorkerStats
 
-__all__ = ["NOT_WOKEN", "DueTimer", "IdleWaiter", "parse_wakeup_count"]
+__all__ = ["NOT_WOKEN", "DueTimer", "IdleWaiter", "add_wakeups", "parse_wakeup_count"]
 
 T = TypeVar("T")
 
@@ -42,6 +42,13 @@ def parse_wakeup_count(token: bytes) -> int:
     """Return a token's wake-up count. A non-numeric token counts as 1, as it does in other client implementations."""
     is_number = token.isdigit() and len(token) <= len(str(MAX_BATCH_SIZE))
     return min(max(int(token), 1), MAX_BATCH_SIZE) if is_number else 1
+
+
+def add_wakeups(held: bytes, received: bytes) -> bytes:
+    """Return the sum of two wake-up counts, either of which may be empty."""
+    if not received or held in (b"", NOT_WOKEN):
+        return received or held
+    return b"%d" % min(parse_wakeup_count(held) + parse_wakeup_count(received), MAX_BATCH_SIZE)
 
 
 class IdleWaiter:

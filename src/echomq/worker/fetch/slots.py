@@ -192,9 +192,9 @@ class SlotPool:
         self._cached_shares = None
 
     def _rejoin_time(self, queue: _QueueState) -> float:
-        """Return the virtual time at which an idle queue resumes, which gives it no credit for the idle period."""
-        others = [other.virtual_time for other in self._queues.values() if other.is_backlogged]
-        return max(queue.virtual_time, min(others, default=0.0))
+        """Return the virtual time at which an idle queue resumes, with neither credit nor debt for its past."""
+        others = [other.virtual_time for other in self._queues.values() if other.is_backlogged] or [queue.virtual_time]
+        return min(max(queue.virtual_time, min(others)), max(others) + 1 / queue.weight)
 
     def _share_if_backlogged(self, idle_name: str) -> int:
         times = {

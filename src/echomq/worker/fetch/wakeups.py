@@ -15,7 +15,7 @@ from typing import Final
 from echomq._utils.aio import wait_event
 from echomq.client.session import Session
 from echomq.connector.aio.long_poll import LongPollConnection
-from echomq.errors import ClosedError, EchoMQError
+from echomq.errors import ClosedError, EchoMQError, ServerError
 from echomq.protocol.keys import QueueKeys
 from echomq.worker.log import LOG
 from echomq.worker.service import MAX_OUTAGE_BACKOFF_MS
@@ -125,6 +125,9 @@ class _Dispatcher:
         try:
             while self.error is None:
                 await self._receive()
+        except Exception:
+            self.error = ClosedError("The shared long-poll connection has failed")
+            raise
         finally:
             self._dispatch(await self._connection.close())
             self._wake_all()
@@ -136,7 +139,7 @@ class _Dispatcher:
         except EchoMQError as error:
             if error.is_fatal:
                 self.error = error
-            elif error.is_transient:
+            elif error.is_transient or (isinstance(error, ServerError) and error.code == "MISCONF"):  # A full disk.
                 await asyncio.sleep(MAX_OUTAGE_BACKOFF_MS / 1000)
             else:
                 LOG.info("Using one blocking connection per queue, because the server rejects a shared one: %s", error)

@@ -14,7 +14,7 @@ import platform
 import socket
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import cache, partial
 from operator import sub
 from typing import Final, Protocol, TypeVar
@@ -23,13 +23,23 @@ import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.log_throttle import LogThrottle
+from echomq.app import EchoMQ
 from echomq.client.records.activity import OutboxStatus, ReportedJob, WorkerReport
 from echomq.client.records.control import DesiredState, ReportedControl
+from echomq.client.records.health import describe_loss
 from echomq.client.session import Session
-from echomq.errors import EchoMQError, NoPermissionError, OutcomeUnknownError
+from echomq.errors import EchoMQError, NoPermissionError, OutcomeUnknownError, OutOfMemoryError
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.monitoring.calls import record_series, register_queues, remove_worker, report_worker
+from echomq.protocol.monitoring.calls import (
+    check_continuity,
+    list_marks,
+    mark_deploy,
+    record_series,
+    register_queues,
+    remove_worker,
+    report_worker,
+)
 from echomq.protocol.series import (
     ALL_TASKS,
     COMPLETED,
@@ -49,13 +59,23 @@ from echomq.worker.options import WorkerOptions
 from echomq.worker.service import Service
 from echomq.worker.stats import WorkerStats, rss_bytes
 
-__all__ = ["CallRunner", "Consumers", "Relays", "Reporter", "SeriesWriter", "StatusReporter", "run_reporters"]
+__all__ = [
+    "CallRunner",
+    "Consumers",
+    "MarkWriter",
+    "Relays",
+    "Reporter",
+    "SeriesWriter",
+    "StatusReporter",
+    "run_reporters",
+]
 
 T = TypeVar("T")
 
 _MISSED_REPORTS: Final = 10
 _INTERVALS_PER_REGISTRATION: Final = 10
 _INTERVALS_PER_UNCHANGED_REPORT: Final = 4
+_INTERVALS_PER_CONTINUITY_CHECK: Final = 5
 _SERIES_PER_INTERVAL: Final = 4
 _MAX_REPORTED_JOBS: Final = 100
 _STOP_TIMEOUT_MS: Final = 1_000
@@ -185,7 +205,8 @@ class StatusReporter(Reporter):
             return
         self._intervals += 1
         if self._intervals >= self._next_registration and not self._consumers.is_stopping:
-            await self._register_queues()
+            with suppress(OutOfMemoryError):  # The report still gets through.
+                await self._register_queues()
         report = self._build_report()
         activity = (report.state, report.completed, report.failed, report.outbox, report.jobs)
         if report.jobs or activity != self._last_activity or self._intervals >= self._next_repeat:
@@ -213,6 +234,7 @@ class StatusReporter(Reporter):
         oldest = heapq.nsmallest(_MAX_REPORTED_JOBS, held, key=lambda job: job.started_at or now)
         return WorkerReport(
             name=self._options.name,
+            release=self._options.release,
             host=self._host,
             pid=os.getpid(),
             version=_version(),
@@ -235,6 +257,43 @@ class StatusReporter(Reporter):
             outbox=None if self._outbox is None else self._outbox.status(),
             jobs=tuple(_describe_job(job, origin + (job.started_at or now)) for job in oldest),
         )
+
+
+class MarkWriter(Reporter):
+    """Marks the start of a new release, and notices if the server comes back empty or with older data."""
+
+    def __init__(self, app: EchoMQ, options: WorkerOptions) -> None:
+        super().__init__("marks", app.session, options)
+        self._app = app
+        self._unmarked_release = options.release
+        self._seen_ms = self._intervals_to_skip = 0
+
+    async def _send(self) -> None:
+        if self.is_stopping:
+            return
+        if self._intervals_to_skip:
+            self._intervals_to_skip -= 1
+            return
+        self._seen_ms, lost_from_ms = await self._session.aio.run(check_continuity(self._app.namespace, self._seen_ms))
+        self._intervals_to_skip = _INTERVALS_PER_CONTINUITY_CHECK - 1
+        if lost_from_ms is not None:
+            LOG.error("Data was lost: %s", describe_loss(lost_from_ms))
+        if self._unmarked_release is not None:
+            await self._mark_deploy(self._unmarked_release)
+            self._unmarked_release = None
+
+    async def _mark_deploy(self, release: str) -> None:
+        """A worker that joins others of its release is no deploy, even if another release has started since."""
+        namespace, run = self._app.namespace, self._session.aio.run
+        deploys = [mark for mark in await run(list_marks(namespace)) if mark.release is not None]
+        previous_ms = deploys[-1].at_ms if deploys else 0
+        if deploys and deploys[-1].release == release:
+            return
+        if any(mark.release == release for mark in deploys):
+            peers = [worker for worker in await self._app.ainspector().workers() if worker.release == release]
+            if any(peer.started_at.timestamp() * 1000 < previous_ms for peer in peers):
+                return
+        await run(mark_deploy(namespace, release, previous_ms=previous_ms))
 
 
 class SeriesWriter(Reporter):

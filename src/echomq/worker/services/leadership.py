@@ -15,7 +15,9 @@ from echomq.client.records.limits import rule_of
 from echomq.client.session import Session
 from echomq.errors import EchoMQError
 from echomq.protocol.declarations.calls import digest
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import lead_sweeps
+from echomq.protocol.schedules.calls import register_schedule
 from echomq.worker.options import WorkerOptions
 from echomq.worker.service import Service
 
@@ -32,7 +34,8 @@ def group_name(app: EchoMQ, queues: Collection[str], options: WorkerOptions, *, 
     if not is_raw:
         tasks = [task.definition for task in app.registry]
         facts += [(task.name, task.limit and (task.limit.name, rule_of(task.limit))) for task in tasks]
-        facts += [(periodic.queue, periodic.name) for periodic in app.periodic_registry]
+        for periodic in [each for each in app.periodic_registry if each.queue in queues]:
+            facts.append((periodic.queue, register_schedule(QueueKeys(periodic.queue), periodic.to_schedule()).args))
         facts += [*app.declared_limits.items(), app.middleware.subscription]
     return digest(sorted(map(repr, facts)))
 
@@ -79,11 +82,12 @@ class Leadership(Service):
             self.is_leader = bool(await self._connections.run(lead_sweeps(*self._candidacy, ttl_ms=self._term_ms)))
         except EchoMQError as error:  # The other services report it.
             # If all queues are unavailable too, every worker would sweep them at the end of the outage.
-            self.is_leader |= not (error.is_transient and self._has_one_server())
+            self.is_leader |= not (error.is_transient and self.has_one_server())
             return
-        for callback in self.on_contact if self._has_one_server() else ():
+        for callback in self.on_contact if self.has_one_server() else ():
             callback()
 
-    def _has_one_server(self) -> bool:
+    def has_one_server(self) -> bool:
+        """Return whether all queues are known to be on one server."""
         connector = self._connections.existing_connector
         return connector is not None and connector.is_single_node

@@ -5,8 +5,9 @@ Each of these has its own loop, which only runs when something is due. A worker 
 - **Fetch replies** report the next due time to an idle worker.
 - **Checks** do so for a busy one. It checks the queues that it is fetching from once per `maintenance_interval`. It
   could not start the jobs of the others anyway, so those share one check per interval.
-- **Sweeps** cover the rest, such as a schedule that is long overdue or the lease of a worker that has died since the
-  last fetch. Only the leader sweeps; see `leadership.py`. It first asks which features the queue uses.
+  The leader also checks idle queues, for the lease of a worker that has died since the last fetch.
+- **Sweeps** cover the rest, such as a schedule that is long overdue. Only the leader sweeps; see `leadership.py`. It
+  first asks which features the queue uses.
 """
 
 import asyncio
@@ -23,10 +24,10 @@ from echomq.client.session import Session
 from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError, OutcomeUnknownError
 from echomq.protocol.ids import JobId
 from echomq.protocol.maintenance.calls import find_due, list_features
-from echomq.worker.features.base import Feature
+from echomq.worker.feature import Feature
 from echomq.worker.log import LOG
 from echomq.worker.options import WorkerOptions
-from echomq.worker.service import BatchResult, ServiceFactory
+from echomq.worker.service import BatchResult, ServiceContext
 from echomq.worker.services.leadership import Leadership
 from echomq.worker.services.recovery import JobRecovery
 from echomq.worker.services.scheduler import Scheduler
@@ -102,7 +103,7 @@ class Maintenance:
         session: Provides the connection.
         options: The worker's options.
         stats: The worker's counters.
-        periodic: Creates the services.
+        context: Creates the services.
         leadership: Shows whether this worker sweeps.
         fetch: Shows whether the fetcher is idle and therefore tracks due times itself.
         recovery: Decides when expired leases may be reaped.
@@ -118,7 +119,7 @@ class Maintenance:
         options: WorkerOptions,
         stats: WorkerStats,
         *,
-        periodic: ServiceFactory,
+        context: ServiceContext,
         leadership: Leadership,
         fetch: FetchStatus,
         recovery: RecoveryWindow,
@@ -144,16 +145,16 @@ class Maintenance:
             fire = partial(feature.fire, fire)
         interval_ms = options.maintenance_interval_ms
         self._due_services = {
-            "leases": periodic("reap", self._reap_after_recovery),
-            "delayed": periodic("promote", self._promote),
-            "schedules": periodic(
+            "leases": context.periodic("reap", self._reap_after_recovery),
+            "delayed": context.periodic("promote", self._promote),
+            "schedules": context.periodic(
                 "scheduler",
                 partial(self._fire, fire),
                 interval_ms=interval_ms,
                 is_suspended=lambda: not scheduler.is_tick_late(),
             ),
         }
-        checker = periodic(
+        checker = context.periodic(
             "check",
             self._check,
             interval_ms=interval_ms,
@@ -161,7 +162,9 @@ class Maintenance:
             min_gap_ms=self._check_gap_ms,
         )
         sweep_ms = min(_SWEEP_INTERVAL_MS, options.purge_interval_ms)
-        sweeper = periodic("sweep", self._sweep, interval_ms=sweep_ms, is_suspended=lambda: not leadership.is_leader)
+        sweeper = context.periodic(
+            "sweep", self._sweep, interval_ms=sweep_ms, is_suspended=lambda: not leadership.is_leader
+        )
         sweeper.trigger()  # A burst worker may exit before its first periodic run.
         self.services = [*self._due_services.values(), checker, sweeper]
 
@@ -186,6 +189,8 @@ class Maintenance:
     def _check_gap_ms(self) -> float:
         """Return how long after a check the next one is needed."""
         options, sweep_ms = self._options, _SWEEP_INTERVAL_MS if self._leadership.is_leader else inf
+        if self._leadership.is_leader and not self._leadership.has_one_server():
+            sweep_ms = min(sweep_ms, self._recovery.max_gap_ms / 2)  # Nothing else shows that this node is up.
         if self._fetch.tracks_due_times:
             return sweep_ms if options.poll_interval_ms > _SWEEP_INTERVAL_MS else inf
         return (

@@ -15,7 +15,7 @@ from echomq.worker.ack.acker import Acker, PendingAck
 from echomq.worker.attempt.outcome import AckAction, BuryAction, EndAttempt, describe_timeout
 from echomq.worker.attempt.state import Event
 from echomq.worker.execution.executor import Executor
-from echomq.worker.features.base import Feature
+from echomq.worker.feature import Feature
 from echomq.worker.job import ActiveJob, EarlierAttempts, QueueResources
 from echomq.worker.options import WorkerOptions
 

@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from typing import Final
@@ -32,7 +31,7 @@ from echomq.tasks.definition import DEFAULT_RESULT_TTL_MS
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG
 from echomq.worker.options import WorkerOptions
-from echomq.worker.service import BatchResult, OutageLogger, PeriodicService
+from echomq.worker.service import BatchResult, OutageLogger, ServiceContext
 from echomq.worker.stats import WorkerStats
 
 __all__ = ["RetentionKeeper"]
@@ -86,10 +85,10 @@ class RetentionKeeper:
         self._written_bytes = 0
         self._check_at_bytes: float = _INDEX_AFTER_BYTES
         self._warned_at: dict[str, float] = {}
-        periodic = partial(PeriodicService, queue="*", stats=stats, rng=rng, outage=outage)
-        self._indexer = periodic("result index", self._index)
+        context = ServiceContext(queue="*", stats=stats, rng=rng, outage=outage)
+        self._indexer = context.periodic("result index", self._index)
         settled_at = SYSTEM_CLOCK.monotonic() + _FIRST_CHECK_DELAY_S
-        self._checker = periodic(
+        self._checker = context.periodic(
             "retention",
             self._check,
             interval_ms=_INTERVAL_MS,
