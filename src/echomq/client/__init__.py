@@ -31,6 +31,7 @@ from echomq.client.records.activity import MinuteStats, OutboxStatus, RunningJob
 from echomq.client.records.audit import AuditAction, AuditEntry, AuditPage
 from echomq.client.records.bulk import BulkAction, BulkOptions, BulkPhase, BulkProgress
 from echomq.client.records.control import ControlOutcome, JobStack, StackDump
+from echomq.client.records.health import HealthFinding
 from echomq.client.records.inspection import (
     Backlog,
     JobDetails,
@@ -76,6 +77,7 @@ __all__ = [
     "ErrorSummary",
     "EventGap",
     "EventType",
+    "HealthFinding",
     "History",
     "Inspector",
     "JobDetails",

@@ -74,6 +74,7 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
     assert [reason["code"] for reason in run(f"job why {job.job_id}")["reasons"]] == ["dead", "undelivered_signals"]
     assert [row["dead"] for row in run("top")["queues"]] == [0, 0, 1]
     assert run("workers list")["workers"] == []
+    assert run(f"job rerun {queue} --yes")["changed"] == 0
     run(f"job retry {job.job_id}")
     assert run(f"job state {job.job_id}")["state"] == "pending"
     run(f"job remove {job.job_id} --yes")

@@ -17,6 +17,7 @@ QUEUE = "mail"
 BASE = QueueKeys(QUEUE, "tour").base
 # These never contact the server, or are covered by `async with app`.
 NOT_CALLED = {
+    "assess",
     *("add_middleware", "cron", "discover", "every", "lifespan", "register_type", "task_by_name"),
     *("audit_log", "workers"),
     *("history", "inspector", "jobs", "lanes", "schedules", "shared", "open", "close", "aclose"),

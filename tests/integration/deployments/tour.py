@@ -216,6 +216,9 @@ class Tour:
         assert (await inspector.queue_info(queue)).concurrency == 5
         await jobs.free_memory("charts")
         await inspector.memory(queue)
+        await inspector.health(queue)
+        await inspector.marks()
+        await self.bulk.rerun([soon])
         await jobs.pause()
         assert await jobs.is_paused()
         assert (await inspector.queue_info(queue)).paused

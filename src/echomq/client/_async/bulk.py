@@ -6,7 +6,7 @@ if the jobs that it has changed fail again and match once more, and a confirmati
 
 import dataclasses
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from functools import cache
 from itertools import product
@@ -20,7 +20,9 @@ from echomq.client._async.inspection.inspector import AsyncInspector
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.moves import finish_moves, move_jobs
 from echomq.client._async.queue.workflows import pump_change
+from echomq.client._async.rerun import AsyncRerun
 from echomq.client._async.runner import AsyncCallRunner
+from echomq.client._async.tasks.references import AsyncReferenceChecker
 from echomq.client.records.bulk import (
     BulkAction,
     BulkOptions,
@@ -42,6 +44,8 @@ from echomq.protocol.keys import QueueKeys, is_lane_name
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.states import JobState
 from echomq.tasks.filters import JobFilter, ListedState
+from echomq.tasks.history import JobRecord
+from echomq.tasks.registry import TaskRegistry
 
 __all__ = ["AsyncBulk"]
 
@@ -63,7 +67,8 @@ class _Route(NamedTuple):
     target: QueueKeys | None
 
 
-_Selected = defaultdict[_Route, set[JobId]]
+_Selected = defaultdict[_Route, dict[JobId, JobRecord | None]]
+"""Only a rerun keeps the records, because its own jobs may push them out of the history."""
 
 
 class AsyncBulk:
@@ -84,6 +89,8 @@ class AsyncBulk:
         inspector: AsyncInspector,
         history: AsyncHistory,
         *,
+        references: AsyncReferenceChecker,
+        registry: TaskRegistry,
         namespace: str | None,
         publishes_events: bool,
     ) -> None:
@@ -91,6 +98,8 @@ class AsyncBulk:
         self._get_jobs = get_jobs
         self._inspector = inspector
         self._history = history
+        self._references = references
+        self._registry = registry
         self._audit_log = AsyncAuditLog(runner, namespace)
         self._keys = cache(lambda queue, shard: QueueKeys(queue, namespace, shard))
         self._publishes_events = publishes_events
@@ -137,10 +146,20 @@ class AsyncBulk:
         """
         return await self._start(BulkAction.MOVE, jobs, options, to=to)
 
+    async def rerun(self, jobs: JobSelection, *, force: bool = False, **options: Unpack[BulkOptions]) -> BulkProgress:
+        """Enqueue a copy of each completed job from the history, unless it has one. Read the `notes` of the result.
+
+        Args:
+            jobs: The jobs to run again.
+            force: Also run the jobs whose earlier copies have completed.
+            **options: See `BulkOptions`.
+        """
+        return await self._start(BulkAction.RERUN, jobs, options, force=force)
+
     async def preview(self, request: BulkRequest) -> AsyncIterator[BulkProgress]:
         """Yield the progress of a dry run. Internal."""
-        selected = _Selected(set)
-        async for progress in self._select(request, selected):
+        selected = _Selected(dict)
+        async for progress in self._select(request, selected, self._new_rerun(request)):
             selected.clear()
             yield progress
 
@@ -153,20 +172,22 @@ class AsyncBulk:
         on_progress: Callable[[BulkProgress], None] | None = None,
     ) -> BulkProgress:
         """Carry out a request. Internal."""
-        report, selected = on_progress or (lambda _: None), _Selected(set)
+        report, selected = on_progress or (lambda _: None), _Selected(dict)
         if request.action is BulkAction.MOVE and not dry_run:
             await self._finish_moves(request.jobs)
-        async for progress in self._select(request, selected):
+        rerun = self._new_rerun(request)
+        async for progress in self._select(request, selected, rerun):
             report(progress)
         if dry_run or (progress.selected and confirm is not None and not confirm(progress)):
             return progress
         deletes = request.action in (BulkAction.CANCEL, BulkAction.REMOVE)
         async with self._audit_log.action(f"bulk_{request.action}", **request.audit_target) as action:
-            for route, unique_ids in selected.items():
+            for route, records in selected.items():
                 # Workers run meanwhile. Release the oldest job first, and delete it last, as that unblocks the next.
-                job_ids = sorted(unique_ids, reverse=deletes)
+                job_ids = sorted(records, reverse=deletes)
                 for start in range(0, len(job_ids), _BATCH_SIZE):
-                    reasons = await self._change(request, route, job_ids[start : start + _BATCH_SIZE])
+                    batch = {job_id: records[job_id] for job_id in job_ids[start : start + _BATCH_SIZE]}
+                    reasons = await self._change(request, route, batch, rerun)
                     progress = progress.after_changes(reasons)
                     report(progress)
                 if deletes:  # Workflows may have lost steps.
@@ -181,15 +202,21 @@ class AsyncBulk:
         request = BulkRequest(action=action, jobs=parse_selection(action, jobs), limit=limit, **arguments)
         return await self.apply(request, **options)  # type: ignore[misc]  # `limit` was removed
 
-    async def _select(self, request: BulkRequest, selected: _Selected) -> AsyncIterator[BulkProgress]:
+    def _new_rerun(self, request: BulkRequest) -> AsyncRerun | None:
+        is_rerun = request.action is BulkAction.RERUN
+        return AsyncRerun(request, self._inspector, self._references, self._registry) if is_rerun else None
+
+    async def _select(
+        self, request: BulkRequest, selected: _Selected, rerun: AsyncRerun | None
+    ) -> AsyncIterator[BulkProgress]:
         """Add the jobs to change to `selected`, and yield the progress after each batch."""
-        progress = BulkProgress(action=request.action)
+        progress = BulkProgress(action=request.action, notes=await rerun.survey() if rerun else ())
         tasks: set[str | None] = set()
         target = None if request.to is None else await self._target_layout(request.to)
         async for scan in self._scan(request):
             jobs = [job for job in scan.jobs if not request.is_too_recent(job)]
             routes = [self._route(job, target) for job in jobs]
-            reasons = await self._check(request, jobs, routes)
+            reasons = await self._check(request, jobs, routes, rerun)
             chosen: list[ListedJob] = []
             skipped = [] if isinstance(request.jobs, JobFilter) else ["gone"] * (len(request.jobs) - len(jobs))
             for job, route, reason in zip(jobs, routes, reasons, strict=True):
@@ -198,7 +225,7 @@ class AsyncBulk:
                 if reason is not None:
                     skipped.append(reason)
                 elif job.record.job_id not in selected[route]:
-                    selected[route].add(job.record.job_id)
+                    selected[route][job.record.job_id] = job.record if rerun else None
                     chosen.append(job)
             progress = progress.after_scan(scan, chosen, skipped)
             tasks.update(job.record.task for job in jobs)
@@ -223,7 +250,8 @@ class AsyncBulk:
 
     async def _scan(self, request: BulkRequest) -> AsyncIterator[JobScan]:
         if isinstance(request.jobs, JobFilter):
-            newest_first = request.limit is None  # In that order, arrivals cannot keep the scan from ending.
+            # In that order, arrivals cannot keep the scan from ending. The history has no other.
+            newest_first = request.limit is None or request.action is BulkAction.RERUN
             async for scan in self._inspector.scan(request.jobs, newest_first=newest_first, redactor=request.redactor):
                 yield scan
             return
@@ -241,9 +269,13 @@ class AsyncBulk:
         to = None if target is None else target.for_job(record.job_id, lane)
         return _Route(self._keys(record.queue, job.shard), state, to)
 
-    async def _check(self, request: BulkRequest, jobs: list[ListedJob], routes: list[_Route]) -> list[str | None]:
+    async def _check(
+        self, request: BulkRequest, jobs: list[ListedJob], routes: list[_Route], rerun: AsyncRerun | None
+    ) -> list[str | None]:
         """Return why each job cannot be changed. Only the server knows what keeps a job from being moved."""
         reasons = [request.skip_reason(job) for job in jobs]
+        if rerun is not None:
+            return [reason or await rerun.select(job.record) for job, reason in zip(jobs, reasons, strict=True)]
         positions = defaultdict[_Route, list[int]](list)
         for index, route in enumerate(routes):
             if reasons[index] is None and route.target is not None:
@@ -256,8 +288,14 @@ class AsyncBulk:
                 reasons[index] = reason
         return reasons
 
-    async def _change(self, request: BulkRequest, route: _Route, job_ids: Sequence[JobId]) -> list[str | None]:
+    async def _change(
+        self, request: BulkRequest, route: _Route, batch: dict[JobId, JobRecord | None], rerun: AsyncRerun | None
+    ) -> list[str | None]:
         """Change one batch, and return for each job why it was skipped, or None."""
+        job_ids, queue = list(batch), route.source.queue
+        if rerun is not None:
+            client = self._get_jobs(queue).with_layout(await self._inspector.layout(queue))
+            return await rerun.enqueue(client, list(filter(None, batch.values())))
         if route.target is not None:
             return await move_jobs(self._runner, route.source, route.target, route.state, job_ids)
         verdicts = await self._runner.run_all([_build_call(request, route, job_id) for job_id in job_ids])

@@ -20,6 +20,7 @@ from echomq.client._async.queue.limits import AsyncLimitDeclarer
 from echomq.client._async.queue.moves import find_moved
 from echomq.client._async.queue.schedules import AsyncSchedules
 from echomq.client._async.queue.workflows import AsyncWorkflows
+from echomq.client._async.retention import AsyncRetention
 from echomq.client._async.runner import AsyncSessionRunner
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.client._async.shared import AsyncSharedState
@@ -31,6 +32,7 @@ from echomq.client._async.workers import AsyncWorkers
 from echomq.client.deferred import DeferredSends, Outbox, RowOutcome
 from echomq.client.records.audit import Actor, acting_as, within_action
 from echomq.client.records.outbox import Action, Change, decode_schedule, encode_schedule
+from echomq.client.records.retention import ServerMemory
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.client.waits import AsyncWaits
@@ -42,6 +44,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.notices.records import DiscardReason
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.schedules.records import NewSchedule, ScheduleGone, ScheduleRegistered
+from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import check_size
 from echomq.protocol.states import JobState
 from echomq.protocol.steps.calls import SignalResult, check_signal
@@ -178,9 +181,15 @@ class AsyncClients:
             known_queues=lambda: self._settings.registry.used_queues,
             now_ms=self._sessions.anow_ms,
             status_reader=self._status_reader,
+            read_servers=self._read_servers,
             namespace=self._sessions.namespace,
             directory=self.directory,
         )
+
+    async def _read_servers(self, layout: ShardLayout) -> list[ServerMemory]:
+        session = self._sessions.current
+        nodes = () if session.is_simulated else {await session.aio.node_for(keys.base) for keys in layout.shards}
+        return [await AsyncRetention(session.aio, self._sessions.namespace).read_server(node) for node in nodes]
 
     def history(self) -> AsyncHistory:
         """Return a client for finding jobs and listing finished ones."""
@@ -198,6 +207,8 @@ class AsyncClients:
             self._jobs,
             self.inspector(),
             self.history(),
+            references=self.references,
+            registry=self._settings.registry,
             namespace=self._sessions.namespace,
             publishes_events=self._settings.publishes_events,
         )

@@ -7,7 +7,7 @@ if the jobs that it has changed fail again and match once more, and a confirmati
 
 import dataclasses
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cache
 from itertools import product
@@ -21,7 +21,9 @@ from echomq.client._sync.inspection.inspector import Inspector
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.moves import finish_moves, move_jobs
 from echomq.client._sync.queue.workflows import pump_change
+from echomq.client._sync.rerun import SyncRerun
 from echomq.client._sync.runner import SyncCallRunner
+from echomq.client._sync.tasks.references import SyncReferenceChecker
 from echomq.client.records.bulk import (
     BulkAction,
     BulkOptions,
@@ -43,6 +45,8 @@ from echomq.protocol.keys import QueueKeys, is_lane_name
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.states import JobState
 from echomq.tasks.filters import JobFilter, ListedState
+from echomq.tasks.history import JobRecord
+from echomq.tasks.registry import TaskRegistry
 
 __all__ = ["Bulk"]
 
@@ -64,7 +68,8 @@ class _Route(NamedTuple):
     target: QueueKeys | None
 
 
-_Selected = defaultdict[_Route, set[JobId]]
+_Selected = defaultdict[_Route, dict[JobId, JobRecord | None]]
+"""Only a rerun keeps the records, because its own jobs may push them out of the history."""
 
 
 class Bulk:
@@ -85,6 +90,8 @@ class Bulk:
         inspector: Inspector,
         history: History,
         *,
+        references: SyncReferenceChecker,
+        registry: TaskRegistry,
         namespace: str | None,
         publishes_events: bool,
     ) -> None:
@@ -92,6 +99,8 @@ class Bulk:
         self._get_jobs = get_jobs
         self._inspector = inspector
         self._history = history
+        self._references = references
+        self._registry = registry
         self._audit_log = AuditLog(runner, namespace)
         self._keys = cache(lambda queue, shard: QueueKeys(queue, namespace, shard))
         self._publishes_events = publishes_events
@@ -138,10 +147,20 @@ class Bulk:
         """
         return self._start(BulkAction.MOVE, jobs, options, to=to)
 
+    def rerun(self, jobs: JobSelection, *, force: bool = False, **options: Unpack[BulkOptions]) -> BulkProgress:
+        """Enqueue a copy of each completed job from the history, unless it has one. Read the `notes` of the result.
+
+        Args:
+            jobs: The jobs to run again.
+            force: Also run the jobs whose earlier copies have completed.
+            **options: See `BulkOptions`.
+        """
+        return self._start(BulkAction.RERUN, jobs, options, force=force)
+
     def preview(self, request: BulkRequest) -> Iterator[BulkProgress]:
         """Yield the progress of a dry run. Internal."""
-        selected = _Selected(set)
-        for progress in self._select(request, selected):
+        selected = _Selected(dict)
+        for progress in self._select(request, selected, self._new_rerun(request)):
             selected.clear()
             yield progress
 
@@ -154,20 +173,22 @@ class Bulk:
         on_progress: Callable[[BulkProgress], None] | None = None,
     ) -> BulkProgress:
         """Carry out a request. Internal."""
-        report, selected = on_progress or (lambda _: None), _Selected(set)
+        report, selected = on_progress or (lambda _: None), _Selected(dict)
         if request.action is BulkAction.MOVE and not dry_run:
             self._finish_moves(request.jobs)
-        for progress in self._select(request, selected):
+        rerun = self._new_rerun(request)
+        for progress in self._select(request, selected, rerun):
             report(progress)
         if dry_run or (progress.selected and confirm is not None and not confirm(progress)):
             return progress
         deletes = request.action in (BulkAction.CANCEL, BulkAction.REMOVE)
         with self._audit_log.action(f"bulk_{request.action}", **request.audit_target) as action:
-            for route, unique_ids in selected.items():
+            for route, records in selected.items():
                 # Workers run meanwhile. Release the oldest job first, and delete it last, as that unblocks the next.
-                job_ids = sorted(unique_ids, reverse=deletes)
+                job_ids = sorted(records, reverse=deletes)
                 for start in range(0, len(job_ids), _BATCH_SIZE):
-                    reasons = self._change(request, route, job_ids[start : start + _BATCH_SIZE])
+                    batch = {job_id: records[job_id] for job_id in job_ids[start : start + _BATCH_SIZE]}
+                    reasons = self._change(request, route, batch, rerun)
                     progress = progress.after_changes(reasons)
                     report(progress)
                 if deletes:  # Workflows may have lost steps.
@@ -180,15 +201,19 @@ class Bulk:
         request = BulkRequest(action=action, jobs=parse_selection(action, jobs), limit=limit, **arguments)
         return self.apply(request, **options)  # type: ignore[misc]  # `limit` was removed
 
-    def _select(self, request: BulkRequest, selected: _Selected) -> Iterator[BulkProgress]:
+    def _new_rerun(self, request: BulkRequest) -> SyncRerun | None:
+        is_rerun = request.action is BulkAction.RERUN
+        return SyncRerun(request, self._inspector, self._references, self._registry) if is_rerun else None
+
+    def _select(self, request: BulkRequest, selected: _Selected, rerun: SyncRerun | None) -> Iterator[BulkProgress]:
         """Add the jobs to change to `selected`, and yield the progress after each batch."""
-        progress = BulkProgress(action=request.action)
+        progress = BulkProgress(action=request.action, notes=rerun.survey() if rerun else ())
         tasks: set[str | None] = set()
         target = None if request.to is None else self._target_layout(request.to)
         for scan in self._scan(request):
             jobs = [job for job in scan.jobs if not request.is_too_recent(job)]
             routes = [self._route(job, target) for job in jobs]
-            reasons = self._check(request, jobs, routes)
+            reasons = self._check(request, jobs, routes, rerun)
             chosen: list[ListedJob] = []
             skipped = [] if isinstance(request.jobs, JobFilter) else ["gone"] * (len(request.jobs) - len(jobs))
             for job, route, reason in zip(jobs, routes, reasons, strict=True):
@@ -197,7 +222,7 @@ class Bulk:
                 if reason is not None:
                     skipped.append(reason)
                 elif job.record.job_id not in selected[route]:
-                    selected[route].add(job.record.job_id)
+                    selected[route][job.record.job_id] = job.record if rerun else None
                     chosen.append(job)
             progress = progress.after_scan(scan, chosen, skipped)
             tasks.update(job.record.task for job in jobs)
@@ -222,7 +247,8 @@ class Bulk:
 
     def _scan(self, request: BulkRequest) -> Iterator[JobScan]:
         if isinstance(request.jobs, JobFilter):
-            newest_first = request.limit is None  # In that order, arrivals cannot keep the scan from ending.
+            # In that order, arrivals cannot keep the scan from ending. The history has no other.
+            newest_first = request.limit is None or request.action is BulkAction.RERUN
             yield from self._inspector.scan(request.jobs, newest_first=newest_first, redactor=request.redactor)
             return
         jobs = []
@@ -239,9 +265,13 @@ class Bulk:
         to = None if target is None else target.for_job(record.job_id, lane)
         return _Route(self._keys(record.queue, job.shard), state, to)
 
-    def _check(self, request: BulkRequest, jobs: list[ListedJob], routes: list[_Route]) -> list[str | None]:
+    def _check(
+        self, request: BulkRequest, jobs: list[ListedJob], routes: list[_Route], rerun: SyncRerun | None
+    ) -> list[str | None]:
         """Return why each job cannot be changed. Only the server knows what keeps a job from being moved."""
         reasons = [request.skip_reason(job) for job in jobs]
+        if rerun is not None:
+            return [reason or rerun.select(job.record) for job, reason in zip(jobs, reasons, strict=True)]
         positions = defaultdict[_Route, list[int]](list)
         for index, route in enumerate(routes):
             if reasons[index] is None and route.target is not None:
@@ -254,8 +284,14 @@ class Bulk:
                 reasons[index] = reason
         return reasons
 
-    def _change(self, request: BulkRequest, route: _Route, job_ids: Sequence[JobId]) -> list[str | None]:
+    def _change(
+        self, request: BulkRequest, route: _Route, batch: dict[JobId, JobRecord | None], rerun: SyncRerun | None
+    ) -> list[str | None]:
         """Change one batch, and return for each job why it was skipped, or None."""
+        job_ids, queue = list(batch), route.source.queue
+        if rerun is not None:
+            client = self._get_jobs(queue).with_layout(self._inspector.layout(queue))
+            return rerun.enqueue(client, list(filter(None, batch.values())))
         if route.target is not None:
             return move_jobs(self._runner, route.source, route.target, route.state, job_ids)
         verdicts = self._runner.run_all([_build_call(request, route, job_id) for job_id in job_ids])

@@ -21,6 +21,7 @@ from echomq.client._sync.queue.limits import SyncLimitDeclarer
 from echomq.client._sync.queue.moves import find_moved
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.client._sync.queue.workflows import Workflows
+from echomq.client._sync.retention import SyncRetention
 from echomq.client._sync.runner import SyncSessionRunner
 from echomq.client._sync.shards import SyncShardDirectory
 from echomq.client._sync.shared import SharedState
@@ -32,6 +33,7 @@ from echomq.client._sync.workers import Workers
 from echomq.client.deferred import DeferredSends, Outbox, RowOutcome
 from echomq.client.records.audit import Actor, acting_as, within_action
 from echomq.client.records.outbox import Action, Change, decode_schedule, encode_schedule
+from echomq.client.records.retention import ServerMemory
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.client.waits import SyncWaits
@@ -43,6 +45,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.notices.records import DiscardReason
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.schedules.records import NewSchedule, ScheduleGone, ScheduleRegistered
+from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import check_size
 from echomq.protocol.states import JobState
 from echomq.protocol.steps.calls import SignalResult, check_signal
@@ -179,9 +182,15 @@ class SyncClients:
             known_queues=lambda: self._settings.registry.used_queues,
             now_ms=self._sessions.now_ms,
             status_reader=self._status_reader,
+            read_servers=self._read_servers,
             namespace=self._sessions.namespace,
             directory=self.directory,
         )
+
+    def _read_servers(self, layout: ShardLayout) -> list[ServerMemory]:
+        session = self._sessions.current
+        nodes = () if session.is_simulated else {session.sync.node_for(keys.base) for keys in layout.shards}
+        return [SyncRetention(session.sync, self._sessions.namespace).read_server(node) for node in nodes]
 
     def history(self) -> History:
         """Return a client for finding jobs and listing finished ones."""
@@ -199,6 +208,8 @@ class SyncClients:
             self._jobs,
             self.inspector(),
             self.history(),
+            references=self.references,
+            registry=self._settings.registry,
             namespace=self._sessions.namespace,
             publishes_events=self._settings.publishes_events,
         )

@@ -76,6 +76,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
     Attributes:
         id: `<host>:<pid>:<random suffix>`, unique to one run of the worker.
         name: The `name` in its options, if any.
+        release: Its release label, if it has one.
         host: The host name.
         pid: The process id.
         version: The version of echomq.
@@ -102,6 +103,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
 
     id: str
     name: str | None = None
+    release: str | None = None
     host: str
     pid: int
     version: str
@@ -206,6 +208,7 @@ class WorkerReport(msgspec.Struct, frozen=True, kw_only=True):
     """The stored form of a `WorkerInfo`. `tasks` is the digest of the task list, which is stored separately."""
 
     name: str | None = None
+    release: str | None = None
     host: str
     pid: int
     version: str
@@ -256,6 +259,7 @@ def worker_info(
     return WorkerInfo(
         id=worker_id,
         name=report.name,
+        release=report.release,
         host=report.host,
         pid=report.pid,
         version=report.version,

@@ -40,6 +40,7 @@ class BulkAction(StrEnum):
     CANCEL = "cancel"
     REMOVE = "remove"
     MOVE = "move"
+    RERUN = "rerun"
 
     @property
     def states(self) -> tuple[ListedState, ...]:
@@ -52,6 +53,7 @@ _UNFINISHED: Final = (*SCHEDULED_STATES, ListedState.BLOCKED, ListedState.PENDIN
 _STATES: Final = {
     BulkAction.RUN: SCHEDULED_STATES,
     BulkAction.RETRY: (ListedState.RETRYING, ListedState.DEAD),
+    BulkAction.RERUN: (ListedState.COMPLETED,),
     BulkAction.CANCEL: _UNFINISHED,
     BulkAction.REMOVE: (*_UNFINISHED, ListedState.DEAD),
     BulkAction.MOVE: (*SCHEDULED_STATES, ListedState.BLOCKED, ListedState.PENDING, ListedState.DEAD),
@@ -62,7 +64,7 @@ _DEFAULT_STATES: Final = {
     BulkAction.REMOVE: (ListedState.DEAD,),
     BulkAction.MOVE: _STATES[BulkAction.REMOVE],
 }
-_PAST_TENSE: Final = dict(zip(BulkAction, ("Ran", "Retried", "Cancelled", "Deleted", "Moved"), strict=True))
+_PAST_TENSE: Final = dict(zip(BulkAction, ("Ran", "Retried", "Cancelled", "Deleted", "Moved", "Reran"), strict=True))
 _SKIP_REASONS: Final = {
     "changed": "no longer in the state that matched",
     "gone": "no longer in the queue",
@@ -76,6 +78,12 @@ _SKIP_REASONS: Final = {
     "limited": "bound to the queue by the limit of its task",
     "schedule": "bound to the queue by a schedule",
     "refused": "refused by the target queue",
+    "no_payload": "recorded without arguments, because of their size or the task's `history`",
+    "foreign": "enqueued by Celery or as a raw payload",
+    "copied": "with a copy that is waiting, running or dead",
+    "rerun": "already rerun, or created by a rerun; force it to run those once more",
+    "no_worker": "of a task that no running worker has; start one first",
+    "needs_task": "unique or limited in a way that needs the task's own `enqueue`",
     "same_queue": "already in the target queue",
 }
 
@@ -110,6 +118,7 @@ class BulkProgress:
         changed: How many of those have been changed.
         samples: The first five selected jobs.
         skipped: The number of matching jobs that were left alone, by reason, such as `{"active": 2}`.
+        notes: For a rerun, how far back the history goes and which arguments it lacks.
     """
 
     action: BulkAction
@@ -121,6 +130,7 @@ class BulkProgress:
     changed: int = 0
     samples: tuple[ListedJob, ...] = field(default=(), repr=False)
     skipped: Mapping[str, int] = field(default_factory=dict)
+    notes: tuple[str, ...] = ()
 
     @property
     def summary(self) -> str:
@@ -158,7 +168,8 @@ class BulkOptions(TypedDict, total=False):
     """The options of every bulk action.
 
     Attributes:
-        limit: Select at most this many jobs. Within a state and a queue, the oldest come first.
+        limit: Select at most this many jobs. Within a state and a queue, the oldest come first, or the newest
+            of completed jobs.
         dry_run: Only count the jobs.
         confirm: Called once before the first change, unless nothing is selected. Return False to change nothing.
         on_progress: Called after each batch. Raise an exception from it, or cancel the call, to stop.
@@ -232,7 +243,8 @@ class BulkRequest:
 def suitable_actions(job_filter: JobFilter) -> list[BulkAction]:
     """Return the actions to offer for a filter. Without dead jobs, retrying is running and deleting is cancelling."""
     states = {*(job_filter.states or ListedState)}
-    redundant = () if ListedState.DEAD in states else (BulkAction.RETRY, BulkAction.REMOVE)
+    redundant = [] if ListedState.DEAD in states else [BulkAction.RETRY, BulkAction.REMOVE]
+    redundant += [] if states == {ListedState.COMPLETED} else [BulkAction.RERUN]  # It has to be asked for.
     return [action for action in BulkAction if action not in redundant and not states.isdisjoint(action.states)]
 
 
@@ -245,7 +257,10 @@ def parse_selection(action: BulkAction, jobs: JobSelection) -> JobFilter | tuple
     found, example = JobFilter.parse(jobs), f"'queue:mail state:{action.states[-1]}'"
     if found == JobFilter():
         raise InvalidOptionError("filter", str(found), f"a filter with at least one term, such as {example}")
-    states = tuple(state for state in found.states or _DEFAULT_STATES[action] if state is not ListedState.COMPLETED)
+    is_rerun = action is BulkAction.RERUN
+    states = tuple(
+        state for state in found.states or _DEFAULT_STATES[action] if (state is ListedState.COMPLETED) == is_rerun
+    )
     if set(states).isdisjoint(action.states):
         expected = f"a filter for jobs in one of the states {', '.join(action.states)}, such as {example}"
         raise InvalidOptionError("filter", str(found), expected)

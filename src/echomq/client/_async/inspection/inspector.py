@@ -5,7 +5,7 @@ Producers register their queues and workers report themselves, so nothing here s
 
 import dataclasses
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
@@ -26,16 +26,18 @@ from echomq.client._async.queue.workflows import AsyncWorkflows, find_workflow
 from echomq.client._async.runner import AsyncCallRunner, run_or_raise
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.client.records.activity import WorkerInfo
-from echomq.client.records.backlog import describe_backlog
+from echomq.client.records.health import RECENT_MINUTES, HealthFinding, QueueFacts, assess, long_jobs
 from echomq.client.records.inspection import (
     Backlog,
     JobDetails,
     LaneStats,
     LaneStatsPage,
     QueueInfo,
+    describe_backlog,
     describe_job,
 )
 from echomq.client.records.outline import OutlineBuilder, WorkflowOutline
+from echomq.client.records.retention import ServerMemory
 from echomq.client.records.search import ErrorGrouper, ErrorSummary, JobScan, ListedJob, ScanCursor
 from echomq.errors import EchoMQError, InvalidIdError
 from echomq.protocol import MiscountedLane
@@ -43,8 +45,10 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.retention.calls import measure_records
 from echomq.protocol.retention.records import QueueMemory
+from echomq.protocol.schedules.calls import list_schedules
 from echomq.protocol.search.calls import count_scheduled, estimate_jobs
 from echomq.protocol.search.records import ScheduledCounts
+from echomq.protocol.series import MAX_MINUTES
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState
@@ -56,6 +60,7 @@ from echomq.tasks.status import JobStatus, WaitReason
 __all__ = ["AsyncInspector"]
 
 
+_ASSESSED_SCHEDULES: Final = 200  # Per shard. Those that are due soonest come first.
 _STEPS_PER_BATCH: Final = 500
 _MAX_LANES_PER_PAGE: Final = 500
 
@@ -77,6 +82,7 @@ class AsyncInspector(AsyncActivityReader):
         known_queues: Callable[[], Iterable[str]],
         now_ms: Callable[[], Awaitable[int]],
         status_reader: AsyncStatusReader,
+        read_servers: Callable[[ShardLayout], Awaitable[list[ServerMemory]]],
         namespace: str | None = None,
         directory: AsyncShardDirectory | None = None,
     ) -> None:
@@ -84,6 +90,7 @@ class AsyncInspector(AsyncActivityReader):
         self._get_jobs = get_jobs
         self._known_queues = known_queues
         self._status_reader = status_reader
+        self._read_servers = read_servers
         self._directory = directory
 
     async def layout(self, queue: str) -> ShardLayout:
@@ -97,6 +104,39 @@ class AsyncInspector(AsyncActivityReader):
     async def queue_info(self, queue: str) -> QueueInfo:
         """Return a queue's settings and job counts, with two requests per shard. An unknown queue is empty."""
         return await (await self._backlog_reader(queue)).queue_info()
+
+    async def health(self, queue: str) -> list[HealthFinding]:
+        """Return what keeps a queue from working normally, most important first. A healthy queue has no findings."""
+        info, backlog = await self.queue_info(queue), await self.backlog(queue)
+        return await self.assess(info, backlog, (await self.count_scheduled(queue)).retrying, await self.workers())
+
+    async def assess(
+        self, info: QueueInfo, backlog: Backlog, retrying: int, workers: Sequence[WorkerInfo] | None
+    ) -> list[HealthFinding]:
+        """Like `health`, for a caller that has read these already. None means that the registry is down. Internal."""
+        queue, layout = info.name, await self.layout(info.name)
+        pages = await run_or_raise(
+            self._runner, [list_schedules(keys, limit=_ASSESSED_SCHEDULES) for keys in layout.shards]
+        )
+        tasks = await self.task_stats(queue, minutes=MAX_MINUTES) if long_jobs(info, workers or ()) else []
+        facts = QueueFacts(
+            info=info,
+            backlog=backlog,
+            retrying=retrying,
+            limits=await self._get_jobs(queue).with_layout(layout).get_limits(),
+            workers=None if workers is None else [worker for worker in workers if queue in worker.queues],
+            servers=await self._read_servers(layout),
+            marks=[] if workers is None else await self.marks(),
+            schedules=[schedule for page in pages for schedule in page.schedules],
+            recent=await self.series(queue, minutes=RECENT_MINUTES),
+            longest_runs={each.task: each.run.max for each in tasks if each.run is not None},
+            oldest_blocked=await self._oldest_blocked(info) if info.blocked else None,
+        )
+        return assess(facts)
+
+    async def _oldest_blocked(self, info: QueueInfo) -> JobDetails | None:
+        found = await self.jobs(JobFilter(queues=[info.name], states=["blocked"]), limit=1, newest_first=False)
+        return await self.job(found.jobs[0].record.job_id, queue=info.name) if found.jobs else None
 
     async def memory(self, queue: str) -> QueueMemory:
         """Estimate the memory that a queue's history, charts, finished workflows, results and dead jobs take."""

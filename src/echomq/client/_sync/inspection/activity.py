@@ -18,10 +18,13 @@ from echomq.client.records.activity import (
     task_stats,
     worker_info,
 )
+from echomq.errors import ConnectionFailedError, OutcomeUnknownError
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys, check_queue, parse_registered, task_list_key, worker_key
 from echomq.protocol.monitoring.calls import (
     MAX_PERIODS_WITH_ALL_TASKS,
+    Mark,
+    list_marks,
     list_queues,
     list_workers,
     read_reports,
@@ -135,6 +138,13 @@ class SyncActivityReader:
                     for task, record in by_task.items():
                         records[keys.queue, task].append(record)
         return [task_stats(name, task, records[name, task]) for name, task in sorted(records) if task != ALL_TASKS]
+
+    def marks(self) -> list[Mark]:
+        """Return the latest deploys and losses of data, oldest first, or none if their node has failed. Internal."""
+        try:
+            return self._runner.run(list_marks(self._namespace))
+        except (ConnectionFailedError, OutcomeUnknownError):
+            return []
 
     def _registered(self) -> list[QueueKeys]:
         return parse_registered(self._runner.run(list_queues()))

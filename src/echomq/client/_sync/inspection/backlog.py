@@ -10,8 +10,17 @@ from msgspec.structs import replace
 from echomq._utils.clock import from_unix_ms
 from echomq.client._sync.queue.reconcile import SyncLaneIndexer
 from echomq.client._sync.runner import SyncCallRunner, run_or_raise
-from echomq.client.records.backlog import earliest, enqueued_at_ms, lane_stats, seconds_since
-from echomq.client.records.inspection import MAX_RANKED_LANES, Backlog, LaneStats, LaneStatsPage, QueueInfo
+from echomq.client.records.inspection import (
+    MAX_RANKED_LANES,
+    Backlog,
+    LaneStats,
+    LaneStatsPage,
+    QueueInfo,
+    earliest,
+    enqueued_at_ms,
+    lane_stats,
+    seconds_since,
+)
 from echomq.errors import InvalidOptionError, ServerError
 from echomq.protocol import LaneInfo, Overview, WaitingLane
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane

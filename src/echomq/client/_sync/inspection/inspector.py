@@ -6,7 +6,7 @@ Producers register their queues and workers report themselves, so nothing here s
 
 import dataclasses
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
@@ -27,16 +27,18 @@ from echomq.client._sync.queue.workflows import Workflows, find_workflow
 from echomq.client._sync.runner import SyncCallRunner, run_or_raise
 from echomq.client._sync.shards import SyncShardDirectory
 from echomq.client.records.activity import WorkerInfo
-from echomq.client.records.backlog import describe_backlog
+from echomq.client.records.health import RECENT_MINUTES, HealthFinding, QueueFacts, assess, long_jobs
 from echomq.client.records.inspection import (
     Backlog,
     JobDetails,
     LaneStats,
     LaneStatsPage,
     QueueInfo,
+    describe_backlog,
     describe_job,
 )
 from echomq.client.records.outline import OutlineBuilder, WorkflowOutline
+from echomq.client.records.retention import ServerMemory
 from echomq.client.records.search import ErrorGrouper, ErrorSummary, JobScan, ListedJob, ScanCursor
 from echomq.errors import EchoMQError, InvalidIdError
 from echomq.protocol import MiscountedLane
@@ -44,8 +46,10 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.retention.calls import measure_records
 from echomq.protocol.retention.records import QueueMemory
+from echomq.protocol.schedules.calls import list_schedules
 from echomq.protocol.search.calls import count_scheduled, estimate_jobs
 from echomq.protocol.search.records import ScheduledCounts
+from echomq.protocol.series import MAX_MINUTES
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState
@@ -57,6 +61,7 @@ from echomq.tasks.status import JobStatus, WaitReason
 __all__ = ["Inspector"]
 
 
+_ASSESSED_SCHEDULES: Final = 200  # Per shard. Those that are due soonest come first.
 _STEPS_PER_BATCH: Final = 500
 _MAX_LANES_PER_PAGE: Final = 500
 
@@ -78,6 +83,7 @@ class Inspector(SyncActivityReader):
         known_queues: Callable[[], Iterable[str]],
         now_ms: Callable[[], int],
         status_reader: SyncStatusReader,
+        read_servers: Callable[[ShardLayout], list[ServerMemory]],
         namespace: str | None = None,
         directory: SyncShardDirectory | None = None,
     ) -> None:
@@ -85,6 +91,7 @@ class Inspector(SyncActivityReader):
         self._get_jobs = get_jobs
         self._known_queues = known_queues
         self._status_reader = status_reader
+        self._read_servers = read_servers
         self._directory = directory
 
     def layout(self, queue: str) -> ShardLayout:
@@ -98,6 +105,37 @@ class Inspector(SyncActivityReader):
     def queue_info(self, queue: str) -> QueueInfo:
         """Return a queue's settings and job counts, with two requests per shard. An unknown queue is empty."""
         return (self._backlog_reader(queue)).queue_info()
+
+    def health(self, queue: str) -> list[HealthFinding]:
+        """Return what keeps a queue from working normally, most important first. A healthy queue has no findings."""
+        info, backlog = self.queue_info(queue), self.backlog(queue)
+        return self.assess(info, backlog, (self.count_scheduled(queue)).retrying, self.workers())
+
+    def assess(
+        self, info: QueueInfo, backlog: Backlog, retrying: int, workers: Sequence[WorkerInfo] | None
+    ) -> list[HealthFinding]:
+        """Like `health`, for a caller that has read these already. None means that the registry is down. Internal."""
+        queue, layout = info.name, self.layout(info.name)
+        pages = run_or_raise(self._runner, [list_schedules(keys, limit=_ASSESSED_SCHEDULES) for keys in layout.shards])
+        tasks = self.task_stats(queue, minutes=MAX_MINUTES) if long_jobs(info, workers or ()) else []
+        facts = QueueFacts(
+            info=info,
+            backlog=backlog,
+            retrying=retrying,
+            limits=self._get_jobs(queue).with_layout(layout).get_limits(),
+            workers=None if workers is None else [worker for worker in workers if queue in worker.queues],
+            servers=self._read_servers(layout),
+            marks=[] if workers is None else self.marks(),
+            schedules=[schedule for page in pages for schedule in page.schedules],
+            recent=self.series(queue, minutes=RECENT_MINUTES),
+            longest_runs={each.task: each.run.max for each in tasks if each.run is not None},
+            oldest_blocked=self._oldest_blocked(info) if info.blocked else None,
+        )
+        return assess(facts)
+
+    def _oldest_blocked(self, info: QueueInfo) -> JobDetails | None:
+        found = self.jobs(JobFilter(queues=[info.name], states=["blocked"]), limit=1, newest_first=False)
+        return self.job(found.jobs[0].record.job_id, queue=info.name) if found.jobs else None
 
     def memory(self, queue: str) -> QueueMemory:
         """Estimate the memory that a queue's history, charts, finished workflows, results and dead jobs take."""
