@@ -93,6 +93,16 @@ groups:
         annotations:
           summary: "Jobs in queue {{ $labels.queue }} have failed permanently in the last 15 minutes."
 
+      # The codes that are left out have their own alerts.
+      - alert: EchoMQQueueUnhealthy
+        expr: >-
+          max by (job, queue, code)
+          (echomq_queue_finding{level="problem", code!~"no_workers|long_wait|outbox_stalled|jobs_failing"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Queue {{ $labels.queue }} has the problem {{ $labels.code }}. See `echomq doctor`."
+
       - alert: EchoMQRetentionFilling
         expr: >-
           sum by (job, kind) (max by (job, queue, kind) (echomq_queue_retained_bytes{kind=~"dead|results|workflows"}))

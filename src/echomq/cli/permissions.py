@@ -42,7 +42,7 @@ class Role(StrEnum):
 _ADDED_COMMANDS: Final = {
     Role.PRODUCER: """
         eval x 0; evalsha x 0; script load x; get <key>; set <key> x; select 0; client setname x; ping; time
-        cluster slots; asking; wait 0 0; waitaof 0 0 0
+        info; cluster slots; asking; wait 0 0; waitaof 0 0 0
         subscribe <channel>; unsubscribe <channel>; publish <channel> x; pubsub numsub <channel>
         llen <key>; lpush <key> x; lrange <key> 0 0; lrem <key> 0 x; ltrim <key> 0 0; rpush <key> x
         hdel <key> x; hexists <key> x; hget <key> x; hgetall <key>; hlen <key>; hmget <key> x; hpttl <key> fields 1 x
@@ -51,7 +51,7 @@ _ADDED_COMMANDS: Final = {
         zadd <key> 0 x; zcard <key>; zcount <key> 0 0; zmscore <key> x; zrange <key> 0 0; zrem <key> x; zscore <key> x
         decr <key>; del <key>; exists <key>
     """,
-    Role.WORKER: "blpop <key> 0; info;"
+    Role.WORKER: "blpop <key> 0;"
     + ";".join(" ".join([name.lower(), "<key>", *arguments]) for name, arguments in WORKER_COMMANDS.items()),
     Role.ADMIN: "scan 0; unlink <key>; acl whoami; cluster info; cluster nodes",
 }

@@ -16,18 +16,7 @@ __all__ = ["live_view", "print_view"]
 Tables = Mapping[str, Sequence[Record]]
 
 _UNLIMITED_WIDTH: Final = 1000
-_STATE_STYLES: Final = {
-    "ok": "green",
-    "running": "green",
-    "paused": "yellow",
-    "lanes paused": "yellow",
-    "blocked": "yellow",
-    "moving": "yellow",
-    "unresponsive": "yellow",
-    "retrying": "yellow",
-    "stopping": "yellow",
-    "no worker": "red",
-}
+_STATE_STYLES: Final = {"ok": "green", "running": "green"}
 _DURATION_COLUMNS: Final = frozenset({"oldest", "time", "memory", "busy"})
 _NAME_COLUMNS: Final = frozenset({"queue", "queues", "task", "lane", "worker"})
 
@@ -85,5 +74,5 @@ def _table(rows: Sequence[Record]) -> Table:
 
 def _cell(name: str, value: JsonValue) -> Text:
     text = "-" if value is None else f"{value:,}" if isinstance(value, int) else escape(str(value))
-    style = _STATE_STYLES.get(text, "") if name == "state" else "" if value else "dim"
+    style = _STATE_STYLES.get(text, "yellow") if name == "state" else "" if value else "dim"
     return Text(text, style, no_wrap=True, overflow="ellipsis")

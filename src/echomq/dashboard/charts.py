@@ -2,12 +2,13 @@
 
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from typing import Any, Final, TypedDict
+from typing import Any, Final, NotRequired, TypedDict
 
 from echomq.client import MinuteStats, Timing
 from echomq.dashboard.web import choice_param
+from echomq.protocol.monitoring.calls import Mark
 
-__all__ = ["PERIODS", "Chart", "latency_chart", "period_param", "rate_chart", "throughput_chart"]
+__all__ = ["PERIODS", "Chart", "activity_charts", "period_param", "rate_chart"]
 
 PERIODS: Final = {"15m": 15, "1h": 60, "6h": 360, "24h": 1440}
 """The periods that a page offers, in minutes."""
@@ -20,6 +21,7 @@ class Chart(TypedDict):
     unit: str
     times: list[int]
     series: list[dict[str, object]]
+    marks: NotRequired[list[dict[str, object]]]
 
 
 def period_param(params: Mapping[str, Any]) -> str:
@@ -32,7 +34,19 @@ def rate_chart(now: datetime, *, completed: int, dead: int) -> Chart:
     return _chart("rate", "count", [now], ("Completed", "good", [completed]), ("Dead", "bad", [dead]))
 
 
-def throughput_chart(minutes: Sequence[MinuteStats]) -> Chart:
+def activity_charts(minutes: Sequence[MinuteStats], marks: Sequence[Mark]) -> dict[str, Chart]:
+    """Return the charts `throughput` and `latency`, with a line for each deploy and loss of data."""
+    charts = {"throughput": _throughput_chart(minutes), "latency": _latency_chart(minutes)}
+    for chart in charts.values():
+        chart["marks"] = [
+            {"time": mark.at_ms, "label": mark.release or "Data lost", "tone": "muted" if mark.release else "bad"}
+            for mark in marks
+            if chart["times"] and mark.at_ms >= chart["times"][0]
+        ]
+    return charts
+
+
+def _throughput_chart(minutes: Sequence[MinuteStats]) -> Chart:
     """Plot completed jobs and failed attempts per minute."""
     return _chart(
         "bars",
@@ -43,7 +57,7 @@ def throughput_chart(minutes: Sequence[MinuteStats]) -> Chart:
     )
 
 
-def latency_chart(minutes: Sequence[MinuteStats]) -> Chart:
+def _latency_chart(minutes: Sequence[MinuteStats]) -> Chart:
     """Plot the 95th percentiles of wait time and run time."""
     return _chart(
         "lines",

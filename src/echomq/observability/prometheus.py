@@ -175,6 +175,16 @@ def _retained_family(groups: Mapping[str, list[QueueReading]]) -> Metric:
     return family
 
 
+def _findings_family(groups: Mapping[str, list[QueueReading]]) -> Metric:
+    family = GaugeMetricFamily("echomq_queue_finding", "A current health finding.", labels=["queue", "code", "level"])
+    for label, queues in groups.items():
+        for code, is_problem in sorted(
+            {(found.code, found.is_problem) for queue in queues for found in queue.findings}
+        ):
+            family.add_metric([label, code, "problem" if is_problem else "note"], 1)
+    return family
+
+
 def _queue_families(reading: Reading, max_queues: int) -> Iterator[Metric]:
     labels = {name: name if index < max_queues else _OTHER_QUEUES for index, name in enumerate(reading.queues)}
     up = dict.fromkeys(labels.values(), True)
@@ -198,6 +208,7 @@ def _queue_families(reading: Reading, max_queues: int) -> Iterator[Metric]:
             jobs.add_metric([label, state], sum(map(count, queues)))
     yield jobs
     yield _retained_family(groups)
+    yield _findings_family(groups)
     for metric in _QUEUE_METRICS:
         values = {label: _measure(metric, label, queues) for label, queues in groups.items()}
         yield _per_queue(metric.family, metric.name, metric.description, values)

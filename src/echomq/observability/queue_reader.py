@@ -17,7 +17,7 @@ from echomq._utils.locks import ForkSafeLock
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.loop_thread import LoopThread
 from echomq.app import EchoMQ
-from echomq.client import Backlog, QueueInfo, QueueMemory, WorkerInfo
+from echomq.client import Backlog, HealthFinding, QueueInfo, QueueMemory, WorkerInfo
 from echomq.errors import DisconnectedError, EchoMQError
 
 __all__ = ["QueueReader", "QueueReading", "Reading"]
@@ -25,6 +25,7 @@ __all__ = ["QueueReader", "QueueReading", "Reading"]
 T = TypeVar("T")
 
 _RESPONSE_TIMEOUT_S: Final = 5.0  # Otherwise, finding a queue's shards can take three connection timeouts.
+_WORKERS_TIMEOUT_S: Final = 1.0
 _LANES_PER_INTERVAL: Final = 10_000  # A queue with more is read less often, which caps the load that it causes.
 _INTERVALS_PER_MEASUREMENT: Final = 12  # Measuring memory reads samples of the records.
 _MAX_CONCURRENT_READS: Final = 500
@@ -40,6 +41,7 @@ class QueueReading:
     info: QueueInfo
     backlog: Backlog
     retrying: int
+    findings: Sequence[HealthFinding]
     memory: QueueMemory
     measured_at: float
 
@@ -152,7 +154,14 @@ class _Poller:
             raise DisconnectedError(str(error) or f"no reply within {_RESPONSE_TIMEOUT_S:g}s") from error
         async with self._scans if info.lanes or info.scheduled else self._reads:
             retrying = min((await inspector.count_scheduled(name)).retrying, info.scheduled) if info.scheduled else 0
-            return QueueReading(info, await inspector.backlog(name), retrying, *await self._measure(name))
+            backlog, memory = await inspector.backlog(name), await self._measure(name)
+        if self._workers.task is not None:  # The registry may be on a failed node.
+            await asyncio.wait([self._workers.task], timeout=_WORKERS_TIMEOUT_S)
+        async with self._reads:
+            findings = await inspector.assess(
+                info, backlog, retrying, None if self._workers.task else self._workers.value
+            )
+        return QueueReading(info, backlog, retrying, findings, *memory)
 
     async def _measure(self, name: str) -> tuple[QueueMemory, float]:
         now, last = SYSTEM_CLOCK.monotonic(), self._queues[name].value if name in self._queues else None

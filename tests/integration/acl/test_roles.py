@@ -128,7 +128,7 @@ def administer(url: str, dead_id: str) -> None:
         schedule next mail tidy; schedule pause mail tidy; schedule resume mail tidy; schedule run mail tidy
         schedule remove mail tidy --yes
         queue list; queue counts mail; queue pause mail; queue resume mail; queue limit mail --concurrency 5
-        queue memory mail --free history --yes
+        job rerun mail --yes; queue memory mail --free history --yes
         queue register mail; queue drain mail --scheduled --yes; queue obliterate mail --yes
     """
     commands = [line.strip() for line in lines.replace("\n", ";").split(";") if line.strip()]

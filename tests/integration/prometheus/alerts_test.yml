@@ -126,6 +126,19 @@ tests:
           - exp_labels: {severity: warning, kind: dead}
             exp_annotations: {summary: Records of the kind dead may soon be dropped early. See `echomq queue memory`.}
 
+  - name: health findings
+    interval: 1m
+    input_series:
+      - {series: 'echomq_queue_finding{queue="a", code="hung_job", level="problem"}', values: 1x10}
+      - {series: 'echomq_queue_finding{queue="a", code="long_wait", level="problem"}', values: 1x10}
+      - {series: 'echomq_queue_finding{queue="b", code="paused", level="note"}', values: 1x10}
+    alert_rule_test:
+      - alertname: EchoMQQueueUnhealthy
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, queue: a, code: hung_job}
+            exp_annotations: {summary: Queue a has the problem hung_job. See `echomq doctor`.}
+
   - name: retrying jobs
     interval: 1m
     input_series:

@@ -241,6 +241,7 @@ async def test_embedded_workers_are_added_up_and_every_metric_is_documented(app:
         while collect(WorkerCollector(*workers)).get("worker_attempts_total") != 10:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         await app.session.aio.run(measure_records(app.ajobs("mail").keys, budget=2**20))
+        await app.ajobs("mail").pause()
         while (queues := await asyncio.to_thread(read, app)).get("queue_workers") != 2:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
 

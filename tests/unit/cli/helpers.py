@@ -5,6 +5,7 @@ from concurrent.futures import Future
 from types import SimpleNamespace
 from typing import Any, Self, TypeVar
 
+from echomq import EchoMQ
 from echomq.client import Bulk
 from echomq.client._sync.audit import AuditLog
 from echomq.client._sync.inspection.history import History
@@ -69,6 +70,7 @@ class FakeApp:
             self,
             get_jobs=self.jobs,
             known_queues=tuple,
+            read_servers=lambda _: [],
             now_ms=lambda: self.database.now_ms,
             status_reader=SyncStatusReader(self, lambda channel: [channel, 0], lambda: self.server),
         )
@@ -77,7 +79,16 @@ class FakeApp:
         return History(self.jobs, self.inspector(), tuple)
 
     def bulk(self) -> Bulk:
-        return Bulk(self, self.jobs, self.inspector(), self.history(), namespace=None, publishes_events=False)
+        return Bulk(
+            self,
+            self.jobs,
+            self.inspector(),
+            self.history(),
+            references=self.sync_clients.references,
+            registry=EchoMQ().registry,
+            namespace=None,
+            publishes_events=False,
+        )
 
     def run(self, call: Call[T]) -> T:
         self.round_trips.append(call.transition.name)

@@ -45,6 +45,7 @@ def test_command_list() -> None:
         *(f"echomq workers {name}" for name in ("list", "pause", "resume", "drain", "stop", "concurrency", "stacks")),
         *("echomq job run", "echomq job move"),
         *(f"echomq job {name}" for name in ("why", "errors", "count", "signal")),
+        "echomq job rerun",
         *(f"echomq outbox {name}" for name in ("list", "retry", "drop")),
         "echomq lane why",
         *(f"echomq schedule {name}" for name in ("list", "show", "next", "add", "pause", "resume", "run", "remove")),

@@ -18,6 +18,7 @@ from echomq.cli.doctor.deployment import collect_deployment
 from echomq.cli.doctor.diagnose import diagnose
 from echomq.cli.doctor.queue_checks import (
     can_read_queues,
+    check_health,
     check_lane_counts,
     check_outbox,
     check_retention,
@@ -54,7 +55,7 @@ def doctor(
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> ExitCode:
-    """Check a server's configuration and suggest fixes.
+    """Check a server's configuration and the health of its queues, and suggest fixes.
 
     Checks connectivity, compatibility, the native module, ACL permissions and settings that can lose jobs, on every
     primary. With Sentinel or Cluster, it also checks that a failover is possible. Exits with code 1 if it finds a
@@ -75,6 +76,7 @@ def doctor(
                 findings += check_schedules(app, queue)
                 findings += check_outbox(app)
                 findings += check_retention(app, queue, list(findings))
+                findings += check_health(app, queue)
 
     levels = Counter(finding.level for finding in findings)
     problems, notes = levels[Level.PROBLEM], levels[Level.NOTE]

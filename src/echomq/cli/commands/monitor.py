@@ -6,10 +6,11 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Annotated, Final
 
+import msgspec
 import typer
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.text import pluralize
+from echomq._utils.text import ellipsize, pluralize
 from echomq.app import EchoMQ
 from echomq.cli.commands.workers import format_age, server_time, worker_fields, worker_row
 from echomq.cli.exit_codes import ExitCode
@@ -22,13 +23,15 @@ from echomq.cli.output import (
     print_json,
     terminal_width,
 )
-from echomq.client import RunningJob, WorkerInfo
+from echomq.client import HealthFinding, RunningJob, WorkerInfo
+from echomq.client.records.health import group_problems
 from echomq.errors import EchoMQError, ValidationError
 
 __all__ = ["TOP_EXAMPLES", "top"]
 
 TOP_EXAMPLES: Final = ["echomq top", "echomq top mail reports --once"]
 
+_MAX_PROBLEMS: Final = 5
 _REST_FACTOR: Final = 3  # Reading a queue with very many lanes takes at most a quarter of the time.
 
 
@@ -56,7 +59,7 @@ def top(
         elif once or terminal_width() is None:
             from echomq.cli.top_view import print_view  # noqa: PLC0415 - Rich is slow to import
 
-            print_view(snapshot.title, snapshot.tables(), snapshot.errors)
+            print_view(snapshot.title, snapshot.tables(), [*snapshot.errors, *snapshot.problems])
         else:
             with contextlib.suppress(KeyboardInterrupt):
                 _watch(app, queues or (), snapshot, interval)
@@ -72,6 +75,12 @@ class _Snapshot:
     workers: list[WorkerInfo]
     jobs: list[tuple[RunningJob, WorkerInfo]]
     errors: list[str]
+    findings: dict[str, list[HealthFinding]]
+
+    @property
+    def problems(self) -> list[str]:
+        grouped = list(group_problems(self.findings).items())[:_MAX_PROBLEMS]
+        return [f"{ellipsize(', '.join(queues), 40)}: {finding.message} {finding.hint}" for finding, queues in grouped]
 
     @property
     def title(self) -> str:
@@ -88,7 +97,9 @@ class _Snapshot:
         rows = [worker_row(worker, self.now) for worker in self.workers]
         has_blocked = any(queue["blocked"] for queue in self.queues)
         return {
-            "queues": [_queue_row(queue, has_blocked=has_blocked) for queue in self.queues],
+            "queues": [
+                _queue_row(queue, self.findings[str(queue["queue"])], has_blocked=has_blocked) for queue in self.queues
+            ],
             "workers": [{name: row[name] for name in columns} for row in rows],
             "running jobs": [
                 {
@@ -111,7 +122,7 @@ def _watch(app: EchoMQ, queues: Sequence[str], snapshot: _Snapshot, interval_s: 
     errors, busy_s = snapshot.errors, 0.0
     with live_view() as show:
         while True:
-            show(snapshot.title, snapshot.tables(), errors)
+            show(snapshot.title, snapshot.tables(), [*errors, *snapshot.problems])
             SYSTEM_CLOCK.sleep(max(interval_s, _REST_FACTOR * busy_s))
             started_s = SYSTEM_CLOCK.monotonic()
             try:
@@ -125,28 +136,30 @@ def _watch(app: EchoMQ, queues: Sequence[str], snapshot: _Snapshot, interval_s: 
 def _read(app: EchoMQ, queues: Sequence[str]) -> _Snapshot:
     inspector = app.inspector()
     found = [worker for worker in inspector.workers() if not queues or {*queues} & {*worker.queues}]
-    rows, errors = [], []
+    rows, errors, findings = [], [], {}
     for queue in queues or inspector.queues():
         try:
-            rows.append(_read_queue(app, queue, found))
+            row, findings[queue] = _read_queue(app, queue, found)
+            rows.append(row)
         except ValidationError:
             raise
         except EchoMQError as error:  # One failed cluster node should not hide the queues of the others.
             errors.append(f"queue {queue}: {error}")
     jobs = [(job, worker) for worker in found for job in worker.jobs if not queues or job.queue in queues]
     jobs.sort(key=lambda pair: pair[0].started_at)
-    return _Snapshot(app.server, server_time(app), rows, found, jobs, errors)
+    return _Snapshot(app.server, server_time(app), rows, found, jobs, errors, findings)
 
 
-def _read_queue(app: EchoMQ, queue: str, found: Sequence[WorkerInfo]) -> Record:
+def _read_queue(app: EchoMQ, queue: str, found: Sequence[WorkerInfo]) -> tuple[Record, list[HealthFinding]]:
     inspector = app.inspector()
     info, (previous, current) = inspector.queue_info(queue), inspector.series(queue, minutes=2)
-    backlog = inspector.backlog(queue)
+    backlog, retrying = inspector.backlog(queue), inspector.count_scheduled(queue).retrying
+    findings = inspector.assess(info, backlog, retrying, found)
     # The last 60 seconds consist of the current minute and this share of the previous one.
     share = 1 - min(max((info.now - current.minute).total_seconds() / 60, 0), 1)
     return {
         "queue": queue,
-        "paused": info.paused or app.jobs(queue).get_limits().paused_until_ms is not None,
+        "paused": any(finding.code == "paused" for finding in findings),
         "pending": backlog.pending,
         "pending_in_paused_lanes": backlog.pending_in_paused_lanes,
         "runnable": backlog.runnable,
@@ -155,15 +168,16 @@ def _read_queue(app: EchoMQ, queue: str, found: Sequence[WorkerInfo]) -> Record:
         "scheduled": info.scheduled,
         "blocked": info.blocked,
         "moving": info.moving,
-        "retrying": inspector.count_scheduled(queue).retrying,
+        "retrying": retrying,
         "dead": info.dead,
         "completed_per_minute": current.completed + round(previous.completed * share),
         "failed_per_minute": current.failed + round(previous.failed * share),
         "workers": sum(queue in worker.queues and worker.state != "paused" for worker in found),
-    }
+        "findings": msgspec.to_builtins(findings),
+    }, findings
 
 
-def _queue_row(queue: Record, *, has_blocked: bool) -> Record:
+def _queue_row(queue: Record, findings: Sequence[HealthFinding], *, has_blocked: bool) -> Record:
     wait = queue["oldest_wait"]
     return {
         "queue": queue["queue"],
@@ -175,19 +189,5 @@ def _queue_row(queue: Record, *, has_blocked: bool) -> Record:
         "dead": queue["dead"],
         "done/min": queue["completed_per_minute"],
         "fail/min": queue["failed_per_minute"],
-        "state": _queue_state(queue),
+        "state": findings[0].label.lower() if findings else "ok",
     }
-
-
-def _queue_state(queue: Record) -> str:
-    if queue["paused"]:
-        return "paused"
-    if queue["runnable"] and not queue["workers"]:
-        return "no worker"
-    if queue["moving"] and not queue["active"]:
-        return "moving"
-    if queue["blocked"] and not queue["active"]:
-        return "blocked"
-    if queue["retrying"] and not (queue["active"] and queue["completed_per_minute"]):
-        return "retrying"
-    return "lanes paused" if queue["pending_in_paused_lanes"] else "ok"

@@ -88,11 +88,14 @@ def memory(
     with open_app(url, namespace) as app:
         inspector = app.inspector()
         names = inspector.queues() if queue is None else [queue]
+        if queue is not None:
+            warn_if_queue_unknown(app, queue)
         if free is not None:
             total = format_bytes(sum(inspector.memory(name).sizes[free] for name in names))
             confirm(f"delete {total} of {free} records in {queue or 'all queues'}", yes=yes)
             for name in names:
                 app.jobs(name).free_memory(free)
+            notice(f"deleted about {total} of {free} records")
         found = {name: inspector.memory(name) for name in names}
     sizes = [
         (size, name, kind, task)

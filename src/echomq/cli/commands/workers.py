@@ -256,6 +256,7 @@ def worker_row(worker: WorkerInfo, now: datetime) -> Record:
         "uptime": format_age(worker.started_at, now),
         "seen": f"{format_age(worker.last_seen_at, now)} ago",
         "version": worker.version,
+        "release": worker.release,
         "queues": ",".join(worker.queues),
     }
 
@@ -264,7 +265,7 @@ def worker_fields(worker: WorkerInfo) -> Record:
     """Return a worker's JSON object."""
     names = ("id", "name", "host", "pid", "state", "version", "python", "queues", "tasks", "concurrency", "active")
     return {
-        **{name: getattr(worker, name) for name in (*names, "completed", "failed", "rss_bytes")},
+        **{name: getattr(worker, name) for name in (*names, "release", "completed", "failed", "rss_bytes")},
         "configured_concurrency": worker.configured_concurrency,
         "started_at": format_datetime(worker.started_at),
         "last_seen_at": format_datetime(worker.last_seen_at),

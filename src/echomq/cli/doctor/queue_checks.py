@@ -4,16 +4,16 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Final
 
-from echomq._utils.text import format_bytes, format_rough_duration, pluralize
+from echomq._utils.text import ellipsize, format_bytes, format_rough_duration, pluralize
 from echomq.app import EchoMQ
 from echomq.cli.doctor.snapshot import Finding, Level, Permission, note, ok, problem
 from echomq.client.outbox.producer import USE_MARKER
+from echomq.client.records.health import MAX_OUTBOX_LAG_S, HealthFinding
 from echomq.client.records.retention import WARNING_SHARE, ServerMemory
 from echomq.protocol.retention.records import RetainedKind
 
-__all__ = ["can_read_queues", "check_lane_counts", "check_outbox", "check_retention", "check_schedules"]
+__all__ = ["can_read_queues", "check_health", "check_lane_counts", "check_outbox", "check_retention", "check_schedules"]
 
-_MAX_OUTBOX_LAG_S: Final = 60
 _OUTBOX_IDLE_AFTER_S: Final = 3_600
 _OUTBOX_UNUSED_AFTER_S: Final = 7 * 86_400
 _CURES: Final[dict[RetainedKind, str]] = {
@@ -21,6 +21,7 @@ _CURES: Final[dict[RetainedKind, str]] = {
     "results": "Shorten the task's `result_ttl`, or return less",
     "dead": "Retry or remove them",
 }
+_CHECKED_IN_DETAIL: Final = ("outbox_stalled", "schedule_undeclared")
 _MAX_SCHEDULES: Final = 10_000
 """How many schedules are read per queue. Those that do not fire are overdue, and so come first."""
 
@@ -32,6 +33,21 @@ def can_read_queues(findings: Sequence[Finding]) -> bool:
         finding.facts["keys"] == Permission.GRANTED for finding in findings if finding.check == "permissions"
     )
     return has_keys and failed.isdisjoint({"connection", "version", "permissions"})
+
+
+def check_health(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
+    """Report the health findings of one queue, or of every registered queue."""
+    inspector, queues = app.inspector(), dict[HealthFinding, list[str]]()
+    for name in inspector.queues() if queue is None else [queue]:
+        for found in inspector.health(name):
+            queues.setdefault(found, []).append(name)
+    for found, names in queues.items():
+        if found.code not in _CHECKED_IN_DETAIL:
+            message, report = (
+                f"Queue {ellipsize(', '.join(names), 60)}: {found.message}",
+                problem if found.is_problem else note,
+            )
+            yield report("health", message, *filter(None, [found.hint]), code=found.code, queues=names)
 
 
 def check_lane_counts(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
@@ -90,7 +106,7 @@ def check_outbox(app: EchoMQ) -> Iterator[Finding]:
     if failed:
         action = "See why: echomq outbox list --failed --app APP"
         yield problem("outbox", f"The server rejects {pluralize(failed, 'job')} in the outbox.", action, failed=failed)
-    if lag_s > _MAX_OUTBOX_LAG_S:
+    if lag_s > MAX_OUTBOX_LAG_S:
         yield problem("outbox", lag, "Check the workers' logs, and: echomq outbox list --app APP", lag=lag_s)
     elif error is None and not failed:
         yield ok("outbox", f"Workers relay the outbox, with a lag of {lag_s:.1f}s.", lag=lag_s)

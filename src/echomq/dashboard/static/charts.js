@@ -1,9 +1,10 @@
 // Draws each element that has a `data-chart` attribute, and redraws it after a refresh.
 //
-// The attribute holds JSON: {kind, unit, times, series: [{label, tone, values}]}.
+// The attribute holds JSON: {kind, unit, times, series: [{label, tone, values}], marks}.
 //   kind   "bars" (stacked), "lines" (two series, each on its own axis) or "rate"
 //   unit   "count" or "seconds"
 //   times  Unix milliseconds, one per value
+//   marks  optional vertical lines: [{time, label, tone}]
 // A rate chart receives one reading of each counter per refresh, and plots their increase per second.
 (() => {
   const RATE_POINTS = 60;
@@ -122,6 +123,7 @@
       plugins: {
         legend: { position: "bottom", labels: { color: color("muted"), usePointStyle: true, boxWidth: 7, boxHeight: 7 } },
         tooltip: { callbacks: { title, label } },
+        marks: { items: (spec.marks ?? []).map((mark) => ({ ...mark, color: color(mark.tone) })) },
       },
     };
   }
@@ -143,11 +145,33 @@
     };
   }
 
+  // A minute is plotted at its start, and so extends half a minute to each side. Labels that would overlap are left out.
+  const marks = {
+    id: "marks",
+    afterDatasetsDraw({ ctx, scales, chartArea: { left, top, bottom } }, _, { items = [] }) {
+      ctx.save();
+      ctx.setLineDash([3, 3]);
+      Object.assign(ctx, { font: `11px ${Chart.defaults.font.family}`, textAlign: "left", textBaseline: "top", lineWidth: 1 });
+      let free = Infinity;
+      for (const { time, label, color } of [...items].reverse()) {
+        const x = scales.x.getPixelForValue(time - 30_000);
+        if (x < left) break;
+        ctx.strokeStyle = ctx.fillStyle = color;
+        ctx.stroke(new Path2D(`M${x} ${top}V${bottom}`));
+        if (x > free) continue;
+        const text = label.slice(0, 12);
+        free = Math.max(x - ctx.measureText(text).width - 4, left + 2);
+        ctx.fillText(text, free, top + 2);
+      }
+      ctx.restore();
+    },
+  };
+
   function draw(element) {
     let spec = JSON.parse(element.dataset.chart);
     if (!charts.has(element)) {
       const type = spec.kind === "bars" ? "bar" : "line";
-      charts.set(element, { chart: new Chart(element.querySelector("canvas"), { type }), readings: [] });
+      charts.set(element, { chart: new Chart(element.querySelector("canvas"), { type, plugins: [marks] }), readings: [] });
     }
     const { chart, readings } = charts.get(element);
     if (spec.kind === "rate") spec = toRates(spec, readings);

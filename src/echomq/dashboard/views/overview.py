@@ -10,8 +10,9 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq.client import Backlog, QueueInfo, QueueLimitInfo
-from echomq.dashboard.charts import PERIODS, latency_chart, period_param, rate_chart, throughput_chart
+from echomq.client import Backlog, HealthFinding, QueueInfo
+from echomq.client.records.health import group_problems
+from echomq.dashboard.charts import PERIODS, activity_charts, period_param, rate_chart
 from echomq.dashboard.listing import read_scheduled
 from echomq.dashboard.web import get_app, paginate, read_backlog, read_each, render
 
@@ -25,7 +26,7 @@ class _QueueRow:
     info: QueueInfo
     backlog: Backlog
     scheduled: dict[str, int]
-    limits: QueueLimitInfo
+    findings: list[HealthFinding]
 
     @property
     def suspended(self) -> int:
@@ -38,8 +39,11 @@ async def _overview(request: Request) -> Response:
 
     async def read_row(queue: str) -> _QueueRow:
         backlog = await read_backlog(request, queue)
-        info, limits = await asyncio.gather(inspector.queue_info(queue), get_app(request).ajobs(queue).get_limits())
-        return _QueueRow(info, backlog, await read_scheduled(request, info), limits)
+        info = await inspector.queue_info(queue)
+        scheduled = await read_scheduled(request, info)
+        return _QueueRow(
+            info, backlog, scheduled, await inspector.assess(info, backlog, scheduled["retrying"], workers)
+        )
 
     registry = request.state.registry
     queues, workers = await asyncio.gather(registry.queues(request), registry.workers(request))
@@ -60,14 +64,13 @@ async def _overview(request: Request) -> Response:
         unreachable=unreachable,
         workers=workers or [],
         knows_workers=workers is not None,
-        fetched_queues={queue for worker in workers or () if worker.state != "paused" for queue in worker.queues},
+        problems=group_problems({name: row.findings for name, row in rows.items()}),
         workers_by_queue=Counter(queue for worker in workers or () for queue in worker.queues),
         minutes=minutes,
         rate=rate_chart(
             now, completed=sum(info.completed for info in infos), dead=sum(info.dead_lettered for info in infos)
         ),
-        throughput=throughput_chart(minutes),
-        latency=latency_chart(minutes),
+        charts=activity_charts(minutes, await inspector.marks() if minutes else []),
     )
 
 

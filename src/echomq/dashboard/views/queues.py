@@ -55,6 +55,7 @@ async def _queue_page(request: Request) -> Response:
         request.state.registry.workers(request, queue),
         read_jobs(request, wanted),
     )
+    scheduled = await read_scheduled(request, info)
     return render(
         request,
         "queue.html",
@@ -70,7 +71,8 @@ async def _queue_page(request: Request) -> Response:
         filters=filters,
         filter=wanted,
         listing=listing,
-        scheduled=await read_scheduled(request, info),
+        scheduled=scheduled,
+        findings=await inspector.assess(info, backlog, scheduled["retrying"], workers),
         live="stopped" not in params,
         task_names=sorted({task for worker in workers or () for task in worker.tasks})[:200],
     )

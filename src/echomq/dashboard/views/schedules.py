@@ -9,6 +9,7 @@ from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
 from echomq.client import AsyncSchedules
+from echomq.client.records.health import assess_schedule
 from echomq.dashboard.web import ActionResult, action, get_app, paginate, read_each, render, text_param, url
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Duplicate, ScheduleCursor, ScheduleGone, SchedulePage
@@ -45,6 +46,7 @@ async def _schedules(request: Request) -> Response:
         unreachable=unreachable,
         next_page=next_page,
         format_cursor=_format_cursor,
+        assess_schedule=assess_schedule,
         task_name=peek_task_name,
     )
 

@@ -9,7 +9,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq.client import TaskStats
-from echomq.dashboard.charts import PERIODS, latency_chart, period_param, throughput_chart
+from echomq.dashboard.charts import PERIODS, activity_charts, period_param
 from echomq.dashboard.limits import LIMIT_LABELS, describe_limits, limit_params
 from echomq.dashboard.web import (
     ActionResult,
@@ -77,8 +77,7 @@ async def _tasks(request: Request) -> Response:
         task_names={stats.task for stats in all_stats},
         limit_labels=LIMIT_LABELS,
         next_page=next_page,
-        throughput=throughput_chart(minutes),
-        latency=latency_chart(minutes),
+        charts=activity_charts(minutes, await inspector.marks() if minutes else []),
     )
 
 

@@ -35,7 +35,7 @@ from echomq.protocol.states import JobState
 from echomq.tasks.filters import JobFilter
 from echomq.tasks.serialization.celery_calls import is_celery_id
 
-__all__ = ["cancel", "move", "remove", "retry", "run"]
+__all__ = ["cancel", "move", "remove", "rerun", "retry", "run"]
 
 _Selection = Annotated[
     list[str],
@@ -47,6 +47,7 @@ _DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Only count the j
 _PROMPTS: Final = {
     BulkAction.RUN: "run {jobs} now",
     BulkAction.RETRY: "retry {jobs}",
+    BulkAction.RERUN: "run {jobs} again",
     BulkAction.CANCEL: "cancel {jobs}",
     BulkAction.REMOVE: "delete {jobs}",
     BulkAction.MOVE: "move {jobs} to queue {to}",
@@ -96,6 +97,26 @@ def retry(
         else:
             options = {"cancelled": cancelled, "force": force, "reset_attempts": reset_attempts}
             _apply(app, BulkAction.RETRY, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json, **options)
+
+
+@command(group, examples=["echomq job rerun mail release:v42", "echomq job rerun mail min_age:1h max_age:3h --dry-run"])
+def rerun(
+    jobs: _Selection,
+    *,
+    force: Annotated[bool, typer.Option("--force", help="Also run the jobs whose copies have completed.")] = False,
+    limit: Annotated[int | None, typer.Option(min=1, help="Run at most this many jobs, newest first.")] = None,
+    dry_run: _DryRunOption = False,
+    yes: YesOption = False,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
+    """Run completed jobs again, as copies from the history.
+
+    A job that already has a copy is skipped, so you can repeat the command.
+    """
+    with open_app(url, namespace) as app:
+        _apply(app, BulkAction.RERUN, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json, force=force)
 
 
 @command(group, examples=["echomq job cancel JOB0NgWefAEJfs", "echomq job cancel tag:order:7 --reason 'sold out'"])
@@ -198,6 +219,11 @@ def _apply(
         report = bar.enter_context(progress_bar("Finding jobs"))
 
         def show(progress: BulkProgress) -> None:
+            if progress.phase is BulkPhase.FOUND and progress.notes:
+                bar.close()
+                for note in progress.notes:
+                    notice(note)
+                return
             is_changing = progress.phase is BulkPhase.CHANGING
             report(*((progress.processed, progress.selected) if is_changing else (progress.scanned, progress.total)))
 

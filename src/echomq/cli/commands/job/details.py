@@ -126,6 +126,7 @@ def _attempt_fields(attempt: Attempt) -> Record:
     return {
         "number": attempt.number,
         "worker": attempt.worker,
+        "release": attempt.release,
         "started_at": format_datetime(attempt.started_at),
         "finished_at": format_datetime(attempt.finished_at),
         "error": attempt.error,
@@ -139,7 +140,8 @@ def _describe_attempts(attempts: Sequence[Attempt]) -> Iterator[str]:
         yield ""
         yield (
             f"attempt {attempt.number} {outcome} after {duration_s(attempt):g}s"
-            f" (started {format_datetime(attempt.started_at)} on {attempt.worker})"
+            f" (started {format_datetime(attempt.started_at)} on {attempt.worker}"
+            f"{f', release {attempt.release}' if attempt.release else ''})"
         )
         lines = (attempt.error or "").splitlines()
         if len(lines) > 1 and attempt.error == previous_error:
