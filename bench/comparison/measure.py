@@ -30,7 +30,7 @@ from tests.support.topologies import wait_until
 BENCH = Path(__file__).resolve().parent.parent
 WARM_UP = 0.2  # The share of a run's jobs that is not timed.
 POLL_S = 0.004
-PROXY_DELAY_MS = 0.85  # The proxy's own overhead adds the rest of the millisecond.
+PROXY_OVERHEAD_MS = 0.15
 LATENCY_JOBS = 110
 LATENCY_WARM_UP_JOBS = 10
 MEMORY_JOBS = 3_000
@@ -339,7 +339,13 @@ class Bench(ExitStack):
             wait_until(lambda: b"state=online" in server.execute("INFO", "replication"), "the replica")
         url = worker_url = f"redis://127.0.0.1:{server.port}"
         if kind == "distant":
-            command = [sys.executable, "-m", "comparison.proxy", str(server.port), str(PROXY_DELAY_MS)]
+            command = [
+                sys.executable,
+                "-m",
+                "comparison.proxy",
+                str(server.port),
+                str(self._scenario.round_trip_ms - PROXY_OVERHEAD_MS),
+            ]
             proxy = self.enter_context(subprocess.Popen(command, cwd=BENCH, stdout=subprocess.PIPE))
             self.callback(proxy.kill)
             worker_url = f"redis://127.0.0.1:{int(proxy.stdout.readline())}"
@@ -366,6 +372,7 @@ class Bench(ExitStack):
             "RQ_REDIS_URL": url,
             "BENCH_URL": url,
             "BENCH_TASK": setup.task,
+            "BENCH_RESULT": "done" if self._scenario.returns_value else "",
             "BENCH_LANES": str(setup.lanes),
             "BENCH_QUEUES": " ".join(self._queue_names),
             "BENCH_SETTINGS": setup.settings,

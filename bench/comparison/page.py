@@ -67,7 +67,16 @@ METRICS = {
     ),
     "backlog": (Metric("cpu_us", "CPU per job, µs"), *_CPU),
 }
-TABLE_ONLY = ("steady-1000", "steady-16", "steady-queues", "idle", "lanes", "backlog")
+TABLE_ONLY = (
+    "steady-1000",
+    "steady-16",
+    "steady-queues",
+    "steady-result",
+    "steady-network",
+    "idle",
+    "lanes",
+    "backlog",
+)
 PUBLISHED = [name for name, scenario in SCENARIOS.items() if scenario.method in METRICS and name != "capacity"]
 
 

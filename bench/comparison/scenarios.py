@@ -52,6 +52,8 @@ class Scenario:
         rate: The jobs per second that arrive in the steady state.
         queues: The number of queues that the jobs are spread over. Each worker serves all of them.
         is_production: Whether the server has an append-only file, a replica and a full job history.
+        returns_value: Whether the task of the steady state returns a value, which echomq stores by default.
+        round_trip_ms: The latency between workers and a `distant` server.
     """
 
     title: str
@@ -64,6 +66,8 @@ class Scenario:
     rate: int = 200
     queues: int = 1
     is_production: bool = False
+    returns_value: bool = False
+    round_trip_ms: int = 1
 
 
 def _each(task: str, *settings: str, among: Iterable[str] = QUEUES) -> tuple[Setup, ...]:
@@ -102,6 +106,12 @@ SCENARIOS = {
     "steady-1000": Scenario("1,000 jobs per second, 4 workers", "steady", _steady(4), rate=1000),
     "steady-16": Scenario("200 jobs per second, 16 workers", "steady", _steady(16)),
     "steady-queues": Scenario("200 jobs per second, 4 workers, 5 queues", "steady", _steady(4), queues=5),
+    "steady-result": Scenario(
+        "200 jobs per second, 4 workers, with a return value", "steady", _steady(4), returns_value=True
+    ),
+    "steady-network": Scenario(
+        "200 jobs per second, 4 workers, 2 ms of round trip", "steady", _on("distant", _steady(4)), round_trip_ms=2
+    ),
     "capacity": Scenario(
         "Cost per job",
         "steady",
@@ -137,6 +147,6 @@ SCENARIOS = {
 }
 # The scenarios of a group alternate within each round, so that they can be compared with each other.
 GROUPS = {
-    "steady": ("steady-200", "steady-16", "steady-1000", "steady-queues", "idle"),
+    "steady": ("steady-200", "steady-16", "steady-1000", "steady-queues", "steady-result", "steady-network", "idle"),
     "targets": ("defaults", "sync", "async", "lanes", "latency", "memory"),
 }

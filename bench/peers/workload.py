@@ -17,6 +17,7 @@ QUEUE_NAMES = os.environ["BENCH_QUEUES"].split()
 DIGITS = 8
 IO_S = 0.01
 STEADY_S = 0.02
+STEADY_RESULT = os.environ.get("BENCH_RESULT") or None
 
 with Path(os.environ["BENCH_TIMES"]).open("r+b") as file:
     times = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
@@ -42,6 +43,7 @@ def run_steady(payload):
     """Record the start, and wait as if for a few queries. Like most tasks, this one has no annotations."""
     run(payload)
     time.sleep(STEADY_S)
+    return STEADY_RESULT
 
 
 def run_with_result(payload: str) -> int:
