@@ -225,7 +225,7 @@ def restricted() -> Iterator[Site]:
     ("command", "lowest_role"),
     [
         ("BLPOP emq:{shop..mail}:wake 0.001", "worker"),
-        ("INFO server", "worker"),
+        ("INFO server", "producer"),
         ("SCAN 0", "admin"),
         ("GET session:1", None),
         ("GET emq:{shop..bills}:meta", None),
