@@ -736,7 +736,8 @@ SAMPLES: Final = (
     Sample("get_markers", lambda c: (c.seed(), get_markers(None, "seen", ["a"]))),
     Sample("reserve_token", lambda c: (c.seed(), reserve_token(None, "api", _HOURLY, max_wait_ms=10**9))),
     Sample("campaign", lambda c: (c.seed(), campaign(None, "boss", "a", ttl_ms=HOUR, state=b"s"))),
-    Sample("check_continuity", lambda c: (c.seed(), check_continuity(None, 0))),
+    # A time ahead of the server's, as after a failover, keeps the clock out of the members.
+    Sample("check_continuity", lambda c: (c.seed(), check_continuity(None, 9 * 10**12))),
     Sample("list_marks", lambda c: (c.seed(), list_marks(None))),
     Sample("get_election", lambda c: (c.seed(), get_election(None, "boss"))),
     Sample("append_audit", lambda c: (c.seed().list_items(b"{emq}:audit", b"a"), append_audit(None, b"b", keep=9))),

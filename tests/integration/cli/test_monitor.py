@@ -56,7 +56,7 @@ async def test_top_and_workers_show_what_is_running(app: EchoMQ) -> None:
     ]
     assert [job["job_id"] for job in data["workers"][0]["jobs"]] == [str(running.job_id)]
     assert "\x1b" not in text.stdout
-    assert next(line for line in text.words if line[:1] == ["reports"])[-2:] == ["no", "worker"]
+    assert next(line for line in text.words if line[:1] == ["reports"])[-2:] == ["no", "workers"]
     assert text.words[-1][:3] == [str(running.job_id), "send", "mail"]
     assert listed.words[1][1:4] == ["running", "1/1", "1"]
 

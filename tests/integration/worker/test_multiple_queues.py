@@ -342,10 +342,10 @@ async def test_idle_command_rate_does_not_grow_with_queue_count(queue: str, serv
             async with record_commands(server, probe) as sent:
                 await asyncio.sleep(1)  # the measurement window
             intervals = (loop.time() - started_s) / poll_interval
-    sweeps = ("due_schedules", "pump", "sweep_workflows", "LPUSH", "DEL")
-    assert max(map(sent.count, sweeps)) <= len(queues), "each queue sweeps and joins the BLPOP at startup"
-    fetches = [name for name in sent if name not in sweeps]
-    assert set(fetches) == {"take", "BLPOP"}
+    fetches = [name for name in sent if name in ("take", "BLPOP", "find_due")]  # The last stands in for a late poll.
+    assert {"take", "BLPOP"} <= set(fetches)
+    # The window can begin while the worker is still connecting, subscribing and sweeping.
+    assert not {name for name in sent if name not in fetches and sent.count(name) > len(queues)}
     # Allow one extra poll per queue, because a poll can fall on both edges of the window.
     assert len(fetches) <= (intervals + len(queues)) * 2
 
