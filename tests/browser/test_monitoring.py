@@ -48,7 +48,7 @@ def test_overview_counts_jobs_and_follows_changes(page: Page, deployment: Deploy
     for label, value in {"Pending": 11, "Active": 1, "Retrying": 1, "Dead": 4, "Completed": 3}.items():
         expect(stat(page, label)).to_have_text(str(value))
     expect(row(page, "reports")).to_contain_text("No workers")
-    expect(row(page, "default")).to_contain_text("Running")
+    expect(row(page, "default")).to_contain_text("Jobs failing")
     check_page(page)
 
     link = row(page, "reports").get_by_role("link", name="reports")
