@@ -1,7 +1,6 @@
 """The worker: fetches jobs, runs them, renews their leases and acknowledges the results."""
 
 from echomq._utils.redaction import RedactLogFilter
-from echomq.worker.adapters import AppAdapter, CommandLine
 from echomq.worker.execution.invoke import RawHandler
 from echomq.worker.job import current_job
 from echomq.worker.log import JobLogFilter
@@ -12,8 +11,6 @@ from echomq.worker.stats import WorkerStats
 from echomq.worker.worker import Worker, arun_until_signal, run_until_signal
 
 __all__ = [
-    "AppAdapter",
-    "CommandLine",
     "Histogram",
     "JobLogFilter",
     "RawHandler",

@@ -35,7 +35,6 @@ from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.retry import Backoff, RetryPolicy, unwrap_step_error
 from echomq.tasks.task import Task
-from echomq.worker.adapters import find_adapter
 from echomq.worker.attempt.outcome import BuryAction, RetryDefaults, action_for_error, describe_timeout
 from echomq.worker.attempt.state import Event
 from echomq.worker.execution.context import IpcContextBackend
@@ -310,8 +309,6 @@ class ModuleLoader:
             # A script may create its application, or import the task, under `if __name__ == "__main__":`.
             with contextlib.suppress(AttributeError, UnknownTaskError):
                 app = operator.attrgetter(attribute)(app_module)
-                if (adapter := find_adapter(app)) is not None:
-                    app = adapter.load_task_process()
                 task: Task[..., object] = app.registry.get(name)
                 return task
         return find_task(self.load(preload.module), preload.qualname, name)

@@ -112,7 +112,7 @@ class ChildProcess:
         self.number = number
         self.report: ExitReport | None = None
         self.watchdog: Watchdog | None = None
-        self.config = config
+        self._config = config
         self._listener = listener
         self._state = self._last_live_state = ProcessState.STARTING
         self._reached = {state: asyncio.Event() for state in ProcessState}
@@ -177,7 +177,7 @@ class ChildProcess:
     def has_finished_burst(self) -> bool:
         """Whether the exited process must not be replaced. A burst ends at an error, which could repeat forever."""
         has_finished = self._has_failed or (self.report is not None and self.exit_code != WorkerExitCode.LIMIT_REACHED)
-        return self.config.burst and has_finished and self._last_live_state is ProcessState.SERVING
+        return self._config.burst and has_finished and self._last_live_state is ProcessState.SERVING
 
     @property
     def _has_exited_cleanly(self) -> bool:
@@ -202,7 +202,7 @@ class ChildProcess:
         if not self.has_started:  # It reads no messages while it imports the application.
             self._popen.send_signal(signal.SIGTERM)
         if phase is not ShutdownPhase.DRAINING:
-            asyncio.get_running_loop().call_later(self.config.kill_timeout(phase), self._kill, "did not exit in time")
+            asyncio.get_running_loop().call_later(self._config.kill_timeout(phase), self._kill, "did not exit in time")
 
     def end_draining(self) -> None:
         """Kill the process if it is draining. Its running jobs time out, so that they cannot do this without bound."""
@@ -326,8 +326,7 @@ class ChildProcess:
                 if ready.has_credentials_callback:
                     connection = replace(ready.connection, credentials=self._get_credentials)
                     ready = msgspec.structs.replace(ready, connection=connection)
-                options = ready.options or self.config.options
-                self.config = replace(self.config, options=options)
+                options = self._config.options
                 self.watchdog = Watchdog(
                     self._table, ready, lease_ms=options.lease_ms, max_attempts=options.max_attempts
                 )

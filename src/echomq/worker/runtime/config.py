@@ -37,8 +37,6 @@ class RuntimeConfig:
     queues: Mapping[str, int] | None = None
     strict_priority: bool = False
     options: WorkerOptions = field(default_factory=WorkerOptions)
-    explicit: frozenset[str] = frozenset()
-    """The flags that were given, in the command or in the environment."""
     processes: int = 1
     single_process: bool = False
     burst: bool = False

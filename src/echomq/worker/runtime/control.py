@@ -28,7 +28,6 @@ from echomq.client.records.control import DesiredState
 from echomq.connector.credentials import Credentials
 from echomq.connector.options import ConnectionOptions
 from echomq.worker.execution.ipc import FrameBuffer, encode_frame
-from echomq.worker.options import WorkerOptions
 from echomq.worker.runtime.exit import ExitReport
 from echomq.worker.runtime.health import HealthReport
 from echomq.worker.runtime.metrics_report import MetricsReport
@@ -85,8 +84,6 @@ class WorkerReady(msgspec.Struct, frozen=True, tag=True):
     """The name of each queue with the index of each of its shards."""
     namespace: str | None
     has_credentials_callback: bool = False
-    options: WorkerOptions | None = None
-    """The worker's settings, which the application may have completed."""
 
 
 class WorkerFailed(msgspec.Struct, frozen=True, tag=True):

@@ -7,7 +7,6 @@ import pkgutil
 import sys
 import traceback
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from difflib import get_close_matches
 from pathlib import Path
 from types import ModuleType, TracebackType
@@ -15,11 +14,9 @@ from typing import Final
 
 from echomq.app import EchoMQ, Lifespan
 from echomq.errors import InvalidAppError, LifespanError, ValidationError
-from echomq.worker.adapters import CommandLine, find_adapter
-from echomq.worker.runtime.config import RuntimeConfig
 from echomq.worker.runtime.log_config import LOG
 
-__all__ = ["check_queues", "import_target", "load_app", "load_worker", "select_queues", "wrap_lifespan"]
+__all__ = ["check_queues", "import_target", "load_app", "select_queues", "wrap_lifespan"]
 
 
 _INTERNAL_FRAMES: Final = (str(Path(importlib.__file__).parent), "<frozen importlib", contextlib.__file__, __file__)
@@ -38,19 +35,6 @@ def load_app(target: str) -> EchoMQ:
             unexpected exception, its traceback is printed to stderr first.
     """
     return _check_app(target, import_target(target))
-
-
-def load_worker(config: RuntimeConfig) -> tuple[EchoMQ, RuntimeConfig]:
-    """Like `load_app`, but also accept an application that has an adapter, which may complete the settings."""
-    app = import_target(config.app)
-    with _report_import_errors(config.app, config.app.partition(":")[0]):
-        if (adapter := find_adapter(app)) is not None:
-            command = CommandLine(
-                options=config.options, explicit=config.explicit, queues=config.queues, log_level=config.log_level
-            )
-            app, options = adapter.load_worker(command)
-            config = replace(config, options=options)
-    return _check_app(config.app, app), config
 
 
 def import_target(target: str) -> object:
@@ -74,6 +58,8 @@ def import_target(target: str) -> object:
 
 def _check_app(target: str, app: object) -> EchoMQ:
     module_name = target.partition(":")[0]
+    if any(cls.__module__ == "celery.app.base" for cls in app.__class__.__mro__):  # `type` would stop at a proxy.
+        raise InvalidAppError(target, f"it is a Celery application; run `celery -A {target} worker` instead")
     if not isinstance(app, EchoMQ):
         hint = _suggest(sys.modules[module_name])
         raise InvalidAppError(target, f"expected an EchoMQ instance, got {type(app).__name__}{hint}")

@@ -16,7 +16,7 @@ from echomq.errors import EchoMQError
 from echomq.worker.programs import PROGRAMS
 from echomq.worker.runtime.config import RuntimeConfig
 from echomq.worker.runtime.exit import ExitReason, ExitReport, WorkerExitCode, format_exit_report, report_fatal_error
-from echomq.worker.runtime.loader import load_worker, select_queues
+from echomq.worker.runtime.loader import load_app, select_queues
 from echomq.worker.runtime.log_config import LOG, LogFormat, configure_logging
 from echomq.worker.runtime.metrics import MetricsRenderer
 from echomq.worker.runtime.monitors import run_monitors, stop_when_idle
@@ -63,7 +63,7 @@ def run_single_process(config: RuntimeConfig) -> int:
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)
     unblock_signals()
-    app, config = load_worker(config)
+    app = load_app(config.app)
     _survive_stray_signals()
     worker = create_worker(app, select_queues(app, config.queues), config, None)
     reason = ExitReason(worker)

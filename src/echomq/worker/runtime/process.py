@@ -49,7 +49,7 @@ from echomq.worker.runtime.control import (
 )
 from echomq.worker.runtime.exit import REASON_STUCK, ExitReason, ForceExitTimer, WorkerExitCode, report_fatal_error
 from echomq.worker.runtime.health import HealthMonitor
-from echomq.worker.runtime.loader import load_worker, select_queues, wrap_lifespan
+from echomq.worker.runtime.loader import load_app, select_queues, wrap_lifespan
 from echomq.worker.runtime.log_config import LOG, configure_logging
 from echomq.worker.runtime.metrics_report import MetricsReport
 from echomq.worker.runtime.monitors import Monitor, enforce_memory_limit, run_monitors, stop_when_idle
@@ -121,7 +121,7 @@ class _WorkerProcess:
         lock_fd: int,
         control: ReportedControl,
     ) -> None:
-        self._app, config = load_worker(config)
+        self._app = load_app(config.app)
         self._config = config
         self._timer = timer
         self._channel = channel
@@ -187,7 +187,7 @@ class _WorkerProcess:
         await self._send_credentials(options)  # Before the first job, which may never release the GIL.
         connection, has_callback = replace(options, credentials=None), options.credentials is not None
         shards = list_shards(self._app, self._queues)
-        self._channel.send(WorkerReady(connection, shards, self._app.namespace, has_callback, self._config.options))
+        self._channel.send(WorkerReady(connection, shards, self._app.namespace, has_callback))
         await self._handed_over.wait()
 
     async def _share_credentials(self) -> None:

@@ -370,9 +370,7 @@ class Supervisor:
             self._reason = reason
         self._stopping.set()
         self._shut_down_processes(phase)
-        configs = [self._config, *(child.config for child in self._children)]
-        timeout = max(config.total_timeout(phase) for config in configs)
-        asyncio.get_running_loop().call_later(timeout, self._out_of_time.set)
+        asyncio.get_running_loop().call_later(self._config.total_timeout(phase), self._out_of_time.set)
 
     def _shut_down_processes(self, phase: ShutdownPhase) -> None:
         self._wakeup.set()

@@ -13,6 +13,7 @@ BARE = "from echomq import EchoMQ\napp = EchoMQ('valkey://x')\n"
 FILES = {
     "good.py": f"{BARE}other = 3\n@app.task(queue='mail')\ndef f() -> None: ...\n",
     "bare.py": BARE,
+    "foreign.py": "app = type('Celery', (), {'__module__': 'celery.app.base'})()\n",
     "needs.py": "import not_there_at_all\n",
     "breaks.py": "1 / 0\n",
     "leaves.py": "import sys\nsys.exit(0)\n",
@@ -32,7 +33,7 @@ def project_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pat
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
     yield tmp_path
-    for name in ("good", "bare", "pack", "pack.tasks"):
+    for name in ("good", "bare", "foreign", "pack", "pack.tasks"):
         sys.modules.pop(name, None)
 
 
@@ -59,6 +60,7 @@ def test_loads_nested_modules_and_attributes_from_current_directory() -> None:
         ("good.nowhere.app", "no module named good.nowhere"),
         ("../good:app", "expected an import path"),
         ("bare:app", "it has no tasks"),
+        ("foreign:app", "celery -A foreign:app worker"),
         ("needs:app", "import failed: ModuleNotFoundError: No module named 'not_there_at_all'"),
         ("breaks:app", "import failed: ZeroDivisionError"),
         ("leaves:app", "leaves.py:2, `sys.exit(0)`"),

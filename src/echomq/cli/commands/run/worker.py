@@ -36,16 +36,8 @@ def _reject_namespace(namespace: str | None) -> None:
         raise typer.Exit(ExitCode.USAGE)
 
 
-def _is_given(context: typer.Context, name: str) -> bool:
-    source = context.get_parameter_source(name)
-    return source is not None and source.name != "DEFAULT"
-
-
 def worker(
-    context: typer.Context,
-    app: Annotated[
-        str, typer.Argument(metavar="APP", help="The EchoMQ or Celery instance, as package.module:attribute.")
-    ],
+    app: Annotated[str, typer.Argument(metavar="APP", help="The EchoMQ instance, as package.module:attribute.")],
     *,
     queues: Annotated[
         str | None,
@@ -67,7 +59,7 @@ def worker(
     ] = False,
     name: Annotated[
         str | None,
-        typer.Option(envvar="ECHOMQ_NAME", help="Name in the worker registry. For Celery, the node name."),
+        typer.Option(envvar="ECHOMQ_NAME", help="Name in the worker registry."),
     ] = None,
     concurrency: Annotated[
         int,
@@ -283,7 +275,6 @@ def worker(
             purge_dead_after=purge_dead_after or None,
             retention_bytes=None if retention is None else parse_size("--retention", retention),
         ),
-        explicit=frozenset(flag for flag in context.params if _is_given(context, flag)),
         processes=processes,
         single_process=single_process,
         burst=burst,
