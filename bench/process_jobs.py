@@ -100,7 +100,7 @@ def _measure(command: list[str], environ: dict[str, str], app: EchoMQ, executor:
 
 
 def _cpu_seconds(worker: psutil.Process) -> tuple[float, float]:
-    return sum(worker.cpu_times()[:2]), sum(sum(child.cpu_times()[:2]) for child in worker.children())
+    return sum(worker.cpu_times()[:2]), sum(sum(child.cpu_times()[:2]) for child in worker.children(recursive=True))
 
 
 def _drain(app: EchoMQ, executor: str, count: int) -> float:

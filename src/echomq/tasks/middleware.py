@@ -248,7 +248,7 @@ class Middleware:
         """
 
     def after_hooks(self) -> None:
-        """Run in a worker's thread after sync hooks have run there outside an attempt, to close its connections."""
+        """Run in a worker's thread to close its connections: after sync hooks outside an attempt, and before a fork."""
 
     def on_process_start(self) -> None:
         """Run in each worker process and each task process before its first job. Exceptions are logged."""

@@ -10,7 +10,9 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Final, NoReturn
+from typing import IO, Any, Final, NoReturn
+
+import psutil
 
 from echomq._utils.signals import CONTROL_SIGNALS, block_signals
 
@@ -20,9 +22,13 @@ __all__ = [
     "describe_exit",
     "exec_interpreter",
     "exit_with_parent",
+    "kill_on_hangup",
     "kill_own_group",
+    "kill_session",
+    "open_child_channels",
 ]
 
+_MAX_KILL_PASSES: Final = 20
 _BOOTSTRAP_VARIABLE: Final = "ECHOMQ_BOOTSTRAP"
 _BOOTSTRAP: Final = (
     f"import json, os, sys; sys.path[:], sys.argv[:], kwargs = json.loads(os.environ.pop('{_BOOTSTRAP_VARIABLE}'));"
@@ -63,13 +69,7 @@ class ChildInterpreter:
         environ: Mapping[str, str] | None = None,
     ) -> None:
         with contextlib.ExitStack() as on_failure, contextlib.ExitStack() as child_ends:
-            self.socket, child_socket = socket.socketpair()
-            on_failure.enter_context(self.socket)
-            child_ends.enter_context(child_socket)
-            read_fd, write_fd = os.pipe()
-            child_ends.callback(os.close, read_fd)
-            self.liveness_pipe = on_failure.enter_context(os.fdopen(write_fd, "wb", buffering=0))
-            fds = {"socket_fd": child_socket.fileno(), "liveness_fd": read_fd}
+            self.socket, self.liveness_pipe, fds = open_child_channels(on_failure, child_ends)
             command, variables = _bootstrap(entry_point, {**kwargs, **fds})
             child_ends.enter_context(block_signals())
             self.popen = subprocess.Popen(  # noqa: S603 - the command contains no untrusted input
@@ -80,6 +80,19 @@ class ChildInterpreter:
                 start_new_session=True,
             )
             on_failure.pop_all()
+
+
+def open_child_channels(
+    own_ends: contextlib.ExitStack, child_ends: contextlib.ExitStack
+) -> tuple[socket.socket, IO[bytes], dict[str, int]]:
+    """Return the parent's socket and liveness pipe, and the child's `socket_fd` and `liveness_fd`."""
+    sock, child_socket = socket.socketpair()
+    own_ends.enter_context(sock)
+    child_ends.enter_context(child_socket)
+    read_fd, write_fd = os.pipe()
+    child_ends.callback(os.close, read_fd)
+    pipe = own_ends.enter_context(os.fdopen(write_fd, "wb", buffering=0))
+    return sock, pipe, {"socket_fd": child_socket.fileno(), "liveness_fd": read_fd}
 
 
 def exec_interpreter(entry_point: Callable[..., object], kwargs: Mapping[str, object]) -> NoReturn:
@@ -100,7 +113,7 @@ def _bootstrap(entry_point: Callable[..., object], kwargs: Mapping[str, object])
 
 def exit_with_parent(liveness_fd: int) -> None:
     """Arrange for this process group to be killed when the parent exits or closes its end of the pipe."""
-    os.set_inheritable(liveness_fd, False)  # noqa: FBT003 - positional-only
+    kill_on_hangup(liveness_fd)
 
     def wait_for_hangup() -> None:
         with contextlib.suppress(OSError):  # A task closed the descriptor.
@@ -108,8 +121,12 @@ def exit_with_parent(liveness_fd: int) -> None:
             kill_own_group()
 
     threading.Thread(target=wait_for_hangup, name="echomq-parent-monitor", daemon=True).start()
+
+
+def kill_on_hangup(liveness_fd: int) -> None:
+    """The part of `exit_with_parent` that needs no thread, and so works while C code holds the GIL. Linux only."""
+    os.set_inheritable(liveness_fd, False)  # noqa: FBT003 - positional-only
     if sys.platform == "linux":
-        # The thread cannot run while C code holds the GIL, so also have the kernel send SIGKILL when the pipe closes.
         fcntl.fcntl(liveness_fd, fcntl.F_SETSIG, signal.SIGKILL)
         fcntl.fcntl(liveness_fd, fcntl.F_SETOWN, -os.getpgrp())
         fcntl.fcntl(liveness_fd, fcntl.F_SETFL, fcntl.fcntl(liveness_fd, fcntl.F_GETFL) | os.O_ASYNC)
@@ -118,6 +135,36 @@ def exit_with_parent(liveness_fd: int) -> None:
 def kill_own_group() -> None:
     """Kill this process and the programs that it started."""
     os.killpg(0, signal.SIGKILL)
+
+
+def kill_session(leader: int) -> None:
+    """Kill every process in a session. `killpg` alone would miss children in their own process groups."""
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(leader, signal.SIGKILL)
+    killed = {leader}
+    for _ in range(_MAX_KILL_PASSES):  # A process can start another one just before it dies.
+        survivors = _session_members(leader) - killed
+        if not survivors:
+            return
+        for pid in survivors:
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.kill(pid, signal.SIGKILL)
+        killed |= survivors
+
+
+def _session_members(leader: int) -> set[int]:
+    try:
+        pids = psutil.pids()
+    except OSError:  # /proc is not mounted, or the worker is out of file descriptors.
+        return set()
+    return {pid for pid in pids if _session_id(pid) == leader}
+
+
+def _session_id(pid: int) -> int | None:
+    try:
+        return os.getsid(pid)
+    except OSError:  # The process has exited.
+        return None
 
 
 def describe_exit(returncode: int) -> str:

@@ -30,6 +30,7 @@ from echomq.worker.consumer_set import ConsumerSet
 from echomq.worker.execution.deadlock import DeadlockDetector
 from echomq.worker.execution.dependencies import enter_lifespans
 from echomq.worker.execution.executor import WorkerResources
+from echomq.worker.execution.fork_server import ForkServer
 from echomq.worker.execution.hooks import ProcessHooks
 from echomq.worker.execution.invoke import RawHandler, RawInvoker, TaskResolver
 from echomq.worker.execution.isolation import Isolation, Replacement
@@ -74,6 +75,8 @@ class Supervision:
     Attributes:
         table: Shows the worker's jobs to the supervisor.
         app_target: The application's `module:attribute`, which task processes import.
+        fork_server: Starts the task processes. If None, they are fresh interpreters.
+        import_s: How long the import took.
         on_started: Awaited when the lifespans have been entered, before the first fetch.
         on_stuck: Called when a handler is still running in this process after its hard timeout.
         replacement: Used when a job has to run alone for long. If None, the other jobs wait for it.
@@ -83,6 +86,8 @@ class Supervision:
 
     table: JobTable
     app_target: str
+    fork_server: ForkServer | None
+    import_s: float
     on_started: Callable[[], Awaitable[None]]
     on_stuck: Callable[[], None]
     control: ReportedControl
@@ -421,7 +426,9 @@ class Worker:
         stack.enter_context(default_signals_in_forks())
         enable_loggers()
         middleware = app.middleware if self._raw_invoker is None else MiddlewareStack()
+        started_at = SYSTEM_CLOCK.monotonic()
         await stack.enter_async_context(ProcessHooks(middleware))
+        setup_s = SYSTEM_CLOCK.monotonic() - started_at + (self._supervision.import_s if self._supervision else 0)
         lifespan_resources = await enter_lifespans(app.lifespans if self._lifespans is None else self._lifespans, stack)
         finish_logging_setup()
         threads = ThreadPool(options.concurrency, "echomq-job")
@@ -431,6 +438,8 @@ class Worker:
         processes = ProcessPool(
             options.process_pool_size or available_cpus(),
             app_target=locate_app(app) if self._supervision is None else self._supervision.app_target,
+            fork_server=None if self._supervision is None else self._supervision.fork_server,
+            setup_s=setup_s,
             max_jobs=options.max_jobs_per_child,
             max_memory_bytes=options.max_process_memory_bytes,
         )

@@ -133,7 +133,12 @@ class ProcessHooks:
     def __init__(self, middleware: MiddlewareStack) -> None:
         self._on_start = middleware.hooks("on_process_start")
         self._on_stop = middleware.hooks("on_process_stop")[::-1]
+        self._after_hooks = middleware.hooks("after_hooks")[::-1]
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="echomq-process-hooks")
+
+    def close_connections(self) -> None:
+        """Have the middleware close this thread's connections, so that forks do not share them."""
+        _call_all(self._after_hooks)
 
     def start(self) -> None:
         """Run the start hooks in this thread."""

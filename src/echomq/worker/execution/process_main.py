@@ -1,7 +1,7 @@
 """The entry point of a task process, which runs process tasks one at a time for its worker.
 
-A task process is a fresh interpreter, never a fork. It imports the application and each task's module on first use.
-It also encodes results and applies the retry policy, so arbitrary objects never have to cross the process boundary.
+It comes from the fork server, or is a fresh interpreter that imports the application and each task's module on first
+use. It encodes results and applies the retry policy, so arbitrary objects never cross the process boundary.
 
 When the worker dies, the process kills its own process group, so programs started by a task do not outlive it.
 """
@@ -73,7 +73,7 @@ __all__ = [
 ]
 
 PROCESS_MARKER: Final = "echomq-process"
-"""A command-line argument that identifies task processes, for example in `ps`."""
+"""A command-line argument that identifies task processes that are not forks, for example in `ps`."""
 
 SETUP_HOOK_VARIABLE: Final = "ECHOMQ_TASK_PROCESS_SETUP"
 """An environment variable naming a `module:function` to call at startup. `echomq worker` sets up logging with it."""
@@ -87,6 +87,7 @@ TIMEOUT_SIGNAL: Final = signal.SIGURG
 _CPU_TIMERS: Final = {signal.SIGVTALRM: signal.ITIMER_VIRTUAL, signal.SIGPROF: signal.ITIMER_PROF}
 _RESTORED_SIGNALS: Final = (*_CPU_TIMERS, TIMEOUT_SIGNAL, *CONTROL_SIGNALS, signal.SIGALRM, signal.SIGCHLD)
 _DEFAULT_POLICY: Final = RetryPolicy()
+_HAS_ENTERED_MAIN: Final = threading.Event()
 
 _decode_request: Final = msgspec.msgpack.Decoder(RunRequest).decode
 # `signal.getsignal` tries to convert each handler to an enum, which is too slow to do for every job.
@@ -99,8 +100,8 @@ def main(
     *,
     flags_fd: int,
     app_target: str | None,
-    main_file: str | None,
-    main_package: str | None,
+    main_file: str | None = None,
+    main_package: str | None = None,
     reports_memory: bool,
 ) -> None:
     """Serve run requests until the worker closes the socket.
@@ -114,6 +115,7 @@ def main(
         main_package: The package of the worker's main script.
         reports_memory: Whether to measure the memory usage after each job.
     """
+    _HAS_ENTERED_MAIN.set()
     os.set_inheritable(socket_fd, False)  # noqa: FBT003 - positional-only
     exit_with_parent(liveness_fd)
     # Shutdown signals may reach this process too, but the worker decides how long a job gets to finish.
@@ -125,6 +127,7 @@ def main(
     _run_setup_hook()
     keep_sessions_open()  # A task that uses `with app:` must not close the app for the next task.
     with socket.socket(fileno=socket_fd) as sock, default_signals_in_forks():
+        sock.settimeout(None)  # The application may have set a default.
         channel = _WorkerChannel(sock, flags, reports_memory=reports_memory)
         DEADLOCK_CHECK.set(channel)
         tasks = _TaskCache(ModuleLoader(main_file, main_package, app_target))
@@ -144,7 +147,7 @@ def main(
 
 def is_task_process() -> bool:
     """Return whether the current process is a task process."""
-    return PROCESS_MARKER in sys.orig_argv
+    return _HAS_ENTERED_MAIN.is_set()
 
 
 def find_task(module: ModuleType, qualname: str, name: str) -> Task[..., object]:

@@ -19,7 +19,6 @@ from contextvars import Context
 from typing import Any, Final, Self, cast
 
 import msgspec
-import psutil
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
@@ -29,6 +28,7 @@ from echomq.protocol.ids import JobId
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.registry import TaskRegistry
 from echomq.worker.attempt.outcome import BuryAction, DeferAction, EndAttempt, ReleaseAction
+from echomq.worker.execution.fork_server import UNKNOWN_RETURNCODE, ForkedChild, ForkServer
 from echomq.worker.execution.ipc import (
     SHARED_STACK,
     FrameBuffer,
@@ -47,7 +47,7 @@ from echomq.worker.execution.remote_errors import rebuild_exception
 from echomq.worker.job_table import create_anonymous_file
 from echomq.worker.log import LOG
 from echomq.worker.programs import PROGRAMS
-from echomq.worker.subprocesses import ChildInterpreter, describe_exit
+from echomq.worker.subprocesses import ChildInterpreter, describe_exit, kill_session
 
 __all__ = ["ProcessPool", "TaskProcess", "available_cpus", "check_process_tasks", "locate_app"]
 
@@ -56,6 +56,8 @@ _UpdateHandler = Callable[[UpdateRequest], Awaitable[UpdateReply]]
 
 _STARTUP_TIMEOUT_S: Final = 60.0
 """Time allowed for starting a process and importing the task. It does not count toward the task's timeout."""
+_SETUP_FACTOR: Final = 4
+"""A process also gets this multiple of the worker's own set-up time, because several may start at once."""
 _EXIT_TIMEOUT_S: Final = 2.0
 _GRACEFUL_EXIT_TIMEOUT_S: Final = 3.0
 """Time that an idle process gets for its `on_process_stop` and atexit hooks."""
@@ -66,7 +68,6 @@ _SPAWN_RETRY_DELAY_S: Final = 1.0
 """How long a job keeps its slot after a failed spawn, so that the worker does not defer a whole queue at once."""
 _NO_PROCESS_DEFER_MS: Final = 5_000
 _STACK_TIMEOUT_S: Final = 1.0
-_MAX_KILL_PASSES: Final = 20
 _FETCH_PAUSE_S: Final = 1.0
 """How long a worker with a full pool leaves a mixed queue to other workers after releasing a process job."""
 _SHORT_JOB_S: Final = 0.02
@@ -100,7 +101,8 @@ class ProcessPool:
     """Runs jobs in up to `size` subprocesses, which are started on demand and reused.
 
     A process is replaced after `max_jobs` jobs, and if a job times out, leaves it above `max_memory_bytes` or closes
-    one of its standard streams. It imports `app_target`, a `module:attribute`, before any task.
+    one of its standard streams. It is forked by `fork_server` or, failing that, is a fresh interpreter that imports
+    `app_target`, a `module:attribute`. `setup_s` is how long the import and the start hooks took in the worker.
 
     Attributes:
         has_short_jobs: Whether the latest job was short enough for others to be prefetched.
@@ -111,12 +113,16 @@ class ProcessPool:
         size: int,
         *,
         app_target: str | None = None,
+        fork_server: ForkServer | None = None,
+        setup_s: float = 0.0,
         max_jobs: int | None = None,
         max_memory_bytes: int | None = None,
     ) -> None:
         self.size = size
         self.has_short_jobs = False
         self._app_target = app_target
+        self._fork_server = fork_server
+        self._setup_s = setup_s
         self._max_jobs = max_jobs
         self._max_memory_bytes = max_memory_bytes
         self._demand = 0  # The jobs that are running or waiting for a process.
@@ -297,7 +303,12 @@ class ProcessPool:
         if self._is_closed:
             raise asyncio.CancelledError("the worker has stopped")
         try:
-            process = await TaskProcess.start(self._app_target, reports_memory=self._max_memory_bytes is not None)
+            process = await TaskProcess.start(
+                self._app_target,
+                fork_server=self._fork_server,
+                setup_s=self._setup_s,
+                reports_memory=self._max_memory_bytes is not None,
+            )
         except OSError as error:
             if self._log_throttle.should_log(str(error)):
                 LOG.error(
@@ -336,7 +347,7 @@ class TaskProcess(asyncio.Protocol):
         job_count: The number of jobs that it has been given.
     """
 
-    def __init__(self, child: ChildInterpreter, flags: mmap.mmap) -> None:
+    def __init__(self, child: ChildInterpreter | ForkedChild, flags: mmap.mmap, setup_s: float) -> None:
         self.flags = flags
         self.loaded_tasks: set[str] = set()
         self.job_count = 0
@@ -347,11 +358,14 @@ class TaskProcess(asyncio.Protocol):
         self._waiter: asyncio.Future[None] | None = None
         self._error: Exception | None = None  # Why no more messages will arrive.
         self._run_id = 0
+        self._extra_startup_s = round(_SETUP_FACTOR * setup_s)
         self._startup_deadline = math.inf
         self._is_importing = False
 
     @classmethod
-    async def start(cls, app_target: str | None, *, reports_memory: bool) -> Self:
+    async def start(
+        cls, app_target: str | None, *, fork_server: ForkServer | None, setup_s: float, reports_memory: bool
+    ) -> Self:
         """Start a process. Raises `OSError` if the system is out of resources."""
         main_module = sys.modules["__main__"]
         kwargs = {
@@ -365,14 +379,17 @@ class TaskProcess(asyncio.Protocol):
             stack.callback(os.close, flags_fd)
             os.ftruncate(flags_fd, SHARED_STACK.stop)
             flags = mmap.mmap(flags_fd, 0)
-            child = ChildInterpreter(main, PROCESS_MARKER, {**kwargs, "flags_fd": flags_fd}, pass_fds=[flags_fd])
+            forked = None if fork_server is None else await fork_server.fork(flags_fd, reports_memory=reports_memory)
+            child = forked or ChildInterpreter(
+                main, PROCESS_MARKER, {**kwargs, "flags_fd": flags_fd}, pass_fds=[flags_fd]
+            )
         with contextlib.ExitStack() as on_failure:
             on_failure.enter_context(child.socket)
             on_failure.enter_context(child.liveness_pipe)
             on_failure.callback(child.popen.wait, _EXIT_TIMEOUT_S)
             on_failure.callback(child.popen.kill)
             _, process = await asyncio.get_running_loop().create_connection(
-                lambda: cls(child, flags), sock=child.socket
+                lambda: cls(child, flags, setup_s), sock=child.socket
             )
             on_failure.pop_all()
         return process
@@ -406,7 +423,7 @@ class TaskProcess(asyncio.Protocol):
     def is_alive(self) -> bool:
         """Whether the process is running. Avoids reaping it if possible, so that its session can still be killed."""
         if self._popen.returncode is None and hasattr(os, "waitid"):
-            with contextlib.suppress(ChildProcessError):  # Other code has already reaped it.
+            with contextlib.suppress(ChildProcessError):  # It was forked, or other code has already reaped it.
                 return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
         return self._popen.poll() is None
 
@@ -415,7 +432,7 @@ class TaskProcess(asyncio.Protocol):
         self._run_id += 1
         self._is_importing = preload is not None
         self.flags[SharedFlag.HAS_READ_REQUEST] = False
-        self._startup_deadline = SYSTEM_CLOCK.monotonic() + _STARTUP_TIMEOUT_S
+        self._startup_deadline = SYSTEM_CLOCK.monotonic() + _STARTUP_TIMEOUT_S + self._extra_startup_s
         try:
             self._send(msgspec.structs.replace(request, preload=preload, run_id=self._run_id))
             while True:
@@ -491,7 +508,7 @@ class TaskProcess(asyncio.Protocol):
 
     def _kill(self) -> None:
         if self._popen.returncode is None:  # Once it is reaped, its id may belong to another process.
-            _kill_session(self.pid)
+            kill_session(self.pid)
 
     def _send(self, message: RunRequest | UpdateReply) -> None:
         if not self._transport.is_closing():
@@ -527,13 +544,15 @@ class TaskProcess(asyncio.Protocol):
     async def _explain(self, error: Exception) -> str:
         """Describe why an exchange failed. After a disconnect, wait for the exit and kill the rest of the session."""
         if isinstance(error, TimeoutError):
-            return f"it did not start the task within {_STARTUP_TIMEOUT_S:g}s"
+            return f"it did not start the task within {_STARTUP_TIMEOUT_S + self._extra_startup_s:g}s"
         if not isinstance(error, OSError | EOFError):
             return "it wrote invalid data to the worker's IPC socket"
         if not await self._exits_within(_EXIT_TIMEOUT_S):
             return "it closed the worker's IPC socket"
         self._kill()
-        returncode = self._popen.wait()
+        PROGRAMS.record_end()  # The monitor only sees this process's own children.
+        if (returncode := self._popen.wait()) == UNKNOWN_RETURNCODE:
+            return "it exited"
         hint = " (possibly out of memory)" if returncode == -signal.SIGKILL else ""
         return f"it {describe_exit(returncode)}{hint}"
 
@@ -553,33 +572,3 @@ async def _check_deadlock(report: WaitReport) -> UpdateReply:
     except DeadlockError as error:
         return UpdateReply(exhausted_resource=error.resource)
     return UpdateReply()
-
-
-def _kill_session(leader: int) -> None:
-    """Kill every process in a session. `killpg` alone would miss children in their own process groups."""
-    with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.killpg(leader, signal.SIGKILL)
-    killed = {leader}
-    for _ in range(_MAX_KILL_PASSES):  # A process can start another one just before it dies.
-        survivors = _session_members(leader) - killed
-        if not survivors:
-            return
-        for pid in survivors:
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                os.kill(pid, signal.SIGKILL)
-        killed |= survivors
-
-
-def _session_members(leader: int) -> set[int]:
-    try:
-        pids = psutil.pids()
-    except OSError:  # /proc is not mounted, or the worker is out of file descriptors.
-        return set()
-    return {pid for pid in pids if _session_id(pid) == leader}
-
-
-def _session_id(pid: int) -> int | None:
-    try:
-        return os.getsid(pid)
-    except OSError:  # The process has exited.
-        return None

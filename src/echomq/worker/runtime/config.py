@@ -3,6 +3,7 @@
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import Final
 
 from echomq._utils.validation import check_number, to_ms
@@ -13,7 +14,7 @@ from echomq.worker.options import WorkerOptions
 from echomq.worker.runtime.log_config import LogFormat
 from echomq.worker.shutdown import ShutdownPhase
 
-__all__ = ["RuntimeConfig", "parse_queues", "parse_size"]
+__all__ = ["RuntimeConfig", "StartMethod", "parse_queues", "parse_size"]
 
 
 _MAX_PROCESSES: Final = 256
@@ -23,6 +24,13 @@ _CLEANUP_MARGIN_S: Final = 5.0  # For the final acknowledgements, lifespans and 
 _KILL_MARGIN_S: Final = 1.0  # Lets a process that forces its own exit report first.
 _RELEASE_MARGIN_S: Final = 1.5  # For the supervisor to release the jobs of a killed process.
 _SIZE: Final = re.compile(r"(\d{1,12})\s*([KMGT]?)(?:i?B)?", re.IGNORECASE)
+
+
+class StartMethod(StrEnum):
+    """How task processes are started."""
+
+    FORK = "fork"
+    SPAWN = "spawn"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,6 +47,7 @@ class RuntimeConfig:
     options: WorkerOptions = field(default_factory=WorkerOptions)
     processes: int = 1
     single_process: bool = False
+    start_method: StartMethod | None = None
     burst: bool = False
     reload: bool = False
     max_jobs: int | None = None

@@ -33,6 +33,7 @@ from echomq.connector.options import ConnectionOptions
 from echomq.errors import CredentialsError, EchoMQError, InvalidOptionError
 from echomq.protocol import Token
 from echomq.protocol.ids import JobId
+from echomq.worker.execution.fork_server import ForkServer
 from echomq.worker.execution.isolation import Replacement
 from echomq.worker.job_table import NO_POSITION, JobTable, TableField
 from echomq.worker.programs import PROGRAMS
@@ -49,15 +50,16 @@ from echomq.worker.runtime.control import (
 )
 from echomq.worker.runtime.exit import REASON_STUCK, ExitReason, ForceExitTimer, WorkerExitCode, report_fatal_error
 from echomq.worker.runtime.health import HealthMonitor
-from echomq.worker.runtime.loader import load_app, select_queues, wrap_lifespan
+from echomq.worker.runtime.loader import select_queues, wrap_lifespan
 from echomq.worker.runtime.log_config import LOG, configure_logging
 from echomq.worker.runtime.metrics_report import MetricsReport
 from echomq.worker.runtime.monitors import Monitor, enforce_memory_limit, run_monitors, stop_when_idle
+from echomq.worker.runtime.preload import preload
 from echomq.worker.runtime.watchdog import is_suspended
 from echomq.worker.shards import list_shards, poll_scale
 from echomq.worker.shutdown import ShutdownPhase
 from echomq.worker.stats import rss_bytes
-from echomq.worker.subprocesses import exit_with_parent
+from echomq.worker.subprocesses import exit_with_parent, kill_on_hangup
 from echomq.worker.worker import Supervision, Worker
 
 __all__ = ["create_worker", "main", "run_event_loop"]
@@ -81,7 +83,7 @@ def main(socket_fd: int, liveness_fd: int, table_fd: int, lock_fd: int, config_j
         config_json: The `RuntimeConfig`.
         control_json: The `ReportedControl` to start with.
     """
-    exit_with_parent(liveness_fd)
+    kill_on_hangup(liveness_fd)
     for fd in (table_fd, lock_fd):
         os.set_inheritable(fd, False)  # noqa: FBT003 - positional-only
     handle_signals(CONTROL_SIGNALS, ignore_signal)
@@ -90,12 +92,27 @@ def main(socket_fd: int, liveness_fd: int, table_fd: int, lock_fd: int, config_j
     config = msgspec.json.decode(config_json, type=RuntimeConfig)
     configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
     timer = ForceExitTimer()
-    timer.start()
     channel = ControlChannel(socket_fd)
     code: int = WorkerExitCode.FAILED
+    fork_server, started_at = None, SYSTEM_CLOCK.monotonic()
     try:
+        try:
+            app, fork_server = preload(config, [socket_fd, liveness_fd, table_fd, lock_fd])
+        finally:  # These start threads, so they have to follow the fork.
+            exit_with_parent(liveness_fd)
+            timer.start()
         control = msgspec.json.decode(control_json, type=ReportedControl)
-        code = _WorkerProcess(config, timer, channel, JobTable(table_fd), lock_fd=lock_fd, control=control).run()
+        code = _WorkerProcess(
+            config,
+            timer,
+            channel,
+            JobTable(table_fd),
+            app=app,
+            fork_server=fork_server,
+            import_s=SYSTEM_CLOCK.monotonic() - started_at,
+            lock_fd=lock_fd,
+            control=control,
+        ).run()
     except BaseException as error:
         channel.send(WorkerFailed())
         if not isinstance(error, EchoMQError | OSError):
@@ -105,6 +122,8 @@ def main(socket_fd: int, liveness_fd: int, table_fd: int, lock_fd: int, config_j
         for signum in CONTROL_SIGNALS:
             signal.signal(signum, signal.SIG_IGN)  # A late signal must not change the exit code.
         timer.limit_interpreter_shutdown(code)
+        if fork_server is not None:
+            fork_server.close()
     return code
 
 
@@ -118,10 +137,14 @@ class _WorkerProcess:
         channel: ControlChannel,
         table: JobTable,
         *,
+        app: EchoMQ,
+        fork_server: ForkServer | None,
+        import_s: float,
         lock_fd: int,
         control: ReportedControl,
     ) -> None:
-        self._app = load_app(config.app)
+        self._app = app
+        self._fork_server = fork_server
         self._config = config
         self._timer = timer
         self._channel = channel
@@ -132,6 +155,8 @@ class _WorkerProcess:
         supervision = Supervision(
             table,
             config.app,
+            fork_server,
+            import_s,
             on_started=self._report_ready,
             on_stuck=self._retire,
             control=control,
@@ -180,7 +205,15 @@ class _WorkerProcess:
             monitors.append(self._share_metrics())
         if self._config.burst:
             monitors.append(stop_when_idle(self._app, self._worker, self._reason))
+        if self._fork_server is not None:
+            monitors.append(self._watch_fork_server(self._fork_server))
         return monitors
+
+    async def _watch_fork_server(self, server: ForkServer) -> None:
+        """Have this process replaced if its fork server dies. It has threads by now, so it cannot fork another."""
+        await server.wait_exited()
+        LOG.error("The fork server has died; replacing this worker process")
+        self._retire("the fork server has died")
 
     async def _report_ready(self) -> None:
         options = self._app.session.sync.resolve_options()
@@ -248,7 +281,7 @@ class _WorkerProcess:
             self._table[TableField.IS_RETIRING] = True
 
     def _retire(self, reason: str = REASON_STUCK) -> None:
-        """Drain and exit, because a job keeps this process from running others."""
+        """Drain and exit, because this process cannot go on running new jobs."""
         self._reason.request_stop(reason, WorkerExitCode.LIMIT_REACHED)
 
     async def _tick(self) -> None:

@@ -8,7 +8,7 @@ from echomq.cli.base import require_extra, run_command
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.output import notice
 from echomq.worker.options import DEFAULT_PURGE_DEAD_AFTER, WorkerOptions
-from echomq.worker.runtime.config import RuntimeConfig, parse_queues, parse_size
+from echomq.worker.runtime.config import RuntimeConfig, StartMethod, parse_queues, parse_size
 from echomq.worker.runtime.log_config import LEVELS, LogFormat
 from echomq.worker.runtime.main import run_single_process, run_supervisor
 
@@ -217,6 +217,14 @@ def worker(
             envvar="ECHOMQ_MAX_JOBS_PER_CHILD", help="Replace a task process after it has run this many jobs."
         ),
     ] = None,
+    start_method: Annotated[
+        StartMethod | None,
+        typer.Option(
+            envvar="ECHOMQ_START_METHOD",
+            help="How to start task processes. Defaults to `fork`, or to `spawn` on macOS"
+            " and for an application whose import leaves threads or connections.",
+        ),
+    ] = None,
     purge_dead_after: Annotated[
         float,
         typer.Option(
@@ -277,6 +285,7 @@ def worker(
         ),
         processes=processes,
         single_process=single_process,
+        start_method=start_method,
         burst=burst,
         reload=reload,
         max_jobs=max_jobs,
