@@ -4,7 +4,7 @@ import inspect
 import re
 
 from echomq import EchoMQ, Task, WorkerOptions, errors
-from echomq.tasks import EnqueueOptions, TaskDecorator, TaskKind, TaskOptions
+from echomq.tasks import EnqueueOptions, TaskDecorator, TaskOptions
 from echomq.tasks.definition import define_task
 from echomq.tasks.serialization.envelope import CompressingWriter, Envelope, decode_envelope
 from echomq.testing import errors as testing_errors
@@ -53,7 +53,7 @@ def test_defaults_match_the_code() -> None:
         "result_ttl": (task.result_ttl_ms or 0) // 1000,
         "expires_in": task.expires_in_ms,
         "history": task.history,
-        "executor": "process" if task.kind is TaskKind.PROCESS else "thread",
+        "executor": task.executor,
         "on_commit": task.on_commit,
         "on_type_mismatch": "warn" if task.schema.is_lenient else "error",
         "record_start": task.records_start,

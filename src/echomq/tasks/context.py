@@ -385,14 +385,17 @@ class Context:
             resource_type: The object's class, or one of its base classes.
 
         Raises:
-            InvalidOptionError: No lifespan yields this type, or the task uses `executor="process"`.
+            InvalidOptionError: No lifespan yields this type, or the job runs in a task process.
         """
         resources = self._backend.lifespan_resources
         resource = find_resource(resources, resource_type)
         if resource is None:
             available = ", ".join(cls.__name__ for cls in resources) or "none"
             expected = f"a type yielded by a lifespan in this process (available: {available})"
-            raise InvalidOptionError("resource_type", resource_type.__name__, expected)
+            hint = 'A sync task with a timeout needs `executor="thread"` to use lifespan resources.'
+            raise InvalidOptionError(
+                "resource_type", resource_type.__name__, expected, hint=hint if self.timeout else ""
+            )
         return cast("T", resource)
 
     @blocking

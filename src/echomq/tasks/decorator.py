@@ -51,7 +51,8 @@ class TaskDecorator:
             generators and functions annotated `-> None`.
         expires_in: Dead-letter a job that has not started this long after it was due. Defaults to never.
         history: Whether to record its jobs, True by default. "metadata" omits arguments, headers and results.
-        executor: Where a sync function runs: "thread" or "process". Defaults to "thread".
+        executor: Where a sync function runs: "thread" or "process". By default it runs in a thread, but
+            `echomq worker` runs a job that has a timeout in a task process.
         on_commit: Whether to wait for the current database transaction before sending a job. It is read by middleware,
             such as the Django integration, and has no effect otherwise. Defaults to the middleware's choice.
         on_type_mismatch: "error", the default, rejects an argument or result that does not match its annotation. "warn"

@@ -307,6 +307,7 @@ class TaskDefinition:
     priority: int = 0
     function: Callable[..., Any]
     kind: TaskKind
+    executor: ExecutorName | None = None
     policy: RetryPolicy
     timeout_ms: int | None
     grace_ms: int | None
@@ -356,6 +357,11 @@ class TaskDefinition:
     def is_same_task(self, other: "TaskDefinition") -> bool:
         """Return whether the definitions differ at most in their queue."""
         return self.by_queue is other.by_queue
+
+    @property
+    def needs_process_for_timeout(self) -> bool:
+        """Whether `echomq worker` runs the jobs that have a timeout in a task process, which it can kill."""
+        return self.kind is TaskKind.THREAD and self.executor is None
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -418,6 +424,7 @@ def define_task(
         priority=check_priority(options.get("priority", 0)),
         function=function,
         kind=kind,
+        executor=options.get("executor"),
         policy=RetryPolicy().with_options(options),
         timeout_ms=timeout_ms,
         grace_ms=grace_ms,

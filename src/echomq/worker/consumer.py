@@ -249,7 +249,7 @@ class QueueConsumer:
     def stop(self, phase: ShutdownPhase) -> None:
         """Stop fetching, and begin the shutdown or advance it to `phase`. Idempotent."""
         self._report.start()
-        self.queue.is_stopping = True
+        self.executor.announce_shutdown()
         for service in (self._fetcher, *self._maintenance.services):
             service.stop()
         for feature in self._features:

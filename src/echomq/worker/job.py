@@ -26,6 +26,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.steps.records import Journal, NewRecord, Record, RecordKind
 from echomq.tasks.batch import BatchItem
+from echomq.tasks.definition import TaskKind
 from echomq.tasks.registry import TaskRequest
 from echomq.tasks.serialization.envelope import StepLink, decode_envelope
 from echomq.tasks.workflows.handle import WorkflowBackend
@@ -123,8 +124,8 @@ class ActiveJob(AttemptState):
     asyncio_task: asyncio.Task[None] | None = None
     thread_id: int = 0
     """The thread that is decoding the payload or running a sync handler, or 0."""
-    interrupt_process: Callable[[], None] | None = None
-    """Raises `JobTimeoutError` in the handler. Set once it is running in a subprocess."""
+    interrupt_process: Callable[..., None] | None = None
+    """`TaskProcess.interrupt`. Set once the handler is running in a subprocess."""
 
     # What its code has done.
     started_at: float | None = None
@@ -188,6 +189,11 @@ class ActiveJob(AttemptState):
         if self._state is None:
             self._state = {}
         return self._state
+
+    @property
+    def is_process_task(self) -> bool:
+        """Whether the task has `executor="process"`. Other jobs only run in a task process for their timeout."""
+        return self.request is not None and self.request.definition.kind is TaskKind.PROCESS
 
     @property
     def is_decoding(self) -> bool:

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import signal
+import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -435,22 +436,27 @@ class Worker:
         stack.callback(threads.close)
         hook_threads = ThreadPool(options.concurrency, "echomq-hook")
         stack.callback(hook_threads.close)
-        processes = ProcessPool(
-            options.process_pool_size or available_cpus(),
+        new_pool = partial(
+            ProcessPool,
             app_target=locate_app(app) if self._supervision is None else self._supervision.app_target,
             fork_server=None if self._supervision is None else self._supervision.fork_server,
             setup_s=setup_s,
             max_jobs=options.max_jobs_per_child,
             max_memory_bytes=options.max_process_memory_bytes,
         )
+        processes, timed_processes = new_pool(options.process_pool_size or available_cpus()), new_pool(sys.maxsize)
         stack.callback(processes.close)
-        stack.push_async_callback(processes.stop_idle)
+        stack.callback(timed_processes.close)
+        stack.push_async_callback(lambda: asyncio.gather(processes.stop_idle(), timed_processes.stop_idle()))
+        is_supervised = self._supervision is not None
         is_main_thread = threading.current_thread() is threading.main_thread()  # No other thread receives Ctrl-C.
         return WorkerResources(
-            resolver=self._raw_invoker or TaskResolver(app.registry, lifespan_resources),
+            resolver=self._raw_invoker
+            or TaskResolver(app.registry, lifespan_resources, kills_on_timeout=is_supervised),
             options=options,
             threads=threads,
             processes=processes if self._use_subprocesses else None,
+            timed_processes=timed_processes if is_supervised else None,
             server_clock=app.session.server_clock,
             stats=self._stats,
             rng=self._rng,
@@ -501,7 +507,7 @@ class Worker:
         retention = RetentionKeeper(app.session, app.namespace, options, self._stats, rng=self._rng, outage=outage)
         await stack.enter_async_context(retention.run())
         consumers = self._create_consumers(resources, weights, outage, heartbeat, deadlocks, retention=retention)
-        self._stacks = StackReader(consumers.running_jobs, processes)
+        self._stacks = StackReader(consumers.running_jobs, resources.process_pools)
 
         def set_capacity(concurrency: int, is_paused: bool) -> None:  # noqa: FBT001 - called by the event loop
             state = "paused" if is_paused else "fetching"

@@ -55,7 +55,7 @@ class Application:
         self._attempts = itertools.count()
         app.limits(LIMITED_QUEUE, rate=f"{RATES[version]}/s")
 
-        @app.task(name="thread")
+        @app.task(name="thread", executor="thread")
         def thread(ctx: Context, job: Job) -> int:
             return self.run(ctx, job)
 

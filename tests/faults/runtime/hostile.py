@@ -40,19 +40,19 @@ def hold_gil(seconds: int) -> None:
     ctypes.PyDLL(None).sleep(seconds)
 
 
-@app.task(timeout=0.2, hard_timeout=0.4, max_attempts=2, backoff=0)
+@app.task(executor="thread", timeout=0.2, hard_timeout=0.4, max_attempts=2, backoff=0)
 def hang(ctx: Context) -> None:
     emit("started", ctx)
     time.sleep(3600)
 
 
-@app.task(hard_timeout=0.4, max_attempts=1)
+@app.task(executor="thread", hard_timeout=0.4, max_attempts=1)
 def hang_in_program(ctx: Context) -> None:
     with subprocess.Popen(["/bin/sleep", "3600"]) as program:
         os.write(1, f"program {program.pid}\n".encode())
 
 
-@app.task(timeout=0.2, hard_timeout=0.4, max_attempts=1)
+@app.task(timeout=0.2, hard_timeout=0.4, executor="thread", max_attempts=1)
 def hang_with_gil(ctx: Context) -> None:
     emit("started", ctx)
     hold_gil(3600)
@@ -184,7 +184,7 @@ def process_parent() -> str:
     return "pong"
 
 
-@app.batch_task(max_size=3, max_wait=3600, timeout=0.2, hard_timeout=0.4, max_attempts=1)
+@app.batch_task(max_size=3, max_wait=3600, timeout=0.2, hard_timeout=0.4, executor="thread", max_attempts=1)
 def hang_in_batch(_items: list[BatchItem[int]]) -> None:
     time.sleep(3600)
 

@@ -11,7 +11,7 @@ SHARDS = {"first": 192, "second": int(os.environ.get("SHARDS", "96"))}
 app = EchoMQ(queue="second", shards=SHARDS)
 
 
-@app.task(timeout=0.2, hard_timeout=0.4, max_attempts=1)
+@app.task(executor="thread", timeout=0.2, hard_timeout=0.4, max_attempts=1)
 def hang() -> None:
     time.sleep(3600)
 

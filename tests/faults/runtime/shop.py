@@ -37,7 +37,7 @@ async def fail() -> None:
     raise ValueError("no such customer")
 
 
-@app.task(name="sleep", queue="bills")
+@app.task(name="sleep", executor="thread", queue="bills")
 def sleep(seconds: float) -> None:
     LOG.info("sleeping")
     emit(f"sleeping {os.getpid()}")

@@ -106,7 +106,7 @@ def test_drain_fills_batches_across_other_jobs_without_waiting(test: MemoryApp) 
 def test_jobs_with_different_timeouts_are_not_batched_together(test: MemoryApp) -> None:
     batches = []
 
-    @test.app.batch_task
+    @test.app.batch_task(executor="thread")
     def record(ctx: Context, items: list[BatchItem[int]]) -> None:
         batches.append((ctx.timeout, len(items)))
 
@@ -202,3 +202,9 @@ def test_retried_dead_jobs_share_a_batch_again(test: MemoryApp) -> None:
     test.app.bulk().retry("state:dead", reset_attempts=True)
     test.drain()
     assert calls[-1] == [0, 1]
+
+
+def test_sync_batch_with_a_timeout_is_rejected_as_in_a_worker(test: MemoryApp) -> None:
+    test.app.batch_task(timeout=60)(valid)
+    with pytest.raises(InvalidTaskError, match='executor="thread"'):
+        test.drain()

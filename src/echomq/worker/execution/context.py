@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import mmap
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
@@ -24,7 +25,7 @@ from echomq.tasks.retry import Backoff, RetryPolicy
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.workflows.handle import WorkflowBackend
 from echomq.worker.attempt.state import Event
-from echomq.worker.execution.ipc import UpdateReply, UpdateRequest
+from echomq.worker.execution.ipc import SharedFlag, UpdateReply, UpdateRequest
 from echomq.worker.job import ActiveBatch, ActiveJob, QueueResources
 from echomq.worker.log import log_job_event
 from echomq.worker.stats import WorkerStats
@@ -136,7 +137,7 @@ class LocalContextBackend(_StepBackend):
                 await self.aupdate(job, request.kind, request.data)
         except EchoMQError as error:
             return UpdateReply(error=str(error))
-        return UpdateReply(stop_message=job.stop_message, journal=journal, is_stopping=self.stopping)
+        return UpdateReply(stop_message=job.stop_message, journal=journal)
 
     def _request_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
         jobs = self._queue.sync_jobs().consumer
@@ -195,17 +196,18 @@ class IpcContextBackend(_StepBackend):
         workflow_backend: WorkflowBackend,
         shard: int,
         backoff: Backoff,
+        flags: mmap.mmap,
     ) -> None:
         super().__init__(workflow_backend, shard, backoff)
         self.lifespan_resources: Mapping[type, object] = {}  # They exist only in the worker process.
         self._run_id = run_id
         self._send = send
-        self._is_stopping = False
+        self._flags = flags
 
     @property
     def stopping(self) -> bool:
-        """Whether the worker was shutting down when it last replied."""
-        return self._is_stopping
+        """Whether the worker is shutting down."""
+        return bool(self._flags[SharedFlag.IS_STOPPING])
 
     def update(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
         """Send an update and wait for the worker's reply."""
@@ -227,9 +229,8 @@ class IpcContextBackend(_StepBackend):
         reply = self._send(request)
         if reply.error is not None:
             raise EchoMQError(reply.error)
-        if reply.stop_message is not None:
+        if reply.stop_message is not None and reply.stop_message != job.stop_message:
             job.record_stop(Event.CANCEL, reply.stop_message)
-        self._is_stopping = reply.is_stopping
         return reply
 
 

@@ -5,6 +5,7 @@ part of execution that differs between `Worker(...)` and `Worker.raw(...)`.
 """
 
 import asyncio
+import copy
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack
@@ -14,12 +15,13 @@ from typing import Any, Protocol, Self, TypeVar
 
 from echomq._utils.aio import run_in_thread
 from echomq._utils.introspection import is_async_callable, wraps_async_callable
-from echomq.errors import InvalidResultError
+from echomq.errors import InvalidResultError, InvalidTaskError
 from echomq.tasks.context import Context, Dependency, encode_progress
 from echomq.tasks.definition import TaskDefinition, TaskKind
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.serialization.codecs import describe_codec_error, encode
+from echomq.worker.attempt.outcome import BuryAction, EndAttempt
 from echomq.worker.execution.context import LocalContextBackend
 from echomq.worker.execution.dependencies import Injector
 from echomq.worker.job import ActiveBatch, ActiveJob
@@ -73,18 +75,23 @@ class Resolver(Protocol):
     """The invokers of the batch tasks, by name and alias."""
 
     def resolve(self, job: ActiveJob) -> Invoker:
-        """Return the job's invoker, or raise `DecodeError` or `UnknownTaskError`."""
+        """Return the job's invoker, or raise `DecodeError`, `UnknownTaskError` or `EndAttempt`."""
         ...
 
 
 class TaskResolver:
     """Resolves payloads to registered tasks.
 
+    With `kills_on_timeout`, a sync job that has a timeout and no executor resolves to a process invoker. One that
+    cannot run in a process is rejected either way, so that tests fail as `echomq worker` would.
+
     Raises:
-        InvalidTaskError: A task has a dependency that cannot be provided.
+        InvalidTaskError: A task has a dependency that cannot be provided, or a timeout that cannot be enforced.
     """
 
-    def __init__(self, registry: TaskRegistry, lifespan_resources: Mapping[type, object]) -> None:
+    def __init__(
+        self, registry: TaskRegistry, lifespan_resources: Mapping[type, object], *, kills_on_timeout: bool = False
+    ) -> None:
         self._registry = registry
         self._invokers = {
             task.name: (TaskInvoker if task.definition.batch is None else BatchInvoker)(
@@ -98,6 +105,12 @@ class TaskResolver:
             if isinstance(invoker := self._invokers[task.name], BatchInvoker)
             for name in task.definition.names
         }
+        self._kills_on_timeout = kills_on_timeout
+        self._timed_invokers = {
+            task.name: self._invokers[task.name].for_timeout(kills=kills_on_timeout)
+            for task in registry
+            if task.definition.timeout_ms is not None
+        }
 
     def resolve(self, job: ActiveJob) -> Invoker:
         """Decode the payload into `job.request` and return the task's invoker."""
@@ -105,7 +118,13 @@ class TaskResolver:
         job.task_name, job.step = request.definition.name, request.envelope.workflow
         job.timeout_ms = request.timeout_ms
         job.max_attempts = job.max_attempts or request.envelope.max_attempts or request.definition.policy.max_attempts
-        return self._invokers[job.task_name]
+        invoker = self._invokers[job.task_name]
+        if job.timeout_ms is None:
+            return invoker
+        try:
+            return self._timed_invokers.get(job.task_name) or invoker.for_timeout(kills=self._kills_on_timeout)
+        except InvalidTaskError as error:
+            raise EndAttempt(BuryAction(str(error)), error) from None
 
 
 class TaskInvoker:
@@ -121,6 +140,22 @@ class TaskInvoker:
             self._function = partial(_call_wrapper if self.is_async else _call_wrapper_in_process, definition.function)
         self._injector = injector
         self._can_call_directly = not self._injector.has_providers and definition.kind is not TaskKind.GENERATOR
+
+    def for_timeout(self, *, kills: bool) -> Self:
+        """Return the invoker for jobs that have a timeout, or raise `InvalidTaskError`."""
+        definition = self._definition
+        if not definition.needs_process_for_timeout:
+            return self
+        if definition.batch is not None or self._injector.has_resources:
+            obstacle = "use lifespan resources" if definition.batch is None else "run batches"
+            raise InvalidTaskError(
+                definition.name,
+                f"a sync task with a timeout runs in a subprocess, which cannot {obstacle}. Use `async def`, or set"
+                ' `executor="thread"` to accept that a stuck job runs until its worker process has been replaced.',
+            )
+        invoker = copy.copy(self)
+        invoker.kind = TaskKind.PROCESS if kills else self.kind
+        return invoker
 
     def call_async(self, job: ActiveJob, context: Context, backend: LocalContextBackend) -> Awaitable[object]:
         """Call a coroutine function, or run an async generator to its end."""

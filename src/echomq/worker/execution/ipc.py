@@ -14,6 +14,7 @@ A frame is a 4-byte big-endian length followed by a MessagePack body. Nothing is
 process carries the `run_id` of its request, so a late message cannot be attributed to the next job.
 """
 
+import mmap
 import socket
 from enum import IntEnum
 from typing import Final, Literal, Self
@@ -24,12 +25,15 @@ from echomq.client.records.replay import JournalReply
 from echomq.protocol.steps.records import NewRecord
 from echomq.tasks.context import UpdateKind
 from echomq.worker.attempt.outcome import BuryAction, DeferAction, RetryAction, RetryDefaults
+from echomq.worker.attempt.state import Event
 from echomq.worker.execution.remote_errors import ExceptionInfo
 from echomq.worker.job import ActiveJob
 
 __all__ = [
     "RECV_BYTES",
     "SHARED_STACK",
+    "SHARED_STOP_MESSAGE",
+    "STOP_EVENTS",
     "TASK_PROCESS_HOOKS",
     "FrameBuffer",
     "Preload",
@@ -41,6 +45,8 @@ __all__ = [
     "UpdateRequest",
     "WaitReport",
     "encode_frame",
+    "read_shared",
+    "write_shared",
 ]
 
 MAX_FRAME_BYTES: Final = 256 * 1024 * 1024
@@ -141,8 +147,6 @@ class UpdateReply(msgspec.Struct, frozen=True, tag=True):
     """Set if a `WaitReport` revealed a deadlock."""
     journal: JournalReply = "lost"
     """The reply to a request that concerns the journal."""
-    is_stopping: bool = False
-    """Whether the worker is shutting down."""
 
 
 class RunResult(msgspec.Struct, tag=True, omit_defaults=True):
@@ -157,6 +161,8 @@ class RunResult(msgspec.Struct, tag=True, omit_defaults=True):
     """The task's exception."""
     recorded_retry: tuple[ExceptionInfo, int] | None = None
     """The error and the delay in milliseconds that the task passed to `Context.record_retry` before it returned."""
+    has_obeyed_stop: bool = False
+    """Whether the task gave up because of `SharedFlag.STOP_EVENT`, which then decides the outcome."""
     rss_bytes: int = 0
     """0 unless the pool has a memory limit."""
     has_standard_streams: bool = True
@@ -176,10 +182,28 @@ class SharedFlag(IntEnum):
     """Set by the worker, because its signal may arrive before the process can handle it."""
     WANTS_STACK = 2
     """Set by the worker before SIGUSR1, and cleared by the process when it has written to `SHARED_STACK`."""
+    IS_STOPPING = 3
+    """Set by the worker when it begins to shut down."""
+    STOP_EVENT = 4
+    """The index in `STOP_EVENTS` of why the job should stop. Unlike `HAS_TIMED_OUT`, it raises nothing in the task."""
 
 
-SHARED_STACK: Final = slice(len(SharedFlag), 8192)
+STOP_EVENTS: Final = (None, Event.TIME_OUT, Event.RELEASE, Event.CANCEL, Event.LOSE_LEASE)
+SHARED_STOP_MESSAGE: Final = slice(len(SharedFlag), 4096)
+"""The message of that event, padded with zeros."""
+SHARED_STACK: Final = slice(SHARED_STOP_MESSAGE.stop, 12288)
 """The rest of that memory: the running job's id, a newline and its stack, padded with zeros."""
+
+
+def write_shared(memory: mmap.mmap, region: slice, text: str) -> None:
+    """Store a string in a region of the shared memory, truncating it if necessary."""
+    size = region.stop - region.start
+    memory[region] = text.encode(errors="replace")[:size].ljust(size, b"\0")
+
+
+def read_shared(memory: mmap.mmap, region: slice) -> str:
+    """Return what `write_shared` has stored."""
+    return memory[region].rstrip(b"\0").decode(errors="replace")
 
 
 def encode_frame(message: object) -> bytes:

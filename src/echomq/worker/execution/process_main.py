@@ -6,6 +6,7 @@ use. It encodes results and applies the retry policy, so arbitrary objects never
 When the worker dies, the process kills its own process group, so programs started by a task do not outlive it.
 """
 
+import asyncio
 import contextlib
 import importlib
 import importlib.util
@@ -35,13 +36,15 @@ from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.retry import Backoff, RetryPolicy, unwrap_step_error
 from echomq.tasks.task import Task
-from echomq.worker.attempt.outcome import BuryAction, RetryDefaults, action_for_error, describe_timeout
+from echomq.worker.attempt.outcome import BuryAction, RetryDefaults, action_for_error, describe_timeout, dictates_action
 from echomq.worker.attempt.state import Event
 from echomq.worker.execution.context import IpcContextBackend
 from echomq.worker.execution.hooks import ProcessHooks
 from echomq.worker.execution.invoke import MiddlewareChain, TaskResolver
 from echomq.worker.execution.ipc import (
     SHARED_STACK,
+    SHARED_STOP_MESSAGE,
+    STOP_EVENTS,
     TASK_PROCESS_HOOKS,
     FrameBuffer,
     Preload,
@@ -52,6 +55,8 @@ from echomq.worker.execution.ipc import (
     UpdateRequest,
     WaitReport,
     encode_frame,
+    read_shared,
+    write_shared,
 )
 from echomq.worker.execution.remote_errors import capture_exception
 from echomq.worker.job import CURRENT_JOB, ActiveJob, EarlierAttempts
@@ -82,7 +87,7 @@ MAIN_MODULE_NAME: Final = "__mp_main__"
 """The name under which the worker's main script is imported, so that its `__main__` block does not run."""
 
 TIMEOUT_SIGNAL: Final = signal.SIGURG
-"""Sent by the worker to raise `JobTimeoutError` in the running task. Operators have no reason to send it."""
+"""Sent by the worker after it has set a flag to stop the running task. Operators have no reason to send it."""
 
 _CPU_TIMERS: Final = {signal.SIGVTALRM: signal.ITIMER_VIRTUAL, signal.SIGPROF: signal.ITIMER_PROF}
 _RESTORED_SIGNALS: Final = (*_CPU_TIMERS, TIMEOUT_SIGNAL, *CONTROL_SIGNALS, signal.SIGALRM, signal.SIGCHLD)
@@ -204,8 +209,7 @@ def _report_stack(flags: mmap.mmap) -> None:
     """Pass the running job's stack to the worker if that has asked for it, and otherwise log it."""
     job, stack = CURRENT_JOB.get(None), format_thread_stack(threading.get_ident())
     if flags[SharedFlag.WANTS_STACK]:
-        size, text = len(flags[SHARED_STACK]), "" if job is None else f"{job.job_id}\n{stack}"
-        flags[SHARED_STACK] = text.encode(errors="replace")[:size].ljust(size, b"\0")
+        write_shared(flags, SHARED_STACK, "" if job is None else f"{job.job_id}\n{stack}")
         flags[SharedFlag.WANTS_STACK] = False
     elif job is not None:
         log_stack(job, stack)
@@ -263,17 +267,19 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
     )
     CURRENT_JOB.set(job)
     invoker = resolver.resolve(job)
-    backend = IpcContextBackend(request.run_id, channel.send_update, task.workflow_backend, request.shard, backoff)
-
-    def on_timeout(*_args: object) -> None:
-        job.record_stop(Event.TIME_OUT, describe_timeout(job.timeout_ms))
-        raise JobTimeoutError(job.observe_abort())
+    flags, result = channel.flags, RunResult(request.run_id)
+    backend = IpcContextBackend(
+        request.run_id, channel.send_update, task.workflow_backend, request.shard, backoff, flags
+    )
 
     def encode_result(value: object) -> bytes | None:
         if job.replay is not None:
             job.replay.check_finished()
         if value is None and job.has_seen_stop:  # As in the worker, giving up does not complete the job.
-            raise JobTimeoutError(job.stop_message)
+            if not flags[SharedFlag.STOP_EVENT]:
+                raise JobTimeoutError(job.stop_message)
+            result.has_obeyed_stop = True
+            return None
         encoded = invoker.encode_result(job, value)
         if encoded is None and value is not None and request.needs_result:
             with contextlib.suppress(InvalidResultError):  # Adding a hook must not fail the job.
@@ -282,17 +288,34 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
 
     with _SignalStateGuard():
         if job.timeout_ms is not None:
-            signal.signal(TIMEOUT_SIGNAL, on_timeout)
-            if channel.flags[SharedFlag.HAS_TIMED_OUT]:
-                on_timeout()
+            signal.signal(TIMEOUT_SIGNAL, lambda *_: _receive_stop(job, flags))
+            _receive_stop(job, flags)
         try:
-            value = middleware.call_sync(invoker, job, Context(job, backend), encode_result)
+            result.value = middleware.call_sync(invoker, job, Context(job, backend), encode_result)
         except BaseException as error:
-            raise backend.conclude(job, error)  # noqa: B904 - it is usually `error` itself, whose cause must stay
-    if job.recorded_retry is None:
-        return RunResult(request.run_id, value)
-    cause, delay_ms = job.recorded_retry
-    return RunResult(request.run_id, value, recorded_retry=(capture_exception(cause), delay_ms))
+            ending = backend.conclude(job, error)
+            if not (flags[SharedFlag.STOP_EVENT] and _obeys_stop(job, ending)):
+                raise ending  # noqa: B904 - it is usually `error` itself, whose cause must stay
+            result.has_obeyed_stop = True
+    if job.recorded_retry is not None:
+        cause, delay_ms = job.recorded_retry
+        result.recorded_retry = (capture_exception(cause), delay_ms)
+    return result
+
+
+def _receive_stop(job: ActiveJob, flags: mmap.mmap) -> None:
+    if (event := STOP_EVENTS[flags[SharedFlag.STOP_EVENT]]) is not None:
+        job.record_stop(event, read_shared(flags, SHARED_STOP_MESSAGE))
+    elif flags[SharedFlag.HAS_TIMED_OUT]:
+        job.record_stop(Event.TIME_OUT, describe_timeout(job.timeout_ms))
+        raise JobTimeoutError(job.observe_abort())
+
+
+def _obeys_stop(job: ActiveJob, error: BaseException) -> bool:
+    """Return whether the stop explains an exception, by the rules of `ActionChooser.for_exception`."""
+    if issubclass(type(error), asyncio.CancelledError):
+        return True
+    return job.has_seen_stop and job.stopped_by is not Event.TIME_OUT and not dictates_action(error)
 
 
 class ModuleLoader:

@@ -28,9 +28,12 @@ from echomq.protocol.ids import JobId
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.registry import TaskRegistry
 from echomq.worker.attempt.outcome import BuryAction, DeferAction, EndAttempt, ReleaseAction
+from echomq.worker.attempt.state import Event, StopReason
 from echomq.worker.execution.fork_server import UNKNOWN_RETURNCODE, ForkedChild, ForkServer
 from echomq.worker.execution.ipc import (
     SHARED_STACK,
+    SHARED_STOP_MESSAGE,
+    STOP_EVENTS,
     FrameBuffer,
     Preload,
     ProcessMessage,
@@ -41,6 +44,8 @@ from echomq.worker.execution.ipc import (
     UpdateRequest,
     WaitReport,
     encode_frame,
+    read_shared,
+    write_shared,
 )
 from echomq.worker.execution.process_main import PROCESS_MARKER, TIMEOUT_SIGNAL, find_task, main
 from echomq.worker.execution.remote_errors import rebuild_exception
@@ -51,7 +56,7 @@ from echomq.worker.subprocesses import ChildInterpreter, describe_exit, kill_ses
 
 __all__ = ["ProcessPool", "TaskProcess", "available_cpus", "check_process_tasks", "locate_app"]
 
-_StartHandler = Callable[[Callable[[], None]], Awaitable[None]]
+_StartHandler = Callable[[Callable[..., None]], Awaitable[None]]
 _UpdateHandler = Callable[[UpdateRequest], Awaitable[UpdateReply]]
 
 _STARTUP_TIMEOUT_S: Final = 60.0
@@ -133,7 +138,7 @@ class ProcessPool:
         self._processes: set[TaskProcess] = set()
         self._idle: list[TaskProcess] = []
         self._exiting: dict[asyncio.Task[None], TaskProcess] = {}
-        self._is_closed = False
+        self._is_stopping = self._is_closed = False
         self._log_throttle = LogThrottle()
 
     @property
@@ -176,8 +181,8 @@ class ProcessPool:
 
         Args:
             request: The attempt to run.
-            on_started: Awaited once a process has imported the task, just before the request to call it. Receives a
-                function that raises `JobTimeoutError` in the task.
+            on_started: Awaited once a process has imported the task, just before the request to call it. Receives
+                its `interrupt` method.
             on_update: Handles the task's progress, log lines and checkpoints.
             start_deadline: The event loop time at which the job expires if it is still waiting for a process.
             on_acquired: Called when the job no longer has to wait for other jobs.
@@ -198,6 +203,7 @@ class ProcessPool:
             if idle is None or request.task_name not in idle.loaded_tasks:
                 idle = await self._load(request, idle, on_update)
             process = idle
+            process.flags[SharedFlag.STOP_EVENT], process.flags[SharedFlag.IS_STOPPING] = 0, self._is_stopping
             await on_started(process.interrupt)
             process.job_count += 1
             sent_at = SYSTEM_CLOCK.monotonic()
@@ -230,6 +236,12 @@ class ProcessPool:
     def _notify_listeners(self) -> None:
         for callback in self._listeners:
             callback()
+
+    def announce_shutdown(self) -> None:
+        """Set `Context.stopping` in the task processes."""
+        self._is_stopping = True
+        for process in self._processes:
+            process.flags[SharedFlag.IS_STOPPING] = True
 
     async def stop_idle(self) -> None:
         """Let the idle processes exit gracefully, and wait a bounded time for them."""
@@ -479,9 +491,15 @@ class TaskProcess(asyncio.Protocol):
         while self._popen.poll() is None:  # noqa: ASYNC110 - there is no portable exit notification
             await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
 
-    def interrupt(self) -> None:
-        """Raise `JobTimeoutError` in the task."""
-        self.flags[SharedFlag.HAS_TIMED_OUT] = True
+    def interrupt(self, reason: StopReason | None = None) -> None:
+        """Show a reason in `Context.cancelled`, or without one raise `JobTimeoutError`. The job must have a timeout."""
+        if reason is None:
+            self.flags[SharedFlag.HAS_TIMED_OUT] = True
+        else:
+            write_shared(self.flags, SHARED_STOP_MESSAGE, reason.message)
+            self.flags[SharedFlag.STOP_EVENT] = STOP_EVENTS.index(reason.event)
+            if reason.event is Event.TIME_OUT:
+                self._signal(signal.SIGUSR1)  # Logs the stack, because a kill leaves no traceback.
         self._signal(TIMEOUT_SIGNAL)
 
     async def read_stack(self) -> str:
@@ -493,7 +511,7 @@ class TaskProcess(asyncio.Protocol):
             if SYSTEM_CLOCK.monotonic() > deadline:
                 return ""
             await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
-        return self.flags[SHARED_STACK].rstrip(b"\0").decode(errors="replace")
+        return read_shared(self.flags, SHARED_STACK)
 
     def _signal(self, signum: int) -> None:
         if self._popen.returncode is None:

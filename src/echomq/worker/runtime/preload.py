@@ -27,8 +27,8 @@ def preload(config: RuntimeConfig, private_fds: Sequence[int]) -> tuple[EchoMQ, 
     earlier_fds = _stateful_fds()
     app, method = load_app(config.app), config.start_method
     tasks = [task.definition for task in app.registry]
-    is_needed = any(task.kind is TaskKind.PROCESS for task in tasks)
-    if not is_needed or method is StartMethod.SPAWN or (method is None and sys.platform == "darwin"):
+    tasks = [task for task in tasks if task.kind is TaskKind.PROCESS or task.needs_process_for_timeout]
+    if not tasks or method is StartMethod.SPAWN or (method is None and sys.platform == "darwin"):
         return app, None
     ProcessHooks(app.middleware).close_connections()
     if method is None and (fds := _stateful_fds() - earlier_fds):
@@ -45,8 +45,9 @@ def preload(config: RuntimeConfig, private_fds: Sequence[int]) -> tuple[EchoMQ, 
         server.close()
         lost = sorted(set(threads) - set(server.thread_names))
         problem = f"forks would lack the threads that the import has started: {', '.join(lost)}"
+    is_certain = any(task.kind is TaskKind.PROCESS or task.timeout_ms for task in tasks)  # Any job may bring a timeout.
     LOG.log(
-        logging.WARNING,
+        logging.WARNING if is_certain else logging.DEBUG,
         "Each task process imports the application again, because %s."
         " Move that to an `on_process_start` hook, or choose a --start-method.",
         problem,

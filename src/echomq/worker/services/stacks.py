@@ -12,7 +12,6 @@ from typing import Final
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.text import pluralize
 from echomq.client.records.control import JobStack, StackDump
-from echomq.tasks.definition import TaskKind
 from echomq.worker.execution.process_pool import ProcessPool
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG, log_stack
@@ -26,9 +25,9 @@ _MAX_JOBS: Final = 100
 class StackReader:
     """Create it on the worker's event loop. `running_jobs` must be thread-safe."""
 
-    def __init__(self, running_jobs: Callable[[], Sequence[ActiveJob]], processes: ProcessPool) -> None:
+    def __init__(self, running_jobs: Callable[[], Sequence[ActiveJob]], pools: Sequence[ProcessPool]) -> None:
         self._running_jobs = running_jobs
-        self._processes = processes
+        self._pools = pools
         self._loop = asyncio.get_running_loop()
         self._loop_thread_id = threading.get_ident()
 
@@ -39,13 +38,15 @@ class StackReader:
         for job in jobs:
             if (stack := self._format(job)) is not None:
                 log_stack(job, stack)
-        for pid in self._processes.pids:  # Each logs its own job.
+        for pid in [pid for pool in self._pools for pid in pool.pids]:  # Each logs its own job.
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGUSR1)
 
     async def dump(self) -> StackDump:
         """Return the stacks. Await this in another thread if the worker's event loop is blocked."""
-        in_processes, now = await self._processes.read_stacks(), SYSTEM_CLOCK.monotonic()
+        replies = await asyncio.gather(*(pool.read_stacks() for pool in self._pools))
+        in_processes = {job_id: stack for reply in replies for job_id, stack in reply.items()}
+        now = SYSTEM_CLOCK.monotonic()
         jobs = heapq.nsmallest(
             _MAX_JOBS, self._running_jobs(), key=lambda job: (not self._is_on_loop(job), job.started_at or now)
         )
@@ -73,5 +74,5 @@ class StackReader:
             return format_thread_stack(job.thread_id)
         if self._is_on_loop(job):
             return format_thread_stack(self._loop_thread_id)
-        is_in_process = job.request is not None and job.request.definition.kind is TaskKind.PROCESS
+        is_in_process = job.is_process_task or job.interrupt_process is not None
         return None if is_in_process else format_task_stack(task)

@@ -12,6 +12,7 @@ from echomq import Context, Depends
 from echomq.errors import InvalidOptionError, InvalidTaskError
 from echomq.tasks.context import ContextBackend
 from echomq.worker.attempt.outcome import (
+    BuryAction,
     RetryAction,
 )
 from echomq.worker.execution.dependencies import _takes_context, enter_lifespans
@@ -240,3 +241,22 @@ async def test_generator_provider_can_suppress_task_exception(harness: ExecutorH
 
     assert await harness.run(async_task) == completion(ttl_ms=None)
     assert await harness.run(sync_task) == completion(ttl_ms=None)
+
+
+async def test_sync_task_with_a_timeout_needs_a_thread_for_a_lifespan_resource(harness: ExecutorHarness) -> None:
+    def use(resource: Annotated[str, Depends(str)] = "") -> None: ...
+
+    harness.app.task(name="explicit", timeout=60, executor="thread")(use)
+    TaskResolver(harness.app.registry, {str: "resource"})
+    harness.app.task(name="implicit", timeout=60)(use)
+    with pytest.raises(InvalidTaskError, match='executor="thread"'):
+        TaskResolver(harness.app.registry, {str: "resource"})
+
+
+async def test_job_with_an_unenforceable_timeout_is_dead_lettered(harness: ExecutorHarness) -> None:
+    @harness.app.task(name="use")
+    def use(resource: Annotated[str, Depends(str)] = "") -> None: ...
+
+    harness.lifespan_resources[str] = "resource"
+    assert isinstance(await harness.run(use.options(timeout=60)), BuryAction)
+    assert await harness.run(use) == completion(ttl_ms=None)

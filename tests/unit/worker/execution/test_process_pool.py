@@ -458,7 +458,7 @@ async def test_fetch_limit_leaves_process_jobs_to_other_workers(monkeypatch: pyt
     clock, finish = ManualLoopTime(monkeypatch), asyncio.Event()
     pool, changes = ProcessPool(2), mock.Mock()
     pool.add_listener(changes)
-    monkeypatch.setattr(pool, "_load", mock.AsyncMock(return_value=mock.Mock(exchange=exchange, job_count=0)))
+    monkeypatch.setattr(pool, "_load", mock.AsyncMock(return_value=mock.MagicMock(exchange=exchange, job_count=0)))
     monkeypatch.setattr(pool, "_put_back", mock.Mock())
 
     def limits(unidentified: int = 0) -> list[int]:

@@ -208,7 +208,7 @@ def worker(
         int | None,
         typer.Option(
             envvar="ECHOMQ_PROCESS_POOL_SIZE",
-            help="Maximum number of task processes per worker process. Defaults to the number of CPUs.",
+            help="Maximum subprocesses for process tasks, per worker process. Defaults to the number of CPUs.",
         ),
     ] = None,
     max_jobs_per_child: Annotated[
