@@ -13,7 +13,7 @@ from pathlib import Path
 from echomq import Context, EchoMQ, Middleware
 from echomq.worker.execution import process_pool
 
-app = EchoMQ()
+app = EchoMQ(node_id=1 if os.environ.get("AT_IMPORT") == "node id" else None)
 IMPORTED_BY = os.getpid()
 
 
@@ -45,6 +45,17 @@ match os.environ.get("AT_IMPORT"):
         SOCKETS = socket.socketpair()
     case "sqlite":
         DATABASE = sqlite3.connect(os.environ["FILE"])
+    case "django":
+        import django.conf
+        import django.db
+
+        from echomq.contrib.django.db import DatabaseMiddleware
+
+        django.conf.settings.configure(
+            DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": os.environ["FILE"]}}
+        )
+        app.add_middleware(DatabaseMiddleware(app, on_commit=False))
+        django.db.connection.ensure_connection()
     case "output":
         process_pool._GRACEFUL_EXIT_TIMEOUT_S = 600  # type: ignore[misc]
         OUTPUT = Path(os.environ["FILE"]).open("a")  # noqa: SIM115

@@ -50,6 +50,8 @@ async def test_memory_loaded_at_import_is_shared(server: RealServer, tasks: Modu
         ("restarted thread", (), True),
         ("connection", (), False),
         ("sqlite", (), False),
+        ("django", (), True),  # Its middleware closes the connection.
+        ("node id", (), False),
     ],
 )
 async def test_forks_only_if_that_is_safe_or_requested(

@@ -33,6 +33,8 @@ def preload(config: RuntimeConfig, private_fds: Sequence[int]) -> tuple[EchoMQ, 
     ProcessHooks(app.middleware).close_connections()
     if method is None and (fds := _stateful_fds() - earlier_fds):
         problem = f"forks would share what the import has left open: {', '.join(map(_describe, sorted(fds)))}"
+    elif method is None and app.session_manager.node_lease().is_fixed:
+        problem = "forks cannot enqueue jobs with a fixed `node_id`"
     else:
         try:
             server = ForkServer(config.app, private_fds)
@@ -49,7 +51,7 @@ def preload(config: RuntimeConfig, private_fds: Sequence[int]) -> tuple[EchoMQ, 
     LOG.log(
         logging.WARNING if is_certain else logging.DEBUG,
         "Each task process imports the application again, because %s."
-        " Move that to an `on_process_start` hook, or choose a --start-method.",
+        " Avoid that at import, or choose a --start-method.",
         problem,
     )
     return app, None
