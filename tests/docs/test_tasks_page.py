@@ -56,7 +56,6 @@ def test_defaults_match_the_code() -> None:
         "executor": task.executor,
         "on_commit": task.on_commit,
         "on_type_mismatch": "warn" if task.schema.is_lenient else "error",
-        "record_start": task.records_start,
         "outlive_lease": task.outlives_lease,
         "unique": task.unique,
         "tags": task.tags,

@@ -273,7 +273,7 @@ class _Generator:
         if self._uses("payloads"):
             options |= self._some(0.4, encoding=["msgpack"], compression=["zlib"], history=[False, "metadata"])
         if self._faults:
-            options |= self._some(0.15, record_start=[True], outlive_lease=[True])
+            options |= self._some(0.15, outlive_lease=[True])
         return options | self._some(0.15, result_ttl=[None, 3600])
 
     def _job_options(self, chance: float) -> Options:

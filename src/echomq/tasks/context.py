@@ -168,11 +168,6 @@ class ContextJob(Protocol):
         ...
 
     @property
-    def last_started_token(self) -> int:
-        """The token of the last earlier attempt whose start was reported, or 0."""
-        ...
-
-    @property
     def is_last_attempt(self) -> bool:
         """Whether the job has no attempts left after this one."""
         ...
@@ -309,14 +304,6 @@ class Context:
         A finished step or item, or a new checkpoint, resets it. Inside a step, it counts the failures of that step.
         """
         return (RunningStep.of(self._job) or self._job).retries
-
-    @property
-    def last_started_token(self) -> int:
-        """The `token` of the last earlier attempt whose start the server has recorded, or 0.
-
-        Unless the task has `record_start=True`, a first attempt can have run without a record.
-        """
-        return self._job.last_started_token
 
     @property
     def is_last_attempt(self) -> bool:

@@ -57,9 +57,6 @@ class TaskDecorator:
             such as the Django integration, and has no effect otherwise. Defaults to the middleware's choice.
         on_type_mismatch: "error", the default, rejects an argument or result that does not match its annotation. "warn"
             logs one warning per parameter and passes the value on unchanged, which is meant for migrations.
-        record_start: Whether the server must have recorded the start of an attempt before the task is called, as it
-            always has with `max_attempts=1`. Later attempts can then rely on `Context.last_started_token`. For a
-            prefetched process job, the record is only sent within 2 ms of the call.
         outlive_lease: Whether a running attempt continues after its lease is lost, as one in a thread always does. Its
             outcome is discarded, and another attempt may run beside it. Timeouts still apply.
         tags: Up to 8 labels to find its jobs by. They can include arguments, as in `["order:{order_id}"]` or

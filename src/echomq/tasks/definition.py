@@ -121,7 +121,6 @@ class TaskOptions(TaskDefaults, total=False):
     queue: str
     version: int
     supplied: Sequence[str]
-    record_start: bool
     outlive_lease: bool
     tags: Sequence[str]
     unique: Unique | bool | None
@@ -315,7 +314,6 @@ class TaskDefinition:
     result_ttl_ms: int | None
     expires_in_ms: int | None
     history: HistoryMode = True
-    records_start: bool = False
     outlives_lease: bool = False
     encoding: Encoding
     schema: TaskSchema
@@ -430,7 +428,6 @@ def define_task(
         grace_ms=grace_ms,
         result_ttl_ms=result_ttl_ms if has_result or "result_ttl" in own else None,
         expires_in_ms=_optional_ms("expires_in", options.get("expires_in")),
-        records_start=bool(options.get("record_start")),
         outlives_lease=bool(options.get("outlive_lease")),
         history=_history_mode(options.get("history", True)),
         encoding=encoding,

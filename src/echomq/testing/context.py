@@ -97,11 +97,6 @@ class FakeJob:
         return self.attempt
 
     @property
-    def last_started_token(self) -> int:
-        """The value of `Context.last_started_token`, as if every earlier attempt had started."""
-        return self.token - 1
-
-    @property
     def retries(self) -> int:
         """The value of `Context.retries`, as if every earlier attempt had failed."""
         return self.attempt - 1

@@ -60,7 +60,6 @@ class EarlierAttempts(NamedTuple):
         crashes: The attempts that count toward `max_crashes`.
         failures: The encoded failures, for the history. None on the first attempt and until they have been loaded.
         is_unbatched: Whether the job must run in a batch of its own, because one that it shared has failed.
-        started_token: The token of the last claim whose start was reported, or 0.
         has_steps: Whether the job has begun any durable step.
     """
 
@@ -69,7 +68,6 @@ class EarlierAttempts(NamedTuple):
     crashes: int = 0
     failures: bytes | None = None
     is_unbatched: bool = False
-    started_token: int = 0
     has_steps: bool = False
 
 
@@ -167,11 +165,6 @@ class ActiveJob(AttemptState):
     def retries(self) -> int:
         """The number of earlier attempts that count toward `max_attempts`."""
         return self.counted_attempts - 1
-
-    @property
-    def last_started_token(self) -> int:
-        """The token of the last earlier attempt whose start was reported, or 0."""
-        return self.earlier.started_token
 
     @property
     def is_last_attempt(self) -> bool:

@@ -328,14 +328,14 @@ class Worker:
                 _check_tasks(self._app, checks_imports=self._use_subprocesses and self._supervision is None)
             weights = self._weights or _queue_weights(sorted(self._app.registry.queues))
             async with contextlib.AsyncExitStack() as stack:
-                resources, processes = await self._open_resources(stack, ctrl_c_raises=ctrl_c_raises)
+                resources = await self._open_resources(stack, ctrl_c_raises=ctrl_c_raises)
                 outage = OutageLogger(self._clock)
                 self._leadership = self._create_leadership(weights)
                 self._declarations = self._create_declarations(weights, outage, self._leadership)
                 await stack.enter_async_context(self._declarations)
                 await stack.enter_async_context(self._leadership)
                 stack.callback(asyncio.create_task(warn_about_eviction(self._app.session)).cancel)
-                self._consumers = await self._start_services(stack, resources, processes, weights, outage)
+                self._consumers = await self._start_services(stack, resources, weights, outage)
                 stack.callback(self._notify_shutdown, ShutdownPhase.CLEANUP)
                 self._forward_stop()
                 if self._supervision is not None:
@@ -419,9 +419,7 @@ class Worker:
             self.stop()
         await background.join(block_raised=exc_type is not None)
 
-    async def _open_resources(
-        self, stack: contextlib.AsyncExitStack, *, ctrl_c_raises: bool
-    ) -> tuple[WorkerResources, ProcessPool]:
+    async def _open_resources(self, stack: contextlib.AsyncExitStack, *, ctrl_c_raises: bool) -> WorkerResources:
         app, options = self._app, self._options
         stack.enter_context(app.session_manager.keep_open())  # A task that uses `with app:` must not close it.
         stack.enter_context(default_signals_in_forks())
@@ -466,7 +464,7 @@ class Worker:
             isolation=Isolation(None if self._supervision is None else self._supervision.replacement),
             on_stuck=None if self._supervision is None else self._supervision.on_stuck,
             on_interrupt=self._handle_interrupt if ctrl_c_raises and is_main_thread else None,
-        ), processes
+        )
 
     def _create_leadership(self, weights: Mapping[str, int]) -> Leadership:
         app, options = self._app, self._options
@@ -492,7 +490,6 @@ class Worker:
         self,
         stack: contextlib.AsyncExitStack,
         resources: WorkerResources,
-        processes: ProcessPool,
         weights: Mapping[str, int],
         outage: OutageLogger,
     ) -> ConsumerSet:
@@ -514,8 +511,6 @@ class Worker:
             LOG.info("An operator has changed this worker: %s, concurrency %d", state, concurrency)
             hook_threads = resources.hook_threads or resources.threads
             resources.threads.size = hook_threads.size = deadlocks.concurrency = concurrency
-            if options.process_pool_size == options.concurrency:  # As in Celery's prefork pool.
-                deadlocks.pool_size = processes.size = max(concurrency, options.concurrency)
             consumers.set_capacity(concurrency, is_paused=is_paused)
 
         relays = await stack.enter_async_context(OutboxRelays(app.outbox_relays(), self._rng))

@@ -422,7 +422,6 @@ class Executor:
             if self.preparer.must_report_start(job):
                 await self.preparer.report_start(job)
             job.start(RecordState.INACTIVE)
-            self.preparer.report_start_soon(job)
             job.interrupt_process = interrupt
             self._start_timer(job)  # Waiting for a subprocess does not count toward the timeout.
 

@@ -80,7 +80,6 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     payload: bytes | None
     checkpoint: bytes | None
     unstarted_claims: int = 0
-    started_token: int = 0
     max_attempts: int | None = None
     cancellation: str | None = None
     shard: int = 0
@@ -113,7 +112,6 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
             payload=job.payload,
             checkpoint=job.checkpoint_data,
             unstarted_claims=job.earlier.unstarted_claims,
-            started_token=job.last_started_token,
             max_attempts=job.max_attempts,
             cancellation=job.cancellation,
             shard=shard,

@@ -47,7 +47,6 @@ T = TypeVar("T")
 
 _RUNNING, _WAITING = RecordState.RUNNING, RecordState.WAITING  # Looking up an enum member is slow in Python 3.11.
 _RETRY_DELAY_S: Final = 0.2
-_START_BATCH_S: Final = 0.002
 _MAX_START_DELAY_S: Final = 0.05
 """How long the rate limit token of a claim is valid. Prefetched jobs normally start well within this time."""
 _UNLIMITED_TTL_S: Final = 10
@@ -82,7 +81,6 @@ class JobPreparer:
         self._info_loader = _AttemptInfoLoader(queue.jobs)
         self._start_reporter = _StartReporter(queue.jobs)
         self._unlimited_until = 0.0
-        self._unreported: list[ActiveJob] = []
 
     def try_prepare(self, job: ActiveJob) -> Invoker | None:
         """Like `prepare`, but return None if the job needs a request to the server. Most first attempts need none."""
@@ -186,22 +184,7 @@ class JobPreparer:
             return False
         if job.token > 1 or job.request is None or job.start_deadline is not None:
             return True
-        if job.max_attempts == 1 or self._options.max_crashes == 1:
-            return True
-        # The worker outlives a task process, so in a backlog of short process jobs `report_start_soon` suffices.
-        definition = job.request.definition
-        return definition.records_start and not (job.is_prefetched and definition.kind is TaskKind.PROCESS)
-
-    def report_start_soon(self, job: ActiveJob) -> None:
-        """Report the start in the background, along with others, if the task asks for a record that is missing."""
-        if job.lease.is_provisional and job.request is not None and job.request.definition.records_start:
-            if not self._unreported:
-                asyncio.get_running_loop().call_later(_START_BATCH_S, self._report_batch)
-            self._unreported.append(job)
-
-    def _report_batch(self) -> None:
-        jobs, self._unreported = self._unreported, []
-        self.report_late_starts(jobs)
+        return job.max_attempts == 1 or self._options.max_crashes == 1
 
     async def _mark_started(self, job: ActiveJob) -> None:
         jobs = [member for member in job.members if member.lease.is_provisional]
@@ -231,7 +214,6 @@ class JobPreparer:
 
     def close(self) -> None:
         """Cancel requests that are still in flight."""
-        self._unreported.clear()
         self._info_loader.close()
         self._start_reporter.close()
 
@@ -264,7 +246,6 @@ class JobPreparer:
                 info.crashes,
                 info.failures or b"",
                 info.is_unbatched,
-                info.started_token,
                 info.has_steps,
             )
             job.max_attempts = info.max_attempts

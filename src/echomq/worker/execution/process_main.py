@@ -256,9 +256,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
         request.payload,
         request.lane,
         queue=request.queue,
-        earlier=EarlierAttempts(
-            request.unstarted_claims, request.token - request.counted_attempts, started_token=request.started_token
-        ),
+        earlier=EarlierAttempts(request.unstarted_claims, request.token - request.counted_attempts),
         max_attempts=request.max_attempts,
         checkpoint_data=request.checkpoint,
         cancellation=request.cancellation,

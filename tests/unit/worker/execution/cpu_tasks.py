@@ -233,8 +233,3 @@ def depend_on_str(value: Annotated[str, Depends(str)] = "") -> str:
 @app.task(executor="process")
 def exit_in_provider(value: Annotated[int, Depends(lambda: os._exit(7))] = 0) -> int:
     return value
-
-
-@app.task(name="recorded", executor="process", record_start=True)
-def recorded() -> None:
-    pass

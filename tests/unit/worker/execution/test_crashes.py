@@ -79,7 +79,7 @@ class TestStartReport:
     @pytest.mark.parametrize("kind", ["coroutine", "thread"])
     @pytest.mark.parametrize(
         ("token", "options", "is_reported"),
-        [(1, {}, False), (1, {"max_attempts": 1}, True), (1, {"record_start": True}, True), (2, {}, True)],
+        [(1, {}, False), (1, {"max_attempts": 1}, True), (2, {}, True)],
     )
     async def test_precedes_the_handler_unless_it_is_an_ordinary_first_claim(
         self, harness: ExecutorHarness, claims: Claims, kind: str, token: int, options: Any, is_reported: bool
@@ -106,16 +106,6 @@ class TestStartReport:
         harness.executor.stop(second, Event.RELEASE)
         assert isinstance(await harness.action_for(first), Completion)
         assert claims.marked == [[1]]
-
-    @pytest.mark.slow
-    async def test_follows_the_start_of_a_prefetched_process_job(
-        self, harness: ExecutorHarness, claims: Claims
-    ) -> None:
-        claims.replies = [[make_job_id()]]  # A job that waited for this rejection would not run.
-        job = claims.start(1, payload_for(harness.register(cpu_tasks.recorded)))
-        job.is_prefetched = True
-        assert isinstance(await harness.action_for(job), Completion)
-        await wait_until(lambda: claims.marked == [[1]])
 
     async def test_follows_once_for_long_jobs(self, claims: Claims, monkeypatch: pytest.MonkeyPatch) -> None:
         clock = ManualLoopTime(monkeypatch)
