@@ -9,7 +9,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import cache, lru_cache
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Protocol, Self
 
 import msgspec
 
@@ -32,7 +32,7 @@ from echomq.tasks.serialization.envelope import StepLink, decode_envelope
 from echomq.tasks.workflows.handle import WorkflowBackend
 from echomq.worker.attempt.lease import Lease
 from echomq.worker.attempt.outcome import AckAction, BuryAction, RetryAction
-from echomq.worker.attempt.state import AttemptState, Event
+from echomq.worker.attempt.state import AttemptState, Event, StopReason
 from echomq.worker.gates import GateKeeper, JobGates
 from echomq.worker.job_table import JobTable, RecordState
 from echomq.worker.stats import FetchStatus
@@ -49,6 +49,16 @@ __all__ = [
 
 _MAX_RECENTLY_SCHEDULED: Final = 1_000
 _START, _INACTIVE = Event.START, RecordState.INACTIVE  # Looking up an enum member is slow in Python 3.11.
+
+
+class JobProcess(Protocol):
+    """The task process that runs a job. Both operations require the job to have a timeout."""
+
+    def request_stop(self, reason: StopReason) -> None:
+        """Show the reason in `Context.cancelled`."""
+
+    def raise_timeout(self) -> None:
+        """Raise `JobTimeoutError` in the task."""
 
 
 class EarlierAttempts(NamedTuple):
@@ -122,8 +132,8 @@ class ActiveJob(AttemptState):
     asyncio_task: asyncio.Task[None] | None = None
     thread_id: int = 0
     """The thread that is decoding the payload or running a sync handler, or 0."""
-    interrupt_process: Callable[..., None] | None = None
-    """`TaskProcess.interrupt`. Set once the handler is running in a subprocess."""
+    process: JobProcess | None = None
+    """Set once the handler is running in a subprocess."""
 
     # What its code has done.
     started_at: float | None = None

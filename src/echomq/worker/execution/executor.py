@@ -45,7 +45,7 @@ from echomq.worker.execution.invoke import Invoker, MiddlewareChain, Resolver
 from echomq.worker.execution.ipc import TASK_PROCESS_HOOKS, RunRequest
 from echomq.worker.execution.isolation import Isolation
 from echomq.worker.execution.prepare import JobPreparer
-from echomq.worker.execution.process_pool import ProcessPool
+from echomq.worker.execution.process_pool import ProcessPool, TaskProcess
 from echomq.worker.execution.remote_errors import rebuild_exception
 from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.execution.timeouts import TimeoutTracker
@@ -418,11 +418,11 @@ class Executor:
             self._exit_or_hold(job, result)
 
     async def _run_in_subprocess(self, job: ActiveJob) -> bytes | None:
-        async def on_started(interrupt: Callable[..., None]) -> None:
+        async def on_started(process: TaskProcess) -> None:
             if self.preparer.must_report_start(job):
                 await self.preparer.report_start(job)
             job.start(RecordState.INACTIVE)
-            job.interrupt_process = interrupt
+            job.process = process
             self._start_timer(job)  # Waiting for a subprocess does not count toward the timeout.
 
         self._end_preparation(job)
@@ -481,7 +481,7 @@ class Executor:
             else:
                 self._exit(job, action if job.stop_reason is None else self.actions.for_error(job, error))
 
-        job.interrupt_process = None  # The task process may already be running another job.
+        job.process = None  # The task process may already be running another job.
         job.asyncio_task = self._loop.create_task(hold())  # Any stop cancels it, like a handler.
         job.asyncio_task.add_done_callback(end_hold)
 
@@ -536,15 +536,15 @@ class Executor:
             event = Event.RELEASE if event is Event.LOSE_LEASE else event
             if event is not batch.stopped_by and all(member.stop_reason for member in reversed(batch.jobs)):
                 self._apply(batch, event, message)
-        elif job.interrupt_process is not None and not job.is_process_task:
-            job.interrupt_process(job.stop_reason)
+        elif job.process is not None and not job.is_process_task:
+            job.process.request_stop(job.stop_reason)
             assert job.asyncio_task is not None
             if event is Event.RELEASE or (event is Event.LOSE_LEASE and not outlives_lease):
                 # These have no timer of their own, and a shutdown abandons the job after the whole `cancel_timeout`.
                 self._loop.call_later(self._resources.options.cancel_timeout_ms / 2000, job.asyncio_task.cancel)
-        elif event is Event.TIME_OUT and job.interrupt_process is not None:
+        elif event is Event.TIME_OUT and job.process is not None:
             if self._grace_ms(job):  # Otherwise the process is about to be killed, in the middle of its cleanup.
-                job.interrupt_process()
+                job.process.raise_timeout()
         elif event is Event.LOSE_LEASE and job.has_started and outlives_lease:
             return
         elif event is Event.CANCEL and job.may_be_in_step:
@@ -559,7 +559,7 @@ class Executor:
 
     def _force(self, job: ActiveJob, *, may_replace_process: bool) -> None:
         """Deal with a handler that has not stopped in time. Only a task process can really be forced to."""
-        if job.interrupt_process is not None and job.asyncio_task is not None:
+        if job.process is not None and job.asyncio_task is not None:
             job.asyncio_task.cancel()  # This kills the task process, so the job is about to exit.
             return
         if job.asyncio_task is not None and job.replay is not None and not job.asyncio_task.cancelling():

@@ -56,7 +56,7 @@ from echomq.worker.subprocesses import ChildInterpreter, describe_exit, kill_ses
 
 __all__ = ["ProcessPool", "TaskProcess", "available_cpus", "check_process_tasks", "locate_app"]
 
-_StartHandler = Callable[[Callable[..., None]], Awaitable[None]]
+_StartHandler = Callable[["TaskProcess"], Awaitable[None]]
 _UpdateHandler = Callable[[UpdateRequest], Awaitable[UpdateReply]]
 
 _STARTUP_TIMEOUT_S: Final = 60.0
@@ -182,7 +182,7 @@ class ProcessPool:
         Args:
             request: The attempt to run.
             on_started: Awaited once a process has imported the task, just before the request to call it. Receives
-                its `interrupt` method.
+                the process.
             on_update: Handles the task's progress, log lines and checkpoints.
             start_deadline: The event loop time at which the job expires if it is still waiting for a process.
             on_acquired: Called when the job no longer has to wait for other jobs.
@@ -204,7 +204,7 @@ class ProcessPool:
                 idle = await self._load(request, idle, on_update)
             process = idle
             process.flags[SharedFlag.STOP_EVENT], process.flags[SharedFlag.IS_STOPPING] = 0, self._is_stopping
-            await on_started(process.interrupt)
+            await on_started(process)
             process.job_count += 1
             sent_at = SYSTEM_CLOCK.monotonic()
             result = await process.exchange(request, None, on_update)
@@ -491,15 +491,17 @@ class TaskProcess(asyncio.Protocol):
         while self._popen.poll() is None:  # noqa: ASYNC110 - there is no portable exit notification
             await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
 
-    def interrupt(self, reason: StopReason | None = None) -> None:
-        """Show a reason in `Context.cancelled`, or without one raise `JobTimeoutError`. The job must have a timeout."""
-        if reason is None:
-            self.flags[SharedFlag.HAS_TIMED_OUT] = True
-        else:
-            write_shared(self.flags, SHARED_STOP_MESSAGE, reason.message)
-            self.flags[SharedFlag.STOP_EVENT] = STOP_EVENTS.index(reason.event)
-            if reason.event is Event.TIME_OUT:
-                self._signal(signal.SIGUSR1)  # Logs the stack, because a kill leaves no traceback.
+    def request_stop(self, reason: StopReason) -> None:
+        """Show the reason in `Context.cancelled`. The job must have a timeout."""
+        write_shared(self.flags, SHARED_STOP_MESSAGE, reason.message)
+        self.flags[SharedFlag.STOP_EVENT] = STOP_EVENTS.index(reason.event)
+        if reason.event is Event.TIME_OUT:
+            self._signal(signal.SIGUSR1)  # Logs the stack, because a kill leaves no traceback.
+        self._signal(TIMEOUT_SIGNAL)
+
+    def raise_timeout(self) -> None:
+        """Raise `JobTimeoutError` in the task. The job must have a timeout."""
+        self.flags[SharedFlag.HAS_TIMED_OUT] = True
         self._signal(TIMEOUT_SIGNAL)
 
     async def read_stack(self) -> str:

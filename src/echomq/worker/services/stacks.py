@@ -74,5 +74,5 @@ class StackReader:
             return format_thread_stack(job.thread_id)
         if self._is_on_loop(job):
             return format_thread_stack(self._loop_thread_id)
-        is_in_process = job.is_process_task or job.interrupt_process is not None
+        is_in_process = job.is_process_task or job.process is not None
         return None if is_in_process else format_task_stack(task)
