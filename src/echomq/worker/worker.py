@@ -66,6 +66,7 @@ from echomq.worker.subprocesses import default_signals_in_forks
 __all__ = ["Supervision", "Worker", "arun_until_signal", "run_until_signal"]
 
 _DEFAULT_OPTIONS: Final = WorkerOptions()
+_MAX_PROCESS_IDLE_S: Final = 60.0
 _MAX_LOGGED_TASKS: Final = 20
 
 
@@ -442,7 +443,8 @@ class Worker:
             max_jobs=options.max_jobs_per_child,
             max_memory_bytes=options.max_process_memory_bytes,
         )
-        processes, timed_processes = new_pool(options.process_pool_size or available_cpus()), new_pool(sys.maxsize)
+        processes = new_pool(options.process_pool_size or available_cpus())
+        timed_processes = new_pool(sys.maxsize, max_idle_s=_MAX_PROCESS_IDLE_S)
         stack.callback(processes.close)
         stack.callback(timed_processes.close)
         stack.push_async_callback(lambda: asyncio.gather(processes.stop_idle(), timed_processes.stop_idle()))

@@ -60,7 +60,8 @@ async def test_forks_only_if_that_is_safe_or_requested(
     job = await tasks.is_forked.aenqueue()
     async with start_worker(server.url, *flags, app=APP, AT_IMPORT=at_import, FILE=str(tmp_path / "db")) as worker:
         assert await job.aresult(timeout=WAIT_TIMEOUT_S) is is_forked
-    assert any("--start-method" in line for line in worker.log) is not (is_forked or bool(flags))
+    has_warned = any("--start-method" in line and "executor=" in line for line in worker.log)
+    assert has_warned is not (is_forked or bool(flags))
 
 
 async def test_stop_hook_runs_despite_a_non_daemon_thread(server: RealServer, tasks: ModuleType) -> None:

@@ -72,3 +72,10 @@ async def test_cancellation_and_shutdown_are_not_failures(
             await worker.exit_code()
             assert [(await job.astatus()).state for job in jobs] == [JobState.PENDING] * 4
         await wait_for_exit(program)
+
+
+async def test_idle_process_exits(server: RealServer, tasks: ModuleType) -> None:
+    async with start_worker(server.url, app=APP, SETUP="short idle"):
+        for _ in range(2):
+            job = await tasks.get_pid.aenqueue()
+            await wait_for_exit(await job.aresult(timeout=WAIT_TIMEOUT_S))

@@ -6,9 +6,18 @@ import time
 from collections.abc import Iterator
 
 from echomq import Context, Depends, EchoMQ
+from echomq.worker import worker
 from tests.faults.task_processes.preloaded import emit, wait_for_file
 
 app = EchoMQ(task_defaults={"timeout": 3600, "max_attempts": 1})
+
+if os.environ.get("SETUP") == "short idle":
+    worker._MAX_PROCESS_IDLE_S = 0.01  # type: ignore[misc]
+
+
+@app.task
+def get_pid() -> int:
+    return os.getpid()
 
 
 @app.task(timeout=None)

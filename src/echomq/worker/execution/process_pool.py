@@ -108,6 +108,7 @@ class ProcessPool:
     A process is replaced after `max_jobs` jobs, and if a job times out, leaves it above `max_memory_bytes` or closes
     one of its standard streams. It is forked by `fork_server` or, failing that, is a fresh interpreter that imports
     `app_target`, a `module:attribute`. `setup_s` is how long the import and the start hooks took in the worker.
+    A process that has had no job for `max_idle_s` exits.
 
     Attributes:
         has_short_jobs: Whether the latest job was short enough for others to be prefetched.
@@ -122,6 +123,7 @@ class ProcessPool:
         setup_s: float = 0.0,
         max_jobs: int | None = None,
         max_memory_bytes: int | None = None,
+        max_idle_s: float | None = None,
     ) -> None:
         self.size = size
         self.has_short_jobs = False
@@ -130,13 +132,15 @@ class ProcessPool:
         self._setup_s = setup_s
         self._max_jobs = max_jobs
         self._max_memory_bytes = max_memory_bytes
+        self._max_idle_s = max_idle_s
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._demand = 0  # The jobs that are running or waiting for a process.
         self._loop = asyncio.get_running_loop()
         self._fetch_pause: asyncio.TimerHandle | None = None
         self._listeners: list[Callable[[], None]] = []
         self._line: OrderedDict[asyncio.Future[None], None] = OrderedDict()  # Each resolves when it is a job's turn.
         self._processes: set[TaskProcess] = set()
-        self._idle: list[TaskProcess] = []
+        self._idle: list[TaskProcess] = []  # The latest is reused first, so that a surplus stays idle.
         self._exiting: dict[asyncio.Task[None], TaskProcess] = {}
         self._is_stopping = self._is_closed = False
         self._log_throttle = LogThrottle()
@@ -286,7 +290,10 @@ class ProcessPool:
         elif process.job_count == self._max_jobs:
             self._retire(process)
         elif (problem := self._reason_to_replace(result)) is None:
+            process.idle_since = self._loop.time()
             self._idle.append(process)
+            if self._idle_timer is None:
+                self._shrink()
         else:
             LOG.warning("Replacing task process %d after job %s: %s", process.pid, request.job_id, problem)
             self._retire(process)
@@ -294,6 +301,15 @@ class ProcessPool:
             if result.has_ended_program:
                 PROGRAMS.record_end()
             raise EndAttempt(result.failure, None if result.error is None else rebuild_exception(result.error))
+
+    def _shrink(self) -> None:
+        """Retire the processes that have been idle for too long, and set the timer for the next one."""
+        self._idle_timer = None
+        while self._idle and self._max_idle_s is not None:
+            if (due := self._idle[0].idle_since + self._max_idle_s) > self._loop.time():
+                self._idle_timer = self._loop.call_at(due, self._shrink, context=Context())
+                return
+            self._retire(self._idle.pop(0))
 
     def _reason_to_replace(self, result: RunResult) -> str | None:
         if not result.has_standard_streams:
@@ -357,12 +373,14 @@ class TaskProcess(asyncio.Protocol):
         flags: The memory that holds each `SharedFlag`.
         loaded_tasks: The names of the tasks that it has imported.
         job_count: The number of jobs that it has been given.
+        idle_since: The event loop time at which it last became idle.
     """
 
     def __init__(self, child: ChildInterpreter | ForkedChild, flags: mmap.mmap, setup_s: float) -> None:
         self.flags = flags
         self.loaded_tasks: set[str] = set()
         self.job_count = 0
+        self.idle_since = 0.0
         self._popen = child.popen
         self._liveness_pipe = child.liveness_pipe
         self._loop = asyncio.get_running_loop()

@@ -51,7 +51,8 @@ def preload(config: RuntimeConfig, private_fds: Sequence[int]) -> tuple[EchoMQ, 
     LOG.log(
         logging.WARNING if is_certain else logging.DEBUG,
         "Each task process imports the application again, because %s."
-        " Avoid that at import, or choose a --start-method.",
+        " Avoid that at import, or choose a --start-method."
+        ' A sync task with a timeout needs no process if it sets `executor="thread"`.',
         problem,
     )
     return app, None
