@@ -1,6 +1,7 @@
 """The `@app.task` and `@app.batch_task` decorators."""
 
 from collections.abc import AsyncIterator, Callable, Coroutine
+from dataclasses import replace
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack, cast, overload
 
 from echomq._utils.validation import Duration
@@ -124,6 +125,7 @@ class TaskDecorator:
             check_options(merged)
             return TaskDecorator(self._registry, self._backend, merged)
         definition = define_task(function, merged, self._registry.types, defaults=self._registry.defaults)
+        definition = replace(definition, lifespan_types=self._registry.lifespan_types)
         task: TaskFunction[..., Any, ..., Any] = TaskFunction(definition, self._backend)
         self._registry.add(task)
         return task

@@ -16,6 +16,7 @@ from echomq.errors import DecodeError, InvalidOptionError, InvalidTaskError, Unk
 from echomq.protocol.keys import LaneName, check_queue, lane_name
 from echomq.protocol.validation import check_priority
 from echomq.tasks.batch import BATCH_OPTIONS, BatchPolicy
+from echomq.tasks.context import Dependency
 from echomq.tasks.job_tags import check_tag_templates
 from echomq.tasks.limits import Limit
 from echomq.tasks.naming import check_aliases, check_task_name, default_task_name
@@ -37,6 +38,7 @@ from echomq.tasks.unique import Unique, check_unique
 
 __all__ = [
     "DEFAULT_RESULT_TTL_MS",
+    "THREAD_HINT",
     "ExecutorName",
     "HistoryMode",
     "TaskDefaults",
@@ -53,6 +55,10 @@ __all__ = [
     "timeouts_ms",
 ]
 
+THREAD_HINT: Final = (
+    'Use `async def`, or set `executor="thread"` on the task to accept that a stuck job runs until its worker process'
+    " has been replaced."
+)
 DEFAULT_RESULT_TTL_MS: Final = 600_000
 
 _log: Final = logging.getLogger("echomq.tasks")
@@ -183,6 +189,11 @@ class TaskSchema:
             except (UnresolvedHintError, UnsupportedHintError) as error:
                 raise self._invalid_task(error) from error
         return self._signature
+
+    @property
+    def is_resolvable(self) -> bool:
+        """Whether `signature` can be read without fixing a type that is not defined yet as `Any`."""
+        return self._signature is not None or self.check()
 
     @property
     def results(self) -> ResultCodec:
@@ -325,6 +336,8 @@ class TaskDefinition:
     tags: tuple[str, ...] = ()
     limit: Limit | None = None
     is_reference: bool = False
+    lifespan_types: set[Any] = field(default_factory=set, compare=False)
+    """Shared with the registry, because a lifespan may be registered after the task."""
     by_queue: dict[str, "TaskDefinition"] = field(default_factory=dict, compare=False)
 
     def on_queue(self, queue: str) -> "TaskDefinition":
@@ -345,6 +358,19 @@ class TaskDefinition:
             expected = "unordered for a schedule or workflow step, which cannot wait for jobs in the outbox"
             hint = "Schedule or chain another task that enqueues this one, or use `Limit(concurrency=1)`."
             raise InvalidOptionError(f"the limit of {self.name}", limit, expected, hint=hint)
+
+    def check_job_timeout(self, timeout_ms: int) -> None:
+        """Raise `InvalidOptionError` if a job's timeout needs a subprocess, and the task is known not to run in one."""
+        if self.needs_process_for_timeout and (self.batch is not None or self._has_lifespan_dependency()):
+            obstacle = "use lifespan resources" if self.batch is None else "run batches"
+            expected = f"omitted for {self.name}, because it takes a subprocess, which cannot {obstacle}"
+            raise InvalidOptionError("timeout", timeout_ms / 1000, expected, hint=THREAD_HINT)
+
+    def _has_lifespan_dependency(self) -> bool:
+        if not self.lifespan_types or not self.schema.is_resolvable:
+            return False
+        dependencies = (parameter.dependency for parameter in self.schema.signature.injected)
+        return any(isinstance(each, Dependency) and each.provider in self.lifespan_types for each in dependencies)
 
     def accepts_by_name(self, queue: str, shards: int) -> bool:
         """Return whether `limit` and `unique` hold for a job on this queue whose producer did not know them."""

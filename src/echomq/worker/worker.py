@@ -34,6 +34,7 @@ from echomq.worker.execution.executor import WorkerResources
 from echomq.worker.execution.fork_server import ForkServer
 from echomq.worker.execution.hooks import ProcessHooks
 from echomq.worker.execution.invoke import RawHandler, RawInvoker, TaskResolver
+from echomq.worker.execution.ipc import TASK_PROCESS_HOOKS
 from echomq.worker.execution.isolation import Isolation, Replacement
 from echomq.worker.execution.process_main import is_task_process
 from echomq.worker.execution.process_pool import ProcessPool, available_cpus, check_process_tasks, locate_app
@@ -426,10 +427,17 @@ class Worker:
         stack.enter_context(default_signals_in_forks())
         enable_loggers()
         middleware = app.middleware if self._raw_invoker is None else MiddlewareStack()
+        early_middleware, imported = middleware.origins(*TASK_PROCESS_HOOKS), {"", *sys.modules}
         started_at = SYSTEM_CLOCK.monotonic()
         await stack.enter_async_context(ProcessHooks(middleware))
         setup_s = SYSTEM_CLOCK.monotonic() - started_at + (self._supervision.import_s if self._supervision else 0)
-        lifespan_resources = await enter_lifespans(app.lifespans if self._lifespans is None else self._lifespans, stack)
+        lifespans = app.lifespans if self._lifespans is None else self._lifespans
+        lifespan_resources = await enter_lifespans(lifespans, stack)
+        late_middleware = [  # If a lifespan has imported the module that adds it, a task process can do so too.
+            name
+            for name, module in middleware.origins(*TASK_PROCESS_HOOKS).items()
+            if name not in early_middleware and module in imported
+        ]
         finish_logging_setup()
         threads = ThreadPool(options.concurrency, "echomq-job")
         stack.callback(threads.close)
@@ -452,7 +460,13 @@ class Worker:
         is_main_thread = threading.current_thread() is threading.main_thread()  # No other thread receives Ctrl-C.
         return WorkerResources(
             resolver=self._raw_invoker
-            or TaskResolver(app.registry, lifespan_resources, kills_on_timeout=is_supervised),
+            or TaskResolver(
+                app.registry,
+                lifespan_resources,
+                kills_on_timeout=is_supervised,
+                has_lifespans=bool(lifespans),
+                late_middleware=late_middleware if self._use_subprocesses else (),
+            ),
             options=options,
             threads=threads,
             processes=processes if self._use_subprocesses else None,

@@ -79,3 +79,21 @@ async def test_idle_process_exits(server: RealServer, tasks: ModuleType) -> None
         for _ in range(2):
             job = await tasks.get_pid.aenqueue()
             await wait_for_exit(await job.aresult(timeout=WAIT_TIMEOUT_S))
+
+
+@pytest.mark.usefixtures("tasks")
+@pytest.mark.parametrize(("setup", "level"), [("", "INFO"), ("lifespan", "WARN")])
+async def test_start_lists_the_tasks_that_a_timeout_moves(server: RealServer, setup: str, level: str) -> None:
+    async with start_worker(server.url, app=APP, SETUP=setup) as worker:
+        line = await worker.wait_for_log("because of a timeout")
+    assert level in line.upper()
+    assert "obey" in line
+    assert "hold" not in line
+
+
+async def test_late_middleware_prevents_the_start(server: RealServer, tasks: ModuleType) -> None:
+    job = await tasks.get_pid.aenqueue()
+    async with start_worker(server.url, "--burst", app=APP, SETUP="late middleware") as worker:
+        assert await worker.exit_code() != 0
+    assert any("Hooks" in line for line in worker.log)
+    assert (await job.astatus()).state is JobState.PENDING

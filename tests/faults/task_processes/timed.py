@@ -3,16 +3,23 @@
 import os
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 
 from echomq import Context, Depends, EchoMQ
 from echomq.worker import worker
-from tests.faults.task_processes.preloaded import emit, wait_for_file
+from tests.faults.task_processes.preloaded import Hooks, emit, wait_for_file
 
 app = EchoMQ(task_defaults={"timeout": 3600, "max_attempts": 1})
 
 if os.environ.get("SETUP") == "short idle":
     worker._MAX_PROCESS_IDLE_S = 0.01  # type: ignore[misc]
+elif os.environ.get("SETUP") in ("lifespan", "late middleware"):
+
+    @app.lifespan
+    async def set_up() -> AsyncIterator[None]:
+        if os.environ["SETUP"] == "late middleware":
+            app.add_middleware(Hooks())
+        yield
 
 
 @app.task

@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -208,3 +209,13 @@ def test_sync_batch_with_a_timeout_is_rejected_as_in_a_worker(test: MemoryApp) -
     test.app.batch_task(timeout=60)(valid)
     with pytest.raises(InvalidTaskError, match='executor="thread"'):
         test.drain()
+
+
+def test_job_timeout_of_a_sync_batch_is_refused_but_runs_if_it_arrives(test: MemoryApp) -> None:
+    task = test.app.batch_task(name="batch")(valid)
+    with pytest.raises(InvalidOptionError):
+        task.options(hard_timeout=60)
+    with mock.patch.object(type(task.definition), "check_job_timeout"):  # As in a producer that lacks the task.
+        job = task.options(timeout=60).enqueue(1)
+    test.drain()
+    assert job.result(timeout=0) is None

@@ -7,7 +7,8 @@ part of execution that differs between `Worker(...)` and `Worker.raw(...)`.
 import asyncio
 import copy
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack
 from contextvars import copy_context
 from functools import partial
@@ -17,11 +18,10 @@ from echomq._utils.aio import run_in_thread
 from echomq._utils.introspection import is_async_callable, wraps_async_callable
 from echomq.errors import InvalidResultError, InvalidTaskError
 from echomq.tasks.context import Context, Dependency, encode_progress
-from echomq.tasks.definition import TaskDefinition, TaskKind
+from echomq.tasks.definition import THREAD_HINT, TaskDefinition, TaskKind
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.serialization.codecs import describe_codec_error, encode
-from echomq.worker.attempt.outcome import BuryAction, EndAttempt
 from echomq.worker.execution.context import LocalContextBackend
 from echomq.worker.execution.dependencies import Injector
 from echomq.worker.job import ActiveBatch, ActiveJob
@@ -75,22 +75,29 @@ class Resolver(Protocol):
     """The invokers of the batch tasks, by name and alias."""
 
     def resolve(self, job: ActiveJob) -> Invoker:
-        """Return the job's invoker, or raise `DecodeError`, `UnknownTaskError` or `EndAttempt`."""
+        """Return the job's invoker, or raise `DecodeError` or `UnknownTaskError`."""
         ...
 
 
 class TaskResolver:
     """Resolves payloads to registered tasks.
 
-    With `kills_on_timeout`, a sync job that has a timeout and no executor resolves to a process invoker. One that
-    cannot run in a process is rejected either way, so that tests fail as `echomq worker` would.
+    With `kills_on_timeout`, a sync job that has a timeout and no executor resolves to a process invoker. A task that
+    declares a timeout but cannot run in a process is rejected either way, so that tests fail as `echomq worker` would.
+    If only the job has the timeout, it stays in a thread. `late_middleware` names what a process would lack.
 
     Raises:
-        InvalidTaskError: A task has a dependency that cannot be provided, or a timeout that cannot be enforced.
+        InvalidTaskError: A task has a dependency that cannot be provided, or needs a process and cannot use one.
     """
 
     def __init__(
-        self, registry: TaskRegistry, lifespan_resources: Mapping[type, object], *, kills_on_timeout: bool = False
+        self,
+        registry: TaskRegistry,
+        lifespan_resources: Mapping[type, object],
+        *,
+        kills_on_timeout: bool = False,
+        has_lifespans: bool = False,
+        late_middleware: Sequence[str] = (),
     ) -> None:
         self._registry = registry
         self._invokers = {
@@ -106,11 +113,19 @@ class TaskResolver:
             for name in task.definition.names
         }
         self._kills_on_timeout = kills_on_timeout
-        self._timed_invokers = {
-            task.name: self._invokers[task.name].for_timeout(kills=kills_on_timeout)
-            for task in registry
-            if task.definition.timeout_ms is not None
-        }
+        self._has_lifespans = has_lifespans
+        self._late_middleware = late_middleware
+        self._timed_invokers: dict[str, TaskInvoker] = {}
+        timed = []
+        for definition in (task.definition for task in registry):
+            if definition.needs_process_for_timeout and definition.timeout_ms is not None:
+                timed.append(definition.name)
+            elif definition.kind is not TaskKind.PROCESS:
+                continue
+            if obstacle := self._find_process_obstacle(definition):
+                problem = f"its timeout or executor needs a subprocess, which cannot {obstacle}. {THREAD_HINT}"
+                raise InvalidTaskError(definition.name, problem)
+        self._move_to_processes(timed)
 
     def resolve(self, job: ActiveJob) -> Invoker:
         """Decode the payload into `job.request` and return the task's invoker."""
@@ -118,13 +133,42 @@ class TaskResolver:
         job.task_name, job.step = request.definition.name, request.envelope.workflow
         job.timeout_ms = request.timeout_ms
         job.max_attempts = job.max_attempts or request.envelope.max_attempts or request.definition.policy.max_attempts
-        invoker = self._invokers[job.task_name]
-        if job.timeout_ms is None:
-            return invoker
-        try:
-            return self._timed_invokers.get(job.task_name) or invoker.for_timeout(kills=self._kills_on_timeout)
-        except InvalidTaskError as error:
-            raise EndAttempt(BuryAction(str(error)), error) from None
+        name = job.task_name
+        if job.timeout_ms is None or not request.definition.needs_process_for_timeout:
+            return self._invokers[name]
+        if name not in self._timed_invokers:
+            if obstacle := self._find_process_obstacle(request.definition):
+                self._timed_invokers[name] = self._invokers[name]
+                message = "Task %s runs jobs that have a timeout in a thread, because a subprocess cannot %s. %s"
+                LOG.warning(message, name, obstacle, THREAD_HINT)
+            else:
+                self._move_to_processes([name])
+        return self._timed_invokers[name]
+
+    def _find_process_obstacle(self, definition: TaskDefinition) -> str | None:
+        """Return what the task needs and a subprocess cannot do."""
+        if definition.batch is not None:
+            return "run batches"
+        if self._invokers[definition.name].has_resources:
+            return "use lifespan resources"
+        if self._late_middleware:
+            return f"use middleware that was not added at import time ({', '.join(self._late_middleware)})"
+        return None
+
+    def _move_to_processes(self, names: Sequence[str]) -> None:
+        """Choose the invokers for the timed jobs of these tasks, and log if they no longer run in a thread."""
+        for name in names:
+            invoker = self._timed_invokers[name] = copy.copy(self._invokers[name])
+            invoker.kind = TaskKind.PROCESS if self._kills_on_timeout else invoker.kind
+        if names and self._kills_on_timeout:
+            level, message = logging.INFO, "These tasks run in a subprocess because of a timeout: %s"
+            if self._has_lifespans:
+                level = logging.WARNING
+                message += (
+                    '. Nothing that a lifespan sets up exists there. Set `executor="thread"` on those that need it,'
+                    ' and `executor="process"` on the others.'
+                )
+            LOG.log(level, message, ", ".join(sorted(names)))
 
 
 class TaskInvoker:
@@ -134,28 +178,13 @@ class TaskInvoker:
         self.kind = definition.kind
         self.is_async = definition.kind in (TaskKind.COROUTINE, TaskKind.GENERATOR)
         self.result_ttl_ms = definition.result_ttl_ms
+        self.has_resources = injector.has_resources
         self._definition = definition
         self._function = definition.function
         if wraps_async_callable(definition.function):
             self._function = partial(_call_wrapper if self.is_async else _call_wrapper_in_process, definition.function)
         self._injector = injector
         self._can_call_directly = not self._injector.has_providers and definition.kind is not TaskKind.GENERATOR
-
-    def for_timeout(self, *, kills: bool) -> Self:
-        """Return the invoker for jobs that have a timeout, or raise `InvalidTaskError`."""
-        definition = self._definition
-        if not definition.needs_process_for_timeout:
-            return self
-        if definition.batch is not None or self._injector.has_resources:
-            obstacle = "use lifespan resources" if definition.batch is None else "run batches"
-            raise InvalidTaskError(
-                definition.name,
-                f"a sync task with a timeout runs in a subprocess, which cannot {obstacle}. Use `async def`, or set"
-                ' `executor="thread"` to accept that a stuck job runs until its worker process has been replaced.',
-            )
-        invoker = copy.copy(self)
-        invoker.kind = TaskKind.PROCESS if kills else self.kind
-        return invoker
 
     def call_async(self, job: ActiveJob, context: Context, backend: LocalContextBackend) -> Awaitable[object]:
         """Call a coroutine function, or run an async generator to its end."""

@@ -5,14 +5,15 @@ import contextlib
 import inspect
 from collections.abc import AsyncIterator, Iterator
 from typing import Annotated, Any
+from unittest import mock
 
 import pytest
 
 from echomq import Context, Depends
 from echomq.errors import InvalidOptionError, InvalidTaskError
 from echomq.tasks.context import ContextBackend
+from echomq.tasks.definition import TaskKind
 from echomq.worker.attempt.outcome import (
-    BuryAction,
     RetryAction,
 )
 from echomq.worker.execution.dependencies import _takes_context, enter_lifespans
@@ -21,6 +22,7 @@ from tests.unit.worker.execution import cpu_tasks
 from tests.unit.worker.execution.harness import (
     ExecutorHarness,
     completion,
+    payload_for,
 )
 
 EVENTS: list[str] = []
@@ -253,10 +255,46 @@ async def test_sync_task_with_a_timeout_needs_a_thread_for_a_lifespan_resource(h
         TaskResolver(harness.app.registry, {str: "resource"})
 
 
-async def test_job_with_an_unenforceable_timeout_is_dead_lettered(harness: ExecutorHarness) -> None:
+async def test_job_timeout_is_refused_for_a_known_lifespan_resource(harness: ExecutorHarness) -> None:
+    def use(resource: Annotated[int, Depends(int)] = 0) -> None: ...
+
+    implicit = harness.app.task(name="implicit")(use)
+    explicit = harness.app.task(name="explicit", executor="thread")(use)
+
+    @harness.app.lifespan
+    async def unrelated() -> AsyncIterator[str]:
+        yield ""
+
+    implicit.options(timeout=60)
+
+    @harness.app.lifespan
+    async def subclass() -> AsyncIterator[bool]:
+        yield True
+
+    explicit.options(timeout=60)
+    with pytest.raises(InvalidOptionError):
+        implicit.options(timeout=60)
+
+
+@pytest.mark.parametrize(
+    ("resources", "late_middleware", "kind"),
+    [({str: "resource"}, [], TaskKind.THREAD), ({}, ["Late"], TaskKind.THREAD), ({}, [], TaskKind.PROCESS)],
+)
+async def test_job_with_its_own_timeout_runs_where_it_can_with_one_warning(
+    harness: ExecutorHarness, caplog: pytest.LogCaptureFixture, resources: Any, late_middleware: Any, kind: TaskKind
+) -> None:
     @harness.app.task(name="use")
     def use(resource: Annotated[str, Depends(str)] = "") -> None: ...
 
-    harness.lifespan_resources[str] = "resource"
-    assert isinstance(await harness.run(use.options(timeout=60)), BuryAction)
-    assert await harness.run(use) == completion(ttl_ms=None)
+    resolver = TaskResolver(
+        harness.app.registry, resources, kills_on_timeout=True, has_lifespans=True, late_middleware=late_middleware
+    )
+    job = mock.Mock(request=None, payload=payload_for(use.options(timeout=60)))
+    assert [resolver.resolve(job).kind for _ in range(2)] == [kind, kind]
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
+
+
+async def test_late_middleware_is_rejected_for_a_process_task(harness: ExecutorHarness) -> None:
+    harness.register(cpu_tasks.pid)
+    with pytest.raises(InvalidTaskError, match="Late"):
+        TaskResolver(harness.app.registry, {}, late_middleware=["Late"])
