@@ -2,17 +2,20 @@
 
 from typing import Final
 
+import msgspec
 from starlette.datastructures import FormData
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
+from echomq.app import EchoMQ
 from echomq.client import AsyncSchedules
 from echomq.client.records.health import assess_schedule
 from echomq.dashboard.web import ActionResult, action, get_app, paginate, read_each, render, text_param, url
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Duplicate, ScheduleCursor, ScheduleGone, SchedulePage
+from echomq.tasks.serialization.celery_calls import BEAT_INDEX, BeatEntry, read_beat_entries
 from echomq.tasks.serialization.envelope import peek_task_name
 
 __all__ = ["routes"]
@@ -20,6 +23,16 @@ __all__ = ["routes"]
 _QUEUES_PER_PAGE: Final = 50
 _SCHEDULES_PER_QUEUE: Final = 25
 _SCHEDULES_PER_PAGE: Final = 100
+
+
+async def _read_celery_entries(app: EchoMQ) -> list[tuple[str, BeatEntry, str | None]]:
+    """Return the name and the state of each of Celery's periodic tasks, and the process that sends it."""
+    shared, rows = app.ashared(), []
+    for name in sorted(msgspec.json.decode((await shared.get_election(BEAT_INDEX)).state or b"[]")):
+        election = await shared.get_election(name)
+        entries = read_beat_entries(election.state)
+        rows += [(entry_name, entries[entry_name], election.leader) for entry_name in sorted(entries)]
+    return rows
 
 
 async def _schedules(request: Request) -> Response:
@@ -34,6 +47,7 @@ async def _schedules(request: Request) -> Response:
         return await app.aschedules(name).list(after=after, limit=limit)
 
     pages, unreachable = await read_each(names, read_page)
+    celery, _ = await read_each([] if queue or "page" in params else ["celery"], lambda _: _read_celery_entries(app))
     now_ms = await app.session_manager.anow_ms()
     return render(
         request,
@@ -43,6 +57,7 @@ async def _schedules(request: Request) -> Response:
         queue=queue,
         queues=queues,
         pages={name: page for name, page in pages.items() if page.schedules},
+        celery_entries=celery.get("celery", []),
         unreachable=unreachable,
         next_page=next_page,
         format_cursor=_format_cursor,

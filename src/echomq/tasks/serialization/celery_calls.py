@@ -1,4 +1,4 @@
-"""Reads the call that the job of a Celery task stands for, without Celery.
+"""Reads the call that the job of a Celery task stands for, and its periodic tasks, without Celery.
 
 The real arguments are in an opaque message, which may be a pickle, and may contain what the caller has hidden with
 `argsrepr`. Tools show Celery's representations instead. These are parsed, never evaluated, so that they can be redacted
@@ -9,19 +9,48 @@ import ast
 import re
 from collections.abc import Mapping
 from contextlib import suppress
+from datetime import datetime
 from typing import Any, Final
 
 import msgspec
 
 from echomq.tasks.serialization.codecs import Encoding
 
-__all__ = ["is_celery_call", "is_celery_id", "read_celery_arguments", "read_celery_id"]
+__all__ = [
+    "BEAT_INDEX",
+    "BeatEntry",
+    "is_celery_call",
+    "is_celery_id",
+    "read_beat_entries",
+    "read_celery_arguments",
+    "read_celery_id",
+]
+
+BEAT_INDEX: Final = "celery-beats"
+"""The election whose state is a JSON list of the elections of all schedulers."""
 
 _FIELDS: Final = frozenset({"celery_id", "args", "kwargs", "message"})
 _MAX_LENGTH: Final = 64 * 1024
 # What is not valid Python: strings, in which Celery only escapes quotes; objects in brackets; and omitted items.
 # An unclosed string takes the rest, so that each of its quotes does not start another scan.
 _TOKEN: Final = re.compile(r"""(?:\bb)?'((?:\\'|[^'])*+)'|"[^"]*"|(<[^<>]*>)|(, \.\.\.(?=}))|'(?s:.*)""")
+
+
+class BeatEntry(msgspec.Struct, frozen=True):
+    """What the server stores about a periodic task. Until its first run, `last_run_at` is when it was first seen."""
+
+    task: str
+    schedule: str
+    last_run_at: datetime
+    runs: int
+
+
+def read_beat_entries(state: bytes) -> dict[str, BeatEntry]:
+    """Decode the state of a scheduler's election, which may be empty."""
+    try:
+        return msgspec.json.decode(state, type=dict[str, BeatEntry])
+    except msgspec.DecodeError:
+        return {}
 
 
 class _Message(msgspec.Struct):
