@@ -9,7 +9,7 @@
 #   make test-postgres run the Django tests that need PostgreSQL, which must be installed
 #   make test-databases run the outbox tests on PostgreSQL and MariaDB, which must be installed
 #   make test-prometheus run the tests that need Prometheus and promtool, which must be installed
-#   make test-celery   run Celery's own task and canvas tests on echomq and on stock Celery (ARGS=--deterministic)
+#   make test-celery   run Celery's own task, canvas and inspect tests on echomq and on stock Celery (ARGS=--deterministic)
 #   make test-old-celery run our Celery tests on an older Celery (CELERY=5.4)
 #   make test-django6  run the Django tests on Django 6 (needs PostgreSQL, and finds or installs Python 3.12+)
 #   make test-lowest   run smoke tests on the lowest declared version of each dependency
@@ -100,7 +100,8 @@ test-celery: $(DEV) $(VENV)/group-celery-suite
 test-old-celery: $(DEV)
 	$(INSTALL) --upgrade --no-deps --target build/celery-$(CELERY) \
 		'celery==$(CELERY).*' 'kombu==$(CELERY).*' 'billiard==4.2.*'
-	PYTHONPATH="$(abspath build/celery-$(CELERY))" $(BIN)/python $(PYTEST) tests/integration/celery $(ARGS)
+	PYTHONPATH="$(abspath build/celery-$(CELERY))" $(BIN)/python $(PYTEST) -W ignore::DeprecationWarning \
+		tests/integration/celery $(ARGS)
 
 # Django 6 needs a newer Python than echomq does, so it has its own environment.
 django6-env:

@@ -1,4 +1,4 @@
-"""Runs the Celery applications in tests/integration/celery/project on `echomq worker`."""
+"""Runs the Celery applications in tests/integration/celery/project on `celery worker`."""
 
 import json
 import os
@@ -22,13 +22,20 @@ from tests.support.search import find_jobs
 from tests.support.servers import RealServer
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 
-__all__ = ["PROJECT", "CeleryProject", "CeleryWorker", "celery_project"]
+__all__ = ["PROJECT", "CeleryProject", "CeleryWorker", "celery_project", "has_exited"]
 
 PROJECT: Final = Path(__file__).parents[1] / "integration" / "celery" / "project"
 
 
+def has_exited(process: psutil.Process) -> bool:
+    try:
+        return bool(process.status() == psutil.STATUS_ZOMBIE)
+    except psutil.NoSuchProcess:
+        return True
+
+
 class CeleryWorker:
-    """A running `echomq worker`."""
+    """A running `celery worker`."""
 
     def __init__(self, process: "subprocess.Popen[bytes]", log: Path) -> None:
         self.process = process
@@ -37,6 +44,11 @@ class CeleryWorker:
     @property
     def log(self) -> str:
         return self._log.read_text()
+
+    @property
+    def sidecar(self) -> psutil.Process:
+        children = psutil.Process(self.process.pid).children()
+        return next(child for child in children if "echomq-sidecar" in child.cmdline())
 
     def wait_for_log(self, text: str) -> None:
         wait_until(lambda: text in self.log or self.process.poll() is not None)
@@ -50,8 +62,8 @@ class CeleryWorker:
     def kill(self) -> None:
         """Kill all of its processes. Orphans would exit too, but might first claim a job of the next test."""
         if self.process.poll() is None:
-            supervisor = psutil.Process(self.process.pid)
-            for process in [supervisor, *supervisor.children(recursive=True)]:
+            main = psutil.Process(self.process.pid)
+            for process in [main, *main.children(recursive=True)]:
                 with suppress(psutil.NoSuchProcess):
                     process.kill()
 
@@ -94,12 +106,19 @@ class CeleryProject:
     @contextmanager
     def worker(self, *flags: str, target: str = "shop:app", **settings: Any) -> Iterator[CeleryWorker]:
         """Run a worker, without waiting for it to start. Its log is printed at the end."""
+        with self.run("-m", "celery", "-A", target, "worker", "--without-mingle", *flags, **settings) as worker:
+            yield worker
+
+    @contextmanager
+    def run(self, *arguments: str, **settings: Any) -> Iterator[CeleryWorker]:
+        """Run any Python program that has the application's settings."""
         environ = {
             **os.environ,
+            "C_FORCE_ROOT": "1",  # Celery refuses to accept pickle as root.
             "CELERY_SETTINGS": json.dumps(self.settings | settings),
             "PYTHONPATH": os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(PROJECT.parents[3])])),
         }
-        command = [sys.executable, "-m", "echomq", "worker", target, *flags]
+        command = [sys.executable, *arguments]
         with (
             tempfile.NamedTemporaryFile() as log,
             subprocess.Popen(command, cwd=PROJECT, env=environ, stdout=log, stderr=log) as process,
@@ -121,6 +140,8 @@ def celery_project(server: RealServer, **settings: Any) -> Iterator[CeleryProjec
         "broker_url": server.url,
         "result_backend": server.url.replace("unix://", "redis+socket://"),
         "worker_concurrency": 2,
+        "worker_proc_alive_timeout": WAIT_TIMEOUT_S,
+        "worker_lost_wait": 0.5,
     }
     with EchoMQ(server.url) as mq:
         project = CeleryProject(defaults | settings, mq)
@@ -134,5 +155,6 @@ def celery_project(server: RealServer, **settings: Any) -> Iterator[CeleryProjec
                 consumer.cancel_for = lambda _task_id: None
             # Connections are cached for the whole process, and remember which queues they have declared.
             pools.reset()
-            broker.get_app(project.celery.connection_for_write()).close()
-            broker._create_app.cache_clear()
+            if project.settings["broker_transport"]:
+                broker.get_app(project.celery.connection_for_write()).close()
+            broker.create_app.cache_clear()

@@ -20,10 +20,12 @@ from celery.schedules import crontab, solar
 
 from echomq.contrib.celery import beat
 from echomq.contrib.celery.transport import Channel
+from echomq.dashboard import Dashboard
 from tests.support.celery import PROJECT, CeleryProject, celery_project
 from tests.support.cli import cli
 from tests.support.servers import RealServer
 from tests.support.subprocesses import wait_until
+from tests.support.web import asgi_client
 
 START = datetime(2026, 3, 1, 0, 0, 30, tzinfo=UTC)
 MINUTE, DAY = timedelta(minutes=1), timedelta(days=1)
@@ -171,6 +173,15 @@ def test_cli_lists_the_entries(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) ->
     assert (row["name"], row["runs"], datetime.fromisoformat(row["last_run_at"])) == ("minutely", 1, fleet.now)
 
 
+async def test_dashboard_lists_the_entries(fleet: Fleet) -> None:
+    fleet.advance(MINUTE, leader := fleet.start())
+    async with asgi_client(Dashboard(fleet.project.mq, auth="none")) as client:
+        page = (await client.get("/schedules")).text
+        assert all(text in page for text in ("minutely", "shop.total", "Enabled"))
+        leader.resign()
+        assert "No scheduler" in (await client.get("/schedules")).text
+
+
 @contextmanager
 def celery_beat(project: CeleryProject, directory: Path, *flags: str) -> Iterator["subprocess.Popen[bytes]"]:
     command = [sys.executable, "-m", "celery", *flags, "-A", "periodic:app", "beat", "-s", str(directory / "schedule")]
@@ -235,7 +246,7 @@ def test_django_celery_beat(project: CeleryProject, tmp_path: Path, monkeypatch:
     with project.worker("--queues", "celery", target="periodic_tables:app"):
         wait_until(lambda: len(select("name", "total_run_count")) >= 3)
         first_seen = select("last_run_at", "name = 'from code'")
-        with project.worker("--queues", "celery", target="periodic_tables:app") as second:
+        with project.worker("--queues", "celery", "-l", "info", target="periodic_tables:app") as second:
             second.wait_for_log("now sends the periodic tasks")
             call("edit")
             ran = ["Asia/Tokyo", "interval", "not started", "started"]
@@ -244,3 +255,13 @@ def test_django_celery_beat(project: CeleryProject, tmp_path: Path, monkeypatch:
     assert select("name", "last_run_at > datetime('now', '-1 hour') AND total_run_count AND NOT one_off") == ran
     assert sent(project) == sorted([*ran, "clocked"])
     assert select("last_run_at", "name = 'from code'") == first_seen != [None]
+
+
+@pytest.mark.slow
+def test_schedule_recovers_from_a_lost_database_connection(
+    project: CeleryProject, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DATABASE", str(tmp_path / "db"))
+    with project.run("periodic_tables.py", "lose_connection") as worker:
+        worker.wait_for_log("closed database")
+        wait_until(lambda: sent(project))

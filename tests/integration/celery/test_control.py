@@ -1,9 +1,5 @@
 """Revocation, remote control, rate limits and lanes."""
 
-import json
-import os
-import subprocess
-import sys
 from collections.abc import Iterator
 from typing import Any
 from uuid import uuid4
@@ -15,7 +11,7 @@ from celery.exceptions import ChordError, TaskRevokedError
 from echomq import JobId
 from echomq.contrib.celery.revocation import EXPORTED
 from echomq.protocol.notices.records import Subscription
-from tests.support.celery import PROJECT, CeleryProject, celery_project
+from tests.support.celery import CeleryProject, celery_project
 from tests.support.search import find_jobs
 from tests.support.servers import RealServer
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
@@ -30,8 +26,8 @@ DISCARDED = "task_revoked False None"
 def project(server: RealServer) -> Iterator[CeleryProject]:
     with celery_project(server) as project:
         project.celery.send_task("tenants.mark", task_id="before-start").revoke()
-        with project.worker("--name", NODE, target="tenants:app"):
-            wait_until(project.celery.control.ping)
+        with project.worker("--hostname", NODE, target="tenants:app"):
+            wait_until(lambda: project.mq.inspector().workers() and project.celery.control.ping(limit=1))
             yield project
 
 
@@ -58,13 +54,6 @@ def test_worker_is_controlled_by_its_node_name(project: CeleryProject) -> None:
     for task in held:
         task.delay()
     wait_until(lambda: all(project.events(task.id) for task in held))
-
-    def has_every_stack() -> bool:
-        workers.request_stacks(NODE, timeout=WAIT_TIMEOUT_S)
-        dump = workers.get_stacks(worker)
-        return dump is not None and sum("in hold" in job.stack for job in dump.jobs) == len(held)
-
-    wait_until(has_every_stack)
     workers.set_concurrency(NODE, None, timeout=WAIT_TIMEOUT_S)
     for task in held:
         project.mq.session.sync.command("SET", f"release:{task.id}", 1)
@@ -137,7 +126,7 @@ def test_busy_worker_is_inspected_and_its_tasks_are_terminated(project: CeleryPr
     result = chord([by_id, by_stamp], signature(project, "mark"), app=project.celery).delay()
     wait_until(lambda: project.events(by_id.id) and project.events(by_stamp.id))
 
-    inspect = project.celery.control.inspect([NODE])
+    inspect = project.celery.control.inspect([NODE], timeout=WAIT_TIMEOUT_S)
     assert inspect.ping() == {NODE: {"ok": "pong"}}
     running = {(by_id.id, "tenants.hold"), (by_stamp.id, "tenants.hold")}
     wait_until(lambda: {(task["id"], task["name"]) for task in inspect.active()[NODE]} == running)
@@ -154,29 +143,13 @@ def test_busy_worker_is_inspected_and_its_tasks_are_terminated(project: CeleryPr
     assert not [task for task in inspect.active()[NODE] if task["name"] == "tenants.hold"]
 
 
-def test_inspect(project: CeleryProject) -> None:
-    control = project.celery.control
-    registered = control.inspect().registered()[NODE]
-    assert "tenants.hold" in registered
-    assert "celery.chord_unlock" not in registered
-    assert [queue["name"] for queue in control.inspect().active_queues()[NODE]] == ["celery"]
-    assert control.inspect(["other@test"]).ping() is None
-    assert control.inspect(pattern="other*", matcher="glob").ping() is None
-
-
-@pytest.mark.parametrize(
-    ("arguments", "succeeds", "output"),
-    [
-        (f"inspect ping -d {NODE}", True, "pong"),
-        ("control revoke 1234", True, "flagged as revoked"),
-        ("control shutdown", False, "does not support"),
-    ],
-)
-def test_celery_command(project: CeleryProject, arguments: str, succeeds: bool, output: str) -> None:
-    environ = {**os.environ, "CELERY_SETTINGS": json.dumps(project.settings)}
-    command = [sys.executable, "-m", "celery", "-A", "tenants:app", *arguments.split()]
-    result = subprocess.run(command, cwd=PROJECT, env=environ, capture_output=True, text=True, check=False)
-    assert (result.returncode == 0, output in result.stdout + result.stderr) == (succeeds, True), result
+def test_cancelling_a_running_job_terminates_its_task(project: CeleryProject) -> None:
+    result = signature(project, "hold").delay()
+    wait_until(lambda: project.events(result.id))
+    (job,) = find_jobs(project.mq, f"state:active external_id:{result.id}")
+    project.mq.jobs("celery").cancel(job.job_id)
+    project.wait_for_dead(result.id)
+    assert (reports(project, result.id), result.state) == (["started", "task_revoked True 15"], "REVOKED")
 
 
 def test_rate_limited_tasks_wait_on_the_server(project: CeleryProject) -> None:
@@ -200,8 +173,9 @@ def test_rate_limit_across_workers(project: CeleryProject, is_global: bool, star
     for _ in range(2):
         project.celery.send_task("tenants.hourly", [key], queue=key)
         settings = {"worker_pool": "threads", "broker_transport_options": options}
-        with project.worker("--burst", "--single-process", "--queues", key, target="tenants:app", **settings) as worker:
-            assert worker.process.wait(WAIT_TIMEOUT_S) == 0
+        with project.worker("--queues", key, "--concurrency=1", target="tenants:app", **settings) as worker:
+            project.call("shop.add", 1, 2, queue=key)
+            assert worker.stop() == 0
     assert len(project.events(key)) == starts
 
 

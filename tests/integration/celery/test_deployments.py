@@ -6,10 +6,9 @@ from typing import Any
 
 import pytest
 
-from echomq.contrib.celery.broker import get_app
 from tests.support.celery import celery_project
 from tests.support.servers import RealServer
-from tests.support.subprocesses import WAIT_TIMEOUT_S
+from tests.support.subprocesses import wait_until
 from tests.support.tls import make_certificates, tls_proxy
 from tests.support.topologies import cluster_deployment, sentinel_deployment
 
@@ -17,12 +16,13 @@ pytestmark = pytest.mark.slow
 
 
 def assert_runs_a_task(results: RealServer, **settings: Any) -> None:
-    with celery_project(results, events_url=results.url, worker_pool="threads", **settings) as project:
-        result = project.celery.send_task("shop.add", (2, 3))
-        get_app(project.celery.connection_for_write()).close()  # The TLS proxy waits for its clients.
-        with project.worker("--single-process", "--burst") as worker:
-            assert worker.process.wait(WAIT_TIMEOUT_S) == 0
-        assert result.result == 5
+    with (
+        celery_project(results, events_url=results.url, worker_pool="threads", **settings) as project,
+        project.worker() as worker,
+    ):
+        assert project.call("shop.add", 2, 3) == 5
+        wait_until(lambda: project.celery.control.ping(limit=1))
+        assert worker.stop() == 0
 
 
 def test_sentinel(server: RealServer) -> None:

@@ -4,15 +4,14 @@ import base64
 import pickle
 from collections.abc import Iterator
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import pytest
 
 from echomq import EchoMQ, Worker
 from echomq.cli.permissions import Role
-from echomq.contrib.celery.jobs import decode_message
-from echomq.contrib.celery.revocation import Revocations
+from echomq.contrib.celery.revocation import RevocationChecker
 from echomq.dashboard import REDACTED, Dashboard
 from tests.support.acl import role_rules
 from tests.support.celery import CeleryProject, celery_project
@@ -58,30 +57,18 @@ def test_header_tags_the_job(project: CeleryProject) -> None:
     assert [job.record.external_id for job in project.mq.inspector().jobs("tag:order:7").jobs] == [result.id]
 
 
-def test_commands_without_a_worker(project: CeleryProject) -> None:
-    control = project.celery.control
-    assert control.ping() == []
-    assert [list(reply) for reply in control.revoke_by_stamped_headers({"batch": 1}, reply=True)] == [["echomq"]]
-    with pytest.raises(NotImplementedError, match="stats"):
-        control.inspect().stats()
-    assert project.mq.inspector().queues() == []
-
-
-def test_revocations_are_not_looked_up_until_there_is_one(
+async def test_revocations_are_not_looked_up_until_there_is_one(
     project: CeleryProject, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    class Job:
-        enqueued_at = project.celery.now()
-
-    ctx: Any = Job
     task_id = project.celery.send_task("export").id
-    message = decode_message(project.mq.inspector().jobs("queue:celery state:pending").jobs[0].record.arguments or {})
-    revocations, shared = Revocations(project.mq), project.mq.shared()
-    monkeypatch.setattr(shared, "get_markers", spy := Mock(wraps=shared.get_markers))
-    assert not revocations.is_revoked(ctx, message)
-    assert [call.args[0] for call in spy.call_args_list] == ["celery.flags"]
-    project.celery.control.revoke(task_id)
-    assert revocations.is_revoked(ctx, message)
+    async with project.mq:
+        (job,) = await afind_jobs(project.mq, "queue:celery state:pending")
+        revocations, shared = RevocationChecker(project.mq), project.mq.ashared()
+        monkeypatch.setattr(shared, "get_markers", spy := AsyncMock(wraps=shared.get_markers))
+        assert not await revocations.is_revoked(job.enqueued_at, job.arguments or {})
+        assert [call.args[0] for call in spy.call_args_list] == ["celery.flags"]
+        project.celery.control.revoke(task_id)
+        assert await revocations.is_revoked(job.enqueued_at, job.arguments or {})
 
 
 @pytest.mark.parametrize("serializer", ["json", "pickle"])

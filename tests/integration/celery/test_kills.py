@@ -1,12 +1,13 @@
 """At-least-once delivery of Celery tasks while workers are killed."""
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import pytest
 from celery import chord
 
-from tests.support.celery import CeleryProject, celery_project
+from tests.support.celery import CeleryProject, celery_project, has_exited
 from tests.support.search import find_jobs
 from tests.support.servers import RealServer, valkey_server
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
@@ -14,13 +15,13 @@ from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 pytestmark = pytest.mark.slow
 
 # A job that happens to run during every kill must not be taken for their cause.
-FLAGS = ("--lease", "2", "--max-crashes", "100")
+WORKER_OPTIONS = {"lease": 2, "max_crashes": 100}
 BLOCKING_STEPS = (103, 315, 508, 719)  # Two chord members and two plain tasks.
 
 
 @pytest.fixture
 def project() -> Iterator[CeleryProject]:
-    options = {"at_least_once": True}
+    options = {"at_least_once": True, "worker_options": WORKER_OPTIONS}
     with valkey_server() as server, celery_project(server, broker_transport_options=options) as project:
         yield project
 
@@ -40,11 +41,14 @@ def test_tasks_and_chords_survive_killed_workers(project: CeleryProject) -> None
         return sum(bool(project.events(f"step-{number}")) for number in BLOCKING_STEPS)
 
     while (blocked := count_blocked()) < len(BLOCKING_STEPS):
-        with project.worker(*FLAGS, target="crashes:app") as worker:
+        with project.worker(target="crashes:app") as worker:
             wait_until(lambda: count_blocked() > blocked)
-            worker.kill()
+            sidecar = worker.sidecar
+            # The main process is the one that has loaded the application. The others must not outlive it.
+            (worker if blocked % 2 else worker.process).kill()
+            wait_until(partial(has_exited, sidecar))
 
-    with project.worker(*FLAGS, target="crashes:app"):
+    with project.worker(target="crashes:app"):
         jobs = project.mq.jobs("celery")
         wait_until(lambda: not any(jobs.counts(["pending", "active", "schedule"]).by_name.values()))
     assert {task_id: project.celery.backend.get_result(task_id) for task_id in expected} == expected
@@ -66,7 +70,8 @@ def test_counted_member_that_is_redelivered_does_not_send_the_body_again(server:
         signature = project.celery.signature
         members = [signature("member"), signature("shop.add", (1, 1), queue="idle")]
         chord(members, signature("shop.total"), app=project.celery).delay()
-        with project.worker(target="crashes:app", broker_transport_options={"app": "shop:mq", "at_least_once": True}):
+        options = {"app": "crashes:mq", "at_least_once": True, "worker_options": WORKER_OPTIONS}
+        with project.worker(target="crashes:app", broker_transport_options=options):
             wait_until(lambda: find_jobs(project.mq, "state:completed task:member"))
         # A `celery.chord_unlock` task would send the body once the other member has finished, as would the counter.
         assert not any(project.mq.jobs("celery").counts(["pending", "active", "schedule"]).by_name.values())

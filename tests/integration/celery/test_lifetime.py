@@ -13,6 +13,8 @@ from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.slow
 
+SHORT_LEASE = {"worker_options": {"lease": 3}}
+
 
 @pytest.fixture
 def project(server: RealServer) -> Iterator[CeleryProject]:
@@ -21,20 +23,64 @@ def project(server: RealServer) -> Iterator[CeleryProject]:
         yield project
 
 
-def test_unsupported_features_are_reported_together(project: CeleryProject) -> None:
-    with project.worker(result_backend="rpc://", worker_pool="gevent", worker_prefetch_multiplier=1) as worker:
-        assert worker.process.wait(WAIT_TIMEOUT_S) != 0
-        assert all(name in worker.log for name in ("rpc://", "gevent", "worker_prefetch_multiplier"))
+def test_native_task_on_a_queue_of_celery_is_refused(project: CeleryProject, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("NATIVE_QUEUE", "celery")
+    with project.worker(broker_transport_options={"app": "shop:mq"}) as worker:
+        assert worker.process.wait(WAIT_TIMEOUT_S) == 1
+        assert "echomq worker" in worker.log
+
+
+def test_invalid_worker_option_is_refused(project: CeleryProject) -> None:
+    with project.worker(broker_transport_options={"worker_options": {"lease": -1}}) as worker:
+        assert worker.process.wait(WAIT_TIMEOUT_S) == 1
+        assert "lease must be" in worker.log
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
+def test_warm_shutdown_finishes_the_running_task_and_loses_no_other(
+    project: CeleryProject, server: RealServer, pool: str
+) -> None:
+    running = project.celery.send_task("shop.misbehave", ("wait",))
+    waiting = [project.celery.send_task("shop.misbehave", ("nothing", 0)) for _ in range(20)]
+    with project.worker("--pool", pool, "--concurrency=1") as worker:
+        wait_until(lambda: project.events(running.id))
+        worker.sidecar.terminate()  # Heroku and systemd signal every process.
+        worker.process.terminate()
+        server.execute("RPUSH", f"events:{running.id}:go", "go")
+        assert worker.process.wait(WAIT_TIMEOUT_S) == 0
+    assert project.mq.jobs("celery").counts()["active"] == 0
+    with project.worker(worker_pool="solo") as worker:
+        assert [result.get(WAIT_TIMEOUT_S) for result in [running, *waiting]] == [1] * 21
+        wait_until(lambda: project.mq.inspector().workers())
+        project.mq.workers().drain(project.mq.inspector().workers()[0].id)
+        assert worker.process.wait(WAIT_TIMEOUT_S) == 0
+
+
+@pytest.mark.parametrize("pool", ["threads", "gevent"])
+def test_error_that_escapes_the_tracer_frees_its_slot(project: CeleryProject, pool: str) -> None:
+    with project.worker("--pool", pool, "--concurrency=1"):
+        project.wait_for_dead(project.celery.send_task("shop.misbehave", ("memory",)).id)
+        assert project.call("shop.add", 2, 3) == 5
+
+
+def test_lost_connections_neither_lose_nor_repeat_a_task(server: RealServer) -> None:
+    with (
+        valkey_server() as broker,
+        celery_project(server, broker_url=broker.url, events_url=server.url) as project,
+    ):
+        results = [project.celery.send_task("shop.misbehave", ("nothing", 0)) for _ in range(600)]
+        with project.worker() as worker:
+            for result in results[::100]:
+                result.get(WAIT_TIMEOUT_S)
+                broker.execute("CLIENT", "KILL", "TYPE", "pubsub")
+            assert {result.get(WAIT_TIMEOUT_S) for result in results} == {1}
+            worker.wait_for_log("Connection to broker lost")
 
 
 def test_recycling_pickle_and_the_signals_of_a_graceful_stop(project: CeleryProject) -> None:
-    options = {"repeat_init_signals": False}
-    with project.worker(
-        "--queues=mail", worker_max_tasks_per_child=1, accept_content=["pickle"], broker_transport_options=options
-    ) as worker:
+    with project.worker("--queues=mail", worker_max_tasks_per_child=1, accept_content=["pickle"]) as worker:
         first, second = (project.call("shop.describe_process", queue="mail", serializer="pickle") for _ in range(2))
         assert first["pid"] != second["pid"]
-        assert first["initialized"] == ["worker_process_init"]
         project.wait_for_dead(
             project.celery.send_task("shop.fail", ("x",), queue="mail", serializer="pickle").id, "mail"
         )
@@ -46,23 +92,18 @@ def test_recycling_pickle_and_the_signals_of_a_graceful_stop(project: CeleryProj
 
 
 @pytest.mark.parametrize(
-    ("pool", "signum", "flags"),
-    [
-        ("prefork", signal.SIGKILL, ["--lease=3"]),
-        ("prefork", signal.SIGTERM, ["--shutdown-timeout=0"]),
-        ("threads", signal.SIGKILL, ["--lease=3"]),
-    ],
+    ("pool", "signum"), [("prefork", signal.SIGKILL), ("prefork", signal.SIGQUIT), ("threads", signal.SIGKILL)]
 )
 def test_task_that_is_cut_off_runs_again_only_with_late_acknowledgement(
-    project: CeleryProject, pool: str, signum: signal.Signals, flags: list[str]
+    project: CeleryProject, pool: str, signum: signal.Signals
 ) -> None:
     early, late = (project.celery.send_task(f"shop.{name}", ("hang", 1)) for name in ("misbehave", "late"))
-    with project.worker(*flags, worker_pool=pool) as worker:
+    with project.worker(worker_pool=pool, broker_transport_options=SHORT_LEASE) as worker:
         wait_until(lambda: project.events(early.id) and project.events(late.id))
         worker.process.send_signal(signum)
         worker.process.wait(WAIT_TIMEOUT_S)
     with project.worker(worker_pool="threads"):
-        assert late.get(WAIT_TIMEOUT_S) == 2
+        wait_until(lambda: project.celery.backend.get_result(late.id) == 2)  # Celery 5.4 stores a failure first.
         with pytest.raises(WorkerLostError):
             early.get(WAIT_TIMEOUT_S)
     assert project.events(early.id).count("run") == 1
@@ -90,7 +131,7 @@ def test_running_tasks_finish_although_the_broker_has_lost_their_jobs(server: Re
     with (
         valkey_server() as broker,
         celery_project(server, broker_url=broker.url, events_url=server.url) as project,
-        project.worker("--lease=3") as worker,
+        project.worker(broker_transport_options=SHORT_LEASE) as worker,
     ):
         results = [project.celery.send_task(f"shop.{name}", ("wait",)) for name in ("misbehave", "late")]
         wait_until(lambda: all(project.events(result.id) for result in results))

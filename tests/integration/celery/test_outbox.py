@@ -12,15 +12,19 @@ from tests.support.servers import valkey_server
 pytestmark = pytest.mark.slow
 
 APP = """
+import os, signal
 from celery import Celery
 
 app = Celery("shop", broker_transport="echomq.contrib.celery:Transport", task_publish_retry=False)
-app.conf.broker_transport_options = {"app": "echomq.contrib.django:app"}
+app.conf.task_send_sent_event = True
+app.conf.broker_transport_options = {"app": "echomq.contrib.django:app", "max_retries": 0}
 
 @app.task(name="note")
 def note(text):
     from demo.models import Note
     Note.objects.create(text=text)
+    if Note.objects.count() == 3:
+        os.kill(os.getpid(), signal.SIGTERM)
 """
 PRODUCER = """
 import contextlib
@@ -52,12 +56,12 @@ def test_on_commit_methods_survive_an_outage(tmp_path: Path) -> None:
         project.environ["DJANGO_SETTINGS_MODULE"] = "settings"
         apps = ["demo", "echomq.contrib.django", "echomq.contrib.django.outbox", "django_tasks"]
         project.configure(INSTALLED_APPS=apps, ECHOMQ={"ENQUEUE_RETRY_TIMEOUT": 0})
-        (project.path / "shop.py").write_text(APP)
+        (project.path / "shop.py").write_text(f"{APP}\napp.conf.broker_url = {server.url!r}")
         server.kill()
 
         project.shell(PRODUCER)
         server.start()
-        project.python("-m", "echomq", "worker", "shop:app", "--burst", "--single-process")
+        project.python("-m", "celery", "-A", "shop:app", "worker", "--pool=solo", "--without-mingle")
 
     with contextlib.closing(sqlite3.connect(project.path / "default.sqlite3")) as database:
         notes = database.execute("SELECT text FROM demo_note ORDER BY text").fetchall()

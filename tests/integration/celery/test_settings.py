@@ -1,15 +1,17 @@
 """The start-up report, and its table in the documentation."""
 
+import json
+import os
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
-from celery import Celery, bootsteps
-from kombu import Queue
+from celery import Celery
 from kombu.common import Broadcast
 
-from echomq.contrib.celery.internals import SETTING_DEFAULTS
-from echomq.contrib.celery.settings import LIMITATIONS, SUPPORTED, find_problems
+from echomq.contrib.celery.settings import DIFFERENCES, find_problems
 
 
 def create_app(**settings: Any) -> Celery:
@@ -18,41 +20,53 @@ def create_app(**settings: Any) -> Celery:
     return celery
 
 
-def test_defaults_are_supported() -> None:
-    assert find_problems(create_app()) == []
+def find(flags: dict[str, Any], **settings: Any) -> list[tuple[str, list[str]]]:
+    """Leave out the last note, which applies to every application."""
+    return [(found.level, found.names) for found in find_problems(create_app(**settings), flags)[:-1]]
+
+
+def test_defaults_make_no_difference() -> None:
+    assert find({"prefetch_multiplier": 4}) == []
 
 
 @pytest.mark.parametrize(
-    ("settings", "name", "is_fatal"),
+    ("settings", "level", "name"),
     [
-        ({"broker_transport": None}, "transport redis", True),
-        ({"broker_url": "redis+socket:///run/redis.sock"}, "transport redis", True),
-        ({"task_protocol": 1}, "task_protocol", True),
-        ({"task_queues": [Broadcast("news")]}, "queue news", True),
-        ({"task_queues": [Queue("mail", queue_arguments={"x-max-length": 1})]}, "arguments of queue mail", False),
-        ({"broker_transport_options": {"visibility_timeout": 1, "at_least_once": True}}, "visibility_timeout", False),
-        ({"task_send_sent_event": True}, "task_send_sent_event", False),
+        ({"broker_url": "redis+socket:///run/redis.sock"}, "error", "broker_url redis+socket://"),
+        ({"task_protocol": 1}, "warning", "task_protocol"),
+        ({"task_queues": [Broadcast("news")]}, "warning", "queue news"),
+        ({"broker_url": "rediss://host"}, "note", "broker_url rediss://"),
+        ({"beat_schedule": {"a": {"task": "a", "schedule": 1}}}, "note", "PersistentScheduler"),
+        ({"broker_transport_options": {"visibility_timeout": 1, "at_least_once": True}}, "note", "visibility_timeout"),
     ],
 )
-def test_unsupported_setting_is_found(settings: dict[str, Any], name: str, is_fatal: bool) -> None:
-    assert [(found.names, found.is_fatal) for found in find_problems(create_app(**settings))] == [([name], is_fatal)]
+def test_setting_is_found(settings: dict[str, Any], level: str, name: str) -> None:
+    assert find({}, **settings) == [(level, [name])]
 
 
-def test_unsupported_code_is_found() -> None:
-    celery = create_app(worker_pool="threads")
-    celery.steps["worker"].add(type("Probe", (bootsteps.Step,), {"name": "Probe"}))
-    celery.task(name="batched", Strategy="batches:strategy", soft_time_limit=1, shared=False)(create_app)
-    names = [name for problem in find_problems(celery) for name in problem.names]
-    assert names == ["Strategy of batched", "bootstep Probe", "soft_time_limit of batched"]
+@pytest.mark.slow
+@pytest.mark.parametrize(("broker", "code"), [("redis://unreachable.invalid", 0), ("amqp://unreachable.invalid", 1)])
+def test_check_reads_the_command_and_names_the_applications_scheduler(tmp_path: Path, broker: str, code: int) -> None:
+    (package := tmp_path / "proj").mkdir()
+    (package / "__init__.py").touch()
+    (package / "settings.py").write_text("INSTALLED_APPS = ['django_celery_beat', 'proj']")
+    (package / "celery.py").write_text("from celery import Celery\napp = Celery('proj')")
+    (package / "schedulers.py").write_text("class Conditional(Mixin, BaseDatabaseScheduler): ...")
+    command = f"/usr/bin/celery -A proj -b {broker} worker -E -Q shard:1 --prefetch-multiplier 1"
+    result = subprocess.run(
+        [sys.executable, "-m", "echomq", "celery", "check", "--json", command],
+        cwd=tmp_path,
+        env=os.environ | {"DJANGO_SETTINGS_MODULE": "proj.settings"},
+        stdout=subprocess.PIPE,
+        check=False,
+    )
+    names = {name for row in json.loads(result.stdout)["differences"] for name in row["names"]}
+    assert names >= {"proj.schedulers:Conditional", "worker_prefetch_multiplier", "queue shard:1"}
+    assert result.returncode == code
 
 
-def test_every_broker_and_worker_setting_is_supported_or_reported() -> None:
-    names = {name for name in SETTING_DEFAULTS if name.startswith(("broker_", "worker_", "event_", "control_"))}
-    assert names - {name for row in LIMITATIONS for name in row.settings} == SUPPORTED & names
-
-
-def test_documentation_lists_the_limitations() -> None:
+def test_documentation_lists_the_differences() -> None:
     page = (Path(__file__).parents[3] / "docs/how-to/celery.md").read_text()
     table = page.partition("| Setting or feature | Report | Details |\n| --- | --- | --- |\n")[2].partition("\n\n")[0]
-    rows = [f"| {row.subject} | {'Error' if row.is_fatal else 'Warning'} | {row.advice} |" for row in LIMITATIONS]
+    rows = [f"| {row.subject} | {row.level.capitalize()} | {row.advice} |" for row in DIFFERENCES]
     assert table.splitlines() == rows

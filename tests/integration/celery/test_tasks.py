@@ -41,10 +41,6 @@ def test_result_reaches_the_backend(project: CeleryProject) -> None:
     assert project.call("shop.add", 2, 3) == 5
 
 
-def test_native_task_shares_the_worker(project: CeleryProject) -> None:
-    assert project.mq.task_by_name("native", queue="celery").enqueue(2, 3).result(WAIT_TIMEOUT_S) == 6
-
-
 def test_compressed_message_for_a_name_that_echomq_does_not_allow(project: CeleryProject) -> None:
     assert project.call("shop:echo", date(2030, 1, 2), compression="gzip") == date(2030, 1, 2)
 
@@ -64,6 +60,7 @@ def test_failed_task_is_a_dead_job_with_its_exception(project: CeleryProject) ->
         result.get(WAIT_TIMEOUT_S)
     record = project.wait_for_dead(result.id)
     assert (record.task, record.error_type) == ("shop.fail", "ValueError")
+    assert all(text in str(record.error) for text in ("raise ValueError(text)", "KeyError: 'cause'"))
     assert project.events(result.id) == ["errback", "task_failure ValueError"]
 
 
@@ -97,27 +94,39 @@ def test_soft_limit_is_raised_in_the_task(project: CeleryProject) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "how", "options", "error", "runs"),
+    ("name", "how", "error", "runs"),
     [
-        ("misbehave", "hang", {"time_limit": 0.3}, TimeLimitExceeded, None),
-        ("misbehave", "kill", {}, WorkerLostError, 1),
-        ("late", "exit", {}, WorkerLostError, 1),
-        ("forbidden", "error", {}, PermissionError, 0),
-        pytest.param("late", "reject", {}, Reject, 1, marks=SINCE_5_7),
-        ("redelivered", "kill", {}, WorkerLostError, 3),
+        ("misbehave", "kill", WorkerLostError, 1),
+        ("late", "exit", WorkerLostError, 1),
+        ("forbidden", "error", WorkerLostError, 0),
+        pytest.param("late", "reject", Reject, 1, marks=SINCE_5_7),
+        ("redelivered", "kill", WorkerLostError, 3),
     ],
 )
 def test_failure_is_reported_once(
-    project: CeleryProject, name: str, how: str, options: dict[str, Any], error: type[Exception], runs: int | None
+    project: CeleryProject, name: str, how: str, error: type[Exception], runs: int
 ) -> None:
-    result = send(project, name, how, **options)
+    result = send(project, name, how)
     with pytest.raises(error):
         result.get(WAIT_TIMEOUT_S)
     project.wait_for_dead(result.id)
     wait_until(lambda: f"task_failure {error.__name__}" in project.events(result.id))
     events = project.events(result.id)
     assert [event for event in events if event != "run"] == ["errback", f"task_failure {error.__name__}"]
-    assert runs in (None, events.count("run"))
+    assert events.count("run") == runs
+
+
+def test_task_is_dead_after_its_hard_limit(project: CeleryProject) -> None:
+    result = send(project, "misbehave", "hang", time_limit=0.3)
+    with pytest.raises(TimeLimitExceeded):
+        result.get(WAIT_TIMEOUT_S)
+    assert "TimeLimitExceeded" in (project.wait_for_dead(result.id).error_type or "")
+
+
+@SINCE_5_7
+def test_unacknowledged_task_runs_again_after_its_hard_limit(project: CeleryProject) -> None:
+    result = send(project, "unacked", "hang", 1)
+    wait_until(lambda: find_jobs(project.mq, f"external_id:{result.id} state:completed min_attempts:2"))
 
 
 def test_custom_request_sees_the_hard_limit_of_its_task(project: CeleryProject) -> None:
@@ -131,7 +140,6 @@ def test_custom_request_sees_the_hard_limit_of_its_task(project: CeleryProject) 
         ("misbehave", "retry"),
         ("late", "requeue"),
         ("redelivered", "kill"),
-        ("unacked", "hang"),
         pytest.param("retried", "exit", marks=SINCE_5_7),
     ],
 )
@@ -139,6 +147,7 @@ def test_task_runs_again_without_a_failure(project: CeleryProject, name: str, ho
     result = send(project, name, how, 1)
     assert result.get(WAIT_TIMEOUT_S) >= 2
     assert set(project.events(result.id)) == {"run"}
+    wait_until(lambda: [job.state for job in find_jobs(project.mq, f"external_id:{result.id}")] == ["completed"])
 
 
 def test_killed_member_fails_its_chord_and_can_be_retried(project: CeleryProject) -> None:

@@ -11,8 +11,9 @@ from kombu.exceptions import OperationalError
 
 from echomq import EchoMQ, JobRecord, JobState
 from echomq.contrib.celery import Transport, internals
-from echomq.contrib.celery.broker import BrokerOptions, _build_url
-from echomq.contrib.celery.jobs import read_message
+from echomq.contrib.celery.broker import BrokerOptions, build_url
+from echomq.contrib.celery.jobs import read_arguments
+from echomq.contrib.celery.transport import _find_celery
 from echomq.protocol import Claimed
 from tests.support.celery import CeleryProject, celery_project
 from tests.support.servers import RealServer
@@ -66,7 +67,7 @@ def test_topic_exchange_uses_the_configured_bindings(project: CeleryProject) -> 
         project.celery.send_task("shop.add", exchange="other", routing_key="eu.paid")
 
 
-def test_sent_event_is_dropped(project: CeleryProject) -> None:
+def test_sent_event_is_no_job(project: CeleryProject) -> None:
     project.celery.conf.task_send_sent_event = True
     project.celery.send_task("shop.add")
     assert len(claim_all(project.mq)) == 1
@@ -97,7 +98,7 @@ def test_control_command_ignores_an_application_in_memory(
     other = Celery(broker="memory://", set_as_current=False)
     other.conf.broker_transport = Transport
     monkeypatch.setattr(internals, "active_apps", lambda: [other, project.celery])
-    assert project.celery.control.ping() == []
+    assert _find_celery(project.celery.connection_for_write().transport.app) is project.celery
 
 
 def test_message_survives_the_task_defaults_of_an_application(project: CeleryProject, server: RealServer) -> None:
@@ -106,7 +107,7 @@ def test_message_survives_the_task_defaults_of_an_application(project: CeleryPro
         result = project.celery.send_task("shop.add", ("text" * 1000,))
         job = mq.jobs("celery").consumer.claim(lease_ms=60_000)
     assert isinstance(job, Claimed)
-    assert (read_message(job.payload) or {})["headers"]["id"] == result.id
+    assert (read_arguments(job.payload) or {})["celery_id"] == result.id
 
 
 @pytest.mark.slow
@@ -158,5 +159,5 @@ def test_broker_settings_become_a_url(settings: dict[str, Any], url: str) -> Non
     celery = Celery(set_as_current=False)
     celery.conf.update(settings, broker_transport=Transport)
     connection = celery.connection_for_write().clone()
-    assert _build_url(connection, BrokerOptions.parse(connection.transport_options)) == url
+    assert build_url(connection, BrokerOptions.parse(connection.transport_options)) == url
     EchoMQ(url)

@@ -5,49 +5,44 @@ sends a task first and records the run afterwards, so no tick is lost. A success
 it again, and the server drops that job, because its deduplication id is the entry and its previous run.
 """
 
-import asyncio
 import logging
+import os
+import signal
 import socket
 import threading
 import time
 import uuid
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
-from datetime import datetime
 from itertools import count, islice
 from typing import Any, Final
 
+import billiard
 import msgspec
 from celery import Celery
 from celery.beat import PersistentScheduler, ScheduleEntry, Scheduler, Service
 
 from echomq import EchoMQ
 from echomq.contrib.celery import internals
-from echomq.contrib.celery.broker import BrokerOptions
+from echomq.contrib.celery.broker import BrokerOptions, get_app
 from echomq.contrib.celery.jobs import deduplicate, safe_name
 from echomq.errors import EchoMQError
+from echomq.tasks.serialization.celery_calls import BEAT_INDEX, BeatEntry, read_beat_entries
 
-__all__ = ["Beat", "EntryStatus", "add_beat", "join_celery_beat", "read_status", "worker_scheduler"]
+__all__ = ["BackgroundBeat", "Beat", "join_celery_beat", "read_status", "worker_scheduler"]
 
 _LOG: Final = logging.getLogger("echomq.celery.beat")
 _TERM_S: Final = 10
 _RENEW_S: Final = 2
+_POLL_INTERVAL_S: Final = 0.2
 _RETRY_S: Final = 10
 _DEDUPLICATION_S: Final = 3600
+_MAX_LISTED_ELECTIONS: Final = 20
 _MAX_LISTED_ENTRIES: Final = 1000
 # The server replaces the memory or the file of these. Any other scheduler class has storage of its own.
 _LOCAL_SCHEDULERS: Final = (Scheduler, PersistentScheduler)
 _BEAT_RANK: Final = 10**14  # Above any worker's start time.
-
-
-class EntryStatus(msgspec.Struct, frozen=True):
-    """What the server stores about an entry. Until its first run, `last_run_at` is when the entry was first seen."""
-
-    task: str
-    schedule: str
-    last_run_at: datetime
-    runs: int
 
 
 @dataclass(slots=True)
@@ -77,7 +72,7 @@ class Beat:
         self._stores_runs = internals.load_scheduler_class(service.scheduler_cls) in _LOCAL_SCHEDULERS
         self._scheduler: Scheduler | None = None
         self._timers: dict[str, _Timer] = {}
-        self._status: dict[str, EntryStatus] = {}  # Outlives a term, in case the server loses its copy.
+        self._status: dict[str, BeatEntry] = {}  # Outlives a term, in case the server loses its copy.
         self._saved: bytes | None = None
 
     def step(self, send_due: Callable[[], float] | None = None) -> float:
@@ -100,7 +95,7 @@ class Beat:
             _LOG.exception("The scheduler failed, retrying in %ds", _RETRY_S)
             self._rank = 0  # Do not displace a leader that works.
             self.resign()
-            return _RETRY_S
+            return _recover()
         return _RENEW_S
 
     def resign(self) -> None:
@@ -112,7 +107,7 @@ class Beat:
     def _take_over(self, state: bytes) -> None:
         self._step_down()
         scheduler = Scheduler(self._service.app) if self._stores_runs else self._service.get_scheduler()
-        known = (self._status, _decode(state))
+        known = (self._status, read_beat_entries(state))
         for name, entry in list(scheduler.schedule.items()):
             # Entries from code may have been sent by a leader with another scheduler class.
             if name in scheduler.app.conf.beat_schedule or name == "celery.backend_cleanup":
@@ -153,7 +148,7 @@ class Beat:
             is_due, wait = scheduler.is_due(entry)
         except Exception:
             _LOG.exception("Cannot tell when periodic task %s is due, retrying in %ds", entry.name, _RETRY_S)
-            return _RETRY_S
+            return _recover()
         if not is_due:
             return float(scheduler.max_interval if wait is None else wait)
         if not self._renew():
@@ -164,7 +159,7 @@ class Beat:
                 scheduler, entry, connection, lambda: deduplicate(f"{tick}:{next(messages)}", _DEDUPLICATION_S)
             )
         if not is_sent:  # Celery has logged why.
-            return _RETRY_S
+            return _recover()
         timer.entry = scheduler.reserve(entry)
         self._status[entry.name] = _describe(timer.entry)
         scheduler.sync()
@@ -177,8 +172,19 @@ class Beat:
         state = msgspec.json.encode(self._status)
         if state != self._saved and not self._renew(state):
             return False
+        if state != self._saved:
+            self._list_election()
         self._saved = state
         return True
+
+    def _list_election(self) -> None:
+        """List this election for the dashboard. If another leader overwrites that, the next tick repairs it."""
+        names = msgspec.json.decode(self._shared.get_election(BEAT_INDEX).state or b"[]")
+        if self._election not in names:
+            for state in (None, msgspec.json.encode([self._election, *names][:_MAX_LISTED_ELECTIONS])):
+                self._shared.campaign(
+                    BEAT_INDEX, BEAT_INDEX, ttl=_TERM_S, state=state
+                )  # Only a renewal stores a state.
 
     def _renew(self, state: bytes | None = None) -> bool:
         election = self._shared.campaign(self._election, self._candidate, ttl=_TERM_S, rank=self._rank, state=state)
@@ -187,39 +193,58 @@ class Beat:
         return self._scheduler is not None
 
 
-def worker_scheduler(celery: Celery) -> Any:
+def worker_scheduler(celery: Celery, scheduler: object = None) -> Any:
     """Return the scheduler class for workers, or None if they have no periodic tasks to send."""
     if not BrokerOptions.parse(celery.conf.broker_transport_options).beat:
         return None
     celery.finalize()
-    cls = internals.load_scheduler_class(celery.conf.beat_scheduler)
+    cls = internals.load_scheduler_class(scheduler or celery.conf.beat_scheduler)
     return None if cls in _LOCAL_SCHEDULERS and not celery.conf.beat_schedule else cls
 
 
-def add_beat(celery: Celery, app: EchoMQ) -> None:
-    """Make a worker a candidate, if the application has periodic tasks."""
-    if (cls := worker_scheduler(celery)) is None or internals.has_own_loop(cls):
-        return
+class BackgroundBeat:
+    """Makes a worker a candidate, if the application has periodic tasks and `--beat` has not done so already."""
 
-    @app.lifespan
-    @asynccontextmanager
-    async def send_periodic_tasks() -> AsyncIterator[None]:
+    def __init__(self, worker: Any) -> None:
+        self._worker = worker
+        self._scheduler_class = cls = None if worker.beat else worker_scheduler(worker.app, worker.scheduler)
+        self._is_enabled = cls is not None and not internals.has_own_loop(cls)
         # The newest worker leads, so that a deploy changes the schedule as soon as it starts.
-        service = Service(celery, scheduler_cls=cls)
-        beat, stop = Beat(app, service, rank=time.time_ns() // 1_000_000), threading.Event()
+        self._rank = time.time_ns() // 1_000_000
+        self._pid = os.getpid()
+        self._runner: Any = None
 
-        def run() -> None:
-            while not stop.wait(beat.step()):
-                pass
-            beat.resign()
+    def keep_running(self) -> None:
+        """Start the candidate, unless it is running. A worker that forks must have no threads, so it gets a process."""
+        if not self._is_enabled or (self._runner is not None and self._runner.is_alive()):
+            return
+        if is_prefork := internals.is_prefork(self._worker.pool):
+            internals.close_django_connections()
+        runner_class = billiard.get_context("fork").Process if is_prefork else threading.Thread
+        self._runner = runner_class(target=self._run, name="echomq-beat", daemon=True)
+        self._runner.start()
 
-        thread = threading.Thread(target=run, name="echomq-beat", daemon=True)
-        thread.start()
-        try:
-            yield
-        finally:
-            stop.set()
-            await asyncio.to_thread(thread.join, _RENEW_S)
+    def stop(self) -> None:
+        """Have the candidate resign."""
+        self._is_enabled = False
+        if self._runner is not None:
+            if not isinstance(self._runner, threading.Thread):
+                self._runner.terminate()
+            self._runner.join(_RENEW_S)
+
+    def _run(self) -> None:
+        if os.getpid() != self._pid:
+            for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
+                signal.signal(signum, lambda *_: setattr(self, "_is_enabled", False))
+        celery, due_at = self._worker.app, 0.0
+        service = Service(celery, scheduler_cls=self._scheduler_class)
+        beat = Beat(get_app(celery.connection_for_write()), service, rank=self._rank)
+        while self._is_enabled and self._pid in (os.getpid(), os.getppid()):
+            if (wait := due_at - time.monotonic()) > 0:
+                time.sleep(min(wait, _POLL_INTERVAL_S))
+            else:
+                due_at = beat.step() + time.monotonic()
+        beat.resign()
 
 
 def join_celery_beat(app: EchoMQ) -> None:
@@ -229,22 +254,22 @@ def join_celery_beat(app: EchoMQ) -> None:
         internals.replace_beat_loop(service, beat.step, beat.resign)
 
 
-def read_status(celery: Celery, app: EchoMQ) -> tuple[str | None, dict[str, EntryStatus]]:
+def read_status(celery: Celery, app: EchoMQ) -> tuple[str | None, dict[str, BeatEntry]]:
     """Return the leader, if there is one, and the entries as of the latest leader."""
     election = app.shared().get_election(_election_name(celery))
-    return election.leader, _decode(election.state)
+    return election.leader, read_beat_entries(election.state)
+
+
+def _recover() -> float:
+    """Return the delay after an error. Django never replaces a broken connection outside of a request."""
+    with suppress(Exception):
+        internals.close_django_connections()
+    return _RETRY_S
 
 
 def _election_name(celery: Celery) -> str:
     return safe_name(f"celery-beat.{celery.main}")
 
 
-def _describe(entry: ScheduleEntry) -> EntryStatus:
-    return EntryStatus(entry.task, str(entry.schedule), entry.last_run_at, entry.total_run_count)
-
-
-def _decode(state: bytes) -> dict[str, EntryStatus]:
-    try:
-        return msgspec.json.decode(state, type=dict[str, EntryStatus])
-    except msgspec.DecodeError:
-        return {}
+def _describe(entry: ScheduleEntry) -> BeatEntry:
+    return BeatEntry(entry.task, str(entry.schedule), entry.last_run_at, entry.total_run_count)

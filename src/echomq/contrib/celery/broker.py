@@ -4,16 +4,18 @@ import pkgutil
 import ssl
 from collections.abc import Mapping
 from functools import cache
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
-from kombu import Connection
 
 from echomq import EchoMQ
 from echomq.errors import InvalidOptionError
 
-__all__ = ["BrokerOptions", "get_app"]
+if TYPE_CHECKING:
+    from kombu import Connection
+
+__all__ = ["BrokerOptions", "build_url", "create_app", "get_app"]
 
 _CERT_REQS: Final = {ssl.CERT_NONE: "none", ssl.CERT_OPTIONAL: "optional", ssl.CERT_REQUIRED: "required"}
 
@@ -30,24 +32,32 @@ class BrokerOptions(msgspec.Struct, frozen=True, kw_only=True):
     lane: Any = None
     lane_header: str = "echomq_lane"
     master_name: str | None = None
-    repeat_init_signals: bool = True
+    queue_order_strategy: Any = None
     sentinel_kwargs: dict[str, Any] | None = None
+    worker_options: dict[str, Any] = {}
+
+    @property
+    def namespace(self) -> str | None:
+        """The `global_keyprefix`, without the characters that a namespace cannot contain."""
+        return (
+            "".join(char if char.isalnum() or char in "_-" else "_" for char in self.global_keyprefix).strip("_")
+            or None
+        )
 
     @classmethod
     def parse(cls, transport_options: Mapping[str, Any]) -> "BrokerOptions":
-        """Validate the options. Unknown ones are left to the worker's start-up report."""
+        """Validate the options. Unknown ones are left to kombu."""
         try:
             return msgspec.convert(dict(transport_options), cls)
         except msgspec.ValidationError as error:
             raise InvalidOptionError("broker_transport_options", str(error), "of the documented types") from None
 
 
-def get_app(connection: Connection) -> EchoMQ:
+def get_app(connection: "Connection") -> EchoMQ:
     """Return the application behind a kombu connection. Connections with the same settings share one."""
     options = BrokerOptions.parse(connection.transport_options)
     if options.app is None:
-        namespace = "".join(char if char.isalnum() or char in "_-" else "_" for char in options.global_keyprefix)
-        return _create_app(_build_url(connection, options), namespace.strip("_") or None)
+        return create_app(build_url(connection, options), options.namespace)
     app = pkgutil.resolve_name(options.app) if isinstance(options.app, str) else options.app
     if not isinstance(app, EchoMQ):
         raise InvalidOptionError("broker_transport_options['app']", options.app, "an EchoMQ or its import path")
@@ -55,20 +65,23 @@ def get_app(connection: Connection) -> EchoMQ:
 
 
 @cache
-def _create_app(url: str | None, namespace: str | None) -> EchoMQ:
+def create_app(url: str, namespace: str | None) -> EchoMQ:
+    """Return the application for a broker."""
     return EchoMQ(url, namespace=namespace, max_payload_bytes=512 * 1024 * 1024)  # The limit of a Redis broker.
 
 
-def _build_url(connection: Connection, options: BrokerOptions) -> str | None:
-    """Merge the settings that Celery keeps outside of `broker_url` into it. None selects echomq's default server."""
+def build_url(connection: "Connection", options: BrokerOptions) -> str:
+    """Merge the settings that Celery keeps outside of `broker_url` into it."""
     if "://" not in (connection.hostname or ""):
-        return None
+        raise InvalidOptionError("broker_url", connection.hostname, "the URL of a Valkey or Redis server")
     url = urlsplit(str(connection.hostname))
     scheme = "cluster" if url.scheme == "rediscluster" else url.scheme
     credentials = url.netloc.rpartition("@")[0]
     if not credentials and connection.password:
         credentials = f"{quote(connection.userid or '', safe='')}:{quote(connection.password, safe='')}"
-    hosts = ",".join(urlsplit(other).netloc.rpartition("@")[2] for other in connection.alt or [connection.hostname])
+    hosts = ",".join(
+        urlsplit(other).netloc.rpartition("@")[2] for other in dict.fromkeys(connection.alt or [connection.hostname])
+    )
     query = {f"sentinel_{name}": value for name, value in (options.sentinel_kwargs or {}).items()}
     query["master_name"] = options.master_name
     if connection.ssl:

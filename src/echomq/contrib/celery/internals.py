@@ -1,32 +1,30 @@
-"""Every use of a non-public interface of Celery or kombu. The `celery` extra declares the tested versions."""
+"""The uses of non-public interfaces of Celery and kombu. The `celery` extra declares the tested versions."""
 
-import importlib
-import logging
-import os
 import pkgutil
 import re
+import sys
 import traceback
 import weakref
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from copy import copy
 from datetime import datetime
 from functools import cache, partial
-from time import monotonic
 from typing import Any
 
-from billiard.einfo import ExceptionInfo
-from celery import VERSION, Celery, Task, _state, platforms, signals
-from celery.app import trace
+import click
+from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
+from celery import Celery, Task, _state, signals, states
 from celery.app.defaults import DEFAULTS as SETTING_DEFAULTS
 from celery.beat import ScheduleEntry, Scheduler, Service
-from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
-from celery.fixups.django import DjangoFixup
+from celery.exceptions import TimeLimitExceeded, WorkerLostError
+from celery.utils.functional import noop
 from celery.utils.imports import load_extension_class_names, symbol_by_name
-from celery.utils.nodenames import default_nodename, host_format
 from celery.utils.time import rate as parse_rate
-from celery.worker.control import Panel
+from celery.worker import state as worker_state
 from celery.worker.request import Request
 from kombu import Connection, Message, Queue
+from kombu.serialization import prepare_accept_content
 
 from echomq.contrib.celery.jobs import RawMessage
 
@@ -36,6 +34,7 @@ __all__ = [
     "Request",
     "active_apps",
     "apply_entry",
+    "build_message",
     "build_request",
     "claim_beat_service",
     "close_django_connections",
@@ -43,40 +42,42 @@ __all__ = [
     "counts_chord_members_once",
     "counts_chord_successes_once",
     "current_request",
-    "custom_commands",
-    "default_concurrency",
     "embedded",
-    "execute",
+    "extend_listing",
     "find_task",
     "has_own_loop",
     "has_strategy",
-    "install_fixups",
-    "install_tracers",
+    "is_broadcast",
     "is_chord_claimed",
+    "is_prefork",
+    "is_shutting_down",
+    "is_terminating",
     "load_scheduler_class",
-    "node_name",
+    "observe",
+    "observe_flush",
     "parse_rate",
-    "prepare_app",
+    "parse_worker_command",
+    "pool_size",
     "receivers",
     "replace_beat_loop",
-    "report_failure",
     "report_lost",
     "report_revoked",
-    "report_timeout",
+    "request_shutdown",
+    "reserved_requests",
     "set_last_run",
-    "signal_number",
+    "start_task",
     "stored_state",
     "task_context",
-    "watch_requeue",
+    "unwatch_request",
+    "unwrap_exception",
+    "was_retried",
+    "watch_request",
+    "withdraw",
 ]
 
+_SUBMITTED_ATTRIBUTE = "is_submitted_by_echomq"
+_RETRIED_ATTRIBUTE = "was_retried_after_loss"
 _resolve = cache(symbol_by_name)
-
-
-def prepare_app(celery: Celery, hostname: str) -> None:
-    """Import the task modules, and make the application the current one in all threads."""
-    celery.loader.init_worker()
-    trace.setup_worker_optimizations(celery, hostname)
 
 
 def configured_queues(connection: Connection) -> list[Queue]:
@@ -86,62 +87,221 @@ def configured_queues(connection: Connection) -> list[Queue]:
     return [queue for app in own for queue in list(app.amqp.queues.values())]
 
 
-def default_concurrency(setting: int | str | None) -> int:
-    """Interpret `worker_concurrency`."""
-    if setting == "auto":  # Since Celery 5.7.
-        return int(_resolve("celery.utils.sysinfo:cpu_budget")().count)
-    return int(setting or 0) or os.cpu_count() or 1
-
-
-def node_name(name: str | None) -> str:
-    """Interpret the value of `celery worker --hostname`."""
-    return str(host_format(default_nodename(name)))
-
-
-def signal_number(signal: str | int) -> int:
-    """Interpret the `signal` of a revocation, such as "KILL"."""
-    return int(platforms.signals.signum(signal))
-
-
 def has_strategy(task: Task) -> bool:
     """Return whether a task replaces the way in which Celery's consumer handles its messages."""
     return bool(task.Strategy != Task.Strategy)
 
 
-def install_tracers(celery: Celery, hostname: str, *, may_block: bool) -> None:
-    """Prepare this process to run tasks. Unless `may_block`, waiting for a result in a task is an error."""
-    _state._set_task_join_will_block(not may_block)  # noqa: SLF001
-    for name, task in celery.tasks.items():
-        task.__trace__ = trace.build_tracer(name, task, celery.loader, hostname, app=celery)
+def parse_worker_command(words: list[str]) -> tuple[Celery, dict[str, Any]]:
+    """Load the application of a `celery worker` command, and return it with the flags, without starting anything."""
+    group, found = _resolve("celery.bin.celery:celery"), []
+    start = [word.rpartition("/")[2] for word in words].index("celery") + 1
+    worker = copy(group.commands["worker"])
+    worker.callback = click.pass_context(lambda context, **flags: found.append((context.obj.app, flags)))
+    group = copy(group)
+    group.commands = {"worker": worker}
+    group.main(words[start:], "celery", standalone_mode=False, auto_envvar_prefix="CELERY")
+    if not found:
+        raise ValueError("it starts no worker")
+    return found[0]
 
 
-def build_request(celery: Celery, raw: RawMessage, hostname: str, accept: set[str]) -> Request:
-    """Deserialize a message into an instance of its task's `Request` class, if its content type is in `accept`."""
-    task, properties = celery.tasks[raw["headers"]["task"]], raw["properties"]
-    message = Message(
+def is_broadcast(queue: Queue) -> bool:
+    """Return whether a queue's messages go to every worker."""
+    return bool(queue.exchange) and queue.exchange.type == "fanout"
+
+
+def is_prefork(pool: Any) -> bool:
+    """Return whether a pool runs tasks in child processes."""
+    return isinstance(pool, _resolve("celery.concurrency.prefork:TaskPool"))
+
+
+def pool_size(worker: Any) -> int:
+    """Return how many tasks a worker can run at once."""
+    if worker.autoscaler:
+        return int(worker.autoscaler.max_concurrency)
+    pool = worker.pool
+    return int(pool._pool.size if pool.is_green else pool.num_processes)  # noqa: SLF001
+
+
+def request_shutdown(exit_code: int) -> None:
+    """Begin a warm shutdown of the worker, from any thread."""
+    if not is_shutting_down():
+        worker_state.should_stop = exit_code
+
+
+def is_shutting_down() -> bool:
+    """Return whether the worker has been asked to stop, although it may not have reacted yet."""
+    return is_terminating() or _is_exit_code(worker_state.should_stop)
+
+
+def is_terminating() -> bool:
+    """Return whether the worker has been asked for a cold shutdown."""
+    return _is_exit_code(worker_state.should_terminate)
+
+
+def _is_exit_code(value: object) -> bool:
+    return value is not None and value is not False
+
+
+def extend_listing(command: str, list_more: Callable[[Any], Iterable[Any]]) -> None:
+    """Add items to the reply of an inspect command. `list_more` receives the consumer. Idempotent."""
+    handlers = _resolve("celery.worker.control:Panel").data
+    original = getattr(handlers[command], "without_echomq", handlers[command])
+    handlers[command] = lambda state, **kwargs: [*original(state, **kwargs), *list_more(state.consumer)]
+    handlers[command].without_echomq = original
+
+
+def build_message(consumer: Any, raw: RawMessage) -> Message:
+    """Return a message whose body is only deserialized if `accept_content` allows its type."""
+    return Message(
         raw["body"],
         content_type=raw["content-type"],
         content_encoding=raw["content-encoding"],
         headers=raw["headers"],
-        properties=properties,
-        delivery_info=properties.get("delivery_info"),
+        properties=raw["properties"],
+        delivery_info=raw["properties"].get("delivery_info"),
         postencode="utf-8",
-        accept=accept,
-    )
-    return _resolve(task.Request)(
-        message,
-        app=celery,
-        task=task,
-        hostname=hostname,
-        utc=celery.uses_utc_timezone(),
+        accept=prepare_accept_content(consumer.app.conf.accept_content),
     )
 
 
-def watch_requeue(request: Request) -> list[bool]:
-    """Return a list that becomes truthy if the request asks for its message to be delivered again."""
-    requeues: list[bool] = []
-    request.on_reject = lambda _logger, _errors, requeue: requeues.extend([True] if requeue else [])
-    return requeues
+def build_request(consumer: Any, message: Message) -> Request:
+    """Deserialize a message into an instance of its task's `Request` class."""
+    celery = consumer.app
+    task = celery.tasks[message.headers["task"]]
+    details = {"hostname": consumer.hostname, "eventer": consumer.event_dispatcher, "utc": celery.uses_utc_timezone()}
+    return _resolve(task.Request)(message, app=celery, task=task, **details)
+
+
+def start_task(consumer: Any, message: Message, on_reject: Callable[..., None]) -> None:
+    """Pass a message to the consumer as if it had come from the broker, but without applying its rate limit again."""
+    name = message.headers["task"]
+    bucket = consumer.task_buckets.pop(name, None)
+    try:
+        consumer.strategies[name](message, None, noop, on_reject, consumer.on_task_message)
+    finally:
+        consumer.task_buckets[name] = bucket
+
+
+def watch_request(request: Request, on_end: Callable[[str, Any], None]) -> None:
+    """Call `on_end(state, exception_info)` at least once when Celery has handled the end of a task.
+
+    The state is `SUCCESS`, `FAILURE` for any exception, `REVOKED`, or `RETRY` if a shutdown has cancelled the task.
+    """
+
+    def on_timeout(soft: bool, timeout: float) -> None:  # noqa: FBT001 - Celery's signature
+        if not soft:
+            on_end(states.FAILURE, _exception_info(TimeLimitExceeded(timeout)))
+
+    def on_result(result: Any, **_: Any) -> None:
+        failed, value, _runtime = result if isinstance(result, tuple) else (True, result, 0)
+        on_end(*((states.FAILURE, value) if failed else (states.SUCCESS, None)))
+
+    def on_exit(error: BaseException | None) -> None:
+        # If the tracer itself raises, the threads and gevent pools call no callback.
+        if error is not None and "on_failure" in vars(request):
+            request.on_failure(_exception_info(WorkerLostError(repr(error))))
+
+    def submit(*args: Any, execute: Any = request.execute_using_pool, **kwargs: Any) -> Any:
+        setattr(request, _SUBMITTED_ATTRIBUTE, True)
+        result = execute(*args, **kwargs)
+        if hasattr(result, "f"):
+            result.f.add_done_callback(lambda future: None if future.cancelled() else on_exit(future.exception()))
+        elif hasattr(result, "link_exception"):
+            result.link_exception(lambda greenlet: on_exit(greenlet.exception))
+        return result
+
+    request.execute_using_pool = submit
+    _track_retry(request)
+    observe(request, "on_success", after=on_result)
+    observe(request, "on_failure", after=lambda exc_info, *_, **__: on_end(states.FAILURE, exc_info))
+    observe(request, "on_timeout", after=on_timeout)
+    observe(request, "_announce_revoked", after=lambda *_, **__: on_end(states.REVOKED, None))
+    observe(request, "_announce_cancelled", after=lambda *_, **__: on_end(states.RETRY, None))
+
+
+def unwatch_request(request: Request) -> None:
+    """Break the reference cycles of a watched request, so that its arguments need not wait for a garbage collection."""
+    request.on_reject = noop
+    for name in (
+        "execute_using_pool",
+        "on_success",
+        "on_failure",
+        "on_timeout",
+        "_announce_revoked",
+        "_announce_cancelled",
+    ):
+        vars(request).pop(name, None)
+
+
+def _track_retry(request: Request) -> None:
+    if getattr(request.task, "retry_on_worker_lost", False):  # Since Celery 5.7.
+        retry = request._retry_worker_lost  # noqa: SLF001
+        request._retry_worker_lost = lambda *args: vars(request).setdefault(_RETRIED_ATTRIBUTE, retry(*args))  # noqa: SLF001
+
+
+def was_retried(request: Request) -> bool:
+    """Return whether Celery has sent a lost task again, because of `retry_on_worker_lost`."""
+    return bool(getattr(request, _RETRIED_ATTRIBUTE, False))
+
+
+def reserved_requests(consumer: Any) -> list[Request]:
+    """Return the tasks that are running in a worker's pool or waiting for it."""
+    requests = list(worker_state.requests.values())  # Unlike a weak set, this can be copied while threads change it.
+    return [item for item in requests if item in worker_state.reserved_requests and item.hostname == consumer.hostname]
+
+
+def observe(
+    target: object, method: str, *, before: Callable[..., object] = noop, after: Callable[..., object] = noop
+) -> None:
+    """Call functions with the arguments of each call of an object's method, also if that raises."""
+    original = getattr(target, method)
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        before(*args, **kwargs)
+        try:
+            return original(*args, **kwargs)
+        finally:
+            after(*args, **kwargs)
+
+    setattr(target, method, call)
+
+
+def observe_flush(pool: Any, before: Callable[[], None]) -> None:
+    """Call a function before a pool forgets its waiting tasks. Older versions would forget the running ones too."""
+    flush = pool.flush
+
+    def flush_waiting() -> None:
+        before()
+        jobs = pool._pool._cache if is_prefork(pool) else {}  # noqa: SLF001
+        running = {number: job for number, job in jobs.items() if job.accepted()}
+        if flush is not None:
+            flush()
+        jobs.update({number: job for number, job in running.items() if not job.ready()})
+
+    pool.flush = flush_waiting
+
+
+def withdraw(request: Request) -> bool:
+    """Prepare for Celery to forget the tasks that have not started. Return True if this one now never will.
+
+    Prefork would also forget a task that a process has received but not yet confirmed, and ignore its result.
+    """
+    if request.time_start:
+        return False
+    if not hasattr(request, _SUBMITTED_ATTRIBUTE):
+        request._already_revoked = True  # noqa: SLF001
+        return True
+    if not hasattr(job := request._apply_result and request._apply_result(), "_write_to"):  # noqa: SLF001
+        return False
+    job._accepted = job._write_to is not None  # noqa: SLF001
+    return not job._accepted  # noqa: SLF001
+
+
+def unwrap_exception(info: ExceptionInfo) -> Any:
+    """Return the exception that a task has raised."""
+    return info.exception.exc if isinstance(info.exception, ExceptionWithTraceback) else info.exception
 
 
 def embedded(request: Request) -> dict[str, Any]:
@@ -154,50 +314,25 @@ def task_context(request: Request) -> Any:
     return request._context  # noqa: SLF001
 
 
-def execute(request: Request) -> tuple[str, Any]:
-    """Run a task and the callbacks of its request, and return its state and its exception, if any."""
-    context = request.request_dict
-    context.update(embedded(request), is_eager=False, loglevel=logging.root.level, logfile=None)
-    request.on_accepted(os.getpid(), monotonic())
-    try:
-        result, info, runtime, text = request.task.__trace__(request.id, request.args, request.kwargs, context)
-    except Reject as error:  # Raised by a handler instead of the task.
-        request.on_failure(ExceptionInfo())
-        return "REJECTED", error
-    request.on_success((1, result, runtime) if info else (0, text, runtime))
-    return (info.state, info.retval) if info else ("SUCCESS", None)
+def report_lost(request: Request, error: WorkerLostError) -> None:
+    """Record that a task was cut off and will not be delivered again, whatever its settings ask for."""
+    request.on_reject = lambda _logger, _errors, requeue: _report_failure(request, error) if requeue else None
+    _track_retry(request)
+    request.on_failure(_exception_info(error))
 
 
-def report_timeout(request: Request) -> None:
-    """Record that a task was killed at its hard time limit."""
-    limit = request.time_limits[0] or request.task.time_limit
-    request.on_timeout(False, limit)  # noqa: FBT003 - a subclass may rename it
-    if VERSION < (5, 7):  # These leave the signal to the pool.
-        _send_task_failure(request, TimeLimitExceeded(limit))
-
-
-def report_lost(request: Request, reason: str) -> None:
-    """Record that a task was cut off. If its settings ask for a redelivery, this only rejects the request."""
-    request.on_failure(_exception_info(WorkerLostError(f"Worker exited prematurely: {reason}")))
-
-
-def report_failure(request: Request, error: Exception) -> None:
-    """Record a final failure that neither the task nor a time limit has caused."""
+def _report_failure(request: Request, error: Exception) -> None:
     context = task_context(request)
     request.task.backend.mark_as_failure(request.id, error, request=context, store_result=request.store_errors)
-    _send_task_failure(request, error)
-
-
-def _send_task_failure(request: Request, error: Exception) -> None:
     info = _exception_info(error)
     details = {"args": request.args, "kwargs": request.kwargs, "traceback": info.traceback, "einfo": info}
     signals.task_failure.send(sender=request.task, task_id=request.id, exception=error, **details)
+    request.send_event("task-failed", exception=repr(error), traceback=info.traceback)
 
 
-def report_revoked(request: Request, signal: int | None) -> None:
-    """Record that a task was discarded, or terminated if there is a signal."""
-    is_terminated = signal is not None
-    request._announce_revoked("terminated" if is_terminated else "revoked", is_terminated, signal, expired=False)  # noqa: SLF001
+def report_revoked(request: Request) -> None:
+    """Record that a task was discarded."""
+    request._announce_revoked("revoked", terminated=False, signum=None, expired=False)  # noqa: SLF001
 
 
 def stored_state(request: Request, task_id: str | None) -> str | None:
@@ -215,11 +350,6 @@ def active_apps() -> list[Celery]:
 def find_task(name: str) -> Task | None:
     """Return a task that this process has defined, without finalizing any application."""
     return next((app._tasks[name] for app in active_apps() if name in app._tasks), None)  # noqa: SLF001
-
-
-def custom_commands() -> list[str]:
-    """Return the names of the remote control commands that the application has added."""
-    return [name for name, function in Panel.data.items() if not function.__module__.startswith("celery.")]
 
 
 def current_request() -> Any:
@@ -257,20 +387,10 @@ def is_chord_claimed(request: Request) -> bool:
     return backend.get(backend.get_key_for_group(request.group, ".c")) not in (None, b"done", "done")
 
 
-def install_fixups(celery: Celery, worker: object) -> None:
-    """Do what Celery's Django fixup does on `worker_init`, without sending that signal."""
-    for fixup in _django_fixups(celery):
-        fixup.on_worker_init(sender=worker)
-
-
-def close_django_connections(celery: Celery) -> None:
+def close_django_connections() -> None:
     """Close this thread's database connections, if the application uses Django."""
-    if _django_fixups(celery):
-        importlib.import_module("django.db").connections.close_all()
-
-
-def _django_fixups(celery: Celery) -> list[DjangoFixup]:
-    return [fixup for fixup in celery._fixups if isinstance(fixup, DjangoFixup)]  # noqa: SLF001
+    if "django.db" in sys.modules and sys.modules["django.conf"].settings.configured:
+        sys.modules["django.db"].connections.close_all()
 
 
 def receivers(signal: Any) -> list[str]:

@@ -33,7 +33,7 @@ __all__ = [
     "encode_message",
     "list_jobs",
     "prepare_job",
-    "read_message",
+    "read_arguments",
     "safe_name",
 ]
 
@@ -89,8 +89,6 @@ def _job_options(message: RawMessage, options: BrokerOptions) -> EnqueueOptions:
         job["at"] = at if at.tzinfo else at.replace(tzinfo=UTC)
     if (retries := headers.get("retries")) and headers["task"] != CHORD_POLLER:
         job["last_error"], job["headers"] = _describe_current_error(), {"earlier-attempts": str(retries)}
-    if hard_limit := (headers.get("timelimit") or [None])[0]:  # The runner applies the soft limit.
-        job["hard_timeout"] = hard_limit
     if deduplication := message["properties"].get(DEDUPLICATION_PROPERTY):
         job["unique_key"], job["unique"] = deduplication[0], Unique(period=deduplication[1])
     return job
@@ -128,10 +126,10 @@ def decode_message(arguments: Mapping[str, str]) -> RawMessage:
     return message
 
 
-def read_message(payload: bytes | None) -> RawMessage | None:
-    """Return the message in a job's payload, or None if the job is not that of a Celery task."""
+def read_arguments(payload: bytes | None) -> dict[str, str] | None:
+    """Return the arguments in a job's payload, or None if the job is not that of a Celery task."""
     arguments = JobRecord(job_id=_ANY_JOB_ID, queue="", state=JobState.ACTIVE, payload=payload).arguments or {}
-    return decode_message(arguments) if arguments.keys() == {"message", *_LIFTED_HEADERS} else None
+    return dict(arguments) if arguments.keys() == {"message", *_LIFTED_HEADERS} else None
 
 
 def list_jobs(app: EchoMQ, queue: str, state: str) -> Iterator[ListedJob]:

@@ -29,7 +29,7 @@ from echomq.contrib.celery.jobs import (
     prepare_job,
     safe_name,
 )
-from echomq.contrib.celery.revocation import EXPORTED, Revocations
+from echomq.contrib.celery.revocation import EXPORTED, is_revoked
 from echomq.errors import InvalidOptionError, ValidationError
 
 __all__ = ["Migration", "Move", "find_app"]
@@ -148,18 +148,19 @@ class Migration:
 
     def scan_jobs(self, due_before: datetime | None = None) -> Iterator[Move]:
         """Yield the unfinished jobs of Celery tasks in echomq, except those that are due after `due_before`."""
-        revocations = Revocations(self.app)
         names = {safe_name(name): name for name in self._queues or self._celery.amqp.queues}
         for queue in sorted(names if self._queues else {*names, *self.app.inspector().queues()}):
             for job in self._list_unfinished(queue):
                 if due_before and job.due_at and job.due_at > due_before:
                     continue
-                name, message = names.get(queue, queue), decode_message(job.record.arguments or {})
+                name, arguments = names.get(queue, queue), job.record.arguments or {}
                 # A Celery worker would not know that the task is revoked.
-                if job.record.state == "active" or revocations.is_revoked(job.record, message):
+                if job.record.state == "active" or is_revoked(self.app, job.record.enqueued_at, arguments):
                     yield Move(name)
                 else:
-                    yield Move(name, job.due_at is not None, partial(self._export, name, message, job))
+                    yield Move(
+                        name, job.due_at is not None, partial(self._export, name, decode_message(arguments), job)
+                    )
 
     def _list_unfinished(self, queue: str) -> Iterator[ListedJob]:
         # A job that becomes due meanwhile moves from an earlier listing to a later one.

@@ -1,52 +1,91 @@
-"""The kombu transport, which enqueues Celery's task messages as jobs. Workers do not consume through it."""
+"""The kombu transport, which enqueues Celery's task messages as jobs.
+
+It extends kombu's Redis transport, and leaves every other message to that: events, remote control, broadcasts and the
+replies of `rpc://`. Tools such as Flower therefore work without the setting. Workers receive jobs from their sidecar.
+"""
 
 import inspect
 import pkgutil
 import sys
-import threading
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, Final, cast
+from functools import partial
+from itertools import starmap
+from types import SimpleNamespace
+from typing import Any, Final
+from urllib.parse import parse_qsl, unquote, urlsplit
 
-from celery import Celery
+from celery import Celery, signals
 from kombu import Connection, compression, serialization
-from kombu.exceptions import ChannelError
-from kombu.transport import memory, virtual
+from kombu.transport import memory, redis, virtual
+from redis import RedisCluster, UnixDomainSocketConnection
+from redis.cluster import ClusterNode
+from redis.exceptions import (
+    AskError,
+    ClusterDownError,
+    NoPermissionError,
+    OutOfMemoryError,
+    RedisClusterException,
+    TryAgainError,
+)
 
 from echomq import ConnectionFailedError, EchoMQ, OutcomeUnknownError
 from echomq.contrib.celery import internals
-from echomq.contrib.celery.broker import BrokerOptions, get_app
-from echomq.contrib.celery.control import run_command
+from echomq.contrib.celery.broker import BrokerOptions, build_url, get_app
+from echomq.contrib.celery.control import store_revocation
 from echomq.contrib.celery.jobs import RawMessage, prepare_job, safe_name
 from echomq.errors import ValidationError
 
 __all__ = ["Channel", "Transport"]
 
 _CONTROL_SUFFIX: Final = ".pidbox"
+_HASH_TAG: Final = "{celery}"
+_TLS_PARAMETERS: Final = ("ssl_cert_reqs", "ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 _IS_DEFERRING: Final = ContextVar("echomq_celery_deferring", default=False)
-_REPLIES: Final = threading.local()
 _PARAMETER_NAMES: Final[dict[str, list[str]]] = {}
 
 
-class Channel(virtual.Channel):  # type: ignore[misc]
-    """Routes messages to queues. Exchanges and bindings exist only in the producer's memory."""
+class Channel(redis.Channel):  # type: ignore[misc]
+    """Turns task messages into jobs. While those are deferred to a commit, it does not use the server."""
 
     connection: "Transport"
+    connection_class: Any
     _has_bindings = False
 
-    def basic_publish(self, message: RawMessage, exchange: str, routing_key: str, **_: Any) -> None:
-        """Enqueue a job in each queue that a task message is routed to."""
-        if "task" not in message["headers"] and routing_key.startswith(("task.", "worker.")):
-            return  # Nothing can consume Celery's events, as the worker's start-up report says.
-        if exchange.endswith(_CONTROL_SUFFIX):
-            self._control(message)
+    def __init__(self, connection: "Transport", **kwargs: Any) -> None:
+        scheme = connection.url.scheme
+        if scheme == "unix":
+            self.connection_class = UnixDomainSocketConnection
+        elif scheme.startswith(("rediss", "valkeys")):
+            self.connection_class = self.connection_class_ssl
+        if _IS_DEFERRING.get():
+            self.client = SimpleNamespace(ping=bool)
+        super().__init__(connection, **kwargs)
+        if _IS_DEFERRING.get():
+            del self.client
+
+    def basic_publish(self, message: RawMessage, exchange: str, routing_key: str, **kwargs: Any) -> None:
+        """Enqueue a job in each queue that a task message is routed to, and pass any other message on."""
+        if (is_task := message["headers"].keys() >= {"task", "id"}) and exchange:
+            self._declare_task_queues()
+        is_broadcast = self.typeof(exchange).type == "fanout"
+        if is_task and not is_broadcast:
+            self._enqueue(message, exchange, routing_key)
             return
-        if "task" not in message["headers"]:
-            raise NotImplementedError(
-                f"echomq only carries Celery tasks in protocol 2, and this message for {exchange or routing_key!r}"
-                " is not one. See docs/how-to/celery.md for the unsupported features."
-            )
+        if is_broadcast and exchange.endswith(_CONTROL_SUFFIX):
+            store_revocation(self.connection.app, partial(_find_celery, self.connection.app), _read_own_body(message))
+        # The `task-sent` event must not fail a task that goes to the outbox.
+        with suppress(*self.connection_errors if _IS_DEFERRING.get() and routing_key == "task.sent" else ()):
+            _ = self.pool  # Creating it completes the names of the pub/sub channels.
+            super().basic_publish(message, exchange, routing_key, **kwargs)
+
+    def publish_to_list(self, message: RawMessage, queue: str) -> None:
+        """Send a task message as kombu's Redis transport does."""
+        super().basic_publish(message, "", queue)
+
+    def _enqueue(self, message: RawMessage, exchange: str, routing_key: str) -> None:
         message["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key)
         self._choose_lane(message)
         message["parameters"] = _parameter_names(message["headers"]["task"])
@@ -68,61 +107,105 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         if lane is not None:
             headers[options.lane_header] = lane
 
-    def _control(self, message: RawMessage) -> None:
-        """Carry out a remote control command. kombu then collects the replies in this thread, on any channel."""
-        app, command = self.connection.app, _read_own_body(message)
-        replies = run_command(app, _find_celery(app), command)
-        serializer = serialization.registry.type_to_name[message["content-type"]]
-        _REPLIES.messages = []
-        for node, reply in replies.items() if "ticket" in command else ():
-            content_type, encoding, body = serialization.dumps({node: reply}, serializer)
-            headers, properties = {"ticket": command["ticket"]}, {"delivery_tag": node}
-            _REPLIES.messages.append(self.prepare_message(body, 0, content_type, encoding, headers, properties))
+    def _declare_task_queues(self) -> None:
+        """No worker may have declared them yet, and Celery never declares the exchange of a `Broadcast`."""
+        if not self._has_bindings:
+            for queue in internals.configured_queues(self.connection.client):
+                (queue.exchange if internals.is_broadcast(queue) else queue)(self).declare()
+            self._has_bindings = True
 
     def _route(self, exchange: str, routing_key: str) -> set[str]:
-        if not self._has_bindings:  # A broker would know them from the declarations of workers.
-            for queue in internals.configured_queues(self.connection.client):
-                queue(self).declare()
-            self._has_bindings = True
-        table = self.get_table(exchange) if exchange in self.state.exchanges else []
+        table = self.get_table(exchange)
         if not (queues := set(self.typeof(exchange).lookup(table, exchange, routing_key, None))):
             raise LookupError(f"No queue in task_queues is bound to exchange {exchange!r} with key {routing_key!r}")
         return queues
 
-    def queue_declare(self, queue: str | None = None, passive: bool = False, **_: Any) -> Any:  # noqa: FBT001, FBT002
-        """Do nothing, since queues need no declaration. A passive declaration counts the waiting jobs."""
-        return virtual.base.queue_declare_ok_t(queue, self._size(queue) if passive and queue else 0, 0)
+    def get_table(self, exchange: str) -> list[tuple[str, ...]]:
+        """Return the bindings on the server, and those that this connection could not store there."""
+        return [
+            *self.connection.unstored_bindings[exchange],
+            *([] if _IS_DEFERRING.get() else super().get_table(exchange)),
+        ]
 
-    def after_reply_message_received(self, queue: str) -> None:
-        """Do nothing, since the queue for the replies to a command is not on the server."""
+    def _queue_bind(self, exchange: str, *binding: str) -> None:
+        if not _IS_DEFERRING.get():
+            with suppress(OutOfMemoryError, NoPermissionError):  # A job can be enqueued nevertheless.
+                super()._queue_bind(exchange, *binding)
+                return
+        self.connection.unstored_bindings[exchange].add(binding)
+
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> Any:  # noqa: FBT001, FBT002
+        """Declare a queue. Only a passive declaration counts its messages, so that producers need not pay for that."""
+        if not queue:
+            return super().queue_declare(queue, passive, **kwargs)
+        if not passive:
+            self._new_queue(queue, **kwargs)
+        return virtual.base.queue_declare_ok_t(queue, self._size(queue) if passive else 0, 0)
 
     def _size(self, queue: str) -> int:
-        return self.connection.app.inspector().backlog(safe_name(queue)).pending
+        return int(super()._size(queue)) + self.connection.app.inspector().backlog(safe_name(queue)).pending
 
     def _purge(self, queue: str) -> int:
-        return self.connection.app.jobs(safe_name(queue)).drain(schedule=True)
+        return int(super()._purge(queue)) + self.connection.app.jobs(safe_name(queue)).drain(schedule=True)
 
-    def _get(self, queue: str, timeout: float | None = None) -> RawMessage:
-        if queue.endswith(_CONTROL_SUFFIX) and ".reply." in queue:
-            if not _REPLIES.messages:
-                raise TimeoutError  # There will be no more, so kombu need not wait.
-            return cast("RawMessage", _REPLIES.messages.pop(0))
-        raise NotImplementedError("Only `echomq worker` can consume from echomq. Run it instead of `celery worker`.")
+    def _connparams(self, asynchronous: bool = False) -> dict[str, Any]:  # noqa: FBT001, FBT002
+        """Add what kombu would have read from the URL, had it not left that to this transport."""
+        url, params = self.connection.url, dict(super()._connparams(asynchronous))
+        query = dict(parse_qsl(url.query))
+        params["username"] = unquote(url.username or "") or query.get("username")
+        params["password"] = unquote(url.password or "") or query.get("password")
+        params["db"] = int(query.get("db") or query.get("virtual_host") or (url.scheme != "unix" and url.path[1:]) or 0)
+        if url.scheme == "unix":
+            return {**self._filter_tcp_connparams(**params), "path": url.path}
+        params["host"], params["port"] = self._addresses()[0]
+        return {name: query[name] for name in _TLS_PARAMETERS if name in query} | params
+
+    def _addresses(self) -> list[tuple[str, int]]:
+        hosts = [urlsplit(f"//{host}") for host in self.connection.url.netloc.rpartition("@")[2].split(",")]
+        return [(host.hostname or "localhost", host.port or self.connection.default_port) for host in hosts]
 
 
-class Transport(virtual.Transport):  # type: ignore[misc]
+class _SentinelChannel(Channel, redis.SentinelChannel):  # type: ignore[misc]
+    pass
+
+
+class _ClusterChannel(Channel):
+    """kombu cannot use a cluster, so its keys share a slot, and it connects to the primary of that."""
+
+    from_transport_options = tuple(set(Channel.from_transport_options) - {"global_keyprefix"})
+
+    def __init__(self, connection: "Transport", **kwargs: Any) -> None:
+        self.global_keyprefix = _HASH_TAG + connection.options.global_keyprefix
+        super().__init__(connection, **kwargs)
+
+    def _connparams(self, asynchronous: bool = False) -> dict[str, Any]:  # noqa: FBT001, FBT002
+        params, nodes = super()._connparams(asynchronous), list(starmap(ClusterNode, self._addresses()))
+        access = {name: value for name, value in params.items() if name.startswith(("ssl_", "username", "password"))}
+        if self.connection_class is self.connection_class_ssl:
+            access["ssl"] = True
+        with RedisCluster(startup_nodes=nodes, socket_timeout=self.socket_timeout or 5, **access) as cluster:
+            node = cluster.get_node_from_key(_HASH_TAG)
+        return params | {"host": node.host, "port": node.port}
+
+
+class Transport(redis.Transport):  # type: ignore[misc]
     """The value of Celery's `broker_transport` setting, as `"echomq.contrib.celery:Transport"`.
 
     Attributes:
         app: The application that jobs are enqueued with.
         options: The parsed `broker_transport_options`.
+        url: The `broker_url`, with the settings that Celery keeps outside of it.
+        unstored_bindings: The bindings that only this connection knows, by exchange.
     """
 
     Channel = Channel
     can_parse_url = True
-    driver_type = driver_name = "echomq"
-    connection_errors = (*virtual.Transport.connection_errors, ConnectionFailedError, OutcomeUnknownError)
-    channel_errors = (ChannelError,)
+    driver_name = "echomq"
+    connection_errors = (
+        *redis.Transport.connection_errors,
+        *(ConnectionFailedError, OutcomeUnknownError),
+        *(AskError, ClusterDownError, RedisClusterException, TryAgainError),  # Reconnecting finds the slot's primary.
+    )
 
     def __new__(cls, client: Connection, **kwargs: Any) -> Any:
         """Leave `memory://` to kombu, because test settings often replace only `broker_url`."""
@@ -134,17 +217,17 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         super().__init__(client, **kwargs)
         self.app = get_app(client)
         self.options = BrokerOptions.parse(client.transport_options)
+        self.url = urlsplit(build_url(client, self.options))
+        self.unstored_bindings: defaultdict[str, set[tuple[str, ...]]] = defaultdict(set)
+        if self.url.scheme.endswith("sentinel"):
+            self.Channel, self.default_port = _SentinelChannel, redis.SentinelTransport.default_port
+        elif self.url.scheme.endswith("cluster"):
+            self.Channel = _ClusterChannel
         client.cycle = None  # kombu would fail over to the next URL with the transport that its scheme names.
         if self.options.beat and "celery.beat" in sys.modules:
             from echomq.contrib.celery.beat import join_celery_beat  # noqa: PLC0415 - producers do not need it
 
             join_celery_beat(self.app)
-
-    def establish_connection(self) -> Any:
-        """Connect, so that health checks fail while the server is unreachable."""
-        if not _IS_DEFERRING.get():
-            self.app.open()
-        return super().establish_connection()
 
     @contextmanager
     def deferring(self) -> Iterator[None]:
@@ -154,6 +237,14 @@ class Transport(virtual.Transport):  # type: ignore[misc]
             yield
         finally:
             _IS_DEFERRING.reset(previous)
+
+
+@signals.worker_init.connect  # type: ignore[untyped-decorator]
+def _extend_worker(sender: Any, **_: object) -> None:
+    """Celery imports the transport just before it sends this signal, and reads the bootsteps just after."""
+    if hasattr(sender, "app"):
+        sender.app.steps["worker"].add("echomq.contrib.celery.worker:WorkerStep")
+        sender.app.steps["consumer"].add("echomq.contrib.celery.worker:ConsumerStep")
 
 
 def _read_own_body(message: RawMessage) -> Any:

@@ -1,212 +1,342 @@
-"""Loads a Celery application into the processes of `echomq worker`.
+"""The bootsteps that connect Celery's own worker to a sidecar. The transport adds them."""
 
-Celery's pool processes are forks, which inherit what the handlers of `celeryd_init` and `worker_init` have set up. A
-task process is a fresh interpreter, so it repeats the worker's start-up, including those signals.
-"""
-
-import asyncio
-import atexit
+import gc
 import logging
 import os
-import secrets
-from collections.abc import AsyncIterator
-from dataclasses import dataclass, field, replace
+import socket
+import subprocess
+import sys
+import threading
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final
 
 import msgspec
-from celery import Celery, signals
+from celery import bootsteps
+from celery.exceptions import ImproperlyConfigured, WorkerShutdown
+from kombu.utils.url import maybe_sanitize_url, parse_url
 
-from echomq import EchoMQ, WorkerOptions
-from echomq.contrib.celery import internals, settings
-from echomq.contrib.celery.beat import add_beat
-from echomq.contrib.celery.broker import BrokerOptions, get_app
+from echomq._utils.redaction import RedactLogFilter
+from echomq.contrib.celery import internals
+from echomq.contrib.celery.beat import BackgroundBeat
+from echomq.contrib.celery.broker import build_url
+from echomq.contrib.celery.control import extend_inspect_commands
+from echomq.contrib.celery.dispatcher import Dispatcher
+from echomq.contrib.celery.ipc import (
+    FromSidecar,
+    Log,
+    Pause,
+    Ready,
+    Report,
+    Resize,
+    Run,
+    Settings,
+    Setup,
+    TaskSettings,
+    Terminate,
+    ToSidecar,
+    encode_line,
+)
 from echomq.contrib.celery.jobs import safe_name
-from echomq.contrib.celery.runner import Runner
-from echomq.errors import InvalidAppError
-from echomq.worker import CommandLine
+from echomq.contrib.celery.settings import find_problems
+from echomq.contrib.celery.transport import Transport
 
-__all__ = ["CeleryAdapter"]
+__all__ = ["ConsumerStep", "WorkerStep"]
 
 _LOG: Final = logging.getLogger("echomq.celery")
-_STARTUP_VARIABLE: Final = "ECHOMQ_CELERY_STARTUP"
-_WARM_SHUTDOWN_TIMEOUT: Final = timedelta(days=7)  # Celery waits for running tasks without a limit.
-_FAILOVER_GRACE: Final = timedelta(minutes=15)  # Celery's tasks are not affected by an outage of the broker.
-_HEARTBEAT_INTERVAL_S: Final = 2.0
+_REDACT_FILTER: Final = RedactLogFilter()
+_SIDECAR_CODE: Final = (
+    "import sys; sys.path[:] = sys.argv[4:]; from echomq.contrib.celery.sidecar import main;"
+    " main(*map(int, sys.argv[2:4]))"
+)
+_RECV_BYTES: Final = 64 * 1024
+_CHECK_INTERVAL_S: Final = 1.0
+_EXIT_TIMEOUT_S: Final = 8.0
+_MAX_CONCURRENCY: Final = 10_000
+_decode: Final = msgspec.json.Decoder(FromSidecar).decode
 
 
-class _Startup(msgspec.Struct, frozen=True):
-    """The part of the command line that task processes inherit, through the environment."""
+class _SidecarProcess:
+    """A sidecar, as Celery's main process sees it. `send` is thread-safe."""
 
-    concurrency: int | None
-    queues: list[str]
-    log_level: str | None
-    has_log_format: bool
-    hostname: str
-    worker_id: str
+    def __init__(self, worker: Any) -> None:
+        self._worker = worker
+        self._consumer = worker.consumer
+        self._transport: Transport = worker.consumer.conninfo.transport
+        self._buffer = bytearray()
+        self._pauses = 0
+        self._settings: Settings | None = None
+        self._reader: threading.Thread | None = None
+        self._is_ready = self._is_stopping = False
+        self.dispatcher = Dispatcher(worker.consumer, self.send)
+        setup = self._create_setup()
+        self._socket, other_end = socket.socketpair()
+        self._socket.settimeout(None)
+        with other_end:
+            arguments = (other_end.fileno(), os.getpid(), *sys.path, "")  # Celery adds the working directory.
+            self._popen = subprocess.Popen(  # noqa: S603 - the command contains no untrusted input
+                [sys.executable, "-c", _SIDECAR_CODE, "echomq-sidecar", *map(str, arguments)],
+                pass_fds=[other_end.fileno()],
+                stdin=subprocess.DEVNULL,
+                start_new_session=True,
+            )
+        self.send(setup)
 
+    def send(self, message: Setup | ToSidecar) -> None:
+        with self.dispatcher.lock, suppress(OSError):  # `check` notices that it has exited.
+            self._socket.sendall(encode_line(message))
 
-@dataclass(eq=False)
-class _Worker:
-    """The sender of Celery's worker signals, with the attributes of its worker and consumer that receivers read."""
+    def consume(self) -> None:
+        """Wait until the sidecar is ready, and have it send tasks. Call this whenever the consumer has connected."""
+        while not self._is_ready:
+            if not self._receive():
+                _LOG.critical("echomq's sidecar has failed to start")
+                raise WorkerShutdown(1)
+        self.update_settings()
+        if self._consumer.hub is not None:
+            self._consumer.hub.add_reader(self._socket, self._on_readable)
+        elif self._reader is None:  # With gevent and eventlet, this is a green thread.
+            self._reader = threading.Thread(target=self._receive_all, name="echomq-sidecar", daemon=True)
+            self._reader.start()
 
-    app: Celery
-    hostname: str
-    concurrency: int
-    pool_cls: Any
-    options: dict[str, Any] = field(default_factory=dict)
-
-    @property
-    def controller(self) -> "_Worker":
-        return self
-
-
-class CeleryAdapter:
-    """Implements `echomq.worker.AppAdapter` for a Celery application. The `load` methods set most attributes.
-
-    Attributes:
-        celery: The Celery application.
-        hostname: Celery's name for this worker.
-        app: The echomq application that its tasks are added to.
-        options: The parsed `broker_transport_options`.
-        runner: Runs the tasks.
-    """
-
-    hostname: str
-    app: EchoMQ
-    options: BrokerOptions
-    runner: Runner
-
-    def __init__(self, celery: Celery) -> None:
-        self.celery = celery
-        self._worker = _Worker(celery, hostname="", concurrency=0, pool_cls=None)
-
-    def load_worker(self, command: CommandLine) -> tuple[EchoMQ, WorkerOptions]:
-        """Set up a worker process.
-
-        Raises:
-            InvalidAppError: The application depends on unsupported settings or features.
-        """
-        startup = _Startup(
-            concurrency=command.options.concurrency if "concurrency" in command.explicit else None,
-            queues=list(command.queues or ()),
-            log_level=command.log_level.upper() if "log_level" in command.explicit else None,
-            has_log_format="log_format" in command.explicit,
-            hostname=internals.node_name(command.options.name),
-            worker_id=secrets.token_hex(8),
+    def update_settings(self) -> None:
+        consumer = self._consumer
+        if not self._is_ready or self._is_stopping or consumer.task_consumer is None:
+            return
+        queues = [queue for queue in consumer.task_consumer.queues if not internals.is_broadcast(queue)]
+        settings = Settings(
+            queues=[safe_name(queue.name) for queue in queues],
+            strict_priority=self._transport.options.queue_order_strategy in ("priority", "sorted"),
+            concurrency=min(internals.pool_size(self._worker), _MAX_CONCURRENCY),
+            occupied=sum(not self.dispatcher.owns(request) for request in internals.reserved_requests(consumer)),
+            tasks={
+                safe_name(name): self._describe_task(task)
+                for name, task in consumer.app.tasks.items()
+                if name in consumer.strategies
+            },
         )
-        os.environ[_STARTUP_VARIABLE] = msgspec.json.encode(startup).decode()
-        self._initialize(startup, is_task_process=False)
-        self._report_unsupported()
-        has_task_processes = self._pool == "prefork" and "single_process" not in command.explicit
-        if self._pool != "threads" and not has_task_processes:
-            self._start_pool_process()
-        self._register_tasks(startup, may_block=self._pool != "solo")
-        self.app.lifespan(self._send_lifetime_signals)
-        add_beat(self.celery, self.app)
-        return self.app, self._worker_options(command)
+        if self._transport.options.queue_order_strategy == "sorted":
+            settings.queues.sort()
+        if settings != self._settings:
+            self._settings = settings
+            self.send(settings)
 
-    def load_task_process(self) -> EchoMQ:
-        """Set up a task process."""
-        if not hasattr(self, "runner"):
-            startup = msgspec.json.decode(os.environ[_STARTUP_VARIABLE], type=_Startup)
-            self._initialize(startup, is_task_process=True)
-            self._start_pool_process()
-            self._register_tasks(startup, may_block=False)
-        return self.app
+    def poll(self) -> int | None:
+        """Return the sidecar's exit code if it has exited of its own accord."""
+        return None if self._is_stopping else self._popen.poll()
 
-    @property
-    def _pool(self) -> str | None:
-        return settings.pool_name(self._worker.pool_cls)
+    def pause(self, *, is_final: bool) -> None:
+        """Accept no tasks until `consume` is called, or for good. The running ones keep their leases."""
+        with self.dispatcher.lock:
+            if not self._is_stopping:
+                self._is_stopping, self._settings = is_final, None
+                self._pauses += 1
+                self.send(Pause(set(self.dispatcher.deliveries), is_final))
 
-    def _initialize(self, startup: _Startup, *, is_task_process: bool) -> None:
-        """Import the tasks, set up logging and send the signals of a starting worker, in Celery's order."""
-        celery, worker, conf = self.celery, self._worker, self.celery.conf
-        self.hostname = worker.hostname = startup.hostname
-        internals.prepare_app(celery, self.hostname)
-        self.options = BrokerOptions.parse(conf.broker_transport_options)
-        sends_signals = self.options.repeat_init_signals or not is_task_process
-        log_level = startup.log_level or "WARNING"  # Celery's default.
-        worker.options.update(concurrency=startup.concurrency, queues=startup.queues, loglevel=log_level)
-        if sends_signals:
-            signals.celeryd_init.send(sender=self.hostname, instance=worker, conf=conf, options=worker.options)
-        worker.pool_cls = conf.worker_pool
-        default = 1 if self._pool == "solo" else internals.default_concurrency(conf.worker_concurrency)
-        worker.concurrency = startup.concurrency or default
-        names = {safe_name(name): name for name in celery.amqp.queues}
-        celery.amqp.queues.select([names.get(queue, queue) for queue in startup.queues])
-        if sends_signals:
-            signals.worker_init.send(sender=worker)
+    def close(self) -> None:
+        """Wait for the last acknowledgements. If a thread still runs a task, the sidecar exits after this process."""
+        if self.dispatcher.deliveries and self._popen.poll() is None:
+            return
+        self._remove_reader()
+        if self._reader is None:
+            self._socket.settimeout(_EXIT_TIMEOUT_S)
+            self._receive_all()
         else:
-            internals.install_fixups(celery, worker)
-        if not startup.has_log_format or signals.setup_logging.receivers:
-            redirects = is_task_process and conf.worker_redirect_stdouts
-            celery.log.setup(log_level, None, redirects, conf.worker_redirect_stdouts_level)
-            if startup.log_level is None:  # Show what the worker does, but nothing for each job.
-                logging.getLogger("echomq").setLevel(logging.INFO)
-                logging.getLogger("echomq.worker.completed").setLevel(logging.WARNING)
-        if sends_signals:
-            signals.celeryd_after_setup.send(sender=self.hostname, instance=worker, conf=conf)
+            self._reader.join(_EXIT_TIMEOUT_S)
+        self._popen.kill()
+        self._popen.wait()
+        self._socket.close()
 
-    def _report_unsupported(self) -> None:
-        problems = settings.find_problems(self.celery)
-        report = "".join(f"\n  {problem}" for problem in problems)
-        if any(problem.is_fatal for problem in problems):
-            raise InvalidAppError(self.celery.main or "celery", f"echomq does not support all that it uses:{report}")
-        if problems:
-            _LOG.warning("Some of the application's Celery settings and features behave differently:%s", report)
-
-    def _start_pool_process(self) -> None:
-        self.celery.loader.init_worker_process()
-        signals.worker_process_init.send(sender=self.hostname)
-        atexit.register(signals.worker_process_shutdown.send, sender=self.hostname, pid=os.getpid(), exitcode=0)
-
-    def _register_tasks(self, startup: _Startup, *, may_block: bool) -> None:
-        self.app = get_app(self.celery.connection_for_read())
-        if self.options.at_least_once:
-            for task in self.celery.tasks.values():
-                task.acks_late = task.reject_on_worker_lost = True
-        queues = [safe_name(name) for name in self.celery.amqp.queues.consume_from]
-        for queue in queues:
-            self.app.registry.add_queue(queue)
-        internals.install_tracers(self.celery, self.hostname, may_block=may_block)
-        rate_scope = "" if self.options.global_rate_limits else f".{startup.worker_id}"
-        self.runner = Runner(self.celery, self.app, self._worker, rate_scope)
-        self.runner.register(queues[0], "process" if self._pool == "prefork" else "thread")
-
-    def _worker_options(self, command: CommandLine) -> WorkerOptions:
-        """Take the settings that the command line leaves open from Celery's configuration."""
-        conf, concurrency = self.celery.conf, self._worker.concurrency
-        configured: dict[str, Any] = {
-            "concurrency": concurrency,
-            "process_pool_size": concurrency if self._pool == "prefork" else None,
-            "max_jobs_per_child": conf.worker_max_tasks_per_child or None,
-            "max_process_memory_bytes": int((conf.worker_max_memory_per_child or 0) * 1024) or None,
-            "max_prefetch": 0 if conf.get("worker_disable_prefetch") else command.options.max_prefetch,
-            "shutdown_timeout": _WARM_SHUTDOWN_TIMEOUT.total_seconds(),
+    def _create_setup(self) -> Setup:
+        options = self._transport.options
+        worker_options = {
+            name: value.total_seconds() if isinstance(value, timedelta) else value
+            for name, value in options.worker_options.items()
         }
-        if self.options.app is None:  # Native tasks may rely on being stopped when their lease expires.
-            configured["failover_grace"] = _FAILOVER_GRACE.total_seconds()
-        defaults = {name: value for name, value in configured.items() if name not in command.explicit}
-        return replace(command.options, name=self.hostname, **defaults)
+        if self._worker.app.conf.get("worker_disable_prefetch"):
+            worker_options["max_prefetch"] = 0
+        return Setup(
+            app=options.app,
+            url=build_url(self._consumer.conninfo, options),
+            namespace=options.namespace,
+            options=worker_options | {"name": self._worker.hostname},
+            global_rate_limits=options.global_rate_limits,
+            log_level=logging.getLogger("echomq").getEffectiveLevel(),
+        )
 
-    async def _send_lifetime_signals(self) -> AsyncIterator[None]:
-        """Send the signals from threads, where their receivers can block and use the Django ORM."""
+    def _describe_task(self, task: Any) -> TaskSettings:
+        if internals.has_strategy(task):  # It only passes through.
+            return TaskSettings(acks_late=True, rate=0)
+        rate = 0 if self._consumer.disable_rate_limits else internals.parse_rate(task.rate_limit)
+        return TaskSettings(bool(task.acks_late), rate)
 
-        async def send_heartbeats() -> None:
-            while signals.heartbeat_sent.receivers:
-                await asyncio.to_thread(signals.heartbeat_sent.send, sender=self._worker)
-                await asyncio.sleep(_HEARTBEAT_INTERVAL_S)
+    def _on_readable(self) -> None:
+        if not self._receive():
+            self._remove_reader()
 
-        await asyncio.to_thread(signals.worker_ready.send, sender=self._worker)
-        heartbeats = asyncio.create_task(send_heartbeats())
+    def _remove_reader(self) -> None:
+        if (hub := self._consumer.hub) is not None and self._socket.fileno() in hub.readers:
+            hub.remove(self._socket)
+
+    def _receive_all(self) -> None:
+        while self._receive():
+            pass
+
+    def _receive(self) -> bool:
+        """Wait for messages and handle them. Return False if no more will come."""
         try:
-            yield
-        finally:
-            heartbeats.cancel()
-            await asyncio.to_thread(self._shut_down)
+            self._buffer += (data := self._socket.recv(_RECV_BYTES))
+        except OSError:
+            return False
+        while b"\n" in data and (end := self._buffer.find(b"\n")) >= 0:
+            message = _decode(self._buffer[:end])
+            del self._buffer[: end + 1]
+            try:
+                self._handle(message)
+            except Exception:
+                _LOG.exception("Failed to handle a message of echomq's sidecar")
+        return bool(data)
 
-    def _shut_down(self) -> None:
-        signals.worker_shutting_down.send(sender=self.hostname, sig="SIGTERM", how="Warm", exitcode=0)
-        self.celery.loader.shutdown_worker()
-        signals.worker_shutdown.send(sender=self._worker)
+    def _handle(self, message: FromSidecar) -> None:
+        match message:
+            case Run() if message.pauses != self._pauses:
+                pass
+            case Run() if internals.is_shutting_down():
+                self.pause(is_final=True)  # This releases its job.
+            case Run():
+                self.dispatcher.run(message)
+            case Report():
+                self.dispatcher.report(message)
+            case Terminate(number):
+                self.dispatcher.terminate(number)
+            case Resize(concurrency):
+                self._resize(concurrency)
+            case Log(logger, level, text):
+                logging.getLogger(logger).log(level, "%s", text)
+            case Ready():
+                self._is_ready = True
+
+    def _resize(self, concurrency: int) -> None:
+        """Make room for the concurrency that an operator has chosen. A lower one just leaves the pool underused."""
+        if (missing := concurrency - internals.pool_size(self._worker)) <= 0:
+            return
+        if self._worker.autoscaler:
+            self._worker.autoscaler.update(max=concurrency)
+        elif hasattr(self._worker.pool, "grow"):
+            self._worker.pool.grow(missing)
+        else:
+            _LOG.error("This pool cannot grow. Restart the worker with --concurrency %d.", concurrency)
+        self.update_settings()
+
+
+class WorkerStep(bootsteps.StartStopStep):  # type: ignore[misc]
+    """Keeps a sidecar running, and takes part in sending the periodic tasks."""
+
+    label = "echomq"
+    requires = ("celery.worker.components:Pool", "celery.worker.components:Beat")
+    sidecar: _SidecarProcess
+    _beat: BackgroundBeat
+
+    def __init__(self, worker: Any, **_: object) -> None:
+        self._worker = worker
+        self.enabled = isinstance(worker.app.connection_for_read().transport, Transport)
+        worker.echomq_step = self
+        self._problems = find_problems(worker.app, {"scheduler": worker.scheduler}) if self.enabled else []
+        if errors := [str(problem) for problem in self._problems if problem.level == "error"]:
+            raise ImproperlyConfigured("\n".join(errors))
+
+    def create(self, worker: Any) -> None:
+        """Keep the garbage collector of each fork from scanning the application, which would copy its memory."""
+        if internals.is_prefork(worker.pool):
+            gc.freeze()
+
+    def start(self, worker: Any) -> None:
+        """Start the sidecar, which loads while the consumer connects."""
+        for problem in self._problems:
+            _LOG.log(logging.WARNING if problem.level == "warning" else logging.INFO, "%s", problem)
+        self.sidecar = _SidecarProcess(worker)
+        self._beat = BackgroundBeat(worker)
+        self._beat.keep_running()
+        consumer = worker.consumer
+        if consumer.conninfo.transport.options.at_least_once:
+            internals.observe(consumer, "update_strategies", before=self._acknowledge_late)
+        for method in ("add_task_queue", "cancel_task_queue", "reset_rate_limits"):
+            internals.observe(consumer, method, after=lambda *_, **__: self.sidecar.update_settings())
+        internals.observe_flush(worker.pool, lambda: self.sidecar.dispatcher.release_unstarted())  # noqa: PLW0108 - it can be replaced
+
+    def check(self) -> None:
+        """Pass on changes to the pool, and replace a process that was killed."""
+        if (exit_code := self.sidecar.poll()) is None:
+            self.sidecar.update_settings()
+            self._beat.keep_running()
+        elif exit_code >= 0:  # An operator has stopped it, or it has logged a fatal error.
+            internals.request_shutdown(exit_code)
+        else:
+            _LOG.error("echomq's sidecar was killed by signal %d; starting a new one", -exit_code)
+            self.sidecar.close()
+            self.sidecar = _SidecarProcess(self._worker)
+            self.sidecar.consume()
+
+    def close(self, _worker: Any) -> None:
+        """Stop claiming jobs. Celery calls this before it waits for the pool."""
+        self.sidecar.pause(is_final=True)
+        self._beat.stop()
+
+    def _acknowledge_late(self) -> None:
+        for task in self._worker.app.tasks.values():
+            task.acks_late = task.reject_on_worker_lost = True
+
+
+class ConsumerStep(bootsteps.StartStopStep):  # type: ignore[misc]
+    """Receives the sidecar's tasks. Celery restarts it whenever the consumer reconnects."""
+
+    label = "echomq"
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+
+    def __init__(self, consumer: Any, **_: object) -> None:
+        self._step: WorkerStep = consumer.controller.echomq_step
+        self._stops = 0
+        self.enabled = self._step.enabled
+        if self.enabled:
+            extend_inspect_commands()
+            for name in (_LOG.name, "celery.app.trace", "celery.worker.request"):  # These log errors and results.
+                logging.getLogger(name).addFilter(_REDACT_FILTER)
+
+    def start(self, consumer: Any) -> None:
+        """Begin to receive tasks."""
+        self._step.sidecar.consume()
+        self._check_later(consumer.timer, self._stops)
+
+    def stop(self, consumer: Any) -> None:
+        """Pause, because Celery's event loop does not run while it reconnects. Green threads carry on."""
+        self._stops += 1
+        if consumer.hub is not None:
+            self._step.sidecar.pause(is_final=False)
+
+    def _check_later(self, timer: Any, stops: int) -> None:
+        """Check until the next stop. Whether a repeating timer survives that depends on the pool and the version."""
+
+        def check() -> None:
+            if stops == self._stops:
+                self._check_later(timer, stops)
+                self._step.check()
+
+        timer.call_after(_CHECK_INTERVAL_S, check)
+
+    def shutdown(self, _consumer: Any) -> None:
+        """End the sidecar. Celery calls this once the pool has stopped."""
+        self._step.sidecar.dispatcher.release_unfinished()
+        self._step.sidecar.close()
+
+    def info(self, consumer: Any) -> dict[str, Any]:
+        """Describe the broker for `inspect stats`. kombu would show the whole URL, with its password, as the host."""
+        address = parse_url(consumer.conninfo.hostname)
+        broker = consumer.conninfo.info() | {
+            name: address[name] for name in ("hostname", "port", "userid", "transport")
+        }
+        options = broker["transport_options"].items()
+        broker["transport_options"] = {name: value for name, value in options if isinstance(value, str | int | float)}
+        broker["virtual_host"] = address["virtual_host"] or "/"
+        broker["alternates"] = list(map(maybe_sanitize_url, broker["alternates"]))
+        del broker["password"]
+        return {"broker": broker}

@@ -7,8 +7,10 @@ from importlib import import_module
 from zoneinfo import ZoneInfo
 
 import django
+from celery.schedules import BaseSchedule
 from django.conf import settings
 from django.core.management import call_command
+from django.db import connection
 
 from shop import app
 
@@ -55,6 +57,23 @@ def edit():
     task = models.PeriodicTask.objects.get(name="not started")
     task.start_time = None
     task.save()
+
+
+class InDatabase(BaseSchedule):
+    has_lost_connection = False
+
+    def is_due(self, last_run_at):
+        if not self.has_lost_connection:
+            self.has_lost_connection = True
+            connection.ensure_connection()
+            connection.connection.close()
+        return connection.cursor().execute("SELECT 1").fetchone() == (1,), 3600
+
+
+def lose_connection():
+    entry = {"task": "shop.total", "schedule": InDatabase(), "args": ["due"], "options": {"queue": "ticks"}}
+    app.conf.update(beat_scheduler="celery.beat:Scheduler", beat_schedule={"conditional": entry})
+    app.worker_main(["worker", "--queues=celery"])
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ from echomq import EchoMQ, Middleware
 app = Celery("shop", set_as_current=False)
 app.conf.update(json.loads(os.environ.get("CELERY_SETTINGS", "{}")))
 url = app.conf.get("events_url") or app.conf.broker_url
-mq = EchoMQ(url, queue="celery")
+mq = EchoMQ(url, queue=os.environ.get("NATIVE_QUEUE", "native"))
 client = redis.Redis.from_url(url, socket_timeout=None)
 initialized = []
 
@@ -76,7 +76,7 @@ def total(numbers):
 
 @app.task
 def fail(text):
-    raise ValueError(text)
+    raise ValueError(text) from KeyError("cause")
 
 
 @app.task
@@ -100,6 +100,7 @@ def misbehave(self, how, times=1000):
     if how == "wait":
         return bool(client.blpop(f"events:{self.request.id}:go"))
     errors = {"exit": SystemExit(3), "ignore": Ignore(), "reject": Reject(), "requeue": Reject(requeue=True)}
+    errors["memory"] = MemoryError()
     raise errors.get(how, ValueError(how))
 
 

@@ -1,0 +1,276 @@
+"""Carries out the sidecar's requests in Celery's main process, and translates the outcomes of tasks."""
+
+import logging
+import re
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime
+from functools import partial
+from typing import Any, Final
+
+from celery import signals, states
+from celery.exceptions import Ignore, InvalidTaskError, NotRegistered, Reject, Retry, TimeLimitExceeded, WorkerLostError
+from celery.result import GroupResult
+from kombu import Message, serialization
+from kombu.exceptions import ContentDisallowed, DecodeError
+
+from echomq.contrib.celery import internals
+from echomq.contrib.celery.internals import Request
+from echomq.contrib.celery.ipc import Failure, Outcome, Reply, Report, Run
+from echomq.contrib.celery.jobs import RawMessage, decode_message, safe_name
+
+__all__ = ["Dispatcher"]
+
+_LOG: Final = logging.getLogger("echomq.celery")
+_UNREADABLE: Final = (ContentDisallowed, DecodeError, InvalidTaskError)
+_CAUSE: Final = re.compile(r"^([\w.]+)(?:: (.*))?\n\n(?:The above exception was|During handling of)", re.MULTILINE)
+_POLL_INTERVAL_S: Final = 0.2
+_MAX_MESSAGE_LENGTH: Final = 10_000
+
+
+@dataclass(slots=True)
+class _Delivery:
+    """A task that Celery has been given. It has a request once Celery has accepted its message."""
+
+    number: int
+    request: Request = None
+    is_requeued: bool = False
+
+    def reject(self, _logger: object, _errors: object, requeue: bool) -> None:  # noqa: FBT001 - Celery's signature
+        self.is_requeued = requeue
+
+
+class Dispatcher:
+    """Passes jobs to Celery's consumer, and replies exactly once to each request.
+
+    Attributes:
+        deliveries: The requests that have yet to be answered, by number.
+        lock: Makes removing a delivery and sending its reply one step. Reentrant for Celery's signal handlers.
+    """
+
+    def __init__(self, consumer: Any, send: Callable[[Reply], None]) -> None:
+        self.deliveries: dict[int, _Delivery] = {}
+        self.lock = threading.RLock()
+        self._consumer = consumer
+        self._send = send
+
+    def run(self, run: Run) -> None:
+        """Start a task. In the solo pool, this also runs it."""
+        self.deliveries[run.number] = delivery = _Delivery(run.number)
+        try:
+            self._start(run, delivery)
+        except Exception as error:
+            if delivery.request is None or internals.withdraw(delivery.request):
+                self._reply(Reply(run.number, Outcome.NOT_STARTED, _describe(error)))
+            else:
+                self._reply(Reply(run.number, Outcome.INTERRUPTED))
+                raise
+
+    def owns(self, request: Request) -> bool:
+        """Return whether a request has come from here."""
+        return getattr(request, "echomq_dispatcher", None) is self
+
+    def terminate(self, number: int) -> None:
+        """Terminate a running task, if its pool can."""
+        if (delivery := self.deliveries.get(number)) is not None:
+            with suppress(NotImplementedError):
+                delivery.request.terminate(self._consumer.pool)
+
+    def report(self, report: Report) -> None:
+        """Report the end of a task to the result backend, the chord and the receivers of signals."""
+        try:
+            self._report(report, internals.build_message(self._consumer, decode_message(report.arguments)))
+        except Exception:
+            _LOG.exception("Failed to record the end of task %s", report.arguments["celery_id"])
+        self._send(Reply(report.number))
+
+    def release_unstarted(self) -> None:
+        """Return the tasks that Celery is about to forget, because it is reconnecting or stopping."""
+        for delivery in list(self.deliveries.values()):
+            if delivery.request is not None and internals.withdraw(delivery.request):
+                self._reply(Reply(delivery.number, Outcome.NOT_STARTED))
+
+    def release_unfinished(self) -> None:
+        """Return the tasks that the stopped pool has left. A thread keeps running, and so keeps its job."""
+        self.release_unstarted()
+        for delivery in list(self.deliveries.values()):
+            if internals.is_prefork(self._consumer.pool):
+                self._reply(Reply(delivery.number, Outcome.INTERRUPTED))
+            elif not getattr(delivery.request, "time_start", None):
+                self._reply(Reply(delivery.number, Outcome.NOT_STARTED))
+
+    def _start(self, run: Run, delivery: _Delivery) -> None:
+        consumer, raw = self._consumer, decode_message(run.arguments)
+        raw["properties"].setdefault("delivery_info", {})["redelivered"] = run.is_redelivered
+        if internals.has_strategy(consumer.app.tasks[raw["headers"]["task"]]):
+            self._pass_to_kombu(run, raw)
+            return
+        message = internals.build_message(consumer, raw)
+        message.on_echomq_request = partial(self._watch, delivery)
+        try:
+            if not run.is_first_claim and (reply := _check_redelivery(run, internals.build_request(consumer, message))):
+                self._reply(reply)
+                return
+            internals.start_task(consumer, message, delivery.reject)
+        except _UNREADABLE as error:
+            _LOG.exception("Cannot deserialize task %s[%s]", message.headers["task"], message.headers["id"])
+            signals.task_rejected.send(sender=consumer, message=message, exc=error)
+            consumer.app.backend.mark_as_failure(message.headers["id"], error)
+            self._reply(Reply(run.number, Outcome.FAILED, _describe(error)))
+            return
+        if delivery.request is None:  # Celery has discarded it.
+            self._reply(_to_reply(delivery, internals.build_request(consumer, message), states.REVOKED, None))
+
+    def _pass_to_kombu(self, run: Run, raw: RawMessage) -> None:
+        """A custom strategy holds any number of messages, and does not say when their tasks end."""
+        names = {safe_name(queue.name): queue.name for queue in self._consumer.task_consumer.queues}
+        with self._consumer.app.connection_or_acquire() as connection:
+            connection.default_channel.publish_to_list(raw, names[run.queue])
+        self._reply(Reply(run.number))
+
+    def _watch(self, delivery: _Delivery, request: Request) -> None:
+        def on_end(state: str, info: Any) -> None:
+            if delivery.number in self.deliveries:
+                self._reply(_to_reply(delivery, request, state, info))
+
+        delivery.request, request.echomq_dispatcher = request, self
+        internals.watch_request(request, on_end)
+
+    def _reply(self, reply: Reply) -> None:
+        with self.lock:
+            if (delivery := self.deliveries.pop(reply.number, None)) is not None:
+                self._send(reply)
+                if delivery.request is not None:
+                    internals.unwatch_request(delivery.request)
+
+    def _report(self, report: Report, message: Message) -> None:
+        name, task_id, backend = message.headers["task"], message.headers["id"], self._consumer.app.backend
+        if report.kind == "unknown":
+            backend.mark_as_failure(task_id, error := NotRegistered(name))
+            signals.task_unknown.send(sender=self._consumer, message=message, exc=error, name=name, id=task_id)
+        elif report.kind == "lost":
+            request = internals.build_request(self._consumer, message)
+            _leave_counted_chords(request, has_failed_before=report.has_failed_before)
+            if _recover_earlier_run(request) not in states.READY_STATES:
+                internals.report_lost(request, WorkerLostError(f"Worker exited prematurely: {report.reason}"))
+        else:
+            try:
+                request = internals.build_request(self._consumer, message)
+            except (NotRegistered, *_UNREADABLE):
+                backend.mark_as_revoked(task_id, "revoked")
+                return
+            # A task that has failed and was retried from the dashboard has been counted by its chord.
+            if report.kind == "revoked" or internals.stored_state(request, task_id) not in (
+                states.SUCCESS,
+                states.FAILURE,
+            ):
+                internals.report_revoked(request)
+
+
+@signals.task_received.connect  # type: ignore[untyped-decorator]
+def _watch_request(request: Request, **_: object) -> None:
+    if (watch := vars(request.message).pop("on_echomq_request", None)) is not None:
+        watch(request)
+
+
+def _to_reply(delivery: _Delivery, request: Request, state: str, info: Any) -> Reply:
+    """Translate the arguments of the callback of `internals.watch_request`."""
+    reply, task = partial(Reply, delivery.number), request.task
+    error = None if info is None else internals.unwrap_exception(info)
+    if state == states.SUCCESS:  # A plain counter does not show whether it includes this member.
+        return reply(must_not_repeat=bool(request.chord) and not internals.counts_chord_members_once(task.backend))
+    if state == states.REVOKED:
+        return reply(Outcome.EXPIRED if not request.time_start and request.maybe_expire() else Outcome.REVOKED)
+    # If its process has died after storing the result, the redelivery finds that and makes sure that its chord ends.
+    has_result = isinstance(error, WorkerLostError) and internals.stored_state(request, request.id) == states.SUCCESS
+    if has_result and not request.chord:
+        return reply()
+    is_cut_off = state == states.RETRY or (isinstance(error, WorkerLostError) and internals.is_terminating())
+    if has_result or is_cut_off or (delivery.is_requeued and isinstance(error, Reject)):
+        return reply(Outcome.INTERRUPTED)
+    # After these two, another job may carry on under the same id, which must not look lost.
+    if isinstance(error, Ignore):
+        return reply(must_not_repeat=not task.acks_late)
+    if internals.was_retried(request):
+        error = Retry(exc=error, when=task.default_retry_delay)
+    if isinstance(error, Retry):
+        delay_s = error.when.timestamp() - time.time() if isinstance(error.when, datetime) else error.when
+        cause = _describe(error.exc) if isinstance(error.exc, BaseException) else None
+        return reply(Outcome.RETRIED, cause, max(float(delay_s or 0), 0), must_not_repeat=not task.acks_late)
+    redelivery = Outcome.TIMED_OUT if isinstance(error, TimeLimitExceeded) else Outcome.CRASHED
+    return reply(redelivery if delivery.is_requeued else Outcome.FAILED, _describe(error, info))
+
+
+def _describe(error: Any, info: Any = None) -> Failure:
+    """Describe an exception. If it was pickled, only `info` has its frames, and only the text of that its cause."""
+    message = "(str() failed)"
+    with suppress(Exception):
+        message = str(error)
+    frames = [
+        (
+            _clean(frame.f_code.co_filename),
+            max(line or 0, 0),
+            frame.f_code.co_name,
+            str(frame.f_globals.get("__name__")),
+        )
+        for frame, line in traceback.walk_tb(error.__traceback__ if info is None else info.tb)
+    ]
+    failure = Failure([(cls.__module__, cls.__qualname__) for cls in type(error).__mro__], _clean(message), frames)
+    if info is not None and (causes := _CAUSE.findall(info.traceback)):
+        module, _, name = causes[-1][0].rpartition(".")
+        failure.cause = Failure([(module or "builtins", name), ("builtins", "Exception")], _clean(causes[-1][1]))
+    return failure
+
+
+def _clean(text: str) -> str:
+    return text[:_MAX_MESSAGE_LENGTH].encode(errors="replace").decode()
+
+
+def _check_redelivery(run: Run, request: Request) -> Reply | None:
+    """Return the outcome of a task that must not run again, or else prepare its message for another run."""
+    state = _recover_earlier_run(request) if run.was_cut_off or request.chord else None
+    if state == states.SUCCESS:
+        return Reply(run.number)
+    _leave_counted_chords(request, has_failed_before=run.has_failed_before)
+    if not run.was_cut_off:
+        return None
+    error = WorkerLostError("Worker exited prematurely: it was stopped or killed, and the task does not have acks_late")
+    if state not in states.READY_STATES:
+        internals.report_lost(request, error)
+    is_retried = internals.was_retried(request)
+    return Reply(
+        run.number, Outcome.RETRIED if is_retried else Outcome.FAILED, _describe(error), must_not_repeat=is_retried
+    )
+
+
+def _recover_earlier_run(request: Request) -> str | None:
+    """Return a task's stored state. If it has succeeded, make sure that its chord ends."""
+    # Outlast the claim of a process that died while sending the chord's body. Until then, nobody else would send it.
+    while request.chord and internals.is_chord_claimed(request):
+        time.sleep(_POLL_INTERVAL_S)
+    if (state := internals.stored_state(request, request.id)) == states.SUCCESS and request.chord:
+        backend, context = request.task.backend, internals.task_context(request)
+        if internals.counts_chord_successes_once(backend):
+            backend.on_chord_part_return(context, states.SUCCESS, backend.get_result(request.id))
+        elif (header := GroupResult.restore(context.group, backend=backend, app=request.app)) is not None:
+            backend.fallback_chord_unlock(header, request.app.signature(request.chord))
+    return state
+
+
+def _leave_counted_chords(request: Request, *, has_failed_before: bool) -> None:
+    """Keep a task that has failed before, and the rest of its chain, from being counted by their chords again."""
+    if internals.counts_chord_members_once(request.task.backend):
+        return
+    embedded, message = internals.embedded(request), request.message
+    options = [step.get("options", {}) for step in embedded.get("chain") or ()]
+    for task_id, holder in [(request.id, embedded), *((step.get("task_id"), step) for step in options)]:
+        is_counted = has_failed_before and holder is embedded  # Its stored state may be `STARTED` again.
+        if holder.get("chord") and (is_counted or internals.stored_state(request, task_id) in states.READY_STATES):
+            del holder["chord"]
+            *_, message.body = serialization.dumps(
+                message.payload, serialization.registry.type_to_name[message.content_type]
+            )

@@ -1,0 +1,180 @@
+"""The messages between Celery's main process and its sidecar, one line of JSON each.
+
+main process                sidecar
+Setup       ------------->
+<-------------  Ready
+Settings    ------------->                  again whenever they change
+<-------------  Run or Report
+<-------------  Terminate       if an operator cancels the job
+Reply       ------------->
+Pause       ------------->                  until the next Settings, or for good
+"""
+
+from enum import StrEnum, auto
+from typing import Any, Final, Literal
+
+import msgspec
+
+__all__ = [
+    "Failure",
+    "FromSidecar",
+    "Log",
+    "Outcome",
+    "Pause",
+    "Ready",
+    "Reply",
+    "Report",
+    "Resize",
+    "Run",
+    "Settings",
+    "Setup",
+    "TaskSettings",
+    "Terminate",
+    "ToSidecar",
+    "encode_line",
+]
+
+_encode: Final = msgspec.json.Encoder().encode
+
+
+class _Message(msgspec.Struct, tag=True, omit_defaults=True):
+    pass
+
+
+class Setup(_Message):
+    """How to create the worker. `app` is the import path of an `EchoMQ`, which replaces `url` and `namespace`."""
+
+    app: str | None
+    url: str
+    namespace: str | None
+    options: dict[str, Any]
+    global_rate_limits: bool
+    log_level: int
+
+
+class TaskSettings(msgspec.Struct, frozen=True):
+    """What the sidecar needs to know of a Celery task. `rate` is in starts per second, or 0."""
+
+    acks_late: bool
+    rate: float
+
+
+class Settings(_Message):
+    """What to consume, by echomq's names."""
+
+    queues: list[str]
+    strict_priority: bool
+    concurrency: int
+    tasks: dict[str, TaskSettings]
+    occupied: int = 0
+    """The tasks in the pool that are not from this sidecar, such as those of a producer without the transport."""
+
+
+class Pause(_Message):
+    """Reports that of the tasks sent so far, only the `held` ones can run.
+
+    After a final pause, the sidecar exits once every request has its reply.
+    """
+
+    held: set[int]
+    is_final: bool
+
+
+class Outcome(StrEnum):
+    """What has become of a `Run`."""
+
+    SUCCEEDED = auto()
+    FAILED = auto()
+    """The failure is final, and Celery has recorded it."""
+    RETRIED = auto()
+    """Celery has sent the retry as a new message."""
+    REVOKED = auto()
+    EXPIRED = auto()
+    CRASHED = auto()
+    """Its process has died, and its settings ask for a redelivery."""
+    TIMED_OUT = auto()
+    """It was killed at its hard limit, and its settings ask for a redelivery."""
+    INTERRUPTED = auto()
+    """A shutdown has cut it off, or it has asked for a redelivery itself."""
+    NOT_STARTED = auto()
+    """The worker has dropped it, or has failed to start it."""
+
+
+class Failure(msgspec.Struct):
+    """An exception: its MRO as modules and names, and its frames as file, line, function and module."""
+
+    classes: list[tuple[str, str]]
+    message: str
+    frames: list[tuple[str, int, str, str]] = []
+    cause: "Failure | None" = None
+
+
+class Reply(_Message):
+    """The reply to the request with the same number."""
+
+    number: int
+    outcome: Outcome = Outcome.SUCCEEDED
+    failure: Failure | None = None
+    retry_delay_s: float = 0
+    must_not_repeat: bool = False
+    """Whether a redelivery would do harm, should the worker die before it has acknowledged the job."""
+
+
+class Ready(_Message):
+    """Reports that the sidecar has loaded the application."""
+
+
+class Run(_Message):
+    """A request to run a task. `arguments` are those of its job."""
+
+    number: int
+    queue: str
+    arguments: dict[str, str]
+    is_first_claim: bool = True
+    is_redelivered: bool = False
+    """What the task sees. Waiting for a rate limit does not count."""
+    was_cut_off: bool = False
+    """Whether an earlier attempt has started, although the task must only start once."""
+    has_failed_before: bool = False
+    """Whether the job was dead, and an operator has retried it."""
+    pauses: int = 0
+    """How many the sidecar had received. If another was on its way, that has withdrawn this request."""
+
+
+class Report(_Message):
+    """A request to record the end of a task that it has not seen end."""
+
+    number: int
+    arguments: dict[str, str]
+    kind: Literal["revoked", "cancelled", "unknown", "lost"]
+    reason: str = ""
+    has_failed_before: bool = False
+
+
+class Terminate(_Message):
+    """A request to terminate the task of a `Run`."""
+
+    number: int
+
+
+class Resize(_Message):
+    """Passes on the concurrency that an operator has chosen."""
+
+    concurrency: int
+
+
+class Log(_Message):
+    """A log record, for Celery's handlers."""
+
+    logger: str
+    level: int
+    text: str
+
+
+ToSidecar = Settings | Reply | Pause
+FromSidecar = Ready | Run | Report | Terminate | Resize | Log
+
+
+def encode_line(message: Setup | ToSidecar | FromSidecar) -> bytes:
+    """Encode a message."""
+    return _encode(message) + b"\n"

@@ -1,0 +1,475 @@
+"""The process beside a Celery worker that claims its jobs and holds their leases.
+
+It runs an ordinary `Worker` with a slot for each one in Celery's pool. The handler of a job passes the message to
+Celery's main process, and waits for the outcome. That process therefore forks without any thread of ours, and no task,
+whatever its pool, can delay a heartbeat.
+
+echomq delivers a job again whenever an attempt is cut off, whereas Celery acknowledges a message before it runs unless
+the task has `acks_late`. The start of such a task is therefore recorded in a checkpoint. An attempt that finds one has
+the task reported as lost, unless the job has been dead since and was retried on purpose.
+"""
+
+import asyncio
+import gc
+import importlib
+import logging
+import os
+import pkgutil
+import secrets
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from fractions import Fraction
+from functools import cache, partial
+from importlib.util import find_spec
+from itertools import count
+from typing import Any, Final
+
+import msgspec
+
+from echomq import (
+    Context,
+    DiscardedJob,
+    EchoMQ,
+    EchoMQError,
+    Fail,
+    JobId,
+    Middleware,
+    Rate,
+    Retry,
+    Worker,
+    WorkerOptions,
+)
+from echomq.contrib.celery.broker import create_app
+from echomq.contrib.celery.ipc import (
+    Failure,
+    FromSidecar,
+    Log,
+    Outcome,
+    Pause,
+    Ready,
+    Reply,
+    Report,
+    Resize,
+    Run,
+    Settings,
+    Setup,
+    Terminate,
+    ToSidecar,
+    encode_line,
+)
+from echomq.contrib.celery.jobs import CHORD_POLLER, read_arguments
+from echomq.contrib.celery.revocation import EXPORTED, REPORTED, RevocationChecker
+from echomq.errors import TaskProcessExitedError, UnknownTaskError
+from echomq.tasks import ControlFlow
+from echomq.worker import ShutdownPhase
+from echomq.worker.execution.remote_errors import ExceptionInfo, rebuild_exception
+
+__all__ = ["main"]
+
+_LOG: Final = logging.getLogger("echomq.celery")
+_DIED_AT_HEADER: Final = "celery-died-at"
+"""The job header that holds the token of the attempt with which the job last died."""
+_REPORTED_ATTRIBUTE: Final = "reported_by_celery"
+_FINISHED: Final = "finished"
+_POLL_INTERVAL_S: Final = 0.2
+_SHORT_WAIT_S: Final = 0.01
+_FLUSH_TIMEOUT_S: Final = 1.0
+_MAX_RATE_WAIT_S: Final = 0.02
+_MAX_RATE_WAIT_AFTER_SNOOZE_S: Final = 0.6  # A busy worker promotes due jobs in batches, twice per second.
+_DEFAULT_OPTIONS: Final[dict[str, Any]] = {
+    "shutdown_timeout": 7 * 86_400,  # Celery waits for running tasks without a limit.
+    "failover_grace": 900,  # Celery's tasks are not affected by an outage of the broker.
+}
+_decode: Final = msgspec.json.Decoder(ToSidecar).decode
+
+
+class _Channel(logging.Handler):
+    """The connection to Celery's main process, which also receives the log."""
+
+    def __init__(self, writer: asyncio.StreamWriter) -> None:
+        super().__init__()
+        self.numbers = count()
+        self._writer = writer
+        self._unsent: list[bytes] = []
+        self._loop = asyncio.get_running_loop()
+        self._pending: dict[int, tuple[Run | Report, asyncio.Future[Reply]]] = {}
+        self.is_paused = False
+        self.pauses = 0
+
+    def send(self, message: FromSidecar) -> None:
+        if not self._unsent:
+            self._loop.call_soon(self._write)  # Wakes Celery once for all jobs of this iteration.
+        self._unsent.append(encode_line(message))
+
+    def _write(self) -> None:
+        lines, self._unsent = self._unsent, []
+        if not self._writer.is_closing():
+            self._writer.write(b"".join(lines))
+
+    def request(self, message: Run | Report) -> asyncio.Future[Reply]:
+        self._pending[message.number] = message, (reply := self._loop.create_future())
+        if self.is_paused and isinstance(message, Run):
+            self.resolve(Reply(message.number, Outcome.NOT_STARTED))
+        else:
+            self.send(message)
+        return reply
+
+    def resolve(self, reply: Reply) -> None:
+        if not (future := self._pending.pop(reply.number)[1]).done():
+            future.set_result(reply)
+
+    def pause(self, held: set[int]) -> None:
+        self.is_paused = True
+        self.pauses += 1
+        for message, _ in list(self._pending.values()):
+            if isinstance(message, Run) and message.number not in held:
+                self.resolve(Reply(message.number, Outcome.NOT_STARTED))
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if record.exc_info and hasattr(record.exc_info[1], _REPORTED_ATTRIBUTE):  # Celery has logged the traceback.
+            record.levelno, record.exc_info, record.exc_text = min(record.levelno, logging.WARNING), None, None
+        text = self.format(record).encode(errors="replace").decode()
+        with suppress(RuntimeError):  # The event loop is closed.
+            self._loop.call_soon_threadsafe(self.send, Log(record.name, record.levelno, text))
+
+
+class _Runner(Middleware):
+    """Has Celery run each job, and reports the jobs that end without it."""
+
+    def __init__(self, app: EchoMQ, channel: _Channel, *, global_rate_limits: bool) -> None:
+        self.settings = Settings([], strict_priority=False, concurrency=0, tasks={})
+        self._app = app
+        self._channel = channel
+        self._rate_scope = "" if global_rate_limits else f".{secrets.token_hex(8)}"
+        self._revocations = RevocationChecker(app)
+        self._running = 0
+        self._line = asyncio.Lock()  # Keeps the jobs that wait for the pool in order.
+        self._loop = asyncio.get_running_loop()
+
+    def configure(self, settings: Settings) -> None:
+        """Define a task for each new Celery task, overriding the `task_defaults` that Celery has settings for."""
+
+        async def run(ctx: Context, celery_id: str, args: str, kwargs: str, message: str) -> None:
+            await self._run(ctx, {"celery_id": celery_id, "args": args, "kwargs": kwargs, "message": message})
+
+        for name in settings.tasks.keys() - self.settings.tasks.keys():
+            self._app.task(
+                name=name,
+                queue=next(iter(settings.queues), "celery"),
+                max_attempts=None,
+                timeout=None,
+                hard_timeout=None,
+                never_retry=(),
+                outlive_lease=True,
+                retry_strategy=_retry_after_crash,
+            )(run)
+        self.settings = msgspec.structs.replace(settings, tasks=self.settings.tasks | settings.tasks)
+
+    async def _run(self, ctx: Context, arguments: dict[str, str]) -> None:
+        started_token, dead_token = ctx.checkpoint_value, int(ctx.headers.get(_DIED_AT_HEADER, 0))
+        if started_token == _FINISHED:
+            return
+        task = self.settings.tasks[ctx.task]
+        run = Run(
+            next(self._channel.numbers),
+            ctx.queue,
+            arguments,
+            is_first_claim=ctx.token == 1,
+            is_redelivered=ctx.retries > 0 if task.rate else ctx.token > 1,
+            was_cut_off=not task.acks_late and isinstance(started_token, int) and started_token > dead_token,
+            has_failed_before=dead_token > 0,
+        )
+        reply = await self._run_in_pool(ctx, run, records_start=not task.acks_late and not run.was_cut_off)
+        if reply.must_not_repeat:
+            with suppress(EchoMQError):
+                await ctx.acheckpoint(_FINISHED)
+        _conclude(ctx, reply)
+
+    async def _admit(self, ctx: Context, arguments: dict[str, str]) -> None:
+        """Raise unless the task may start now."""
+        if await self._revocations.is_revoked(ctx.enqueued_at, arguments):
+            await self._report_once(ctx.job_id, Report(next(self._channel.numbers), arguments, "revoked"))
+            _conclude(ctx, Reply(0, Outcome.REVOKED))
+        if rate := self.settings.tasks[ctx.task].rate:
+            await self._wait_for_turn(ctx, _to_rate(rate))
+
+    async def _wait_for_turn(self, ctx: Context, rate: Rate) -> None:
+        """Return when a rate limit lets the job start, or snooze it so that other tasks can use its slot.
+
+        One bucket spaces out the starts. A second one hands out the times at which waiting jobs return, one per token,
+        so that they do not all compete for each token.
+        """
+        shared, bucket = self._app.ashared(), f"{ctx.task}{self._rate_scope}"
+        max_wait = _MAX_RATE_WAIT_AFTER_SNOOZE_S if ctx.attempt > 1 else _MAX_RATE_WAIT_S
+        if (wait := await shared.reserve_token(f"celery.start.{bucket}", rate, max_wait=max_wait)) > max_wait:
+            turn = await shared.reserve_token(f"celery.turn.{bucket}", rate)
+            ctx.snooze(turn + rate.period_ms / rate.count / 1000 if turn else wait)
+        await asyncio.sleep(wait)
+
+    async def _run_in_pool(self, ctx: Context, run: Run, *, records_start: bool) -> Reply:
+        # A task that waited in Celery instead would count as started if the worker were killed.
+        async with self._line:
+            while self._channel.is_paused or self._running >= max(
+                self.settings.concurrency - self.settings.occupied, 1
+            ):
+                if ctx.stopping:
+                    ctx.snooze(0)
+                await asyncio.sleep(_SHORT_WAIT_S)
+        self._running += 1
+        try:
+            if not run.was_cut_off:
+                await _retry_request(ctx, partial(self._admit, ctx, run.arguments))
+            if records_start:
+                await _retry_request(ctx, partial(ctx.acheckpoint, ctx.token))
+            reply = await self._wait_for_reply(ctx, run)
+        finally:
+            self._running -= 1
+        if records_start and reply.outcome is Outcome.NOT_STARTED:
+            await _retry_request(ctx, partial(ctx.acheckpoint, 0))
+        return reply
+
+    async def _wait_for_reply(self, ctx: Context, run: Run) -> Reply:
+        run.pauses = self._channel.pauses
+        future, is_cancelled = self._channel.request(run), False
+        try:
+            reply = await asyncio.shield(future)
+        except asyncio.CancelledError:
+            self._channel.send(Terminate(run.number))
+            reply, is_cancelled = await future, True
+        if reply.outcome is Outcome.REVOKED or (is_cancelled and reply.outcome in (Outcome.SUCCEEDED, Outcome.FAILED)):
+            with suppress(EchoMQError):
+                await self._app.ashared().add_markers(REPORTED, [str(ctx.job_id)])
+        return reply
+
+    async def on_failure(self, ctx: Context, error: BaseException) -> None:
+        """Report the failures that Celery has not seen."""
+        if (arguments := read_arguments(ctx.payload)) is None:
+            return
+        await self._record_dead_letter(ctx)
+        if not hasattr(error, _REPORTED_ATTRIBUTE):
+            number, is_unknown = next(self._channel.numbers), isinstance(error, UnknownTaskError)
+            await self._channel.request(
+                Report(
+                    number, arguments, "unknown" if is_unknown else "lost", repr(error), _DIED_AT_HEADER in ctx.headers
+                )
+            )
+
+    def on_discard(self, job: DiscardedJob) -> None:
+        """Report a task that an operator has cancelled or deleted as revoked."""
+        if threading.current_thread() is not threading.main_thread():  # Otherwise the job was never enqueued.
+            asyncio.run_coroutine_threadsafe(self._report_discard(job), self._loop).result()
+
+    async def _report_discard(self, job: DiscardedJob) -> None:
+        if (arguments := read_arguments(job.ctx.payload if job.ctx else job.payload)) is None:
+            return
+        if job.ctx is not None:
+            await self._record_dead_letter(job.ctx)
+        if job.detail != EXPORTED:
+            await self._report_once(job.job_id, Report(next(self._channel.numbers), arguments, "cancelled"))
+
+    async def _report_once(self, job_id: JobId, report: Report) -> None:
+        """A revoked job can be retried, and its chord must not count it again."""
+        shared, markers = self._app.ashared(), [str(job_id)]
+        if not await shared.get_markers(REPORTED, markers):
+            await self._channel.request(report)
+            await shared.add_markers(REPORTED, markers)
+
+    async def _record_dead_letter(self, ctx: Context) -> None:
+        """Record that the job has ended, in its payload because a dead job cannot save a checkpoint."""
+        payload = ctx.payload or b""
+        codec = msgspec.json if payload.startswith(b"{") else msgspec.msgpack
+        envelope = codec.decode(payload)
+        envelope["headers"] = {**envelope.get("headers", {}), _DIED_AT_HEADER: str(ctx.token)}
+        with suppress(EchoMQError):  # The job would then have to be retried twice.
+            await self._app.ajobs(ctx.queue).update_data(ctx.job_id, codec.encode(envelope))
+
+
+def _conclude(ctx: Context, reply: Reply) -> None:
+    """End a job's attempt as its task has ended."""
+    error = None if reply.failure is None else _rebuild(reply.failure)
+    match reply.outcome:
+        case Outcome.FAILED:
+            raise _as_reported(error or Fail("rejected"))
+        case Outcome.RETRIED if ctx.task != CHORD_POLLER:
+            ctx.record_retry(error or Retry(reason="the task called self.retry()"), reply.retry_delay_s)
+        case Outcome.REVOKED:
+            raise _as_reported(Fail("cancelled: revoked"))  # The prefix keeps bulk retries from reviving it.
+        case Outcome.EXPIRED:
+            raise _as_reported(Fail("expired"))
+        case Outcome.CRASHED:
+            raise TaskProcessExitedError(str(error))
+        case Outcome.TIMED_OUT:
+            raise Retry(0) from error
+        case Outcome.NOT_STARTED if error is not None:
+            raise Retry from error
+        case Outcome.NOT_STARTED | Outcome.INTERRUPTED:
+            ctx.snooze(0)
+
+
+def _rebuild(failure: Failure) -> BaseException:
+    error = rebuild_exception(msgspec.convert(failure, ExceptionInfo, from_attributes=True))
+    is_ordinary = isinstance(error, Exception) and not isinstance(error, EchoMQError | ControlFlow)
+    return error if is_ordinary else Fail(repr(error))  # It would be mistaken for the worker's own.
+
+
+def _as_reported(error: BaseException) -> BaseException:
+    """Mark an exception that Celery has already handled."""
+    vars(error)[_REPORTED_ATTRIBUTE] = True
+    return error
+
+
+def _retry_after_crash(error: BaseException, _attempt: int) -> Retry | Fail:
+    """The retry strategy of a Celery task. Celery's own retries are new messages, and so new jobs."""
+    return Retry(0) if isinstance(error, TaskProcessExitedError) else Fail("not retried")
+
+
+async def _retry_request(ctx: Context, request: Callable[[], Awaitable[None]]) -> None:
+    """Make a request without which the task must not start, however long the server is unavailable."""
+    level = logging.WARNING
+    while not ctx.cancelled:
+        try:
+            await request()
+        except EchoMQError as error:
+            _LOG.log(level, "Job %s cannot start yet: %s", ctx.job_id, error)
+            level = logging.DEBUG
+            await asyncio.sleep(_POLL_INTERVAL_S)
+        else:
+            if not ctx.cancelled:
+                return
+    ctx.snooze(0)
+
+
+@cache
+def _to_rate(per_second: float) -> Rate:
+    return Rate(*Fraction(per_second).limit_denominator(30 * 86_400).as_integer_ratio())
+
+
+class _Sidecar:
+    """Keeps a `Worker` running that matches Celery's settings. One with outdated settings finishes its jobs."""
+
+    def __init__(self, app: EchoMQ, setup: Setup, channel: _Channel) -> None:
+        self._app = app
+        self._options = _DEFAULT_OPTIONS | setup.options
+        self._channel = channel
+        self._native_tasks = {task.name: task.definition.queue for task in app.registry}
+        self._runner = _Runner(app, channel, global_rate_limits=setup.global_rate_limits)
+        self._worker: Worker | None = None
+        self._runs: set[asyncio.Task[None]] = set()
+        self._exit_code = 0
+        self._is_stopping = False
+        app.add_middleware(self._runner)
+
+    async def serve(self, reader: asyncio.StreamReader, parent_pid: int) -> int:
+        """Run until the workers have stopped or Celery is gone, and return the exit code."""
+        reading, requested = asyncio.create_task(self._read(reader)), 0
+        # Celery's pool inherits its end of the socket, which can therefore outlive it.
+        while (self._runs or not self._is_stopping) and not reading.done() and os.getppid() == parent_pid:
+            await asyncio.wait([reading, *self._runs], timeout=_POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
+            if self._worker is not None and self._worker.concurrency != requested:
+                requested = self._worker.concurrency
+                if requested != self._runner.settings.concurrency:
+                    self._channel.send(Resize(requested))
+        if self._runs:  # Acknowledge what has finished. The leases of the other jobs expire, as after any crash.
+            self._retire_worker()
+            await asyncio.wait(self._runs, timeout=_FLUSH_TIMEOUT_S)
+        if reading.done():
+            reading.result()
+        return self._exit_code
+
+    async def _read(self, reader: asyncio.StreamReader) -> None:
+        with suppress(ConnectionError):
+            while (line := await reader.readline()).endswith(b"\n"):
+                match _decode(line):
+                    case Reply() as reply:
+                        self._channel.resolve(reply)
+                    case Settings() as settings if not self._is_stopping:
+                        self._channel.is_paused = False
+                        self._configure(settings)
+                    case Pause(held, is_final):
+                        if is_final:
+                            self._stop(0)
+                        self._channel.pause(held)
+
+    def _configure(self, settings: Settings) -> None:
+        if shared := sorted(name for name, queue in self._native_tasks.items() if queue in settings.queues):
+            _LOG.critical(
+                "Native tasks such as %s use Celery's queue %s. Run them with `echomq worker`, on another queue.",
+                shared[0],
+                self._native_tasks[shared[0]],
+            )
+            self._stop(1)
+            return
+        previous = self._runner.settings
+        self._runner.configure(settings)
+        is_same = settings.queues == previous.queues and settings.tasks.keys() <= previous.tasks.keys()
+        if is_same and self._worker and settings.concurrency in (previous.concurrency, self._worker.concurrency):
+            return
+        self._retire_worker()
+        if settings.queues and settings.concurrency:
+            options = replace(WorkerOptions(**self._options), concurrency=settings.concurrency)
+            self._worker = Worker(self._app, settings.queues, strict_priority=settings.strict_priority, options=options)
+            self._runs.add(run := asyncio.create_task(self._run_worker(self._worker)))
+            run.add_done_callback(self._runs.discard)
+
+    async def _run_worker(self, worker: Worker) -> None:
+        try:
+            await worker.arun(ctrl_c_raises=False)
+        except Exception:
+            _LOG.exception("Cannot consume jobs")
+            self._stop(1)
+        if worker.is_stopped_by_operator:
+            self._stop(0)
+
+    def _retire_worker(self) -> None:
+        worker, self._worker = self._worker, None
+        if worker is not None:
+            worker.shut_down(ShutdownPhase.DRAINING)
+
+    def _stop(self, exit_code: int) -> None:
+        self._is_stopping, self._exit_code = True, self._exit_code or exit_code
+        self._retire_worker()
+
+
+def _load_app(setup: Setup) -> EchoMQ:
+    if setup.app is None:
+        return create_app(setup.url, setup.namespace)
+    if os.environ.get("DJANGO_SETTINGS_MODULE"):  # Celery does the same before it imports a task.
+        importlib.import_module("django").setup()
+    app: EchoMQ = pkgutil.resolve_name(setup.app)
+    app.registry.load()
+    return app
+
+
+async def _serve(app: EchoMQ, setup: Setup, sock: socket.socket, parent_pid: int) -> int:
+    reader, writer = await asyncio.open_connection(sock=sock, limit=sys.maxsize)
+    channel, log = _Channel(writer), logging.getLogger("echomq")
+    log.handlers, log.propagate = [channel], False
+    log.setLevel(setup.log_level)
+    logging.getLogger("echomq.worker.completed").setLevel(logging.WARNING)  # Celery logs each task itself.
+    channel.send(Ready())
+    try:
+        return await _Sidecar(app, setup, channel).serve(reader, parent_pid)
+    except Exception:
+        _LOG.exception("The sidecar has failed")
+        return 1
+    finally:
+        await asyncio.sleep(_SHORT_WAIT_S)  # Sends the last log records.
+
+
+def main(socket_fd: int, parent_pid: int) -> None:
+    """Serve Celery's main process, and exit without cancelling the jobs that it has left unfinished."""
+    for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1):
+        signal.signal(signum, signal.SIG_IGN)  # They may be sent to all processes, but Celery decides when to stop.
+    sock = socket.socket(fileno=socket_fd)
+    sock.setblocking(True)  # noqa: FBT003 - positional-only
+    with sock.makefile("rb", buffering=0) as stream:
+        setup = msgspec.json.decode(stream.readline(), type=Setup)
+    app = _load_app(setup)
+    gc.freeze()
+    loop = importlib.import_module("uvloop" if find_spec("uvloop") else "asyncio").new_event_loop()
+    os._exit(loop.run_until_complete(_serve(app, setup, sock, parent_pid)))
