@@ -33,7 +33,7 @@ def test_command_list() -> None:
     assert set(COMMANDS) == {
         *(f"echomq {name}" for name in ("demo", "doctor", "server", "version", "worker", "module path")),
         *(f"echomq queue {name}" for name in ("list", "counts", "pause", "resume", "limit", "drain", "obliterate")),
-        *(f"echomq celery {name}" for name in ("import", "export", "schedules")),
+        *(f"echomq celery {name}" for name in ("check", "import", "export", "schedules")),
         "echomq audit",
         "echomq dashboard",
         "echomq exporter",

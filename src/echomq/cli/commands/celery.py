@@ -1,8 +1,9 @@
 """The `echomq celery` commands. They import Celery only when they run."""
 
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, redirect_stdout
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
@@ -21,9 +22,9 @@ from echomq.worker.runtime.loader import import_target
 if TYPE_CHECKING:
     from echomq.contrib.celery.migration import Migration, Move
 
-__all__ = ["export_jobs", "group", "import_messages", "schedules"]
+__all__ = ["check", "export_jobs", "group", "import_messages", "schedules"]
 
-group = command_group("celery", "Move a Celery application's messages to and from echomq, and list its schedules.")
+group = command_group("celery", "Check a Celery deployment, move its messages, and list its schedules.")
 
 _AppArgument = Annotated[str, typer.Argument(metavar="MODULE:APP", help="The Celery application.")]
 _BrokerOption = Annotated[
@@ -36,6 +37,31 @@ _DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Only count the m
 _ForceOption = Annotated[
     bool, typer.Option("--force", help="Proceed although workers are running. Their tasks may then run twice.")
 ]
+
+
+@command(group, examples=['echomq celery check "celery -A proj worker -Q mail --autoscale 8,2"'])
+def check(
+    command_line: Annotated[
+        str, typer.Argument(metavar="COMMAND", help="The command that starts a worker, in quotes.")
+    ],
+    *,
+    json: JsonOption = False,
+) -> None:
+    """List what would behave differently on echomq, without connecting to a broker.
+
+    It loads the application, which need not have echomq's transport yet, and fails if the worker would not start.
+    """
+    require_extra("celery")
+    from echomq.contrib.celery.settings import check_command  # noqa: PLC0415
+
+    with redirect_stdout(sys.stderr):
+        problems = check_command(command_line)
+    if json:
+        print_table("differences", [problem._asdict() for problem in problems], {}, json=True)
+    else:
+        typer.echo("\n".join(f"{problem.level}: {problem}" for problem in problems))
+    if any(problem.level == "error" for problem in problems):
+        raise CommandError("the worker would not start on echomq", ExitCode.FAILED)
 
 
 @command(
@@ -132,11 +158,9 @@ def _load_celery(target: str) -> Any:
 @contextmanager
 def _open_migration(target: str, broker: str | None, queues: list[str] | None) -> Iterator["Migration"]:
     celery = _load_celery(target)
-    try:
-        from kombu.exceptions import OperationalError  # noqa: PLC0415
-        from redis import RedisError  # noqa: PLC0415
-    except ImportError:
-        raise CommandError('the command requires redis-py; run: pip install "celery[redis]"', ExitCode.FAILED) from None
+    from kombu.exceptions import OperationalError  # noqa: PLC0415
+    from redis import RedisError  # noqa: PLC0415
+
     from echomq.contrib.celery.migration import Migration  # noqa: PLC0415
 
     try:
