@@ -1,10 +1,10 @@
-"""Run Celery's own task and canvas tests on stock Celery and on `echomq worker`, and compare the outcomes.
+"""Run Celery's own task, canvas and inspect tests on stock Celery and on echomq, and compare the outcomes.
 
     python -m tests.celery_suite [--deterministic] [PYTEST_OPTION...]
 
 The tests come from the source distribution of the installed Celery version. Each runs once: those that Celery marks as
-flaky are not repeated. The command fails if a test passes only on stock Celery, unless it is in `IN_PROCESS`. The last
-line of the output has the numbers of tests that passed.
+flaky are not repeated. The command fails if a test passes only on stock Celery, unless that is expected.
+The last line of the output has the numbers of tests that passed.
 """
 
 import argparse
@@ -25,31 +25,10 @@ from tests.support.servers import valkey_server
 
 ROOT: Final = Path(__file__).parents[2]
 BUILD: Final = ROOT / "build" / "celery-suite"
-FILES: Final = ("t/integration/test_tasks.py", "t/integration/test_canvas.py")
+FILES: Final = tuple(f"t/integration/test_{name}.py" for name in ("tasks", "canvas", "inspect"))
 SETTINGS: Final = {"stock": {}, "echomq": {"broker_transport": "echomq.contrib.celery:Transport"}}
-
-# Celery runs its worker in a thread of the test process. These tests depend on that, and fail with `celery worker` too.
-IN_PROCESS: Final = (
-    # They read or change the worker's global variables.
-    "test_tasks::test_revoked_by_headers_simple_canvas",
-    "test_tasks::test_send_task_without_ignore_result_stores_result",
-    "test_tasks::test_send_task_without_ignore_result_uses_task_ignore_result",
-    "test_task_redis_result_backend::test_retry_preserves_ignore_result_false",
-    "test_task_redis_result_backend::test_retry_preserves_ignore_result_true",
-    # They read its log records.
-    "test_trace_log_arguments::test_task_failed",
-    "test_trace_log_arguments::test_task_success",
-    # They connect to its `task_received` signal.
-    "test_signal_bound_method_receivers::test_disconnect_leaves_other_instance_connected",
-    "test_signal_bound_method_receivers::test_each_instance_receives",
-    "test_signal_bound_method_receivers::test_other_instance_receives_after_garbage_collection",
-    "test_stamping_mechanism::test_err_linking_stamped_sig",
-    "test_stamping_mechanism::test_linking_stamped_sig",
-    "test_stamping_mechanism::test_task_received_has_access_to_stamps",
-    "test_task_replacement::test_replaced_task_nesting_chain",
-    "test_task_replacement::test_replaced_task_nesting_level_0",
-    "test_task_replacement::test_replaced_task_nesting_level_1",
-)
+# It undoes a revocation by clearing the worker's memory, whereas echomq has also stored it on the server.
+EXPECTED_FAILURES: Final = {"test_tasks::test_revoked_by_headers_simple_canvas"}
 
 
 def main() -> int:
@@ -64,11 +43,11 @@ def main() -> int:
         for process in [stack.enter_context(start(name, archive, pytest_options)) for name in SETTINGS]:
             process.wait()
     stock, echomq = (read_passed(name) for name in SETTINGS)
-    failed = sorted(test for test in stock - echomq if test not in IN_PROCESS)
+    failed = sorted(stock - echomq - EXPECTED_FAILURES)
     if failed or not stock:
         print((BUILD / ("echomq" if stock else "stock") / "pytest.log").read_text())
-    for test in sorted(stock - echomq):
-        print("FAILED" if test in failed else "needs an in-process worker:", test)
+    for test in failed:
+        print("FAILED", test)
     print(f"The logs are in {BUILD}.")
     print(json.dumps({"stock": len(stock), "echomq": len(echomq)}))
     return 1 if failed or not stock else 0
@@ -97,8 +76,6 @@ def start(name: str, archive: Path, pytest_options: list[str]) -> Iterator["subp
     (directory / "passed.txt").touch()
     plugins = ["-p", "pytest_timeout", "-p", "celery.contrib.pytest", "-p", "tests.celery_suite.plugin"]
     command = [sys.executable, "-m", "pytest", *plugins, "-v", "--tb=short", "--timeout=300", *FILES, *pytest_options]
-    if name == "echomq":  # Some of them would hang.
-        command += [f"--deselect={file}::{test}" for file in FILES for test in IN_PROCESS]
     with valkey_server(tcp=True) as server, (directory / "pytest.log").open("wb") as log:
         environ = os.environ | {
             "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
