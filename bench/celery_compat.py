@@ -1,10 +1,13 @@
-"""Compare one Celery application on `celery worker` and on `echomq worker`.
+"""Compare `celery worker` on echomq with the same command on kombu's Redis transport.
 
-    python bench/celery_compat.py [--json] [--rounds N] [--seconds S]
+    python bench/celery_compat.py [--json] [--rounds N] [--only NAME...]
 
-Each worker drains a backlog of no-op tasks, as in the `sync` scenario of `worker.py`. All run the installed Celery with
-its default settings and no result backend. Stock Celery uses prefork with a process per core. echomq uses as many task
-processes, or 50 threads.
+All run the installed Celery with its default settings and no result backend.
+
+- processes, threads: tasks per second on a backlog of no-op tasks, with a process per core or with 50 threads.
+- launch: the time to the first task, and the memory (PSS), with 4 processes and an application that loads 200 MB.
+- recycle: the worker's CPU time per task with that application and one task per child.
+- steady: the server's CPU time per task in the `steady-200` scenario of `worker.py`.
 """
 
 import argparse
@@ -12,16 +15,37 @@ import json
 import signal
 import statistics
 import sys
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from comparison.measure import Bench
-from comparison.queues import QUEUES, Installation, install, unfinished_jobs
+from comparison.queues import QUEUES, install, unfinished_jobs
 from comparison.scenarios import Scenario, Setup
 
-POOLS = {"processes": ("prefork", ""), "threads": ("threads", "--concurrency 50")}
+TRANSPORTS = {"stock": "", "on_echomq": "echomq.contrib.celery:Transport"}
+
+
+@dataclass(frozen=True)
+class Part:
+    """One comparison. `ratios` maps the name of each result to its metric."""
+
+    method: str
+    ratios: dict[str, str]
+    flags: str = ""
+    jobs: int | None = None
+    megabytes: int = 0
+
+
+PARTS = {
+    "processes": Part("drain", {"processes": "rate"}, jobs=6_000),
+    # Without a prefetch limit, stock Celery never has to wait for the acknowledgements of its threads.
+    "threads": Part("drain", {"threads": "rate"}, "--pool threads --concurrency 50 --prefetch-multiplier 0", 6_000),
+    "launch": Part("launch", {"memory": "worker_mib", "first_task": "first_job_ms"}, "--concurrency 4", 1_000, 200),
+    "recycle": Part("drain", {"recycle": "worker_us"}, "--concurrency 4 --max-tasks-per-child 1", 60, 200),
+    "steady": Part("steady", {"steady_server": "server_us"}),
+}
 
 
 def main() -> None:
@@ -29,42 +53,38 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--json", action="store_true", help="end with the ratios as JSON")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=2, help="the duration of a timed run")
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Stops the servers and workers too.
-    installations = _add_queues()
-    scenario = Scenario("Celery tasks", "drain", tuple(map(Setup, installations)))
-    with Bench(scenario, installations, seconds=options.seconds, jobs=None, timeout=120) as bench:
-        # The workers alternate, so that a change in the machine's speed affects all.
-        rounds = [{setup.queue: bench.measure(setup) for setup in scenario.setups} for _ in range(options.rounds)]
-    rates = {}
-    for name in installations:
-        rates[name], worker_us, server_us = (
-            statistics.median(samples[name][metric] for samples in rounds)
-            for metric in ("rate", "worker_us", "server_us")
-        )
-        print(
-            f"{name:10} {rates[name]:7,.0f} tasks/s, CPU per task: worker {worker_us:.0f} us, server {server_us:.0f} us"
-        )
+    results = {}
+    for part in map(PARTS.get, options.only):
+        rounds = _measure(part, options.rounds)
+        for name, metric in part.ratios.items():
+            ratios = [own[metric] / stock[metric] for stock, own in rounds]
+            results[f"{name}_vs_celery"] = round(statistics.median(ratios), 2)
+            print(f"{name}: {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
+        for name, samples in zip(TRANSPORTS, zip(*rounds, strict=True), strict=True):
+            medians = (f"{key} {statistics.median(sample[key] for sample in samples):,.1f}" for key in samples[0])
+            print(f"  {name:10} {', '.join(medians)}", flush=True)
     if options.json:
-        print(json.dumps({f"{name}_vs_celery": round(rates[name] / rates["celery"], 2) for name in POOLS}))
+        print(json.dumps(results))
 
 
-def _add_queues() -> dict[str, Installation]:
-    """Register a queue for each of `POOLS`, and return how to run those and Celery in this environment."""
-    own = install(QUEUES["echomq"], Path())
-    producer = own.producer[:-1]
-    installations = {"celery": replace(own, producer=(*producer, "celery"))}
-    for name, (pool, flags) in POOLS.items():
+def _measure(part: Part, rounds: int) -> list[list[dict[str, float]]]:
+    """Return the samples of each round, in the order of `TRANSPORTS`."""
+    own, installations = install(QUEUES["echomq"], Path()), {}
+    for name, transport in TRANSPORTS.items():
         QUEUES[name] = replace(
-            QUEUES["echomq"],
-            command=f"echomq worker peers.celery_on_echomq:app {flags}",
-            unfinished=unfinished_jobs("celery"),
-            speed=(3_000, 3_000),
+            QUEUES["celery"],
+            command=f"celery --app peers.celery_on_echomq worker {part.flags}",
+            unfinished=unfinished_jobs("celery") if transport else QUEUES["celery"].unfinished,
         )
-        environ = {**own.environ, "BENCH_POOL": pool}
-        installations[name] = replace(own, producer=(*producer, "celery_on_echomq"), environ=environ)
-    return installations
+        environ = {**own.environ, "BENCH_TRANSPORT": transport, "BENCH_MEGABYTES": str(part.megabytes)}
+        installations[name] = replace(own, producer=(*own.producer[:-1], "celery_on_echomq"), environ=environ)
+    setups = tuple(Setup(name, "steady", workers=4) if part.method == "steady" else Setup(name) for name in TRANSPORTS)
+    with Bench(Scenario("Celery", part.method, setups), installations, seconds=0, jobs=part.jobs, timeout=120) as bench:
+        # The workers alternate, so that a change in the machine's speed affects both.
+        return [[bench.measure(setup) for setup in setups] for _ in range(rounds)]
 
 
 if __name__ == "__main__":

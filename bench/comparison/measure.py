@@ -275,6 +275,17 @@ class Bench(ExitStack):
             found[f"mib_after_{jobs}"] = self._drain(setup, server)["worker_mib"]
         return found
 
+    def _measure_launch(self, setup: Setup, server: _Server) -> Sample:
+        """Measure the time from a worker's launch to its first job, and its proportional memory after some more."""
+        server.client.flushall()
+        times = self._reset_times(self._jobs or MEMORY_JOBS)
+        self._produce(setup, server, "fill", len(times))
+        launched = time.monotonic_ns()
+        with self._worker(setup, server) as worker:
+            self._wait_for_jobs(worker, setup, server, times)
+            memory = sum(process.memory_full_info().pss for process in worker.tree())
+        return {"first_job_ms": (min(times) - launched) / 1e6, "worker_mib": memory / 1024**2}
+
     def _measure_latency(self, setup: Setup, server: _Server) -> Sample:
         server.client.flushall()
         times = self._reset_times(LATENCY_JOBS)
