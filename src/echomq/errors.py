@@ -109,6 +109,16 @@ class EchoMQError(Exception):
     is_outcome_unknown = False
     is_fatal = False
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle without `__init__`, whose parameters differ from `args`. Process pools send errors that way."""
+        return _restore_error, (type(self), self.args), vars(self)
+
+
+def _restore_error(cls: type[EchoMQError], args: tuple[Any, ...]) -> EchoMQError:
+    error = cls.__new__(cls)
+    error.args = args
+    return error
+
 
 # Invalid input
 
