@@ -369,7 +369,6 @@ NEEDS_MEMORY = frozenset(
         "add_log",
         "append_audit",
         "add_markers",
-        "reserve_token",
         "campaign",
         "check_continuity",
         "send_signal",

@@ -20,6 +20,7 @@ redis.call('GET', bucket_key) -- type check
 local wait_ms = throttle.opens_at() - now
 if wait_ms <= max_wait then
   throttle.spend(1)
+  redis.call('DEL', bucket_key) -- Allowed at maxmemory, as is every later write. Limited jobs must drain too.
   throttle.save()
 end
 return wait_ms
