@@ -265,3 +265,15 @@ def test_schedule_recovers_from_a_lost_database_connection(
     with project.run("periodic_tables.py", "lose_connection") as worker:
         worker.wait_for_log("closed database")
         wait_until(lambda: sent(project))
+
+
+@pytest.mark.slow
+def test_embedded_beat_does_not_outlive_its_worker(project: CeleryProject, tmp_path: Path) -> None:
+    entry = {"task": "elsewhere", "schedule": 0.5, "options": {"queue": "ticks"}}
+    with project.worker(
+        "-Q", "celery", "--beat", "-s", str(tmp_path / "schedule"), beat_schedule={"a": entry}
+    ) as worker:
+        wait_until(lambda: project.mq.shared().get_election("celery-beat.shop").leader)
+        wait_until(lambda: project.events("worker"))
+        worker.process.kill()
+        wait_until(lambda: not project.mq.shared().get_election("celery-beat.shop").leader)

@@ -141,3 +141,34 @@ def test_running_tasks_finish_although_the_broker_has_lost_their_jobs(server: Re
             server.execute("RPUSH", f"events:{result.id}:go", "go")
             assert result.get(WAIT_TIMEOUT_S) is True
         assert project.call("shop.add", 2, 3) == 5
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_late_task_runs_again_if_its_result_cannot_be_stored(server: RealServer, pool: str) -> None:
+    server.execute("FLUSHALL")
+    with (
+        valkey_server() as backend,
+        celery_project(backend, broker_url=server.url) as project,
+        project.worker(worker_pool=pool) as worker,
+    ):
+        backend.execute("CONFIG", "SET", "maxmemory", "1")
+        result = project.celery.send_task("shop.late", ("nothing", 0))
+        worker.wait_for_log("Job failed, retrying")
+        backend.execute("CONFIG", "SET", "maxmemory", "0")
+        wait_until(lambda: project.celery.backend.get_state(result.id) == "SUCCESS")
+
+
+def test_full_server_drains_limited_tasks_and_rejected_retries(server: RealServer) -> None:
+    with (
+        valkey_server() as broker,
+        celery_project(server, broker_url=broker.url, events_url=server.url) as project,
+        project.worker("-c1", target="tenants:app"),
+    ):
+        first = project.celery.send_task("shop.misbehave", ("wait",))
+        wait_until(lambda: project.events(first.id))
+        project.celery.send_task("shop.misbehave", ("retry",))
+        limited = [project.celery.send_task("tenants.frequent") for _ in range(5)]
+        broker.execute("CONFIG", "SET", "maxmemory", "1")
+        server.execute("RPUSH", f"events:{first.id}:go", "go")
+        for result in limited:
+            result.get(WAIT_TIMEOUT_S)

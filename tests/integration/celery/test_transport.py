@@ -1,5 +1,6 @@
 """What a Celery producer stores, and how its settings select the server."""
 
+import pickle
 import ssl
 from collections.abc import Iterator
 from typing import Any
@@ -9,11 +10,12 @@ from celery import Celery
 from kombu import Exchange, Queue
 from kombu.exceptions import OperationalError
 
-from echomq import EchoMQ, JobRecord, JobState
+from echomq import EchoMQ, JobRecord, JobState, Task
 from echomq.contrib.celery import Transport, internals
 from echomq.contrib.celery.broker import BrokerOptions, build_url
 from echomq.contrib.celery.jobs import read_arguments
 from echomq.contrib.celery.transport import _find_celery
+from echomq.errors import InvalidOptionError, JobTimeoutError, OutcomeUnknownError
 from echomq.protocol import Claimed
 from tests.support.celery import CeleryProject, celery_project
 from tests.support.servers import RealServer
@@ -127,6 +129,27 @@ if pid:
 """
     run_python("-W", "ignore", "-c", script)
     assert len({job["celery_id"] for job in claim_all(project.mq)}) == 41
+
+
+def test_kombu_does_not_repeat_a_send_that_may_have_arrived(
+    project: CeleryProject, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    enqueue = Task.enqueue
+
+    def lose_reply(task: Any, **arguments: Any) -> None:
+        enqueue(task, **arguments)
+        raise OutcomeUnknownError.__new__(OutcomeUnknownError)
+
+    monkeypatch.setattr(Task, "enqueue", lose_reply)
+    with pytest.raises(OperationalError):
+        project.celery.send_task("shop.add")
+    assert len(claim_all(project.mq)) == 1
+
+
+@pytest.mark.parametrize("error", [InvalidOptionError("lease", -1, "positive"), JobTimeoutError("late")], ids=repr)
+def test_errors_survive_the_pickling_of_a_pool(error: Exception) -> None:
+    copy = pickle.loads(pickle.dumps(error))
+    assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
 
 
 def test_unreachable_server_raises_the_error_of_kombu() -> None:

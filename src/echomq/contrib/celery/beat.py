@@ -249,9 +249,16 @@ class BackgroundBeat:
 
 def join_celery_beat(app: EchoMQ) -> None:
     """If `celery beat` is the caller, make it a candidate. It outranks workers, as its flags may select a scheduler."""
-    if (service := internals.claim_beat_service()) is not None:
-        beat = Beat(app, service, rank=_BEAT_RANK)
-        internals.replace_beat_loop(service, beat.step, beat.resign)
+    if (service := internals.claim_beat_service()) is None:
+        return
+    beat, worker_pid = Beat(app, service, rank=_BEAT_RANK), internals.parent_worker_pid()
+
+    def step(send_due: Callable[[], float] | None = None) -> float:
+        if worker_pid not in (None, os.getppid()):  # The orphan of `worker --beat` would lead with an old schedule.
+            raise SystemExit
+        return beat.step(send_due)
+
+    internals.replace_beat_loop(service, step, beat.resign)
 
 
 def read_status(celery: Celery, app: EchoMQ) -> tuple[str | None, dict[str, BeatEntry]]:

@@ -13,11 +13,22 @@ from functools import partial
 from typing import Any, Final
 
 from celery import signals, states
-from celery.exceptions import Ignore, InvalidTaskError, NotRegistered, Reject, Retry, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import (
+    BackendError,
+    Ignore,
+    InvalidTaskError,
+    NotRegistered,
+    Reject,
+    Retry,
+    TimeLimitExceeded,
+    WorkerLostError,
+)
 from celery.result import GroupResult
 from kombu import Message, serialization
-from kombu.exceptions import ContentDisallowed, DecodeError
+from kombu.exceptions import ContentDisallowed, DecodeError, OperationalError
+from redis import RedisError
 
+from echomq import EchoMQError
 from echomq.contrib.celery import internals
 from echomq.contrib.celery.internals import Request
 from echomq.contrib.celery.ipc import Failure, Outcome, Reply, Report, Run
@@ -27,6 +38,7 @@ __all__ = ["Dispatcher"]
 
 _LOG: Final = logging.getLogger("echomq.celery")
 _UNREADABLE: Final = (ContentDisallowed, DecodeError, InvalidTaskError)
+_UNAVAILABLE: Final = (OperationalError, BackendError, RedisError, EchoMQError)
 _CAUSE: Final = re.compile(r"^([\w.]+)(?:: (.*))?\n\n(?:The above exception was|During handling of)", re.MULTILINE)
 _POLL_INTERVAL_S: Final = 0.2
 _MAX_MESSAGE_LENGTH: Final = 10_000
@@ -201,8 +213,16 @@ def _to_reply(delivery: _Delivery, request: Request, state: str, info: Any) -> R
         delay_s = error.when.timestamp() - time.time() if isinstance(error.when, datetime) else error.when
         cause = _describe(error.exc) if isinstance(error.exc, BaseException) else None
         return reply(Outcome.RETRIED, cause, max(float(delay_s or 0), 0), must_not_repeat=not task.acks_late)
-    redelivery = Outcome.TIMED_OUT if isinstance(error, TimeLimitExceeded) else Outcome.CRASHED
-    return reply(redelivery if delivery.is_requeued else Outcome.FAILED, _describe(error, info))
+    return reply(_classify_failure(delivery, request, info), _describe(error, info))
+
+
+def _classify_failure(delivery: _Delivery, request: Request, info: Any) -> Outcome:
+    error = internals.unwrap_exception(info)
+    if delivery.is_requeued:
+        return Outcome.UNACKNOWLEDGED if isinstance(error, TimeLimitExceeded) else Outcome.CRASHED
+    # If an outage keeps Celery from storing a result or sending a retry, it would fail to acknowledge the message too.
+    cause = error.reason if isinstance(error, Reject) else error if info.internal else None
+    return Outcome.UNACKNOWLEDGED if request.task.acks_late and isinstance(cause, _UNAVAILABLE) else Outcome.FAILED
 
 
 def _describe(error: Any, info: Any = None) -> Failure:

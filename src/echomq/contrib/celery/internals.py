@@ -13,6 +13,7 @@ from functools import cache, partial
 from typing import Any
 
 import click
+from billiard import current_process
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery import Celery, Task, _state, signals, states
 from celery.app.defaults import DEFAULTS as SETTING_DEFAULTS
@@ -55,6 +56,7 @@ __all__ = [
     "load_scheduler_class",
     "observe",
     "observe_flush",
+    "parent_worker_pid",
     "parse_rate",
     "parse_worker_command",
     "pool_size",
@@ -198,10 +200,15 @@ def watch_request(request: Request, on_end: Callable[[str, Any], None]) -> None:
         failed, value, _runtime = result if isinstance(result, tuple) else (True, result, 0)
         on_end(*((states.FAILURE, value) if failed else (states.SUCCESS, None)))
 
+    def on_failure(exc_info: ExceptionInfo, *_: Any, return_ok: bool = False, **__: Any) -> None:
+        exc_info.internal |= not return_ok  # The tracer has raised it, not the task.
+        on_end(states.FAILURE, exc_info)
+
     def on_exit(error: BaseException | None) -> None:
         # If the tracer itself raises, the threads and gevent pools call no callback.
         if error is not None and "on_failure" in vars(request):
-            request.on_failure(_exception_info(WorkerLostError(repr(error))))
+            is_fatal = isinstance(error, MemoryError) or not isinstance(error, Exception)
+            request.on_failure(_exception_info(WorkerLostError(repr(error)) if is_fatal else error))
 
     def submit(*args: Any, execute: Any = request.execute_using_pool, **kwargs: Any) -> Any:
         setattr(request, _SUBMITTED_ATTRIBUTE, True)
@@ -215,7 +222,7 @@ def watch_request(request: Request, on_end: Callable[[str, Any], None]) -> None:
     request.execute_using_pool = submit
     _track_retry(request)
     observe(request, "on_success", after=on_result)
-    observe(request, "on_failure", after=lambda exc_info, *_, **__: on_end(states.FAILURE, exc_info))
+    observe(request, "on_failure", after=on_failure)
     observe(request, "on_timeout", after=on_timeout)
     observe(request, "_announce_revoked", after=lambda *_, **__: on_end(states.REVOKED, None))
     observe(request, "_announce_cancelled", after=lambda *_, **__: on_end(states.RETRY, None))
@@ -358,7 +365,7 @@ def current_request() -> Any:
     return task and task.request
 
 
-def _exception_info(error: Exception) -> ExceptionInfo:
+def _exception_info(error: Any) -> ExceptionInfo:
     try:
         raise error  # noqa: TRY301 - `ExceptionInfo` needs a traceback
     except Exception:
@@ -447,6 +454,11 @@ def claim_beat_service() -> Service | None:
                     value.has_echomq_loop = True
                     return value
     return None
+
+
+def parent_worker_pid() -> int | None:
+    """Return the process id of the worker that has forked this process, if one has."""
+    return getattr(current_process(), "_parent_pid", None)
 
 
 def load_scheduler_class(scheduler: object) -> Any:

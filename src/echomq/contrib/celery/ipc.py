@@ -92,8 +92,8 @@ class Outcome(StrEnum):
     EXPIRED = auto()
     CRASHED = auto()
     """Its process has died, and its settings ask for a redelivery."""
-    TIMED_OUT = auto()
-    """It was killed at its hard limit, and its settings ask for a redelivery."""
+    UNACKNOWLEDGED = auto()
+    """It has failed without being acknowledged, at its hard limit or because its outcome could not be stored."""
     INTERRUPTED = auto()
     """A shutdown has cut it off, or it has asked for a redelivery itself."""
     NOT_STARTED = auto()

@@ -277,7 +277,8 @@ class _Runner(Middleware):
         shared, markers = self._app.ashared(), [str(job_id)]
         if not await shared.get_markers(REPORTED, markers):
             await self._channel.request(report)
-            await shared.add_markers(REPORTED, markers)
+            with suppress(EchoMQError):
+                await shared.add_markers(REPORTED, markers)
 
     async def _record_dead_letter(self, ctx: Context) -> None:
         """Record that the job has ended, in its payload because a dead job cannot save a checkpoint."""
@@ -303,9 +304,7 @@ def _conclude(ctx: Context, reply: Reply) -> None:
             raise _as_reported(Fail("expired"))
         case Outcome.CRASHED:
             raise TaskProcessExitedError(str(error))
-        case Outcome.TIMED_OUT:
-            raise Retry(0) from error
-        case Outcome.NOT_STARTED if error is not None:
+        case Outcome.UNACKNOWLEDGED | Outcome.NOT_STARTED if error is not None:
             raise Retry from error
         case Outcome.NOT_STARTED | Outcome.INTERRUPTED:
             ctx.snooze(0)

@@ -19,6 +19,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from celery import Celery, signals
 from kombu import Connection, compression, serialization
+from kombu.exceptions import OperationalError
 from kombu.transport import memory, redis, virtual
 from redis import RedisCluster, UnixDomainSocketConnection
 from redis.cluster import ClusterNode
@@ -91,7 +92,10 @@ class Channel(redis.Channel):  # type: ignore[misc]
         message["parameters"] = _parameter_names(message["headers"]["task"])
         for queue in self._route(exchange, routing_key) if exchange else [routing_key]:
             task, arguments = prepare_job(self.connection.app, queue, message, self.connection.options)
-            (task.options(on_commit="default") if _IS_DEFERRING.get() else task).enqueue(**arguments)
+            try:
+                (task.options(on_commit="default") if _IS_DEFERRING.get() else task).enqueue(**arguments)
+            except OutcomeUnknownError as error:  # It has been retried. A retry by kombu would be a second job.
+                raise OperationalError(str(error)) from error
 
     def _choose_lane(self, message: RawMessage) -> None:
         """Set the header that names the lane, if the caller has not. Celery copies it to retries."""

@@ -47,7 +47,7 @@ def request_for(task: Task[..., Any], *args: object, **overrides: Any) -> RunReq
     return msgspec.structs.replace(request, **overrides)
 
 
-async def start_at_once(_interrupt: Callable[[], None]) -> None:
+async def start_at_once(_process: object) -> None:
     """An `on_started` that does nothing."""
 
 
