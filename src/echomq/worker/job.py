@@ -43,6 +43,7 @@ __all__ = [
     "ActiveJob",
     "ActiveJobSet",
     "EarlierAttempts",
+    "JobProcess",
     "QueueResources",
     "current_job",
 ]

@@ -173,6 +173,12 @@ def test_cli_lists_the_entries(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) ->
     assert (row["name"], row["runs"], datetime.fromisoformat(row["last_run_at"])) == ("minutely", 1, fleet.now)
 
 
+def test_scheduler_with_its_own_loop_is_listed(fleet: Fleet) -> None:
+    service = Service(fleet.project.celery, scheduler_cls=Scheduler)
+    beat.Beat(fleet.project.mq, service, rank=1).step(service.scheduler.tick)
+    assert list(beat.read_status(fleet.project.celery, fleet.project.mq)[1]) == ["minutely"]
+
+
 async def test_dashboard_lists_the_entries(fleet: Fleet) -> None:
     fleet.advance(MINUTE, leader := fleet.start())
     async with asgi_client(Dashboard(fleet.project.mq, auth="none")) as client:

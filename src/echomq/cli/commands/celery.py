@@ -39,7 +39,13 @@ _ForceOption = Annotated[
 ]
 
 
-@command(group, examples=['echomq celery check "celery -A proj worker -Q mail --autoscale 8,2"'])
+@command(
+    group,
+    examples=[
+        'echomq celery check "celery -A proj worker -Q mail --autoscale 8,2"',
+        'echomq celery check "celery -A proj worker" --json',
+    ],
+)
 def check(
     command_line: Annotated[
         str, typer.Argument(metavar="COMMAND", help="The command that starts a worker, in quotes.")

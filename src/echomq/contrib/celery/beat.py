@@ -83,7 +83,7 @@ class Beat:
                 self._step_down()
                 self._status = {}  # It would be out of date by the next term.
             elif send_due is not None:
-                return min(send_due() or 0, _RENEW_S)
+                return self._run_own_loop(send_due)
             else:
                 if election.is_new or self._scheduler is None:
                     self._take_over(self._shared.get_election(self._election).state)
@@ -103,6 +103,16 @@ class Beat:
         self._step_down()
         with suppress(EchoMQError):
             self._shared.campaign(self._election, self._candidate, ttl=0)
+
+    def _run_own_loop(self, send_due: Callable[[], float]) -> float:
+        """Let a scheduler decide by itself. Once nothing is due, store its entries for the dashboard."""
+        if (wait := send_due() or 0) > 0:
+            entries = islice(self._service.scheduler.schedule.items(), _MAX_LISTED_ENTRIES)
+            if (state := msgspec.json.encode({name: _describe(entry) for name, entry in entries})) != self._saved:
+                self._shared.campaign(self._election, self._candidate, ttl=_TERM_S, rank=self._rank, state=state)
+                self._list_election()
+                self._saved = state
+        return min(wait, _RENEW_S)
 
     def _take_over(self, state: bytes) -> None:
         self._step_down()
@@ -279,4 +289,10 @@ def _election_name(celery: Celery) -> str:
 
 
 def _describe(entry: ScheduleEntry) -> BeatEntry:
-    return BeatEntry(entry.task, str(entry.schedule), entry.last_run_at, entry.total_run_count)
+    text = str(entry.schedule)
+    return BeatEntry(
+        entry.task,
+        type(entry.schedule).__name__ if " object at 0x" in text else text,
+        entry.last_run_at,
+        entry.total_run_count,
+    )

@@ -27,6 +27,7 @@ _Level = Literal["error", "warning", "note"]
 _Flags = Mapping[str, Any]
 _PREFETCH_FLAGS: Final = {"worker_prefetch_multiplier": "prefetch_multiplier", "worker_eta_task_limit": ""}
 _SUBCLASS: Final = re.compile(r"^class (\w+)\([^)]*DatabaseScheduler", re.MULTILINE)
+_MIN_SEND_TIMEOUT_S: Final = 5
 _MAX_LISTED_NAMES: Final = 10
 
 
@@ -129,6 +130,12 @@ def _find_scheduler_classes() -> list[str]:
     return found
 
 
+def _short_send_timeout(_celery: Celery, _flags: _Flags) -> list[str]:
+    conf = getattr(sys.modules.get("airflow.configuration"), "conf", None)
+    is_short = conf is not None and conf.getfloat("celery", "operation_timeout", fallback=1) < _MIN_SEND_TIMEOUT_S
+    return ["operation_timeout"] if is_short else []
+
+
 def _sent_by_workers(celery: Celery, flags: _Flags) -> list[str]:
     cls = None if flags.get("beat") else worker_scheduler(celery, flags.get("scheduler"))
     return [cls.__name__] if cls and not internals.has_own_loop(cls) else []
@@ -176,7 +183,7 @@ DIFFERENCES: Final = (
     Difference(
         "django-celery-beat without `beat_scheduler`",
         "warning",
-        "Workers ignore its tables. Set `beat_scheduler` to the class that you pass to `celery beat`.",
+        "Workers ignore its tables. Set `beat_scheduler` to the class that you pass to `celery beat`, and check again.",
         _unread_tables,
     ),
     Difference(
@@ -192,9 +199,15 @@ DIFFERENCES: Final = (
         lambda celery, flags: internals.receivers(signals.beat_init) if _sent_by_workers(celery, flags) else (),
     ),
     Difference(
+        "Airflow with a short `operation_timeout`",
+        "warning",
+        "A process's first send imports echomq, which can take a second. Set `[celery] operation_timeout` to 10.",
+        _short_send_timeout,
+    ),
+    Difference(
         "Periodic tasks",
         "note",
-        "A worker sends them while no `celery beat` runs. To prevent that, set the transport option `beat` to False.",
+        "Workers send periodic tasks while no `celery beat` runs, unless the transport option `beat` is False.",
         _sent_by_workers,
     ),
     Difference(
@@ -224,7 +237,7 @@ DIFFERENCES: Final = (
     Difference(
         "The length of a queue",
         "note",
-        "`LLEN` stays 0. Autoscalers, exporters and Flower's broker page need another source, which the guide gives.",
+        "`LLEN` stays 0, also in Flower. Point autoscalers and alerts at `echomq exporter` instead.",
         lambda celery, flags: (f"queue {name}" for name in flags.get("queues") or celery.amqp.queues),
     ),
 )
