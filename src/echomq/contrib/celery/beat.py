@@ -289,7 +289,7 @@ def _election_name(celery: Celery) -> str:
 
 
 def _describe(entry: ScheduleEntry) -> BeatEntry:
-    text = str(entry.schedule)
+    text = " ".join(str(entry.schedule).split())
     return BeatEntry(
         entry.task,
         type(entry.schedule).__name__ if " object at 0x" in text else text,
