@@ -134,7 +134,7 @@ class CeleryProject:
 @contextmanager
 def celery_project(server: RealServer, **settings: Any) -> Iterator[CeleryProject]:
     """Use a server as the broker and as the result backend."""
-    server.is_exclusive = True  # The backend's client fails if a script is flushed again right after it was loaded.
+    server.is_exclusive = True  # redis-py fails if a script is flushed again right after it was loaded.
     defaults = {
         "broker_transport": "echomq.contrib.celery:Transport",
         "broker_url": server.url,

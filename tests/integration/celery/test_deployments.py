@@ -15,7 +15,9 @@ from tests.support.topologies import cluster_deployment, sentinel_deployment
 pytestmark = pytest.mark.slow
 
 
-def assert_runs_a_task(results: RealServer, **settings: Any) -> None:
+def assert_runs_a_task(results: RealServer, *brokers: RealServer, **settings: Any) -> None:
+    for broker in brokers:
+        broker.is_exclusive = True  # See `celery_project`.
     with (
         celery_project(results, events_url=results.url, worker_pool="threads", **settings) as project,
         project.worker() as worker,
@@ -28,13 +30,17 @@ def assert_runs_a_task(results: RealServer, **settings: Any) -> None:
 def test_sentinel(server: RealServer) -> None:
     with sentinel_deployment(replicas=0) as deployment:
         url = ";".join(f"sentinel://127.0.0.1:{node.port}" for node in deployment.sentinels)
-        assert_runs_a_task(server, broker_url=url, broker_transport_options={"master_name": deployment.service})
+        assert_runs_a_task(
+            server, *deployment.servers, broker_url=url, broker_transport_options={"master_name": deployment.service}
+        )
 
 
 def test_cluster(server: RealServer) -> None:
     with cluster_deployment(primaries=3, replicas=0) as deployment:
         assert_runs_a_task(
-            server, broker_url=";".join(f"cluster://127.0.0.1:{node.port}" for node in deployment.servers)
+            server,
+            *deployment.servers,
+            broker_url=";".join(f"cluster://127.0.0.1:{node.port}" for node in deployment.servers),
         )
 
 

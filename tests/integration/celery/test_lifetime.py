@@ -65,7 +65,7 @@ def test_error_that_escapes_the_tracer_frees_its_slot(project: CeleryProject, po
 
 def test_lost_connections_neither_lose_nor_repeat_a_task(server: RealServer) -> None:
     with (
-        valkey_server() as broker,
+        valkey_server(exclusive=True) as broker,
         celery_project(server, broker_url=broker.url, events_url=server.url) as project,
     ):
         results = [project.celery.send_task("shop.misbehave", ("nothing", 0)) for _ in range(600)]
@@ -129,7 +129,7 @@ def test_at_least_once_and_a_retried_member_of_a_chord_with_a_counter(server: Re
 
 def test_running_tasks_finish_although_the_broker_has_lost_their_jobs(server: RealServer) -> None:
     with (
-        valkey_server() as broker,
+        valkey_server(exclusive=True) as broker,
         celery_project(server, broker_url=broker.url, events_url=server.url) as project,
         project.worker(broker_transport_options=SHORT_LEASE) as worker,
     ):
@@ -160,7 +160,7 @@ def test_late_task_runs_again_if_its_result_cannot_be_stored(server: RealServer,
 
 def test_full_server_drains_limited_tasks_and_rejected_retries(server: RealServer) -> None:
     with (
-        valkey_server() as broker,
+        valkey_server(exclusive=True) as broker,
         celery_project(server, broker_url=broker.url, events_url=server.url) as project,
         project.worker("-c1", target="tenants:app"),
     ):
