@@ -15,7 +15,9 @@ _outcomes: Final[dict[str, list[bool]]] = {}
 
 
 def pytest_configure() -> None:
-    worker.start_worker = partial(worker.start_worker, ping_task_timeout=WAIT_TIMEOUT_S)
+    worker.start_worker = partial(
+        worker.start_worker, ping_task_timeout=WAIT_TIMEOUT_S, shutdown_timeout=WAIT_TIMEOUT_S
+    )
     # After each test, Celery asks whether the worker is idle, and would wait a second for more replies than the one.
     Inspect.__init__ = partialmethod(Inspect.__init__, limit=1, timeout=WAIT_TIMEOUT_S)
 
