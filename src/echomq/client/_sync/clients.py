@@ -63,7 +63,7 @@ __all__ = ["SyncClients"]
 T = TypeVar("T")
 
 _MAX_HOPS: Final = 4  # Enough to follow two moves and to complete both.
-_OUTBOX_POLL_INTERVAL_MS = 1_000
+_OUTBOX_POLL_INTERVAL_MS = 200
 
 _log: Final = logging.getLogger("echomq.outbox")
 
