@@ -9,12 +9,12 @@ from __future__ import annotations
 import inspect
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from copy import copy
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast, get_args, get_type_hints
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast
 
 from echomq import tasks as task_types  # Its `HistoryOptions` is imported on first access.
 from echomq._utils.blocking import blocking
@@ -582,6 +582,7 @@ class EchoMQ:
 
         Lifespans are entered in registration order before a worker fetches jobs, and exited in reverse order after its
         last job. Tasks look up the yielded value by type, with `ctx.get(Pool)` or `pool: Pool = Depends(Pool)`.
+        Task processes do not enter them, so a sync task must then set its `executor` in order to have a timeout.
 
         Example:
             ```py
@@ -605,8 +606,7 @@ class EchoMQ:
         is_generator = inspect.isasyncgenfunction(function)
         lifespan = asynccontextmanager(cast("Any", function)) if is_generator else cast("Lifespan", function)
         self._lifespans = Declaration.of(function).add_to(self._lifespans, lifespan)
-        with suppress(Exception):  # Without a usable annotation, only a worker finds out what it yields.
-            self._registry.lifespan_types.update(get_args(get_type_hints(function)["return"])[0].__mro__)
+        self._registry.lifespan_names.add(getattr(function, "__name__", type(function).__name__))
         return function
 
     def register_type(

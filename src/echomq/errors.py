@@ -676,7 +676,8 @@ class DecodeError(EchoMQError):
 class SignatureMismatchError(DecodeError):
     """A job has an argument, enum member or type that this process does not know, or lacks a required argument.
 
-    This is expected during a rolling deployment, so a worker defers the job instead of dead-lettering it.
+    A timeout that the task cannot have counts too. This is expected during a rolling deployment, so a worker defers the
+    job instead of dead-lettering it.
     """
 
 

@@ -379,10 +379,7 @@ class Context:
         if resource is None:
             available = ", ".join(cls.__name__ for cls in resources) or "none"
             expected = f"a type yielded by a lifespan in this process (available: {available})"
-            hint = 'A sync task with a timeout needs `executor="thread"` to use lifespan resources.'
-            raise InvalidOptionError(
-                "resource_type", resource_type.__name__, expected, hint=hint if self.timeout else ""
-            )
+            raise InvalidOptionError("resource_type", resource_type.__name__, expected)
         return cast("T", resource)
 
     @blocking

@@ -16,7 +16,6 @@ from echomq.errors import DecodeError, InvalidOptionError, InvalidTaskError, Unk
 from echomq.protocol.keys import LaneName, check_queue, lane_name
 from echomq.protocol.validation import check_priority
 from echomq.tasks.batch import BATCH_OPTIONS, BatchPolicy
-from echomq.tasks.context import Dependency
 from echomq.tasks.job_tags import check_tag_templates
 from echomq.tasks.limits import Limit
 from echomq.tasks.naming import check_aliases, check_task_name, default_task_name
@@ -38,7 +37,6 @@ from echomq.tasks.unique import Unique, check_unique
 
 __all__ = [
     "DEFAULT_RESULT_TTL_MS",
-    "THREAD_HINT",
     "ExecutorName",
     "HistoryMode",
     "TaskDefaults",
@@ -55,10 +53,6 @@ __all__ = [
     "timeouts_ms",
 ]
 
-THREAD_HINT: Final = (
-    'Use `async def`, or set `executor="thread"` on the task to accept that a stuck job runs until its worker process'
-    " has been replaced."
-)
 DEFAULT_RESULT_TTL_MS: Final = 600_000
 
 _log: Final = logging.getLogger("echomq.tasks")
@@ -336,7 +330,7 @@ class TaskDefinition:
     tags: tuple[str, ...] = ()
     limit: Limit | None = None
     is_reference: bool = False
-    lifespan_types: set[Any] = field(default_factory=set, compare=False)
+    lifespan_names: set[str] = field(default_factory=set, compare=False)
     """Shared with the registry, because a lifespan may be registered after the task."""
     by_queue: dict[str, "TaskDefinition"] = field(default_factory=dict, compare=False)
 
@@ -359,18 +353,23 @@ class TaskDefinition:
             hint = "Schedule or chain another task that enqueues this one, or use `Limit(concurrency=1)`."
             raise InvalidOptionError(f"the limit of {self.name}", limit, expected, hint=hint)
 
-    def check_job_timeout(self, timeout_ms: int) -> None:
-        """Raise `InvalidOptionError` if a job's timeout needs a subprocess, and the task is known not to run in one."""
-        if self.needs_process_for_timeout and (self.batch is not None or self._has_lifespan_dependency()):
-            obstacle = "use lifespan resources" if self.batch is None else "run batches"
-            expected = f"omitted for {self.name}, because it takes a subprocess, which cannot {obstacle}"
-            raise InvalidOptionError("timeout", timeout_ms / 1000, expected, hint=THREAD_HINT)
+    def find_timeout_problem(self) -> str | None:
+        """Return why the task's jobs cannot have a timeout, and what to do about it, or None if they can.
 
-    def _has_lifespan_dependency(self) -> bool:
-        if not self.lifespan_types or not self.schema.is_resolvable:
-            return False
-        dependencies = (parameter.dependency for parameter in self.schema.signature.injected)
-        return any(isinstance(each, Dependency) and each.provider in self.lifespan_types for each in dependencies)
+        This only depends on declarations, so producers, workers and tests agree. Any lifespan counts, because nothing
+        shows whether a task uses it through `ctx.get` or a global variable.
+        """
+        if not self.needs_process_for_timeout or (self.batch is None and not self.lifespan_names):
+            return None
+        if self.batch is None:
+            obstacle = f"lacks what the lifespans set up ({', '.join(sorted(self.lifespan_names))})"
+            alternative = '`executor="process"` if the task needs none of that'
+        else:
+            obstacle, alternative = "cannot run batches", "`async def`"
+        return (
+            f"A timeout would move this sync task to a subprocess, which {obstacle}. Use {alternative}, or"
+            ' `executor="thread"` to accept that a stuck job runs until its worker process has been replaced.'
+        )
 
     def accepts_by_name(self, queue: str, shards: int) -> bool:
         """Return whether `limit` and `unique` hold for a job on this queue whose producer did not know them."""

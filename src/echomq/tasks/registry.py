@@ -64,7 +64,7 @@ class TaskRegistry:
     Attributes:
         defaults: The options of tasks that do not set their own.
         dependency_overrides: The replacements for providers, which workers read when they start.
-        lifespan_types: The classes that the lifespans are annotated to yield, and their bases.
+        lifespan_names: The names of the application's lifespans.
         on_replace: Called with the declaration of a task that was redefined, that task and its replacement.
         types: The classes that were registered with `EchoMQ.register_type`.
     """
@@ -78,7 +78,7 @@ class TaskRegistry:
         "_tasks",
         "defaults",
         "dependency_overrides",
-        "lifespan_types",
+        "lifespan_names",
         "on_replace",
         "types",
     )
@@ -86,7 +86,7 @@ class TaskRegistry:
     def __init__(self, defaults: TaskDefaults | None = None) -> None:
         self.defaults = check_defaults({} if defaults is None else defaults)
         self.dependency_overrides: DependencyOverrides = {}
-        self.lifespan_types: set[type] = set()
+        self.lifespan_names: set[str] = set()
         self.types = TypeRegistry()
         self.on_replace: Callable[[Declaration, Task[..., Any], Task[..., Any]], None] = lambda *_: None
         self._tasks: dict[Task[..., Any], Declaration] = {}

@@ -464,7 +464,6 @@ class Worker:
                 app.registry,
                 lifespan_resources,
                 kills_on_timeout=is_supervised,
-                has_lifespans=bool(lifespans),
                 late_middleware=late_middleware if self._use_subprocesses else (),
             ),
             options=options,

@@ -81,19 +81,12 @@ async def test_idle_process_exits(server: RealServer, tasks: ModuleType) -> None
             await wait_for_exit(await job.aresult(timeout=WAIT_TIMEOUT_S))
 
 
-@pytest.mark.usefixtures("tasks")
-@pytest.mark.parametrize(("setup", "level"), [("", "INFO"), ("lifespan", "WARN")])
-async def test_start_lists_the_tasks_that_a_timeout_moves(server: RealServer, setup: str, level: str) -> None:
-    async with start_worker(server.url, app=APP, SETUP=setup) as worker:
-        line = await worker.wait_for_log("because of a timeout")
-    assert level in line.upper()
-    assert "obey" in line
-    assert "hold" not in line
-
-
-async def test_late_middleware_prevents_the_start(server: RealServer, tasks: ModuleType) -> None:
+@pytest.mark.parametrize(("setup", "culprit"), [("lifespan", "set_up"), ("late middleware", "Hooks")])
+async def test_what_a_subprocess_would_lack_prevents_the_start(
+    server: RealServer, tasks: ModuleType, setup: str, culprit: str
+) -> None:
     job = await tasks.get_pid.aenqueue()
-    async with start_worker(server.url, "--burst", app=APP, SETUP="late middleware") as worker:
+    async with start_worker(server.url, "--burst", app=APP, SETUP=setup) as worker:
         assert await worker.exit_code() != 0
-    assert any("Hooks" in line for line in worker.log)
+    assert any(culprit in line for line in worker.log)
     assert (await job.astatus()).state is JobState.PENDING

@@ -5,7 +5,7 @@ import subprocess
 import time
 from collections.abc import AsyncIterator, Iterator
 
-from echomq import Context, Depends, EchoMQ
+from echomq import Context, Depends, EchoMQ, Middleware
 from echomq.worker import worker
 from tests.faults.task_processes.preloaded import Hooks, emit, wait_for_file
 
@@ -13,13 +13,19 @@ app = EchoMQ(task_defaults={"timeout": 3600, "max_attempts": 1})
 
 if os.environ.get("SETUP") == "short idle":
     worker._MAX_PROCESS_IDLE_S = 0.01  # type: ignore[misc]
-elif os.environ.get("SETUP") in ("lifespan", "late middleware"):
+elif os.environ.get("SETUP") == "lifespan":
 
     @app.lifespan
     async def set_up() -> AsyncIterator[None]:
-        if os.environ["SETUP"] == "late middleware":
-            app.add_middleware(Hooks())
         yield
+
+elif os.environ.get("SETUP") == "late middleware":
+
+    class AddHooks(Middleware):
+        def on_process_start(self) -> None:
+            app.add_middleware(Hooks())
+
+    app.add_middleware(AddHooks())
 
 
 @app.task

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from echomq import Context, EchoMQ, Fail, InvalidArgumentsError, JobState, RateLimited, Retry
-from echomq.errors import InvalidOptionError, InvalidTaskError, UnknownOptionError
+from echomq.errors import InvalidOptionError, InvalidTaskError, SignatureMismatchError, UnknownOptionError
 from echomq.tasks import BatchItem
 from echomq.testing import AttemptOutcome, MemoryApp, memory_app
 from echomq.workflows import group
@@ -211,11 +211,12 @@ def test_sync_batch_with_a_timeout_is_rejected_as_in_a_worker(test: MemoryApp) -
         test.drain()
 
 
-def test_job_timeout_of_a_sync_batch_is_refused_but_runs_if_it_arrives(test: MemoryApp) -> None:
+def test_job_timeout_of_a_sync_batch_is_refused_by_producer_and_worker(test: MemoryApp) -> None:
     task = test.app.batch_task(name="batch")(valid)
     with pytest.raises(InvalidOptionError):
         task.options(hard_timeout=60)
-    with mock.patch.object(type(task.definition), "check_job_timeout"):  # As in a producer that lacks the task.
+    with mock.patch.object(type(task.definition), "find_timeout_problem", return_value=None):  # As in another release.
         job = task.options(timeout=60).enqueue(1)
-    test.drain()
-    assert job.result(timeout=0) is None
+    with pytest.raises(SignatureMismatchError):
+        test.drain()
+    assert job.status().unknown_task_count == 1

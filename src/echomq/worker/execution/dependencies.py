@@ -62,11 +62,6 @@ class Injector:
         """Whether the task needs more than `static_values`."""
         return bool(self._providers)
 
-    @property
-    def has_resources(self) -> bool:
-        """Whether the task depends on a lifespan resource."""
-        return bool(self._resources)
-
     def static_values(self, context: Context) -> Mapping[str, object]:
         """Return the context and the lifespan resources, by parameter name."""
         if self._context_parameter is None:

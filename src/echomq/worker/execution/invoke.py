@@ -7,7 +7,6 @@ part of execution that differs between `Worker(...)` and `Worker.raw(...)`.
 import asyncio
 import copy
 import inspect
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack
 from contextvars import copy_context
@@ -16,9 +15,9 @@ from typing import Any, Protocol, Self, TypeVar
 
 from echomq._utils.aio import run_in_thread
 from echomq._utils.introspection import is_async_callable, wraps_async_callable
-from echomq.errors import InvalidResultError, InvalidTaskError
+from echomq.errors import InvalidResultError, InvalidTaskError, SignatureMismatchError
 from echomq.tasks.context import Context, Dependency, encode_progress
-from echomq.tasks.definition import THREAD_HINT, TaskDefinition, TaskKind
+from echomq.tasks.definition import TaskDefinition, TaskKind
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.serialization.codecs import describe_codec_error, encode
@@ -82,9 +81,9 @@ class Resolver(Protocol):
 class TaskResolver:
     """Resolves payloads to registered tasks.
 
-    With `kills_on_timeout`, a sync job that has a timeout and no executor resolves to a process invoker. A task that
-    declares a timeout but cannot run in a process is rejected either way, so that tests fail as `echomq worker` would.
-    If only the job has the timeout, it stays in a thread. `late_middleware` names what a process would lack.
+    With `kills_on_timeout`, a sync job that has a timeout and no executor resolves to a process invoker. A timeout that
+    the task cannot have is rejected either way, so that tests fail as `echomq worker` would. `late_middleware` names
+    what a process would lack.
 
     Raises:
         InvalidTaskError: A task has a dependency that cannot be provided, or needs a process and cannot use one.
@@ -96,7 +95,6 @@ class TaskResolver:
         lifespan_resources: Mapping[type, object],
         *,
         kills_on_timeout: bool = False,
-        has_lifespans: bool = False,
         late_middleware: Sequence[str] = (),
     ) -> None:
         self._registry = registry
@@ -112,20 +110,17 @@ class TaskResolver:
             if isinstance(invoker := self._invokers[task.name], BatchInvoker)
             for name in task.definition.names
         }
-        self._kills_on_timeout = kills_on_timeout
-        self._has_lifespans = has_lifespans
-        self._late_middleware = late_middleware
-        self._timed_invokers: dict[str, TaskInvoker] = {}
-        timed = []
+        self._timed_invokers = dict(self._invokers)
         for definition in (task.definition for task in registry):
-            if definition.needs_process_for_timeout and definition.timeout_ms is not None:
-                timed.append(definition.name)
-            elif definition.kind is not TaskKind.PROCESS:
-                continue
-            if obstacle := self._find_process_obstacle(definition):
-                problem = f"its timeout or executor needs a subprocess, which cannot {obstacle}. {THREAD_HINT}"
-                raise InvalidTaskError(definition.name, problem)
-        self._move_to_processes(timed)
+            name, problem = definition.name, definition.find_timeout_problem()
+            if problem and definition.timeout_ms is not None:
+                raise InvalidTaskError(name, f"it cannot have a timeout. {problem}")
+            if kills_on_timeout and definition.needs_process_for_timeout and not problem:
+                self._timed_invokers[name] = copy.copy(self._invokers[name])
+                self._timed_invokers[name].kind = TaskKind.PROCESS
+            if late_middleware and self._timed_invokers[name].kind is TaskKind.PROCESS:
+                problem = f"its subprocess would lack the middleware {', '.join(late_middleware)}"
+                raise InvalidTaskError(name, f'{problem}. Add that at import time, or set `executor="thread"`.')
 
     def resolve(self, job: ActiveJob) -> Invoker:
         """Decode the payload into `job.request` and return the task's invoker."""
@@ -133,42 +128,11 @@ class TaskResolver:
         job.task_name, job.step = request.definition.name, request.envelope.workflow
         job.timeout_ms = request.timeout_ms
         job.max_attempts = job.max_attempts or request.envelope.max_attempts or request.definition.policy.max_attempts
-        name = job.task_name
-        if job.timeout_ms is None or not request.definition.needs_process_for_timeout:
-            return self._invokers[name]
-        if name not in self._timed_invokers:
-            if obstacle := self._find_process_obstacle(request.definition):
-                self._timed_invokers[name] = self._invokers[name]
-                message = "Task %s runs jobs that have a timeout in a thread, because a subprocess cannot %s. %s"
-                LOG.warning(message, name, obstacle, THREAD_HINT)
-            else:
-                self._move_to_processes([name])
-        return self._timed_invokers[name]
-
-    def _find_process_obstacle(self, definition: TaskDefinition) -> str | None:
-        """Return what the task needs and a subprocess cannot do."""
-        if definition.batch is not None:
-            return "run batches"
-        if self._invokers[definition.name].has_resources:
-            return "use lifespan resources"
-        if self._late_middleware:
-            return f"use middleware that was not added at import time ({', '.join(self._late_middleware)})"
-        return None
-
-    def _move_to_processes(self, names: Sequence[str]) -> None:
-        """Choose the invokers for the timed jobs of these tasks, and log if they no longer run in a thread."""
-        for name in names:
-            invoker = self._timed_invokers[name] = copy.copy(self._invokers[name])
-            invoker.kind = TaskKind.PROCESS if self._kills_on_timeout else invoker.kind
-        if names and self._kills_on_timeout:
-            level, message = logging.INFO, "These tasks run in a subprocess because of a timeout: %s"
-            if self._has_lifespans:
-                level = logging.WARNING
-                message += (
-                    '. Nothing that a lifespan sets up exists there. Set `executor="thread"` on those that need it,'
-                    ' and `executor="process"` on the others.'
-                )
-            LOG.log(level, message, ", ".join(sorted(names)))
+        if job.timeout_ms is None:
+            return self._invokers[job.task_name]
+        if problem := request.definition.find_timeout_problem():  # The producer may have a newer version of the task.
+            raise SignatureMismatchError(job.task_name, f"the job cannot have a timeout. {problem}")
+        return self._timed_invokers[job.task_name]
 
 
 class TaskInvoker:
@@ -178,7 +142,6 @@ class TaskInvoker:
         self.kind = definition.kind
         self.is_async = definition.kind in (TaskKind.COROUTINE, TaskKind.GENERATOR)
         self.result_ttl_ms = definition.result_ttl_ms
-        self.has_resources = injector.has_resources
         self._definition = definition
         self._function = definition.function
         if wraps_async_callable(definition.function):

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from echomq import Context, Depends
-from echomq.errors import InvalidOptionError, InvalidTaskError
+from echomq.errors import InvalidOptionError, InvalidTaskError, SignatureMismatchError
 from echomq.tasks.context import ContextBackend
 from echomq.tasks.definition import TaskKind
 from echomq.worker.attempt.outcome import (
@@ -245,53 +245,54 @@ async def test_generator_provider_can_suppress_task_exception(harness: ExecutorH
     assert await harness.run(sync_task) == completion(ttl_ms=None)
 
 
-async def test_sync_task_with_a_timeout_needs_a_thread_for_a_lifespan_resource(harness: ExecutorHarness) -> None:
-    def use(resource: Annotated[str, Depends(str)] = "") -> None: ...
-
-    harness.app.task(name="explicit", timeout=60, executor="thread")(use)
-    TaskResolver(harness.app.registry, {str: "resource"})
-    harness.app.task(name="implicit", timeout=60)(use)
-    with pytest.raises(InvalidTaskError, match='executor="thread"'):
-        TaskResolver(harness.app.registry, {str: "resource"})
+def do_nothing() -> None: ...
 
 
-async def test_job_timeout_is_refused_for_a_known_lifespan_resource(harness: ExecutorHarness) -> None:
-    def use(resource: Annotated[int, Depends(int)] = 0) -> None: ...
+async def set_up_globals() -> AsyncIterator[None]:
+    yield
 
-    implicit = harness.app.task(name="implicit")(use)
-    explicit = harness.app.task(name="explicit", executor="thread")(use)
 
-    @harness.app.lifespan
-    async def unrelated() -> AsyncIterator[str]:
-        yield ""
+@pytest.mark.parametrize("kills_on_timeout", [True, False])
+async def test_sync_task_with_a_timeout_needs_an_executor_beside_a_lifespan(
+    harness: ExecutorHarness, kills_on_timeout: bool
+) -> None:
+    harness.app.task(name="thread", timeout=60, executor="thread")(do_nothing)
+    harness.app.task(name="process", timeout=60, executor="process")(do_nothing)
+    harness.app.task(name="untimed")(do_nothing)
+    harness.app.lifespan(set_up_globals)
+    TaskResolver(harness.app.registry, {}, kills_on_timeout=kills_on_timeout)
+    harness.app.task(name="implicit", timeout=60)(do_nothing)
+    with pytest.raises(InvalidTaskError, match="set_up_globals") as raised:
+        TaskResolver(harness.app.registry, {}, kills_on_timeout=kills_on_timeout)
+    assert raised.value.task == "implicit"
 
-    implicit.options(timeout=60)
 
-    @harness.app.lifespan
-    async def subclass() -> AsyncIterator[bool]:
-        yield True
+@pytest.mark.parametrize(("kills_on_timeout", "kind"), [(True, TaskKind.PROCESS), (False, TaskKind.THREAD)])
+async def test_producer_and_worker_refuse_a_job_timeout_beside_a_lifespan(
+    harness: ExecutorHarness, kills_on_timeout: bool, kind: TaskKind
+) -> None:
+    def resolve(payload: bytes) -> TaskKind:
+        resolver = TaskResolver(harness.app.registry, {}, kills_on_timeout=kills_on_timeout)
+        return resolver.resolve(mock.Mock(request=None, payload=payload)).kind
 
-    explicit.options(timeout=60)
+    implicit = harness.app.task(name="implicit")(do_nothing)
+    explicit = harness.app.task(name="explicit", executor="thread")(do_nothing)
+    timed = payload_for(implicit.options(timeout=60))
+    assert resolve(timed) is kind
+
+    harness.app.lifespan(set_up_globals)
     with pytest.raises(InvalidOptionError):
         implicit.options(timeout=60)
+    with pytest.raises(SignatureMismatchError):
+        resolve(timed)
+    assert resolve(payload_for(implicit)) is resolve(payload_for(explicit.options(timeout=60))) is TaskKind.THREAD
 
 
-@pytest.mark.parametrize(
-    ("resources", "late_middleware", "kind"),
-    [({str: "resource"}, [], TaskKind.THREAD), ({}, ["Late"], TaskKind.THREAD), ({}, [], TaskKind.PROCESS)],
-)
-async def test_job_with_its_own_timeout_runs_where_it_can_with_one_warning(
-    harness: ExecutorHarness, caplog: pytest.LogCaptureFixture, resources: Any, late_middleware: Any, kind: TaskKind
-) -> None:
-    @harness.app.task(name="use")
-    def use(resource: Annotated[str, Depends(str)] = "") -> None: ...
-
-    resolver = TaskResolver(
-        harness.app.registry, resources, kills_on_timeout=True, has_lifespans=True, late_middleware=late_middleware
-    )
-    job = mock.Mock(request=None, payload=payload_for(use.options(timeout=60)))
-    assert [resolver.resolve(job).kind for _ in range(2)] == [kind, kind]
-    assert [record.levelname for record in caplog.records] == ["WARNING"]
+async def test_late_middleware_is_rejected_if_a_job_could_bring_a_timeout(harness: ExecutorHarness) -> None:
+    harness.app.task(do_nothing)
+    TaskResolver(harness.app.registry, {}, late_middleware=["Late"])
+    with pytest.raises(InvalidTaskError, match="Late"):
+        TaskResolver(harness.app.registry, {}, kills_on_timeout=True, late_middleware=["Late"])
 
 
 async def test_late_middleware_is_rejected_for_a_process_task(harness: ExecutorHarness) -> None:
