@@ -131,12 +131,12 @@ class EventFile(Generic[_E]):
 
     def __init__(self, directory: Path, decoder: "msgspec.json.Decoder[_E]") -> None:
         self.events: list[_E] = []
-        self._path = directory / "history.jsonl"
+        self.path = directory / "history.jsonl"
         self._decoder = decoder
         self._offset = 0
 
     def append(self, *events: _E) -> None:
-        fd = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+        fd = os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
         try:
             os.write(fd, b"".join(msgspec.json.encode(event) + b"\n" for event in events))  # One write is atomic.
         finally:
@@ -144,8 +144,8 @@ class EventFile(Generic[_E]):
 
     def read(self) -> list[_E]:
         """Return all events so far."""
-        if self._path.exists():
-            with self._path.open("rb") as file:
+        if self.path.exists():
+            with self.path.open("rb") as file:
                 file.seek(self._offset)
                 lines, newline, _ = file.read().rpartition(b"\n")
             self._offset += len(lines + newline)

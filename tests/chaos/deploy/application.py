@@ -12,6 +12,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from echomq import BatchItem, Context, EchoMQ, Fail, MisfirePolicy, Unique
 from tests.chaos.deploy.events import (
     LIMITED_QUEUE,
@@ -34,6 +36,8 @@ MAX_MEMORY_BYTES = 160 << 20
 _SHORT_S = 0.02
 _POLL_S = 0.1
 _LONG = ("hang", "hold", "ignore-cancel", "program", "allocate")
+_REPEAT_EVENT = 'for _ in $(seq 6000); do echo "$1" >> "$2" || exit; sleep 0.1; done'
+"""A program that records that it is running, so that the checker notices if it outlives its attempt."""
 
 
 class PlannedError(Exception):
@@ -55,9 +59,11 @@ class Application:
         self._attempts = itertools.count()
         app.limits(LIMITED_QUEUE, rate=f"{RATES[version]}/s")
 
-        @app.task(name="thread", executor="thread")
-        def thread(ctx: Context, job: Job) -> int:
+        def sync(ctx: Context, job: Job) -> int:
             return self.run(ctx, job)
+
+        thread = app.task(name="thread", executor="thread")(sync)
+        timed = app.task(name="timed", timeout=3600)(sync)
 
         @app.task(name="unique", unique=Unique(by=["key"]))
         def unique(ctx: Context, job: Job, key: int) -> int:
@@ -83,7 +89,7 @@ class Application:
             with self._attempt(ctx, job):
                 return int(ctx.wait_for("children", self.task(child).step(child)))
 
-        self.tasks: dict[str, Any] = {task.name: task for task in (thread, unique, coroutine, batch, parent)}
+        self.tasks: dict[str, Any] = {task.name: task for task in (thread, timed, unique, coroutine, batch, parent)}
         self.tasks["process"] = app.task(name="process", executor="process", queue="processes")(_run_in_process)
         for schedule in (*SCHEDULES[1], RUNTIME_SCHEDULE):  # Deleting a schedule does not delete its task.
             self._define_periodic_task(schedule, SCHEDULES[version].get(schedule))
@@ -139,6 +145,9 @@ class Application:
         if job.behavior == "crash":
             resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
             signal.raise_signal(signal.SIGSEGV)
+        if (job.kind, job.behavior) == ("timed", "hang"):
+            event = msgspec.json.encode(Running(attempt))
+            subprocess.run(["sh", "-c", _REPEAT_EVENT, "sh", event, self._history.path], check=True)
         program = None
         if job.behavior == "program":
             program = stack.enter_context(subprocess.Popen(["sleep", "600"]))

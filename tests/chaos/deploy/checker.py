@@ -202,6 +202,8 @@ def _check_end(life: _Life) -> _Violations:
     if error is None:
         if not life.has_returned and not life.is_cancelled:
             yield "lost", str(job)
+    elif job.behavior == "hang" and "JobTimeoutError" not in error:
+        yield "timeout not reported", f"{job}: {error}"
     elif not _may_be_dead(life, error):
         if not life.attempts:
             yield "dead without having run", f"{job}: {error}"

@@ -25,7 +25,7 @@ SCHEDULES = {
 """The schedules that each version declares, with their queues. `steady` makes up for missed ticks."""
 RUNTIME_SCHEDULE = "runtime"
 
-Kind = Literal["thread", "coroutine", "process", "batch", "unique", "parent"]
+Kind = Literal["thread", "timed", "coroutine", "process", "batch", "unique", "parent"]
 Behavior = Literal["succeed", "flaky", "raise", "fail", "crash", "hang", "hold", "ignore-cancel", "program", "allocate"]
 Outcome = Literal["returned", "raised", "failed", "interrupted", "suspended"]
 Fault = Literal["stop", "kill", "crash", "restart"]
@@ -36,10 +36,11 @@ class Job(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         number: Identifies it in the history.
-        kind: The name of its task.
+        kind: The name of its task. `timed` is a sync task that runs in a task process because it has a timeout.
         behavior: `flaky` raises an error once, `raise` always does, and `fail` raises `Fail`. `crash` segfaults and
-            `hang` ignores its timeout. The others, from `hold` on, run until the driver lets them finish:
-            `program` waits for an external program, and `allocate` exceeds the memory limit.
+            `hang` ignores its timeout, inside `subprocess.run` if the task is `timed`. The others, from `hold` on, run
+            until the driver lets them finish: `program` waits for an external program, and `allocate` exceeds the
+            memory limit.
         after: The workflow steps that must have returned before it starts.
         key: What a unique job is compared by.
     """

@@ -51,7 +51,7 @@ _LEASE_S = 5
 _PATIENCE_S = 45  # Several times the longest wait of a correct run, which is for a lease or a missed wake-up.
 _POLL_S = 0.1
 _MAX_UNFINISHED = 30
-_LOAD_KINDS: Sequence[Kind] = ("thread", "coroutine", "batch")
+_LOAD_KINDS: Sequence[Kind] = ("thread", "timed", "coroutine", "batch")
 _LOAD_BEHAVIORS: Sequence[Behavior] = ("succeed", "succeed", "succeed", "succeed", "flaky", "raise", "fail")
 _OPTIONS = {
     "queues": ",".join(QUEUES),

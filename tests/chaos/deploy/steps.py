@@ -21,6 +21,8 @@ _LONG_JOBS: Sequence[tuple[Kind, Behavior]] = (
     ("thread", "hold"),
     ("thread", "ignore-cancel"),
     ("thread", "program"),
+    ("timed", "hold"),
+    ("timed", "program"),
     ("coroutine", "hold"),
     ("coroutine", "hold"),
     ("process", "hold"),
@@ -119,6 +121,13 @@ def hang(fleet: Fleet, rng: random.Random) -> None:
         fleet.wait_for_workers()
 
 
+def time_out(fleet: Fleet, rng: random.Random) -> None:
+    """Have a job hang in a program, twice. Its timeout must hold while long jobs go on, and must not disturb them."""
+    jobs = _start_long_jobs(fleet, rng)
+    fleet.wait_for_jobs([fleet.enqueue("timed", "hang", max_attempts=2)])
+    _finish(fleet, list(jobs))
+
+
 def crash(fleet: Fleet, rng: random.Random) -> None:
     """Enqueue a job that segfaults, among long and short healthy ones."""
     # More than one worker can hold, so the crash is sure to hit a job that has no attempt to spare.
@@ -128,7 +137,7 @@ def crash(fleet: Fleet, rng: random.Random) -> None:
         for _ in range(5):
             fleet.enqueue("coroutine", max_attempts=rng.choice([1, 20]))
         culprit = fleet.enqueue(
-            rng.choice([*_IN_PROCESS, "batch", "process"]), "crash", max_attempts=rng.choice([1, 20])
+            rng.choice([*_IN_PROCESS, "batch", "process", "timed"]), "crash", max_attempts=rng.choice([1, 20])
         )
         for _ in range(4):
             fleet.enqueue("thread", max_attempts=rng.choice([1, 20]))
@@ -142,10 +151,8 @@ def fill_and_kill(fleet: Fleet, rng: random.Random) -> None:
 
     No job can be just about to start in a full worker, so the checker knows exactly which ones may lose an attempt.
     """
-    count = 2 * CONCURRENCY - 1
-    jobs = fleet.expect_starts(
-        [fleet.enqueue(rng.choice(_IN_PROCESS), "hold", max_attempts=rng.choice([1, 20])) for _ in range(count)]
-    )
+    kinds: list[Kind] = rng.choices([*_IN_PROCESS, "timed"], k=2 * CONCURRENCY - 1)
+    jobs = fleet.expect_starts([fleet.enqueue(kind, "hold", max_attempts=rng.choice([1, 20])) for kind in kinds])
     full = max(fleet.workers, key=list(jobs.values()).count)
     waiting = [fleet.enqueue(rng.choice([*_IN_PROCESS, "batch"]), queue="other", max_attempts=1) for _ in range(8)]
     waiting += [fleet.enqueue("coroutine", queue=LIMITED_QUEUE, max_attempts=1) for _ in range(6)]
@@ -194,6 +201,7 @@ STEPS: dict[str, Callable[[Fleet, random.Random], None]] = {
     "memory": exceed_memory,
     "recycle": recycle,
     "hang": hang,
+    "timeout": time_out,
     "crash": crash,
     "kill": fill_and_kill,
     "cancel": cancel_and_retry,

@@ -31,6 +31,7 @@ from tests.chaos.deploy.events import (
 )
 
 COMPLETED, DEAD = Finished(1), Finished(1, "error")
+TIMED_OUT = Finished(1, "echomq.errors.JobTimeoutError: Job timed out after 0.2s")
 CANCELLED = Finished(1, "cancelled: no reason given")
 
 
@@ -76,6 +77,7 @@ ALLOWED: dict[str, list[Event]] = {
     "a killed last attempt": [job(max_attempts=1), start("a"), *fault("kill"), DEAD],
     "an unacknowledged failure": [job(), *run("a", "failed"), *fault("crash"), *run("b", "failed"), DEAD],
     "a crashing job": [job(behavior="crash"), start("a"), start("b", retries=1), DEAD],
+    "a timeout": [job(behavior="hang", max_attempts=2), start("a"), start("b", retries=1), TIMED_OUT],
     "a suspended parent": [job(kind="parent"), *run("a", "suspended"), *run("b", "raised"), DEAD],
     "a cancelled waiting job": [job(), Cancelling(1), Finished(1)],
     "a cancelled running job": [job(), start("a"), Cancelling(1), Ended("a", "interrupted"), CANCELLED],
@@ -114,7 +116,8 @@ FORBIDDEN: list[tuple[str, list[Event]]] = [
     ("ran after its final failure", [*fault("stop"), job(), *run("a", "failed"), *run("b"), COMPLETED]),
     ("ran after it had completed", [job(), *run("a"), *run("b"), COMPLETED]),
     ("interrupted without a stop", [job(), *run("a", "interrupted"), *run("b"), COMPLETED]),
-    ("restarted without bound", [job(behavior="hang", max_attempts=1), start("a"), start("b"), DEAD]),
+    ("restarted without bound", [job(behavior="hang", max_attempts=1), start("a"), start("b"), TIMED_OUT]),
+    ("timeout not reported", [job(behavior="hang", max_attempts=1), start("a"), DEAD]),
     ("restarted without bound", [job(behavior="crash"), start("a"), start("b"), start("c"), DEAD]),
     ("lost", [job(), Finished(1)]),
     ("unfinished", [*fault("restart"), job()]),
