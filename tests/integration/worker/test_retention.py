@@ -3,17 +3,21 @@
 import asyncio
 import faulthandler
 import secrets
+import time
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from echomq import Context, EchoMQ, Fail, Limit, Unique, Worker, WorkerOptions
+from echomq.client._async.retention import AsyncRetention
 from echomq.client.records.retention import ServerMemory, plan_for_budget
 from echomq.errors import OutOfMemoryError
 from echomq.protocol import Finished, Gone
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import record_series
-from echomq.protocol.retention.records import RETAINED_KINDS, QueueMemory
+from echomq.protocol.retention.records import RETAINED_KINDS, Dropped, QueueMemory
 from echomq.testing import memory_app
 from tests.support.cli import cli
 from tests.support.servers import RealServer, valkey_server
@@ -55,6 +59,31 @@ async def discard(text: str, fails: bool = False) -> None:
 def test_least_valuable_records_of_the_largest_queue_go_first(shards: list[tuple[int, ...]], caps: object) -> None:
     measured = [QueueMemory(dict(zip(RETAINED_KINDS, sizes, strict=True)), {}, None, 0) for sizes in shards]
     assert plan_for_budget(measured, 100) == caps
+
+
+async def test_index_lasts_as_long_as_its_longest_result(small: RealServer) -> None:
+    results = iter([b"x" * 20_000, None])  # The receipt of the second job expires much sooner.
+
+    async def handle(_: Context) -> bytes | None:
+        return next(results)
+
+    async with EchoMQ(small.url) as app:
+        for _ in range(2):
+            await app.ajobs("raw").enqueue(b"")
+        async with running_worker(Worker.raw(app, "raw", handle, options=WorkerOptions(result_ttl=86_400))):
+            await wait_for_counts(app.ajobs("raw"), pending=0, active=0)
+    _, expires_at_ms = small.execute("ZSCORE", "emq:{raw}:expiries", "results").split()
+    assert int(expires_at_ms) > (time.time() + 80_000) * 1000
+
+
+@pytest.mark.parametrize(("size_afterwards", "has_room"), [(MIB, False), (MIB // 2, True)])
+async def test_room_is_only_made_if_someone_drops_records(size_afterwards: int, has_room: bool) -> None:
+    def measured(size: int) -> dict[QueueKeys, QueueMemory]:
+        return {QueueKeys("a"): QueueMemory({**dict.fromkeys(RETAINED_KINDS, 0), "workflows": size}, {}, None, 0)}
+
+    retention = AsyncRetention(mock.AsyncMock(run=mock.AsyncMock(return_value=Dropped(0, 0))), None)
+    with mock.patch.object(retention, "measure", side_effect=[measured(MIB), measured(size_afterwards)]):
+        assert await retention.make_room(b"") is has_room
 
 
 @pytest.mark.slow

@@ -71,10 +71,13 @@ class AsyncRetention:
         return +dropped
 
     async def make_room(self, key: bytes) -> bool:
-        """Drop records on the full server that owns a key, and return whether there were any to drop."""
-        shards = await self.measure(await self._connections.node_for(key))
-        await self.apply(shards, caps := plan_for_full_server([*shards.values()]))
-        return bool(caps)
+        """Drop records on the full server that owns a key, and return whether this or another caller dropped any."""
+        shards = await self.measure(node := await self._connections.node_for(key))
+        if not (caps := plan_for_full_server([*shards.values()])):
+            return False
+        if await self.apply(shards, caps):
+            return True
+        return _total_bytes(await self.measure(node)) < _total_bytes(shards)  # Unfinished jobs may need them all.
 
     async def _list_shards(self) -> Sequence[QueueKeys]:
         registered = parse_registered(await self._connections.run(list_queues()))
@@ -86,3 +89,7 @@ class AsyncRetention:
             if not isinstance(stored, EchoMQError)
             for index in range(stored.count or 1)
         ]
+
+
+def _total_bytes(shards: Mapping[QueueKeys, QueueMemory]) -> int:
+    return sum(sum(memory.sizes.values()) for memory in shards.values())

@@ -70,10 +70,13 @@ class SyncRetention:
         return +dropped
 
     def make_room(self, key: bytes) -> bool:
-        """Drop records on the full server that owns a key, and return whether there were any to drop."""
-        shards = self.measure(self._connections.node_for(key))
-        self.apply(shards, caps := plan_for_full_server([*shards.values()]))
-        return bool(caps)
+        """Drop records on the full server that owns a key, and return whether this or another caller dropped any."""
+        shards = self.measure(node := self._connections.node_for(key))
+        if not (caps := plan_for_full_server([*shards.values()])):
+            return False
+        if self.apply(shards, caps):
+            return True
+        return _total_bytes(self.measure(node)) < _total_bytes(shards)  # Unfinished jobs may need them all.
 
     def _list_shards(self) -> Sequence[QueueKeys]:
         registered = parse_registered(self._connections.run(list_queues()))
@@ -85,3 +88,7 @@ class SyncRetention:
             if not isinstance(stored, EchoMQError)
             for index in range(stored.count or 1)
         ]
+
+
+def _total_bytes(shards: Mapping[QueueKeys, QueueMemory]) -> int:
+    return sum(sum(memory.sizes.values()) for memory in shards.values())

@@ -129,7 +129,7 @@ class RetentionKeeper:
                     results.names[name] = None
                     size += _KEY_BYTES
                 results.size += size
-                results.expires_at_ms = now_ms + ttl_ms
+                results.expires_at_ms = max(results.expires_at_ms, now_ms + ttl_ms)
                 stored += size
                 recorded += len(job.payload or b"") + _KEY_BYTES
             self._results[keys, task] = results
