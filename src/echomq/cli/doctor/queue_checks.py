@@ -8,7 +8,7 @@ from echomq._utils.text import ellipsize, format_bytes, format_rough_duration, p
 from echomq.app import EchoMQ
 from echomq.cli.doctor.snapshot import Finding, Level, Permission, note, ok, problem
 from echomq.client.outbox.producer import USE_MARKER
-from echomq.client.records.health import MAX_OUTBOX_LAG_S, HealthFinding
+from echomq.client.records.health import MAX_OUTBOX_LAG_S, group_findings
 from echomq.client.records.retention import WARNING_SHARE, ServerMemory
 from echomq.protocol.retention.records import RetainedKind
 
@@ -37,16 +37,12 @@ def can_read_queues(findings: Sequence[Finding]) -> bool:
 
 def check_health(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
     """Report the health findings of one queue, or of every registered queue."""
-    inspector, queues = app.inspector(), dict[HealthFinding, list[str]]()
-    for name in inspector.queues() if queue is None else [queue]:
-        for found in inspector.health(name):
-            queues.setdefault(found, []).append(name)
-    for found, names in queues.items():
+    inspector = app.inspector()
+    by_queue = {name: inspector.health(name) for name in (inspector.queues() if queue is None else [queue])}
+    for found, names in group_findings(by_queue).items():
         if found.code not in _CHECKED_IN_DETAIL:
-            message, report = (
-                f"Queue {ellipsize(', '.join(names), 60)}: {found.message}",
-                problem if found.is_problem else note,
-            )
+            report = problem if found.is_problem else note
+            message = f"Queue {ellipsize(', '.join(names), 60)}: {found.message}"
             yield report("health", message, *filter(None, [found.hint]), code=found.code, queues=names)
 
 

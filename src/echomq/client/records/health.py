@@ -24,6 +24,7 @@ __all__ = [
     "assess",
     "assess_schedule",
     "describe_loss",
+    "group_findings",
     "group_problems",
     "long_jobs",
 ]
@@ -107,14 +108,18 @@ def assess(facts: QueueFacts) -> list[HealthFinding]:
     return list(by_code.values())
 
 
-def group_problems(by_queue: Mapping[str, Sequence[HealthFinding]]) -> dict[HealthFinding, list[str]]:
-    """Return the problems with their queues, so that one which concerns them all is shown once."""
+def group_findings(by_queue: Mapping[str, Sequence[HealthFinding]]) -> dict[HealthFinding, list[str]]:
+    """Return the findings with their queues, so that one which concerns them all is shown once."""
     grouped: dict[HealthFinding, list[str]] = {}
     for queue, findings in by_queue.items():
         for finding in findings:
-            if finding.is_problem:
-                grouped.setdefault(finding, []).append(queue)
+            grouped.setdefault(finding, []).append(queue)
     return grouped
+
+
+def group_problems(by_queue: Mapping[str, Sequence[HealthFinding]]) -> dict[HealthFinding, list[str]]:
+    """Like `group_findings`, for the problems only."""
+    return {finding: queues for finding, queues in group_findings(by_queue).items() if finding.is_problem}
 
 
 def long_jobs(info: QueueInfo, workers: Sequence[WorkerInfo]) -> list[tuple[RunningJob, WorkerInfo]]:
@@ -192,7 +197,7 @@ def _check_workers(facts: QueueFacts) -> Iterator[HealthFinding]:
         yield HealthFinding(
             "workers_paused", "All of its workers are paused.", f"Run `echomq workers resume --queue {info.name}`."
         )
-    for worker in [worker for worker in workers if worker.state == "unresponsive"][:1]:
+    for worker in (worker for worker in workers if worker.state == "unresponsive"):
         message = f"A job is blocking the event loop of worker {worker.label}."
         yield _problem("worker_unresponsive", message, f"See `echomq workers stacks {worker.label}`.")
     outboxes = [worker.outbox for worker in workers if worker.outbox is not None]
@@ -248,9 +253,9 @@ def _check_limits(facts: QueueFacts) -> Iterator[HealthFinding]:
 
 
 def _check_losses(marks: Sequence[Mark], now_ms: int) -> Iterator[HealthFinding]:
-    for mark in [mark for mark in marks if mark.lost_from_ms is not None][-1:]:
-        if (age_s := (now_ms - mark.at_ms) // 1000) < _LOSS_IS_SHOWN_S:
-            message = f"By {from_unix_ms(mark.at_ms):%H:%M} UTC, {describe_loss(mark.lost_from_ms or 0)}."
+    for mark in reversed(marks):
+        if mark.lost_from_ms is not None and (age_s := (now_ms - mark.at_ms) // 1000) < _LOSS_IS_SHOWN_S:
+            message = f"By {from_unix_ms(mark.at_ms):%H:%M} UTC, {describe_loss(mark.lost_from_ms)}."
             hint = "Enqueue the lost work again, and check the server's persistence with `echomq doctor`."
             yield HealthFinding("data_lost", message, hint, age_s < _LOSS_IS_PROBLEM_S)
 
