@@ -17,8 +17,6 @@ from echomq.tasks import Message
 __all__ = ["CapacityWait", "PendingEnqueue", "Presence", "UnsentJobs"]
 
 _INITIAL_DELAY_MS: Final = 10
-
-
 _MAX_DELAY_MS: Final = 250
 
 

@@ -188,16 +188,16 @@ class Maintenance:
 
     def _check_gap_ms(self) -> float:
         """Return how long after a check the next one is needed."""
-        options, sweep_ms = self._options, _SWEEP_INTERVAL_MS if self._leadership.is_leader else inf
-        if self._leadership.is_leader and not self._leadership.has_one_server():
-            sweep_ms = min(sweep_ms, self._recovery.max_gap_ms / 2)  # Nothing else shows that this node is up.
-        if self._fetch.tracks_due_times:
-            return sweep_ms if options.poll_interval_ms > _SWEEP_INTERVAL_MS else inf
-        return (
-            0
-            if self._has_fetched
-            else min(options.maintenance_interval_ms * (self._leadership.shard_count - 1), sweep_ms)
-        )
+        options, leadership = self._options, self._leadership
+        max_gap_ms = _SWEEP_INTERVAL_MS if leadership.is_leader else inf
+        if leadership.is_leader and not leadership.has_one_server():
+            max_gap_ms = min(max_gap_ms, self._recovery.max_gap_ms / 2)  # Nothing else shows that this node is up.
+        if self._fetch.tracks_due_times:  # Idle, so the fetches suffice unless they are rare.
+            return max_gap_ms if options.poll_interval_ms > _SWEEP_INTERVAL_MS else inf
+        if self._has_fetched:
+            return 0
+        # Busy with other queues. Those that are not being fetched share one check per interval.
+        return min(options.maintenance_interval_ms * (leadership.shard_count - 1), max_gap_ms)
 
     async def _check(self) -> BatchResult:
         self._has_fetched = False
