@@ -94,7 +94,7 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_simple(self) -> bool:
-        """Whether the job is due immediately, gets a new id, and needs no optional envelope fields or wait."""
+        """Whether the job is due immediately, gets a new id, and needs no wait or envelope option but a priority."""
         return (
             self.delay_ms is None
             and self.at_ms is None
@@ -210,7 +210,8 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         has_limits = expires_at is not None or options.timeout_ms is not None or max_attempts is not None
         delay_ms = options.delay_ms if options.unique is None else options.effective_delay_ms
         tags = self._render_tags() if options.tag_templates else options.tags
-        if not (has_limits or expires_in_ms or delay_ms or options.at_ms or options.headers or workflow or tags):
+        has_copies = options.priority or delay_ms or options.at_ms
+        if not (has_limits or expires_in_ms or has_copies or options.headers or workflow or tags):
             return writer.write(self.arguments)
         return writer.write_with_options(
             self.arguments,
@@ -219,6 +220,7 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
             timeout_ms=options.timeout_ms,
             grace_ms=options.grace_ms,
             max_attempts=max_attempts,
+            priority=options.priority,
             delay_ms=delay_ms or None,
             due_at=options.at_ms or None,
             headers=options.headers,

@@ -37,6 +37,23 @@ def test_copy_keeps_the_call_and_is_made_once(options: dict[str, Any]) -> None:
         assert bulk.rerun([original.job_id], force=True).changed == 1
 
 
+def test_copy_keeps_the_priority_of_its_call() -> None:
+    with memory_app() as test:
+        task = test.app.task(priority=3)(echo)
+        task.enqueue_many([("of the task",)])
+        task.options(priority=-2).enqueue("of the call")
+        task.options(priority=0).enqueue("none")
+        test.drain()
+
+        test.app.bulk().rerun("queue:default")
+        copies = [job.record for job in test.app.inspector().jobs("tag:rerun state:pending").jobs]
+        assert {(copy.arguments or {})["text"]: copy.priority for copy in copies} == {
+            "of the task": 3,
+            "of the call": -2,
+            "none": 0,
+        }
+
+
 def test_overlapping_actions_make_one_copy() -> None:
     with memory_app() as test:
 

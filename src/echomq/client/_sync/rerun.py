@@ -127,7 +127,8 @@ class SyncRerun:
         original, tags = _original_of(job), list(dict.fromkeys([_TAG, *job.tags]))[:MAX_TAGS]
         payload = copy_payload(job.payload or b"", tags=tags, headers={**job.headers, _HEADER: original})
         unique = UniqueKey(f"{_HEADER}.{self._last_copies.get(original, original)}", period_ms=_UNIQUE_MS)
-        return NewJob(job_id, payload, decode_envelope(payload)[0].max_attempts, job.lane, unique=unique)
+        envelope = decode_envelope(payload)[0]
+        return NewJob(job_id, payload, envelope.max_attempts, job.lane, envelope.priority, unique=unique)
 
 
 def _original_of(job: JobRecord) -> str:

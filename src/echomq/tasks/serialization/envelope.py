@@ -17,6 +17,7 @@ from echomq._utils.validation import MAX_SAFE_INTEGER
 from echomq.errors import DecodeError, TaskMismatchError
 from echomq.protocol.ids import JobId
 from echomq.protocol.tags import TAGS_FIELD
+from echomq.protocol.validation import MAX_PRIORITY
 from echomq.protocol.workflows.calls import MAX_STEPS
 from echomq.tasks.serialization.codecs import Encoding, describe_codec_error, encode, make_decoder, split_map
 
@@ -116,6 +117,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         timeout_ms: Overrides the task's timeout.
         grace_ms: Overrides the time from the task's timeout to its hard timeout.
         max_attempts: A copy of the job's attempt limit if it overrides the task's. The server enforces the original.
+        priority: A copy of the priority that the job was enqueued with, which a rerun takes from the history.
         delay_ms: A copy of the delay that the job was enqueued with, which does not count as wait time.
         due_at: Likewise, a copy of the time that the job was scheduled for, in Unix milliseconds.
         headers: User-defined metadata.
@@ -134,6 +136,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     timeout_ms: Annotated[int, Meta(ge=1, le=MAX_SAFE_INTEGER)] | None = None
     grace_ms: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     max_attempts: Annotated[int, Meta(ge=1)] | None = None
+    priority: Annotated[int, Meta(ge=-MAX_PRIORITY, le=MAX_PRIORITY)] = 0
     delay_ms: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     due_at: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     headers: dict[str, str] | None = None
@@ -288,6 +291,7 @@ class EnvelopeWriter:
         timeout_ms: int | None = None,
         grace_ms: int | None = None,
         max_attempts: int | None = None,
+        priority: int = 0,
         delay_ms: int | None = None,
         due_at: int | None = None,
         headers: Mapping[str, str] | None = None,
@@ -301,6 +305,7 @@ class EnvelopeWriter:
             "timeout_ms": timeout_ms,
             "grace_ms": grace_ms,
             "max_attempts": max_attempts,
+            "priority": priority or None,
             "delay_ms": delay_ms,
             "due_at": due_at,
             "headers": dict(headers) if headers else None,

@@ -44,7 +44,7 @@ def test_round_trip(encoding: Encoding, version: int, options: dict[str, Any]) -
     [
         b'{"task":"a"}',
         b' \r\n\t{"task" : "a" }\n',
-        b'{"v":1,"task":"\\u0061","priority":{"deep":[1,{}]},"args":{}}',
+        b'{"v":1,"task":"\\u0061","future":{"deep":[1,{}]},"args":{}}',
         b'{"task":"a","expires_at":null,"timeout_ms":null,"headers":null}',
         b'{"task":"b","task":"a"}',
         b"\x81\xa4task\xa1a",

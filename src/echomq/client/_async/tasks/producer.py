@@ -112,7 +112,10 @@ class AsyncProducer:
             return []
         await self.references.check([definition])
         await self._limits.before_enqueue([definition.queue])
-        payloads = definition.writer.write_batch(arguments)
+        if options.priority:
+            payloads = [definition.writer.write_with_options(each, priority=options.priority) for each in arguments]
+        else:
+            payloads = definition.writer.write_batch(arguments)
         check_sizes("payload", payloads, self._max_payload_bytes)
         jobs = self._get_jobs(definition.queue)
         are_minted, ids = not ids, ids or await jobs.mint_many(len(payloads))
