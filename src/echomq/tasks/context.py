@@ -572,6 +572,7 @@ class Context:
 
         Cancelling the job cancels the workflow. Unless the task catches `WorkflowFailedError`, the job is dead at once.
         Unless a step has cleaned up after that, retrying the dead job continues the workflow.
+        While the server is too full to accept the workflow, the task sleeps, which uses no attempt.
 
         Args:
             name: The name of this step. See `step`.

@@ -15,7 +15,7 @@ from echomq.client._sync.tasks.graphs import SyncChildWorkflows
 from echomq.client.records.iteration import create_iteration
 from echomq.client.records.replay import JournalReply, Replay, RunningAttempt
 from echomq.client.waits import SyncWaits
-from echomq.errors import EchoMQError, WorkflowFailedError
+from echomq.errors import EchoMQError, OutOfMemoryError, WorkflowFailedError
 from echomq.protocol import Updated
 from echomq.protocol.ids import JobId
 from echomq.protocol.steps.records import (
@@ -41,6 +41,7 @@ __all__ = ["SyncStepRunner", "request_journal"]
 _RETRY_DELAY_S: Final = 0.1
 _MIN_POLL_S: Final = 0.002
 _MAX_POLL_S: Final = 0.1
+_FULL_SERVER_WAIT_MS: Final = 5_000
 _RECHECK_MS: Final = 2_000
 """How often a parked branch looks for its signal or workflow while other branches keep the job running."""
 _CATCH_UP_POLLS: Final = 10
@@ -228,6 +229,8 @@ class SyncStepRunner:
                     return self._await_workflow(name, workflow)
                 except WorkflowFailedError as error:
                     raise self._final_error(replay.steps[name], error) from None
+                except OutOfMemoryError:  # Free the slot, because it takes running jobs to make room.
+                    self._park(name, Suspension(name, replay.now_ms + _FULL_SERVER_WAIT_MS))
                 except EchoMQError as error:
                     _wait_to_repeat(replay.attempt, error)
                     self._load(name)  # Only a reply tells a task process that its attempt is over.
