@@ -146,7 +146,7 @@ EXTENSION_KEYS = [
     ("handover:<name>", "string", "Left by a [schedule that has moved](declarations.md#moving-a-schedule); expires"),
     ("notices:ticks", "list", "Ids of the [held jobs](notices.md#ticks) of schedules"),
     ("notices:discards", "list", "The last 100,000 [discarded jobs](notices.md#discards) that no worker has taken"),
-    ("subscribed:<kind>", "string", "Exists while [notices](notices.md) of that kind are wanted; has a TTL"),
+    ("subscribed:<kind>", "string", "Exists while [notices](notices.md) of that kind are wanted; in `expiries`"),
     ("moves", "zset", "The tokens of unfinished [moves](moves.md) to other queues; score 0"),
     ("moves:<move_id>", "string", "The target and the job ids of an unfinished move"),
     ("moved_to", "zset", "The last 256 queues that jobs were moved to; score is the time of the last move"),

@@ -14,6 +14,7 @@
 --@use now_ms
 --@use try_read
 --@use hold_until
+--@use delete_at
 
 local call, count = redis.call, parse_int('limit', limit, 0, 1000)
 local ticks_key, discards_key = base_key .. 'notices:ticks', base_key .. 'notices:discards'
@@ -38,9 +39,11 @@ for _, id in ipairs(held) do
   call('ZADD', schedule_key, hold_until(now_ms()), id)
 end
 if ticks == '1' then
-  call('SET', base_key .. 'subscribed:ticks', '1', 'PX', '60000')
+  call('SET', base_key .. 'subscribed:ticks', '1')
+  delete_at(base_key .. 'subscribed:ticks', now_ms() + 60000)
 end
 if discards == '1' then
-  call('SET', base_key .. 'subscribed:discards', '1', 'PX', '604800000')
+  call('SET', base_key .. 'subscribed:discards', '1')
+  delete_at(base_key .. 'subscribed:discards', now_ms() + 604800000)
 end
 return { held, discarded, more and 1 or 0, call('EXISTS', base_key .. 'schedules') }
