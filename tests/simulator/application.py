@@ -13,6 +13,7 @@ from echomq import (
     DiscardedJob,
     EchoMQ,
     Fail,
+    HistoryOptions,
     Limit,
     Middleware,
     MisfirePolicy,
@@ -31,6 +32,7 @@ from echomq.errors import (
     WorkflowNotFoundError,
 )
 from echomq.protocol import Claimed
+from tests.simulator.copies import Copies
 from tests.simulator.history import History, Hook, Listed, Run, Step
 from tests.simulator.plan import ITEMS, MAIN, PAUSE, SIGNAL, SIGNAL_TIMEOUT, Call, Event, Options
 from tests.simulator.programs import Interpreter
@@ -88,7 +90,7 @@ class Release:
             "unix:///simulated",
             queue=MAIN,
             shards={MAIN: plan.shards},
-            history=plan.history,
+            history=HistoryOptions(max_jobs=plan.max_history) if plan.history and plan.max_history else plan.history,
             events=plan.hooks,
             connection=_CONNECTION,
             environ={},
@@ -144,7 +146,8 @@ class Behavior:
         self.kernel = kernel
         self.history = history
         self.run_count = 0
-        self._calls = history.plan.calls
+        self.copies = Copies(history)
+        self._calls = self.copies.calls
         self._finished_runs = Counter[tuple[str, int]]()
 
     async def run(self, ctx: Context, number: int, declared: Options, child: Task[..., int]) -> int:
@@ -199,11 +202,12 @@ class Behavior:
 
     def _start(self, ctx: Context, number: int, declared: Options) -> Run:
         self.run_count += 1
+        place = {"queue": ctx.queue, "lane": ctx.lane}
         run = Run(
             start=self.kernel.now,
             serial=self.run_count,
             job_id=str(ctx.job_id),
-            number=number,
+            number=self.copies.identify(str(ctx.job_id), number, ctx.headers, place, self.kernel.now),
             worker=current_thread().process.name,
             queue=ctx.queue,
             lane=ctx.lane,

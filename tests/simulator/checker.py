@@ -3,13 +3,13 @@
 import inspect
 from collections.abc import Callable, Iterator
 
-from tests.simulator.checks import details, jobs, limits, programs, progress, reports, steps, unique
+from tests.simulator.checks import details, jobs, limits, programs, progress, reports, reruns, steps, unique
 from tests.simulator.checks.facts import Facts
 from tests.simulator.history import History
 
 CHECKS: dict[str, Callable[[Facts], Iterator[str]]] = {
     name: function
-    for module in (jobs, limits, unique, steps, reports, details, progress, programs)
+    for module in (jobs, limits, unique, steps, reports, details, progress, programs, reruns)
     for name, function in vars(module).items()
     if inspect.isfunction(function) and function.__module__ == module.__name__ and not name.startswith("_")
 }

@@ -52,6 +52,8 @@ _ACTION_GROUPS = (
     ("jobs.promote_now", "jobs.reschedule", "bulk.run_now"),
     ("jobs.drain",),
     ("bulk.move",),
+    ("bulk.rerun",),
+    ("bulk.rerun", "bulk.rerun", "bulk.cancel", "bulk.remove", "bulk.retry"),
     ("jobs.pause", "jobs.pause_for", "jobs.resume", "jobs.set_limits", "jobs.repair"),
     ("jobs.pause_task", "jobs.resume_task"),
     ("jobs.pause_task", "jobs.resume_task", "jobs.set_task_limits"),
@@ -83,8 +85,16 @@ _COMPANIONS = {
     "concurrency": (
         *("priority", "priority enqueue_many", "jobs.cancel jobs.remove", "jobs.set_task_limits", "backlog lanes"),
         *("jobs.pause_task jobs.resume_task", "jobs.promote_now jobs.reschedule", "kill freeze"),
+        *("bulk.rerun priority lanes", "bulk.rerun deploy"),
     ),
-    "rate": ("enqueue_many priority", "concurrency", "jobs.cancel", "jobs.set_task_limits", "queue_limits"),
+    "rate": (
+        "enqueue_many priority",
+        "concurrency",
+        "jobs.cancel",
+        "jobs.set_task_limits",
+        "queue_limits",
+        "bulk.rerun",
+    ),
     "unique": (
         *(
             "delays priority",
@@ -104,6 +114,15 @@ _COMPANIONS = {
     ),
     "steps": ("jobs.cancel jobs.reprocess", "failures jobs.reprocess", "kill freeze deploy", "timeouts", "bulk.move"),
     "signals": ("steps", "lanes priority", "jobs.cancel", "concurrency", "delays", "steps lose_replies"),
+    "bulk.rerun": (
+        *("priority tags lanes", "backlog enqueue_many", "queue_limits lanes", "shards payloads", "steps schedule"),
+        *("failures jobs.reprocess jobs.remove", "jobs.cancel", "lose_replies partition", "deploy ordered", "workflow"),
+    ),
+    "full": (
+        *("ordered failures", "concurrency lanes", "rate queue_limits", "unique", "debounce", "steps", "hooks"),
+        *("workflow", "schedule", "outbox", "evict", "jobs.cancel jobs.remove", "failures bulk.retry bulk.move"),
+    ),
+    "evict": ("ordered", "concurrency", "rate", "unique", "steps", "hooks", "workflow", "outbox", "bulk.rerun", "kill"),
     "hooks": (
         *("jobs.cancel jobs.cancel jobs.reprocess", "expiry queue_limits jobs.reprocess", "failures bulk.move"),
         *(
@@ -121,6 +140,7 @@ _STATES = {
     "retry": ("dead", "dead", "dead", "retrying"),
     "promote_now": _WAITING[:3],
     "reschedule": _WAITING[:3],
+    "rerun": ("completed",),
     "run_now": _WAITING[:2],
     "move": (*_WAITING, "dead"),
     "reassign": ("pending",),
@@ -195,7 +215,7 @@ class _Generator:
             return [*declaration, *self._sample(("lanes", "ordered", "concurrency", "unique", "hooks"), 0, 1, 2)]
         if self._chance(0.05):  # A low-level consumer knows nothing of a task's options, so it meets few features.
             return ["low_level", "enqueue_many", *self._sample(("priority", "delays", "tags", "jobs.cancel"), 0, 1, 2)]
-        mechanism = self._pick(*_COMPANIONS, "ordered", "ordered", "unique", "debounce")
+        mechanism = self._pick(*_COMPANIONS, "ordered", "ordered", "unique", "debounce", "bulk.rerun")
         companions = " ".join(self._sample(_COMPANIONS[mechanism], 1, 1, 2)).split()
         signals = ["jobs.signal"] * 3 if mechanism == "signals" else []
         return [mechanism, *companions, *signals, *self._sample(_SETTINGS, 0, 0, 1)]
@@ -239,7 +259,8 @@ class _Generator:
             limits=self._declared_limits(),
             shards=self._shards,
             hooks="hooks" in self._features,
-            history=self._chance(0.8),
+            history=self._chance(0.8) or "bulk.rerun" in self._actions,
+            max_history=self._pick(0, 0, 0, 2, 5),
             failover_grace=self._pick(0, 10) if self._faults else 0,
             stale_writes=self._chance(0.25),
             latency=self._pick(0.001, 0.001, 0.005),
@@ -432,6 +453,7 @@ class _Generator:
         options: dict[str, Options] = {
             "jobs.reprocess": self._some(0.5, reset_attempts=[True], force=[True]),
             "bulk.retry": self._some(0.5, reset_attempts=[True], force=[True], cancelled=[True]),
+            "bulk.rerun": self._some(0.4, force=[True], by_name=[True]),
             "jobs.drain": self._some(0.5, schedule=[True]),
             "jobs.signal": {"value": self._pick(1, 2, 3)} | self._some(0.15, name=UNAWAITED_SIGNALS),
             "jobs.set_limits": self._pick(capacity, self._queue_limits()),
@@ -452,7 +474,7 @@ class _Generator:
             event.options |= {name: value for name, value in old.items() if name in fixed}
         elif event.do == "freeze" and self._chance(0.4):
             event.worker, event.seconds, event.options = 0, LEASE + 0.2, {"reap": True}
-        elif event.do not in ("deploy", "outage"):
+        elif event.do not in ("deploy", "outage", "full", "evict"):
             event.worker = self._pick(None, 0, 1, 2)
         return event
 

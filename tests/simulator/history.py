@@ -17,13 +17,17 @@ R = TypeVar("R", bound=Record)
 
 
 class Enqueue(Record, kw_only=True):
-    """A call as its producer saw it. `declared` has the task's options in the release of that time."""
+    """A call as its producer saw it, or a rerun's copy of the call with the number `copy_of`.
+
+    `declared` has the task's options in the release of that time.
+    """
 
     call: Call
     route: str
     declared: Options
     outcome: Literal["accepted", "duplicate", "refused", "full", "unsent", "unknown"] = "unknown"
     job_id: str | None = None
+    copy_of: int | None = None
     error: str = ""
 
 

@@ -5,7 +5,8 @@ from typing import Any
 from echomq import EchoMQ, JobFilter
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.steps.records import Record, parse_journal
-from tests.simulator.history import Blocker, Details, Entry, History, Listed, Snapshot
+from tests.simulator.application import Behavior
+from tests.simulator.history import Blocker, Details, Entry, Listed, Snapshot
 from tests.simulator.plan import DELAYED, TAG
 from tests.simulator.world.kernel import EPOCH
 
@@ -15,16 +16,24 @@ _STATES = ("scheduled", "blocked", "pending", "active", "moving", "dead")
 class Observer:
     """Reads the queues through the inspector. Its process has no latency, so it sees a single instant."""
 
-    def __init__(self, app: EchoMQ, history: History) -> None:
+    def __init__(self, app: EchoMQ, behavior: Behavior) -> None:
         self._app = app
-        self._history = history
-        self._queues = history.plan.queues
+        self._behavior = behavior
+        self._history = behavior.history
+        self._queues = behavior.history.plan.queues
 
     async def list_jobs(self) -> dict[str, Listed]:
         found = await self._app.ainspector().jobs(
             JobFilter(queues=self._queues, states=_STATES), limit=1000, newest_first=False
         )
-        return {str(job.record.job_id): _to_listed(job) for job in found.jobs}
+        jobs, copies, now = {}, self._behavior.copies, self._behavior.kernel.now
+        for job in found.jobs:
+            job_id, listed = str(job.record.job_id), _to_listed(job)
+            if listed.number is not None:
+                place = {"queue": listed.queue, "lane": listed.lane}
+                listed.number = copies.identify(job_id, listed.number, job.record.headers, place, now)
+            jobs[job_id] = listed
+        return jobs
 
     async def take_snapshot(self, now: float) -> Snapshot:
         counts = {queue: await self._count(queue) for queue in self._queues}

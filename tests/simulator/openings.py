@@ -50,6 +50,16 @@ _DEBOUNCED: Options = {"unique": {"debounce": 0.3}}
 _LANE: Options = {"lane": "red"}
 
 OPENINGS = {
+    "completed jobs are run again, twice": Opening(
+        "bulk.rerun priority tags",
+        [{}, _LANE, _SINGLE, _RATED, _ORDERED, _UNIQUE],
+        [
+            *(_enqueue(work=0.3, priority=2, tags=[TAG]), _enqueue(work=0.3, steps="step")),
+            *(_act(1.5, "bulk.rerun", "completed", by_name=True), _act(0.1, "bulk.rerun", "completed", force=True)),
+            *(_act(1.5, "bulk.rerun", "completed"), _act(0.1, "bulk.rerun", "completed", force=True)),
+        ],
+        {"history": True},
+    ),
     "a failure is acknowledged after its lease was reaped": Opening(
         "failures freeze",
         [{}, _LANE, _SINGLE, {"max_attempts": 1}],

@@ -24,6 +24,8 @@ SIGNAL = "go"
 UNAWAITED_SIGNALS = ("g", "o")
 """Each is part of the awaited name, which must not count as a match."""
 TAG = "label"
+RERUN, RERUN_TAG, RERUN_HEADER = "bulk.rerun", "rerun", "rerun-of"
+"""The action, which is also the route of the copies that it makes, and what marks those."""
 ITEMS = 3
 """The length of an iteration."""
 LOOP_ITEMS = "xy"
@@ -95,6 +97,7 @@ class Event(Struct, omit_defaults=True, repr_omit_defaults=True):
         options: The remaining arguments. Those of a deploy are the options of `task`, or else the limits of the queue.
             A schedule that is `declared` is deployed as a decorator. A freeze with `reap` ends just after the
             expired leases were reaped. A signal or a cancellation may be in a `transaction`, "commit" or "rollback".
+            A rerun `by_name` comes from an application that has no tasks.
         races: Whether it waits up to a second for a run to end, and then comes before the acknowledgement. That
             postpones the later events too.
         remote: Whether an action is subject to latency and faults. Otherwise it takes no time.
@@ -125,6 +128,7 @@ class Plan(Struct, omit_defaults=True):
         shards: The shard count of the main queue.
         hooks: Whether the application has middleware, which makes the server keep notices.
         history: Whether the application keeps a history of completed jobs.
+        max_history: How many jobs that history keeps, or 0 for the default.
         failover_grace: The worker option. With it, a worker that has lost a job goes on to acknowledge it.
         stale_writes: Whether the writes of a job's earlier attempts arrive again at the start of each later one.
         obliterates: Whether the queues are obliterated in the end, instead of outlasting their retention periods.
@@ -140,6 +144,7 @@ class Plan(Struct, omit_defaults=True):
     shards: int = 1
     hooks: bool = False
     history: bool = True
+    max_history: int = 0
     failover_grace: float = 0
     stale_writes: bool = False
     obliterates: bool = False

@@ -164,7 +164,7 @@ class Producer:
             record.outcome = "refused"
         elif isinstance(error, errors.QueueFullError):
             record.outcome = "full"
-        elif isinstance(error, errors.ConnectionFailedError):
+        elif isinstance(error, errors.ConnectionFailedError | errors.OutOfMemoryError):
             record.outcome = "unsent"
         elif not isinstance(error, errors.OutcomeUnknownError):
             raise error

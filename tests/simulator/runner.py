@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from echomq import Backoff, ConnectionFailedError, OutcomeUnknownError, Worker, WorkerOptions
 from echomq._utils.aio import run_in_thread, wait_event
 from echomq.contrib.sqlalchemy import install
-from echomq.errors import ValidationError, WorkflowNotFoundError
+from echomq.errors import OutOfMemoryError, PartialEnqueueError, QueueFullError, ValidationError, WorkflowNotFoundError
 from echomq.protocol import MoreToObliterate
 from echomq.workflows import WorkflowState
 from tests.simulator import actions
@@ -30,7 +30,7 @@ from tests.simulator.world.server import Server
 
 T = TypeVar("T")
 
-FAULTS = ("kill", "freeze", "partition", "lose_replies", "outage", "deploy")
+FAULTS = ("kill", "freeze", "partition", "lose_replies", "outage", "deploy", "full", "evict")
 
 _DAY = 86_400
 _PATIENCE = 70
@@ -100,7 +100,8 @@ class _Simulation:
     async def _direct(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._app = Release(self._behavior, self._declared, self._limits).app
-        self._observer = Observer(self._app, self._history)
+        self._observer = Observer(self._app, self._behavior)
+        self._app_without_tasks = Release(self._behavior, {}).app
         self._producer = Producer(self._behavior, self._create_release(), self._database)
         self._spawn(self._producer_process, self._serve_producer())
         for slot in range(self._plan.workers):
@@ -220,8 +221,18 @@ class _Simulation:
                 self._server.flush_scripts()
                 for process in (self._producer_process, *self._workers):
                     self._cut_off(process)
+            case "full" | "evict":
+                self._exhaust_memory(event.do, end)
             case "deploy":
                 self._deploy(event)
+
+    def _exhaust_memory(self, kind: str, end: float) -> None:
+        self._record_fault(kind, Process("server"), end if kind == "full" else self._kernel.now)
+        if kind == "full":
+            self._server.full_until = max(self._server.full_until, end)
+        else:
+            share = self._random.choice((0.3, 1))
+            self._server.evict(lambda: self._random.random() < share)
 
     async def _reap_before_thaw(self, seconds: float) -> None:
         """Make the jobs of a frozen worker ready again, just before it acknowledges them."""
@@ -248,7 +259,7 @@ class _Simulation:
             declared = self._declared | {event.task: event.options}
             if Release(self._behavior, declared).tasks.keys() != self._producer.release.tasks.keys():
                 return  # A release that cannot be imported is not deployed.
-            self._declared = declared
+            self._declared = self._behavior.copies.declared = declared
         elif event.options:
             change = Event(0, "jobs.set_limits", options=dict.fromkeys(self._limits) | event.options)
             self._history.add(Action(start=self._kernel.now, end=self._kernel.now, event=change, verdict="deployed"))
@@ -291,7 +302,8 @@ class _Simulation:
             request = actions.Request(self._producer.release.app, event, queue, target)
             action.verdict = await self._in_producer(_perform(request, action))
         else:
-            action.verdict = await _perform(actions.Request(self._app, event, queue, target), action)
+            app = self._app_without_tasks if "by_name" in event.options else self._app
+            action.verdict = await _perform(actions.Request(app, event, queue, target), action)
         action.end = self._kernel.now
         if event.do in actions.ON_JOBS:
             action.after = (await self._observer.take_snapshot(self._kernel.now)).jobs
@@ -324,6 +336,8 @@ class _Simulation:
 
     async def _settle(self) -> bool:
         """End all pauses and schedules, and return whether the remaining work then gets done."""
+        if self._server.full_until > self._kernel.now:
+            await asyncio.sleep(self._server.full_until - self._kernel.now + 0.001)
         await self._undo("jobs.pause", "jobs.pause_task", "lanes.pause", "workers.pause")
         await asyncio.wait_for(asyncio.gather(*self._operations), _MAX_DURATION)
         if self._schedules:
@@ -412,8 +426,12 @@ async def _perform(request: actions.Request, action: Action) -> str:
     """Return the name of the verdict, and record its details."""
     try:
         verdict = await actions.ACTIONS[request.event.do](request)
-    except (ValidationError, WorkflowNotFoundError):
+    except (ValidationError, WorkflowNotFoundError, OutOfMemoryError):
         return "refused"
+    except QueueFullError:
+        return "full"
+    except PartialEnqueueError as error:
+        return "full" if isinstance(error.cause, QueueFullError) else "unknown"
     except (ConnectionFailedError, OutcomeUnknownError):
         return "unknown"
     action.awaited_instead = getattr(verdict, "awaited_instead", ())

@@ -24,6 +24,7 @@ PLAN = Plan(
         "rated": {"limit": {"rate": "2/s"}},
         "unique": {"unique": {}},
         "debounced": {"unique": {"debounce": 1}},
+        "again": {},
         "batch": {"max_size": 2, "max_wait": 0.2},
     },
     events=[
@@ -38,10 +39,12 @@ PLAN = Plan(
         Event(0.5, "chain", [Call(14, "plain", work=0.1), Call(15, "plain")]),
         Event(0.5, "enqueue", [Call(16, "plain", options={"delay": 3})]),
         Event(0.5, "schedule", [Call(17, "plain")], options={"every": 1}),
+        Event(0.5, "enqueue_many", [Call(20, "again"), Call(21, "again")]),
         Event(1.2, "jobs.cancel", job=16),
         Event(2.0, "enqueue", [Call(18, "unique")]),
         Event(2.0, "enqueue", [Call(19, "plain")]),
         Event(2.5, "jobs.signal", job=13),
+        Event(2.6, "bulk.rerun", state="completed", task="again"),
     ],
 )
 
@@ -132,6 +135,9 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
     ),
     "programs_have_the_same_effects_under_faults": lambda f: f.history.add(f.history.all(Effect)[0]),
     "programs_react_in_time": lambda f: change(last_step(f, "sleep"), end=9),
+    "reruns_copy_completed_jobs": lambda f: change(f.actions[2].event, task=None),
+    "reruns_copy_a_job_once": lambda f: change(f.enqueues[1002].call, options=f.enqueues[1001].call.options),
+    "reruns_bypass_no_limit": lambda f: change(run(f, 1001), declared={"limit": {"ordered": True}}),
     "ready_jobs_start_promptly": lambda f: change(run(f, 4), start=4, end=5),
 }
 

@@ -9,6 +9,7 @@ import pytest
 
 from echomq import Context, Limit, Unique
 from echomq.client import AsyncBulk, AsyncJobs, AsyncLanes, AsyncSchedules, AsyncWorkers, AsyncWorkflows
+from echomq.client.records.bulk import BulkAction
 from echomq.tasks import LaneLimitOptions, LimitOptions, TaskLimitOptions, TriggerOptions
 from echomq.tasks.decorator import BatchTaskOptions
 from echomq.tasks.message import EnqueueOptions
@@ -82,11 +83,7 @@ CLIENTS: dict[type, Exclusions] = {
         "Ends every promise about the queue, so it can only end a plan": "obliterate",
     },
     AsyncLanes: {READS: "browse depth waiting", LOW_LEVEL: "claim claim_lane claim_weighted reap"},
-    AsyncBulk: {
-        READS: "preview",
-        "Called by the other methods": "apply",
-        "Enqueues new jobs by name, which is a route": "rerun",
-    },
+    AsyncBulk: {READS: "preview", "Called by the other methods": "apply"},
     AsyncSchedules: {WORKERS: "due fire_due fire_repeats register_many", LOW_LEVEL: "register"},
     AsyncWorkers: {READS: "find request_stacks"},
     AsyncWorkflows: {READS: "steps", WORKERS: "draft pump submit sweep"},
@@ -106,6 +103,11 @@ def test_every_action_is_generated(cls: type) -> None:
     public = [name for name in methods(cls) if not name.startswith(("get", "list", "with_layout"))]
     generated = [event.do.removeprefix(prefix) for event in events() if event.do.startswith(prefix)]
     assert_covered(public, generated, CLIENTS[cls])
+
+
+def test_every_bulk_action_is_generated_without_exception() -> None:
+    names = {"run": "run_now"}
+    assert_covered((f"bulk.{names.get(each, each)}" for each in BulkAction), (event.do for event in events()), {})
 
 
 def test_every_method_of_the_context_is_generated() -> None:

@@ -7,7 +7,18 @@ from math import inf
 from typing import Any, Literal, NamedTuple
 
 from tests.simulator.history import Action, Details, Enqueue, Fault, History, Listed, Record, Run, Snapshot, Step
-from tests.simulator.plan import BACKOFF, LEASE, MAIN, MAX_ATTEMPTS, PAUSE, SIGNAL, SIGNAL_TIMEOUT, Event, Options
+from tests.simulator.plan import (
+    BACKOFF,
+    LEASE,
+    MAIN,
+    MAX_ATTEMPTS,
+    PAUSE,
+    RERUN,
+    SIGNAL,
+    SIGNAL_TIMEOUT,
+    Event,
+    Options,
+)
 
 TICK = 0.012
 """The error of a time that has passed through the server's clock."""
@@ -18,6 +29,7 @@ IDLE_PUMP = 17.0
 """How long idle workers can take to notice that an operator has removed a step of a workflow."""
 
 WORKFLOWS = ("chain", "group", "chord", "optional", "always", "on_error")
+BY_NAME = ("task_by_name", RERUN)
 CANCELS = ("jobs.cancel", "bulk.cancel", "workflows.cancel", "workflows.delete")
 REMOVALS = ("jobs.remove", "bulk.remove", "jobs.drain", "lanes.drain", "jobs.purge", "jobs.free_memory")
 DELETIONS = (*CANCELS, *REMOVALS)
@@ -38,7 +50,7 @@ def overlaps(record: Record, start: float, end: float) -> bool:
 
 def option(enqueue: Enqueue, name: str, default: Any = None) -> Any:
     """Return the value of an option that the producer applies."""
-    is_known = enqueue.route != "task_by_name" or name == "queue"
+    is_known = enqueue.route not in BY_NAME or name == "queue"
     value = enqueue.call.options.get(name, enqueue.declared.get(name) if is_known else None)
     return default if value is None else value
 
@@ -141,6 +153,7 @@ class Facts:
         self.plan = history.plan
         self.enqueues = {record.call.number: record for record in history.all(Enqueue)}
         self.events = {call.number: event for event in self.plan.events for call in event.calls}
+        self.events |= {n: Event(e.start, RERUN, [e.call]) for n, e in self.enqueues.items() if e.route == RERUN}
         self.runs = history.all(Run)
         self.actions = history.all(Action)
         self.faults = history.all(Fault)
@@ -177,6 +190,8 @@ class Facts:
 
     def _may_affect(self, action: Action, job: Job) -> bool:
         event = action.event
+        if event.do == RERUN:
+            return False
         if action.verdict in _NO_EFFECT and not (event.remote and self.is_disturbed(action.start, action.end)):
             return False
         if event.do.startswith("workflows."):
@@ -218,6 +233,10 @@ class Facts:
             process in (None, fault.process) and overlaps(fault, start - RECONNECT, end) for fault in self.faults
         )
 
+    def may_have_dropped_records(self, by: float) -> bool:
+        """Return whether results and other records of finished work may have given way on a full server."""
+        return any(fault.kind in ("full", "evict") and fault.start <= by for fault in self.faults)
+
     def fault_kinds(self, run: Run) -> list[str]:
         start, end = run.start - batch_wait(run.declared) - RECONNECT, run.end + TRANSIT
         return [fault.kind for fault in self.faults if fault.process == run.worker and overlaps(fault, start, end)]
@@ -237,6 +256,7 @@ class Facts:
         """Return whether the call reached the server once, before it returned, and reported what happened there."""
         if enqueue.route == "outbox":
             is_bounded = any(setting.name == "max_backlog" for setting in self.settings)
+            is_bounded |= any(fault.kind == "full" and fault.start <= enqueue.end for fault in self.faults)
             return not is_bounded and not self.is_disturbed(0, enqueue.end, "producer")
         is_direct = enqueue.route != "schedule" and enqueue.route not in WORKFLOWS
         return is_direct and not self.is_disturbed(enqueue.start, enqueue.end, "producer")
@@ -405,7 +425,7 @@ class Facts:
 
     def was_refused(self, job: Job) -> bool:
         """Return whether a worker refused a job that was sent by name, which the producer could not check."""
-        return job.origin.route == "task_by_name" and any(seen.error.startswith("refused") for _, seen in job.sightings)
+        return job.origin.route in BY_NAME and any(seen.error.startswith("refused") for _, seen in job.sightings)
 
     def may_expire(self, job: Job, by: float) -> bool:
         return any(

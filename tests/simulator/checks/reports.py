@@ -35,6 +35,8 @@ _SWEPT_LATER = re.compile(
     r"emq:\{.*\}:(de:.*|job:.*:result|unique|tags.*|workflow.*|gates|gate:holders:.*|throttled|notices:.*"
     r"|expiries|(gate:)?bucket.*|gpauses|relayed:.*|moved_in:.*|handover:.*|results.*)"
 )
+_SUBSCRIPTIONS = re.compile(r"emq:\{.*\}:(subscribed:.*|expiries)")
+"""With hooks, the worker that cleans up renews these."""
 
 
 def waiters_get_an_answer(facts: Facts) -> Iterator[str]:
@@ -69,6 +71,9 @@ def _is_true(facts: Facts, job: Job, wait: Wait) -> bool:
     if wait.answer == "failed":
         is_listed = any(listed.state == "dead" for _, listed in job.sightings)
         return bool(is_listed or any(action.event.remote for action in job.actions))
+    has_succeeded = any(each.outcome == "success" and each.end <= wait.end for each in job.runs)
+    if wait.answer == "gone" and has_succeeded and facts.may_have_dropped_records(wait.end):
+        return True
     is_completed = run is not None and facts.verdict(run) == "completed" and not job.underwent(REMOVALS)
     return (
         wait.answer == "gone"
@@ -78,8 +83,9 @@ def _is_true(facts: Facts, job: Job, wait: Wait) -> bool:
 
 
 def hooks_report_each_end(facts: Facts) -> Iterator[str]:
-    """Without a fault, every job ends in `on_success`, `on_failure` or `on_discard`."""
-    if not facts.plan.hooks or facts.faults or not facts.history.all(Leftovers):
+    """Unless a process has a fault, every job ends in `on_success`, `on_failure` or `on_discard`."""
+    has_fault = any(fault.process != "server" for fault in facts.faults)
+    if not facts.plan.hooks or has_fault or not facts.history.all(Leftovers):
         return
     hooks = Counter((hook.job_id, hook.name) for hook in facts.history.all(Hook))
     for job in facts.jobs.values():
@@ -210,6 +216,7 @@ def nothing_outlives_its_retention(facts: Facts) -> Iterator[str]:
             is_retained = not leftovers.is_after_retention and (
                 is_of_dead_job or _SWEPT_LATER.fullmatch(key) or (facts.faults and ":gate:line" in key)
             )
+            is_retained = is_retained or bool(facts.plan.hooks and _SUBSCRIPTIONS.fullmatch(key))
             is_obliterated = leftovers.is_after_retention and facts.plan.obliterates and key.startswith("emq:")
             if is_obliterated or not (is_retained or _SETTINGS.fullmatch(key)):
                 yield f"{key} is left at {leftovers.start:.0f}"

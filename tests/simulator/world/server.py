@@ -20,6 +20,10 @@ from echomq.testing.server.store import Store
 from tests.simulator.world.kernel import EPOCH, Kernel
 
 _HELLO = {b"server": b"valkey", b"version": b"8.1.0", b"proto": 3, b"mode": b"standalone", b"role": b"master"}
+_OOM = "OOM command not allowed when used memory > 'maxmemory'."
+_ALLOCATING = set(b"SET APPEND DECR HSET HSETNX HINCRBY LPUSH RPUSH SADD ZADD".split())
+_OTHER_WRITES = set(b"DEL UNLINK PEXPIRE HDEL LPOP LREM LTRIM SREM ZREM".split())
+"""With `_ALLOCATING`, the commands that a real server flags as `write`. Only those have `denyoom` too."""
 
 
 @dataclass(eq=False)
@@ -48,6 +52,7 @@ class Server:
         self._blocked: list[Client] = []
         self._awaited = Counter[bytes]()
         self._runnable = deque[Client]()
+        self.full_until = 0.0
 
     def connect(self, name: str, send: Callable[[bytes], None]) -> Client:
         self._clients.append(client := Client(name, send))
@@ -84,6 +89,12 @@ class Server:
 
     def flush_scripts(self) -> None:
         self._scripts.clear()
+
+    def evict(self, is_chosen: Callable[[], bool]) -> None:
+        """Delete some of the keys that have an expiry, as `volatile-lru` does."""
+        for key, entry in self._store.entries():
+            if entry.expires_at_ms is not None and is_chosen():
+                self._store.delete(key)
 
     def permanent_keys(self) -> list[str]:
         return [key.decode() for key, entry in self._store.entries() if entry.expires_at_ms is None]
@@ -123,7 +134,8 @@ class Server:
                 return b"".join(_push(name.lower(), channel, len(client.channels)) for channel in channels)
             case [b"HELLO", *_]:
                 return _encode(_HELLO)
-        reply = self._execute(command)
+        is_full = self._kernel.now < self.full_until
+        reply = self._execute_while_full(command) if is_full else self._execute(command)
         if command[0] == b"EVALSHA":
             self._record(client, command, reply)
         if isinstance(reply, ErrorReply) and reply.code in ("ERR", "WRONGTYPE"):
@@ -140,6 +152,20 @@ class Server:
         if self._trace is not None:
             words = b" ".join(word[:40] for word in keys[:1] + arguments)
             self._trace(f"{client.name} {_script_names().get(command[1])} {words!r:.250} -> {reply!r:.250}")
+
+    def _execute_while_full(self, command: list[bytes]) -> Reply:
+        """Reject what needs memory, unless it is in a script that has already written."""
+        has_written = False
+
+        def execute_if_allowed(store: Store, name: bytes, *words: bytes) -> Reply:
+            nonlocal has_written
+            if name in _ALLOCATING and not has_written:
+                return ErrorReply(_OOM)
+            has_written = has_written or name in _OTHER_WRITES
+            return execute(store, name, *words)
+
+        with patch.object(lua, "execute", execute_if_allowed):
+            return ErrorReply(_OOM) if command[0] in _ALLOCATING else self._execute(command)
 
     def _execute(self, command: list[bytes]) -> Reply:
         reply: Reply
