@@ -32,7 +32,7 @@ from echomq.tasks.serialization.envelope import StepLink, decode_envelope
 from echomq.tasks.workflows.handle import WorkflowBackend
 from echomq.worker.attempt.lease import Lease
 from echomq.worker.attempt.outcome import AckAction, BuryAction, RetryAction
-from echomq.worker.attempt.state import AttemptState, Event, StopReason
+from echomq.worker.attempt.state import AttemptState, Effect, Event, StopReason
 from echomq.worker.gates import GateKeeper, JobGates
 from echomq.worker.job_table import JobTable, RecordState
 from echomq.worker.stats import FetchStatus
@@ -242,7 +242,7 @@ class ActiveJob(AttemptState):
     @property
     def has_journal(self) -> bool:
         """Whether the code that is running may use steps: the handler of a job that is not in a batch."""
-        return self.is_leased and self.batch is None and type(self) is ActiveJob
+        return self.is_leased and self.batch is None
 
     @property
     def may_have_steps(self) -> bool:
@@ -364,6 +364,10 @@ class ActiveBatch(ActiveJob):
         if not any(job.has_started for job in self.jobs):
             raise asyncio.CancelledError
 
+    def apply(self, event: Event, message: str = "") -> tuple[Effect, ...]:
+        """Make the same transitions as a job, but without an acknowledgement."""
+        return tuple(effect for effect in ActiveJob.apply(self, event, message) if effect is not Effect.ACKNOWLEDGE)
+
     def __repr__(self) -> str:
         return f"batch of {len(self.jobs)} starting with {self.job_id}"
 
@@ -371,6 +375,11 @@ class ActiveBatch(ActiveJob):
     def members(self) -> Collection[ActiveJob]:
         """A snapshot of the jobs. Thread-safe."""
         return list(self.jobs)
+
+    @property
+    def has_journal(self) -> bool:
+        """False, since steps belong to a single job."""
+        return False
 
     @property
     def is_last_attempt(self) -> bool:

@@ -26,7 +26,7 @@ from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.workflows.handle import WorkflowBackend
 from echomq.worker.attempt.state import Event
 from echomq.worker.execution.ipc import SharedFlag, UpdateReply, UpdateRequest
-from echomq.worker.job import ActiveBatch, ActiveJob, QueueResources
+from echomq.worker.job import ActiveJob, QueueResources
 from echomq.worker.log import log_job_event
 from echomq.worker.stats import WorkerStats
 
@@ -107,21 +107,20 @@ class LocalContextBackend(_StepBackend):
         return self._queue.is_stopping
 
     def update(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
-        """Send an update. If the server rejects the fencing token, mark the job as lost."""
-        if isinstance(job, ActiveBatch):
-            for member in job.members:
-                self.update(member, kind, data)
-        elif not self._is_backing_off():
-            jobs = self._queue.sync_jobs().consumer
-            send = jobs.update_progress if kind == "progress" else jobs.add_log
-            with self._drop_on_outage(job):
-                _check_lease(job, send(job.job_id, data, token=job.token))
+        """Send an update for a job, or for each job of a batch. A rejected fencing token marks a job as lost."""
+        for member in job.members:
+            if not self._is_backing_off():
+                jobs = self._queue.sync_jobs().consumer
+                send = jobs.update_progress if kind == "progress" else jobs.add_log
+                with self._drop_on_outage(member):
+                    _check_lease(member, send(member.job_id, data, token=member.token))
 
     async def aupdate(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
         """Asynchronous version of `update`."""
-        if isinstance(job, ActiveBatch):
-            await asyncio.gather(*(self.aupdate(member, kind, data) for member in job.members))
-        elif not self._is_backing_off():
+        await asyncio.gather(*(self._aupdate_one(member, kind, data) for member in job.members))
+
+    async def _aupdate_one(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
+        if not self._is_backing_off():
             jobs = self._queue.jobs.consumer
             send = jobs.update_progress if kind == "progress" else jobs.add_log
             with self._drop_on_outage(job):

@@ -257,10 +257,11 @@ class Executor:
         """Pass a sync job to a thread if it can be prepared without waiting. Create a task for any other job.
 
         `may_decode` is False once the time slice is used up. The job is then prepared in its task, which can yield.
+        So is a batch, whose jobs have already been decoded.
         """
         CURRENT_JOB.set(job)
         try:
-            invoker = self.preparer.try_prepare(job) if may_decode and type(job) is not ActiveBatch else None
+            invoker = self.preparer.try_prepare(job) if may_decode and job.request is None else None
             if invoker is not None and invoker.kind in self._thread_kinds and not self.preparer.must_report_start(job):
                 self._submit_to_thread(job, invoker)
             else:
@@ -605,8 +606,8 @@ class Executor:
     def _acknowledge(self, job: ActiveJob) -> None:
         if job.recorded_retry is not None:
             self.actions.apply_recorded_retry(job)
-        if type(job) is not ActiveBatch:  # A job has no action yet if it was stopped before its handler was called.
-            self._owner.acknowledge(job, self.actions.for_stop(job) if job.action is None else job.action)
+        # A job has no action yet if it was stopped before its handler was called.
+        self._owner.acknowledge(job, self.actions.for_stop(job) if job.action is None else job.action)
 
     def _free_slot(self, job: ActiveJob) -> None:
         if job.batch is None:
