@@ -44,6 +44,11 @@ class TaskRequest(msgspec.Struct, frozen=True):
         return self.definition.grace_ms if self.envelope.grace_ms is None else self.envelope.grace_ms
 
     @property
+    def max_attempts(self) -> int | None:
+        """The job's attempt limit, falling back to the task's. None means the worker's."""
+        return self.envelope.max_attempts or self.definition.policy.max_attempts
+
+    @property
     def injected(self) -> tuple[InjectedParameter, ...]:
         """The parameters that the worker must supply."""
         return self.codec.injected

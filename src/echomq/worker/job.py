@@ -72,6 +72,7 @@ class EarlierAttempts(NamedTuple):
         failures: The encoded failures, for the history. None on the first attempt and until they have been loaded.
         is_unbatched: Whether the job must run in a batch of its own, because one that it shared has failed.
         has_steps: Whether the job has begun any durable step.
+        cancellation: The error to end with, if the job was cancelled. This attempt then only cleans up.
     """
 
     unstarted_claims: int = 0
@@ -80,6 +81,7 @@ class EarlierAttempts(NamedTuple):
     failures: bytes | None = None
     is_unbatched: bool = False
     has_steps: bool = False
+    cancellation: str | None = None
 
 
 _FIRST_ATTEMPT: Final = EarlierAttempts()
@@ -107,7 +109,6 @@ class ActiveJob(AttemptState):
     request: TaskRequest | None = None
     """The decoded payload. None for raw handlers."""
     earlier: EarlierAttempts = _FIRST_ATTEMPT
-    timeout_ms: int | None = None
     max_attempts: int | None = None
     checkpoint_data: bytes | None = None
     start_deadline: float | None = None
@@ -118,8 +119,6 @@ class ActiveJob(AttemptState):
     """Set once the handler has used a durable step or a checkpoint."""
     records: dict[tuple[bool, str], Record] | None = None
     """The steps and signals that the handler has read or written, even in a task process. None without steps."""
-    cancellation: str | None = None
-    """Set if the job was cancelled before this attempt, which only cleans up. It is the error to end with."""
     is_suspect: bool = False
     """Whether the job runs alone, because it may have crashed a worker."""
     gates: JobGates | None = None
@@ -161,6 +160,12 @@ class ActiveJob(AttemptState):
     def __repr__(self) -> str:
         lane = "" if self.lane is None else f" in lane {self.lane}"
         return f"{self.job_id} attempt {self.attempt}{lane}"
+
+    def set_request(self, request: TaskRequest | None) -> None:
+        """Take over the decoded payload. An attempt limit that the server has stored takes precedence."""
+        if request is not None:
+            self.request, self.task_name, self.step = request, request.definition.name, request.envelope.workflow
+            self.max_attempts = self.max_attempts or request.max_attempts
 
     @property
     def attempt(self) -> int:
@@ -208,6 +213,16 @@ class ActiveJob(AttemptState):
     def duration(self) -> float | None:
         """The run time in seconds, or None if the job has not started."""
         return None if self.started_at is None else (self.finished_at or SYSTEM_CLOCK.monotonic()) - self.started_at
+
+    @property
+    def cancellation(self) -> str | None:
+        """See `EarlierAttempts`."""
+        return self.earlier.cancellation
+
+    @property
+    def timeout_ms(self) -> int | None:
+        """The time limit in milliseconds."""
+        return None if self.request is None else self.request.timeout_ms
 
     @property
     def timeout(self) -> float | None:
@@ -329,8 +344,7 @@ class ActiveBatch(ActiveJob):
     @classmethod
     def of(cls, job: ActiveJob) -> Self:
         """Create a batch of one prepared job."""
-        batch = cls(job.job_id, job.token, None, job.lane, job.queue)
-        batch.task_name, batch.request, batch.timeout_ms = job.task_name, job.request, job.timeout_ms
+        batch = cls(job.job_id, job.token, None, job.lane, job.queue, task_name=job.task_name, request=job.request)
         batch.add(job)
         return batch
 

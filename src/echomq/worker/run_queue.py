@@ -154,7 +154,7 @@ class RunQueue:
 
     def _count(self, job: ActiveJob, limit: JobLimit) -> bool:
         """Return whether `max_jobs` allows a job. One that may be blocked is only counted when it is admitted."""
-        if limit.remaining and self._queue.gates.may_block(job.payload):
+        if limit.remaining and self.executor.preparer.may_block(job):
             job.take_from_limit = limit.take
             return True
         return limit.take(1) > 0

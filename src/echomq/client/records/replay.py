@@ -75,7 +75,11 @@ class RunningAttempt(Handler, Protocol):
     token: Token
     task_name: str
     checkpoint_data: bytes | None
-    cancellation: str | None
+
+    @property
+    def cancellation(self) -> str | None:
+        """The error to end with, if this attempt only cleans up."""
+        ...
 
     @property
     def is_leased(self) -> bool:

@@ -19,7 +19,7 @@ from echomq.errors import InvalidResultError, InvalidTaskError, SignatureMismatc
 from echomq.tasks.context import Context, Dependency, encode_progress
 from echomq.tasks.definition import TaskDefinition, TaskKind
 from echomq.tasks.middleware import MiddlewareStack
-from echomq.tasks.registry import TaskRegistry
+from echomq.tasks.registry import TaskRegistry, TaskRequest
 from echomq.tasks.serialization.codecs import describe_codec_error, encode
 from echomq.worker.execution.context import LocalContextBackend
 from echomq.worker.execution.dependencies import Injector
@@ -73,8 +73,12 @@ class Resolver(Protocol):
     batch_invokers: Mapping[str, "BatchInvoker"]
     """The invokers of the batch tasks, by name and alias."""
 
-    def resolve(self, job: ActiveJob) -> Invoker:
-        """Return the job's invoker, or raise `DecodeError` or `UnknownTaskError`."""
+    def decode(self, payload: bytes | None) -> TaskRequest | None:
+        """Decode a payload unless the handler takes it as it is, or raise `DecodeError` or `UnknownTaskError`."""
+        ...
+
+    def resolve(self, request: TaskRequest | None) -> Invoker:
+        """Return the invoker for what `decode` has returned, or raise `SignatureMismatchError`."""
         ...
 
 
@@ -122,17 +126,19 @@ class TaskResolver:
                 problem = f"its subprocess would lack the middleware {', '.join(late_middleware)}"
                 raise InvalidTaskError(name, f'{problem}. Add that at import time, or set `executor="thread"`.')
 
-    def resolve(self, job: ActiveJob) -> Invoker:
-        """Decode the payload into `job.request` and return the task's invoker."""
-        job.request = request = job.request or self._registry.decode(job.payload)
-        job.task_name, job.step = request.definition.name, request.envelope.workflow
-        job.timeout_ms = request.timeout_ms
-        job.max_attempts = job.max_attempts or request.envelope.max_attempts or request.definition.policy.max_attempts
-        if job.timeout_ms is None:
-            return self._invokers[job.task_name]
+    def decode(self, payload: bytes | None) -> TaskRequest:
+        """Find the task of a payload and validate its arguments."""
+        return self._registry.decode(payload)
+
+    def resolve(self, request: TaskRequest | None) -> Invoker:
+        """Return the task's invoker."""
+        assert request is not None
+        name = request.definition.name
+        if request.timeout_ms is None:
+            return self._invokers[name]
         if problem := request.definition.find_timeout_problem():  # The producer may have a newer version of the task.
-            raise SignatureMismatchError(job.task_name, f"the job cannot have a timeout. {problem}")
-        return self._timed_invokers[job.task_name]
+            raise SignatureMismatchError(name, f"the job cannot have a timeout. {problem}")
+        return self._timed_invokers[name]
 
 
 class TaskInvoker:
@@ -261,7 +267,10 @@ class RawInvoker:
         self._handler: Callable[[Context], Any] = handler
         self._name: str = getattr(handler, "__name__", type(handler).__name__)
 
-    def resolve(self, _job: ActiveJob) -> Self:
+    def decode(self, _payload: bytes | None) -> None:
+        """Leave the payload to the handler."""
+
+    def resolve(self, _request: TaskRequest | None) -> Self:
         """Return this invoker."""
         return self
 

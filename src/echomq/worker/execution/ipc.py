@@ -27,7 +27,7 @@ from echomq.tasks.context import UpdateKind
 from echomq.worker.attempt.outcome import BuryAction, DeferAction, RetryAction, RetryDefaults
 from echomq.worker.attempt.state import Event
 from echomq.worker.execution.remote_errors import ExceptionInfo
-from echomq.worker.job import ActiveJob
+from echomq.worker.job import ActiveJob, EarlierAttempts
 
 __all__ = [
     "RECV_BYTES",
@@ -76,12 +76,10 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     job_id: str
     lane: str | None
     token: int
-    counted_attempts: int
     payload: bytes | None
     checkpoint: bytes | None
-    unstarted_claims: int = 0
+    earlier: EarlierAttempts
     max_attempts: int | None = None
-    cancellation: str | None = None
     shard: int = 0
     needs_result: bool = False
     """Whether a hook receives the return value, even if it is not stored."""
@@ -108,12 +106,10 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
             job_id=str(job.job_id),
             lane=job.lane,
             token=job.token,
-            counted_attempts=job.counted_attempts,
             payload=job.payload,
             checkpoint=job.checkpoint_data,
-            unstarted_claims=job.earlier.unstarted_claims,
+            earlier=job.earlier,
             max_attempts=job.max_attempts,
-            cancellation=job.cancellation,
             shard=shard,
             needs_result=needs_result,
         )

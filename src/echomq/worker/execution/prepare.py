@@ -147,6 +147,10 @@ class JobPreparer:
         if job.take_from_limit is not None and not job.take_from_limit(1):
             raise EndAttempt(ReleaseAction())
 
+    def may_block(self, job: ActiveJob) -> bool:
+        """Return whether a limit may refuse a job that has not been prepared yet."""
+        return self._gates.may_block(job.payload)
+
     def must_report_start(self, job: ActiveJob) -> bool:
         """Return whether the server has to know of the start before the handler of a prepared job is called."""
         return self._is_late(job) or self._must_mark_started(job)
@@ -210,7 +214,7 @@ class JobPreparer:
             if (step := peek_step(job.payload)) is not None:
                 job.step = step
                 await self._bind_inputs(job, step)
-            self._resolver.resolve(job)
+            job.set_request(self._resolver.decode(job.payload))
 
     def close(self) -> None:
         """Cancel requests that are still in flight."""
@@ -222,7 +226,8 @@ class JobPreparer:
         job.thread_id = get_ident()
         job.lease.record_state(_RUNNING)
         try:
-            invoker = self._resolver.resolve(job)
+            job.set_request(job.request or self._resolver.decode(job.payload))
+            invoker = self._resolver.resolve(job.request)
             job.gates = None if job.request is None else self._gates.find_gates(job.request, job.lane)
         except (UnknownTaskError, DecodeError) as error:
             raise self._reject(job, error, info) from None
@@ -235,11 +240,9 @@ class JobPreparer:
     async def _load_attempt_info(self, job: ActiveJob) -> AttemptInfo | None:
         info = await _retry(job, "load earlier attempts", lambda: self._info_loader.add(job))
         if info is not None:
-            if info.cancel_reason is not None:
-                ending = action_for_cancellation(info.cancel_reason)
-                if not info.has_steps:
-                    raise EndAttempt(ending)
-                job.cancellation = ending.error
+            ending = None if info.cancel_reason is None else action_for_cancellation(info.cancel_reason)
+            if ending is not None and not info.has_steps:
+                raise EndAttempt(ending)
             job.earlier = EarlierAttempts(
                 info.unstarted_claims,
                 info.uncounted,
@@ -247,6 +250,7 @@ class JobPreparer:
                 info.failures or b"",
                 info.is_unbatched,
                 info.has_steps,
+                None if ending is None else ending.error,
             )
             job.max_attempts = info.max_attempts
             job.checkpoint_data = info.checkpoint

@@ -59,7 +59,7 @@ from echomq.worker.execution.ipc import (
     write_shared,
 )
 from echomq.worker.execution.remote_errors import capture_exception
-from echomq.worker.job import CURRENT_JOB, ActiveJob, EarlierAttempts
+from echomq.worker.job import CURRENT_JOB, ActiveJob
 from echomq.worker.log import finish_logging_setup, log_stack
 from echomq.worker.programs import has_zombie, reaped_usage
 from echomq.worker.stats import rss_bytes
@@ -226,7 +226,7 @@ def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> R
         policy = loaded.task.definition.policy
         return variables.run(_call_task, loaded, request, channel, tasks.retry_defaults.backoff)
     except BaseException as error:
-        attempt = (variables.get(CURRENT_JOB) or request).counted_attempts  # Its steps may have made progress.
+        attempt = request.token - (variables.get(CURRENT_JOB) or request).earlier.uncounted  # Steps can reset it.
         action = variables.run(
             action_for_error, error, policy, tasks.retry_defaults, attempt=attempt, rng=SYSTEM_RANDOM
         )
@@ -256,15 +256,15 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
         request.payload,
         request.lane,
         queue=request.queue,
-        earlier=EarlierAttempts(request.unstarted_claims, request.token - request.counted_attempts),
+        earlier=request.earlier,
         max_attempts=request.max_attempts,
         checkpoint_data=request.checkpoint,
-        cancellation=request.cancellation,
         thread_id=threading.get_ident(),
         started_at=SYSTEM_CLOCK.monotonic(),
     )
     CURRENT_JOB.set(job)
-    invoker = resolver.resolve(job)
+    job.set_request(resolver.decode(job.payload))
+    invoker = resolver.resolve(job.request)
     flags, result = channel.flags, RunResult(request.run_id)
     backend = IpcContextBackend(
         request.run_id, channel.send_update, task.workflow_backend, request.shard, backoff, flags

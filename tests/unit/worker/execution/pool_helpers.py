@@ -17,6 +17,7 @@ from echomq.worker.attempt.outcome import (
 )
 from echomq.worker.execution.ipc import Preload, RunRequest, UpdateReply, UpdateRequest
 from echomq.worker.execution.process_pool import ProcessPool
+from echomq.worker.job import EarlierAttempts
 from tests.unit.worker.execution import cpu_tasks
 
 JOB_ID = str(JobId.from_snowflake(42))
@@ -40,7 +41,7 @@ def request_for(task: Task[..., Any], *args: object, **overrides: Any) -> RunReq
         job_id=JOB_ID,
         lane=None,
         token=1,
-        counted_attempts=1,
+        earlier=EarlierAttempts(),
         payload=task.message(*args).payload(),
         checkpoint=None,
     )

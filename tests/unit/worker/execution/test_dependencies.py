@@ -5,7 +5,6 @@ import contextlib
 import inspect
 from collections.abc import AsyncIterator, Iterator
 from typing import Annotated, Any
-from unittest import mock
 
 import pytest
 
@@ -273,7 +272,7 @@ async def test_producer_and_worker_refuse_a_job_timeout_beside_a_lifespan(
 ) -> None:
     def resolve(payload: bytes) -> TaskKind:
         resolver = TaskResolver(harness.app.registry, {}, kills_on_timeout=kills_on_timeout)
-        return resolver.resolve(mock.Mock(request=None, payload=payload)).kind
+        return resolver.resolve(resolver.decode(payload)).kind
 
     implicit = harness.app.task(name="implicit")(do_nothing)
     explicit = harness.app.task(name="explicit", executor="thread")(do_nothing)
