@@ -2,7 +2,10 @@
 
 import pytest
 
+from echomq import EchoMQ, Fail, Worker
+from echomq.cli.doctor.queue_checks import check_retention
 from echomq.cli.doctor.snapshot import Level
+from echomq.protocol.retention.calls import measure_records
 from tests.integration.cli.test_doctor import run_doctor
 from tests.support.topologies import ClusterDeployment, sentinel_deployment, wait_until
 
@@ -60,3 +63,23 @@ def test_reports_failed_sentinels_and_a_lost_quorum() -> None:
             wait_until(lambda: "NOQUORUM" in str(connection.execute("SENTINEL", "CKQUORUM", "echomq")), "no quorum")
         finding = run_doctor(url)["sentinel"]
         assert (finding.level, finding.facts["failed"]) == (Level.PROBLEM, [first.address, second.address])
+
+
+def test_compares_each_primary_with_its_own_retention_budget(cluster: ClusterDeployment) -> None:
+    async def fail() -> None:
+        raise Fail("no")
+
+    queues = [cluster.queue_on(node, "retained") for node in cluster.primaries[:2]]
+    with EchoMQ(cluster.url) as app:
+        handles = [app.task(name=queue, queue=queue)(fail).enqueue() for queue in queues]
+        with Worker(app):
+            wait_until(lambda: all(handle.status().state == "dead" for handle in handles), "the jobs to fail")
+        size = app.inspector().memory(queues[0]).sizes["dead"]
+
+        def reported(budget: int) -> set[object]:
+            for queue in queues:
+                app.session.sync.run(measure_records(app.jobs(queue).keys, budget=budget))
+            return {finding.facts["queue"] for finding in check_retention(app, None, [])}
+
+        assert reported(4 * size) == set()
+        assert reported(2 * size) == set(queues)

@@ -1,6 +1,7 @@
 """Checks of the data in queues."""
 
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
@@ -10,7 +11,9 @@ from echomq.cli.doctor.snapshot import Finding, Level, Permission, note, ok, pro
 from echomq.client.outbox.producer import USE_MARKER
 from echomq.client.records.health import MAX_OUTBOX_LAG_S, group_findings
 from echomq.client.records.retention import WARNING_SHARE, ServerMemory
-from echomq.protocol.retention.records import RetainedKind
+from echomq.connector.address import Address
+from echomq.protocol.retention.calls import measure_records
+from echomq.protocol.retention.records import QueueMemory, RetainedKind
 
 __all__ = ["can_read_queues", "check_health", "check_lane_counts", "check_outbox", "check_retention", "check_schedules"]
 
@@ -65,11 +68,19 @@ def check_lane_counts(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
 
 def check_retention(app: EchoMQ, queue: str | None, findings: Sequence[Finding]) -> Iterator[Finding]:
     """Report results, workflows or dead jobs that take so much memory that they may be dropped early."""
-    inspector = app.inspector()
-    found = {name: inspector.memory(name) for name in (inspector.queues() if queue is None else [queue])}
+    inspector, connections = app.inspector(), app.session.sync
+    by_server = defaultdict[Address, defaultdict[str, list[QueueMemory]]](lambda: defaultdict(list))
+    for name in inspector.queues() if queue is None else [queue]:
+        for keys in inspector.layout(name).shards:
+            by_server[connections.node_for(keys.base)][name].append(connections.run(measure_records(keys)))
     limits = (finding.facts.get("maxmemory_bytes") for finding in findings)
     default = next((ServerMemory(limit).default_budget for limit in limits if isinstance(limit, int) and limit), 0)
-    budget = max((each.budget or 0 for each in found.values()), default=0) or default
+    for queues in by_server.values():  # Each has a budget of its own.
+        yield from _check_budget({name: QueueMemory.merge(shards) for name, shards in queues.items()}, default)
+
+
+def _check_budget(found: Mapping[str, QueueMemory], default: int) -> Iterator[Finding]:
+    budget = max(each.budget or 0 for each in found.values()) or default
     for kind, cure in _CURES.items():
         sizes = {name: each.sizes[kind] for name, each in found.items()}
         if budget and (total := sum(sizes.values())) > budget * WARNING_SHARE:
