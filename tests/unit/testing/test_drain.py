@@ -11,7 +11,7 @@ from typing import Annotated
 import pytest
 
 from echomq import Context, Depends, EchoMQ, JobFailedError, Worker, WorkerOptions
-from echomq.errors import DecodeError, RunningLoopError
+from echomq.errors import DecodeError, InvalidOptionError, RunningLoopError
 from echomq.protocol import CancelRequested, Claimed, Removed
 from echomq.protocol.states import JobState
 from echomq.tasks import Middleware
@@ -27,6 +27,17 @@ cpu_app = EchoMQ("unix:///nowhere/at/all.sock")
 @cpu_app.task(executor="process")
 def compute() -> int:
     return os.getpid()
+
+
+@cpu_app.lifespan
+@asynccontextmanager
+async def greeting() -> AsyncIterator[str]:
+    yield "hello"
+
+
+@cpu_app.task(executor="process", max_attempts=1)
+def greet(ctx: Context) -> str:
+    return ctx.get(str)
 
 
 @pytest.fixture
@@ -330,6 +341,12 @@ class TestExecution:
             handle = compute.enqueue()
             test.drain()
             assert handle.result(timeout=0) == os.getpid()
+
+    def test_cpu_task_gets_no_resource_that_a_subprocess_would_lack(self) -> None:
+        with memory_app(cpu_app) as test:
+            greet.enqueue()
+            with pytest.raises(InvalidOptionError):
+                test.drain()
 
     async def test_sync_task_sees_no_event_loop_in_async_test(self, test: MemoryApp) -> None:
         @test.app.task

@@ -61,6 +61,7 @@ from echomq.worker.tracebacks import format_thread_stack
 __all__ = ["Executor", "JobOwner", "WorkerResources"]
 
 _ASSIGN_SLOT, _EXIT = Event.ASSIGN_SLOT, Event.EXIT  # Looking up an enum member is slow in Python 3.11.
+_THREAD = TaskKind.THREAD
 _TASK_NAME: Final = "echomq-job"  # Cheaper than the numbered default.
 _TIME_SLICE_S: Final = 0.05
 _JOBS_PER_EXTRA_CLAIM: Final = 10
@@ -141,6 +142,8 @@ class Executor:
         self._backend = LocalContextBackend(
             queue, resources.lifespan_resources, resources.stats, resources.options.backoff
         )
+        # Tests run process tasks in threads, where they must not see more than they would in a subprocess.
+        self._process_backend = LocalContextBackend(queue, {}, resources.stats, resources.options.backoff)
         self.hooks = OutcomeHooks(resources.middleware, self._backend, resources.hook_threads or resources.threads)
         self._resources = resources
         self._queue = queue
@@ -395,7 +398,7 @@ class Executor:
         try:
             with self._start_lock:
                 job.start()
-            context = Context(job, self._backend)
+            context = Context(job, self._backend if invoker.kind is _THREAD else self._process_backend)
             if self._middleware.has_sync_hooks:
                 encode = partial(self.actions.for_result, job, invoker)
                 action = self._middleware.call_sync(invoker, job, context, encode)
