@@ -203,3 +203,21 @@ def test_doctor_names_the_task_whose_results_fill_the_server(small: RealServer) 
     before = used_bytes(small)
     assert "results" not in [row["kind"] for row in run("queue", "memory", "--free", "results", "--yes")["records"]]
     assert used_bytes(small) < before - MIB
+
+
+async def test_job_sleeps_while_the_server_is_too_full_for_its_workflow(small: RealServer) -> None:
+    async with EchoMQ(small.url) as app:
+        child, jobs = app.task(echo), app.ajobs("default")
+
+        @app.task(name="parent", max_attempts=1)
+        async def parent(ctx: Context) -> str:
+            if ctx.attempt == 1:
+                small.execute("CONFIG", "SET", "maxmemory", "1")
+            return await ctx.await_for("child", child.step("done"))
+
+        handle = await parent.aenqueue()
+        async with running_worker(Worker(app)):
+            await wait_for_counts(jobs, scheduled=1, active=0)
+            small.execute("CONFIG", "SET", "maxmemory", "0")
+            await jobs.promote_now(handle.job_id)
+            assert await handle.aresult(60) == "done"
