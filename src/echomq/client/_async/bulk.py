@@ -4,7 +4,6 @@ An action first collects the ids and then changes those jobs, each in its own at
 if the jobs that it has changed fail again and match once more, and a confirmation covers exactly the jobs it counted.
 """
 
-import dataclasses
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
@@ -243,14 +242,14 @@ class AsyncBulk:
         names, job_ids = {path: parse_path(path)[0] for path in wanted.args}, set[JobId]()
         for name, task in product(set(names.values()), matched_tasks or [wanted.task]):
             others = {path: value for path, value in wanted.args.items() if names[path] != name}
-            lacking = dataclasses.replace(wanted, task=task, args=others, without=name)
+            lacking = replace(wanted, task=task, args=others, without=name)
             async for scan in self._inspector.scan(lacking, newest_first=True, redactor=request.redactor):
                 job_ids.update(job.record.job_id for job in scan.jobs)
         return len(job_ids)
 
     async def _scan(self, request: BulkRequest) -> AsyncIterator[JobScan]:
         if isinstance(request.jobs, JobFilter):
-            # In that order, arrivals cannot keep the scan from ending. The history has no other.
+            # In that order, arrivals cannot keep the scan from ending. The history can only be read that way.
             newest_first = request.limit is None or request.action is BulkAction.RERUN
             async for scan in self._inspector.scan(request.jobs, newest_first=newest_first, redactor=request.redactor):
                 yield scan
@@ -292,10 +291,11 @@ class AsyncBulk:
         self, request: BulkRequest, route: _Route, batch: dict[JobId, JobRecord | None], rerun: AsyncRerun | None
     ) -> list[str | None]:
         """Change one batch, and return for each job why it was skipped, or None."""
-        job_ids, queue = list(batch), route.source.queue
         if rerun is not None:
+            queue = route.source.queue
             client = self._get_jobs(queue).with_layout(await self._inspector.layout(queue))
             return await rerun.enqueue(client, list(filter(None, batch.values())))
+        job_ids = list(batch)
         if route.target is not None:
             return await move_jobs(self._runner, route.source, route.target, route.state, job_ids)
         verdicts = await self._runner.run_all([_build_call(request, route, job_id) for job_id in job_ids])
