@@ -20,7 +20,7 @@ class GateServices(Feature):
     """Advances the gates of this worker's jobs, and every `interval_ms` any that are due.
 
     Attributes:
-        opener: Does the former. It only runs when it is triggered.
+        opener: Advances the gates of this worker's jobs. It only runs when it is triggered.
     """
 
     def __init__(self, gates: GateKeeper, context: ServiceContext, leadership: Leadership, interval_ms: int) -> None:

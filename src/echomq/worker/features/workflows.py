@@ -69,8 +69,7 @@ class WorkflowPump(Feature):
             "workflow sweep", self._sweep, interval_ms=interval_ms, is_suspended=is_quiet, min_gap_ms=gap_ms
         )
         self.services = [self._pump_service, sweeper]
-        for service in self.services:
-            service.trigger()
+        self._pump_and_sweep()
 
     @property
     def is_busy(self) -> bool:
@@ -80,13 +79,16 @@ class WorkflowPump(Feature):
     def sweep(self, in_use: Collection[str]) -> None:
         """Pump and sweep if the shard has workflows."""
         if "workflows" in in_use:
-            for service in self.services:
-                service.trigger()
+            self._pump_and_sweep()
 
     def work_due(self, name: str, delay_ms: int) -> None:
         """Pump and sweep if that is due now."""
-        if not delay_ms:
-            self.sweep([name])
+        if name == "workflows" and not delay_ms:
+            self._pump_and_sweep()
+
+    def _pump_and_sweep(self) -> None:
+        for service in self.services:
+            service.trigger()
 
     def acks_sending(self, acks: Sequence[PendingAck]) -> bool:
         """Pump without waiting for the reply to the completion of a single step. This saves chains a round trip."""
