@@ -10,7 +10,7 @@ import pytest
 from echomq.connector.commands import command_call
 from echomq.connector.dispatch import AnyCall
 from echomq.connector.sync.durable import GroupCommit
-from echomq.errors import OutcomeUnknownError, ReentrantCallError
+from echomq.errors import DisconnectedError, OutcomeUnknownError, ReentrantCallError
 from tests.support.topologies import wait_until
 
 CALL = command_call(("PING",))
@@ -20,7 +20,7 @@ def test_interrupted_sender_leaves_the_others_with_an_unknown_outcome() -> None:
     sizes: list[int] = []
     proceed = threading.Event()
 
-    def run_all(calls: Sequence[AnyCall]) -> list[Any]:
+    def run_all(calls: Sequence[AnyCall], _waited_s: float) -> list[Any]:
         sizes.append(len(calls))
         proceed.wait()
         if len(sizes) == 2:
@@ -45,7 +45,7 @@ def test_interrupted_sender_leaves_the_others_with_an_unknown_outcome() -> None:
 def test_reentrant_call_is_rejected_and_never_sent() -> None:
     sizes: list[int] = []
 
-    def run_all(calls: Sequence[AnyCall]) -> list[Any]:
+    def run_all(calls: Sequence[AnyCall], _waited_s: float) -> list[Any]:
         sizes.append(len(calls))
         with pytest.raises(ReentrantCallError):
             group.run_all([CALL])
@@ -54,3 +54,25 @@ def test_reentrant_call_is_rejected_and_never_sent() -> None:
     group = GroupCommit(run_all)
     assert group.run_all([CALL]) == group.run_all([CALL]) == ["ok"]
     assert sizes == [1, 1]
+
+
+@pytest.mark.parametrize(("result", "counts"), [("ok", False), (DisconnectedError("down"), True)])
+def test_waiting_counts_toward_the_timeout_only_behind_a_failure(result: object, counts: bool) -> None:
+    waits: list[float] = []
+    proceed = threading.Event()
+
+    def run_all(_calls: Sequence[AnyCall], waited_s: float) -> list[Any]:
+        waits.append(waited_s)
+        proceed.wait()
+        return [result]
+
+    group = GroupCommit(run_all)
+    with ThreadPoolExecutor(2) as pool:
+        try:
+            pool.submit(group.run_all, [CALL])
+            wait_until(lambda: waits, "the first exchange")
+            pool.submit(group.run_all, [CALL])
+            wait_until(lambda: group._open.opened_at, "the second thread")
+        finally:
+            proceed.set()
+    assert [wait > 0 for wait in waits] == [False, counts]

@@ -133,15 +133,17 @@ class SyncConnector:
         address = self._router.node_for(call.keys[0])
         return self._groups.get(address) or self._groups.setdefault(address, GroupCommit(self._send_group))
 
-    def _send_group(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    def _send_group(self, calls: Sequence[Call[T]], waited_s: float) -> list[T | EchoMQError]:
         if len(calls) > 1:
-            return self._pipeline(calls, None)
+            return self._pipeline(calls, None, waited_s)
         try:
-            return [decode_or_error(calls[0], self._send_one(calls[0], None, is_raw=False))]
+            return [decode_or_error(calls[0], self._send_one(calls[0], None, is_raw=False, waited_s=waited_s))]
         except OutcomeUnknownError as error:
             return [error]
 
-    def _pipeline(self, calls: Sequence[Call[T]], reply_timeout_ms: int | None) -> list[T | EchoMQError]:
+    def _pipeline(
+        self, calls: Sequence[Call[T]], reply_timeout_ms: int | None, waited_s: float = 0
+    ) -> list[T | EchoMQError]:
         timeout_s = self._reply_timeout if reply_timeout_ms is None else reply_timeout_ms / 1000
         results: list[T | EchoMQError] = []
         batch_size = self._options.max_in_flight
@@ -150,7 +152,8 @@ class SyncConnector:
             self._prepare()
             delivery = Delivery(self._router, batch, timeout_s=timeout_s, rng=self._rng)
             for hop in delivery.start():
-                self._deliver(delivery, [hop], SYSTEM_CLOCK.monotonic() + timeout_s, is_raw=False)
+                self._deliver(delivery, [hop], SYSTEM_CLOCK.monotonic() + timeout_s - waited_s, is_raw=False)
+            waited_s = 0
             try:
                 replies = delivery.finish()
             except EchoMQError as error:
@@ -255,11 +258,17 @@ class SyncConnector:
             self._discovery.refresh_if_due()
 
     def _send_one(
-        self, call: AnyCall, reply_timeout_ms: int | None, *, is_raw: bool, node: Address | None = None
+        self,
+        call: AnyCall,
+        reply_timeout_ms: int | None,
+        *,
+        is_raw: bool,
+        node: Address | None = None,
+        waited_s: float = 0,
     ) -> Reply:
         self._prepare()
         timeout_s = self._reply_timeout if reply_timeout_ms is None else reply_timeout_ms / 1000
-        deadline = SYSTEM_CLOCK.monotonic() + timeout_s
+        deadline = SYSTEM_CLOCK.monotonic() + timeout_s - waited_s
         # Most calls succeed on the first node, so they skip the cost of a Delivery.
         address = node or self._router.node_for(call.keys[0] if call.keys else None)
         result: Reply | EchoMQError = None

@@ -13,7 +13,7 @@ from echomq._utils.locks import NonReentrantLock
 from echomq.connector.dispatch import AnyCall
 from echomq.connector.durability import Confirmer, Steps, unconfirmed_error
 from echomq.connector.sync.connection import StaleConnectionError, SyncConnection
-from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError
+from echomq.errors import ConnectionFailedError, DisconnectedError, EchoMQError, OutcomeUnknownError
 from echomq.protocol.call import Call, ErrorReply, Reply
 
 __all__ = ["GroupCommit", "SyncDurableConnection"]
@@ -74,7 +74,14 @@ class _Group:
     def __init__(self) -> None:
         self.lock = threading.Lock()
         self.calls: list[AnyCall] = []
+        self.opened_at = 0.0
         self.results: list[Any] | EchoMQError | None = None
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the last call got no reply."""
+        last = self.results[-1] if isinstance(self.results, list) else self.results
+        return isinstance(last, ConnectionFailedError | OutcomeUnknownError)
 
 
 class _ThreadState(threading.local):
@@ -86,10 +93,15 @@ class GroupCommit:
     """Collects the calls that threads make while an exchange is in progress, and sends them as the next one.
 
     Every lock is taken by a `with` statement, so an exception from a signal handler cannot strand the other threads.
+
+    Args:
+        run_all: Sends calls, given the seconds of their timeout that are used up. Only the wait for an exchange that
+            has failed counts, so that an outage costs one timeout and another thread's large batch causes none.
     """
 
-    def __init__(self, run_all: Callable[[Sequence[AnyCall]], list[Any]]) -> None:
+    def __init__(self, run_all: Callable[[Sequence[AnyCall], float], list[Any]]) -> None:
         self._run_all = run_all
+        self._has_failed = False
         self._open = _Group()
         self._open_lock = threading.Lock()
         self._send_lock = threading.Lock()
@@ -101,6 +113,7 @@ class GroupCommit:
             with self._open_lock:
                 group, start = self._open, len(self._open.calls)
                 group.calls += calls
+                group.opened_at = group.opened_at or SYSTEM_CLOCK.monotonic()
             with group.lock:
                 if group is self._open:
                     self._send(group)
@@ -114,7 +127,9 @@ class GroupCommit:
         with self._send_lock:
             with self._open_lock:
                 self._open = _Group()
+            waited_s = SYSTEM_CLOCK.monotonic() - group.opened_at if self._has_failed else 0
             try:
-                group.results = self._run_all(group.calls)
+                group.results = self._run_all(group.calls, waited_s)
             except EchoMQError as error:
                 group.results = error
+            self._has_failed = group.has_failed
