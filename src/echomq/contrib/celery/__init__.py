@@ -5,16 +5,12 @@ Set `broker_transport = "echomq.contrib.celery:Transport"`, and start workers wi
 
 from typing import TYPE_CHECKING
 
+from echomq._utils.lazy import lazy_exports
+
 if TYPE_CHECKING:
     from echomq.contrib.celery.transport import Transport
 
 __all__ = ["Transport"]
 
-
-def __getattr__(name: str) -> object:
-    """Import Celery only for the transport, because the sidecar runs without it."""
-    if name != "Transport":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from echomq.contrib.celery.transport import Transport  # noqa: PLC0415
-
-    return Transport
+# The sidecar runs without importing Celery.
+__getattr__, __dir__ = lazy_exports(__name__, {"echomq.contrib.celery.transport": ["Transport"]})
