@@ -20,6 +20,7 @@ __all__ = [
     "format_duration_ms",
     "format_rough_duration",
     "pluralize",
+    "truncate",
 ]
 
 DURATION_UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
@@ -83,6 +84,11 @@ def format_bytes(count: int) -> str:
 def ellipsize(text: str, width: int) -> str:
     """Truncate a string to `width` characters, including the ellipsis."""
     return text if len(text) <= width else f"{text[: width - 1]}…"
+
+
+def truncate(text: str, max_length: int) -> str:
+    """Shorten a long string and state its original length."""
+    return text if len(text) <= max_length else f"{text[:max_length]} … ({len(text)} characters)"
 
 
 def closest_name(name: str, valid_names: Iterable[str]) -> str | None:

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.redaction import RedactLogFilter, Redactor, redact_for_log
+from echomq._utils.text import truncate
 from echomq.errors import CANCELLED, parse_dead_reason
 from echomq.protocol import Completed, Dead, Delayed, Released, Scheduled
 from echomq.protocol.keys import QueueKeys
@@ -27,7 +28,7 @@ from echomq.tasks.retry import Retry
 from echomq.worker.attempt.outcome import AckAction, BlockAction, BuryAction, DeferAction, RetryAction
 from echomq.worker.attempt.state import Event
 from echomq.worker.job import CURRENT_JOB, ActiveJob
-from echomq.worker.tracebacks import truncate, user_traceback
+from echomq.worker.tracebacks import user_traceback
 
 __all__ = [
     "COMPLETED_LOG",

@@ -17,9 +17,10 @@ from typing import Any, Final
 
 from echomq._utils import signals
 from echomq._utils.aio import walk_awaits
+from echomq._utils.text import truncate
 from echomq.tasks.retry import ControlFlow, Retry
 
-__all__ = ["format_error", "format_task_stack", "format_thread_stack", "truncate", "user_traceback"]
+__all__ = ["format_error", "format_task_stack", "format_thread_stack", "user_traceback"]
 
 _MAX_MESSAGE_LENGTH: Final = 2_000
 _MAX_TYPE_NAME_LENGTH: Final = 300
@@ -65,11 +66,6 @@ def format_task_stack(task: "asyncio.Task[Any]") -> str:
 def _format_stack(frames: Iterable[tuple[FrameType, int]]) -> str:
     stack = traceback.StackSummary.extract(frames, lookup_lines=False)
     return "".join(traceback.format_list(_user_frames(stack)[-_MAX_FRAMES:]))[-_MAX_STACK_LENGTH:].rstrip()
-
-
-def truncate(text: str, max_length: int) -> str:
-    """Shorten a long string and state its original length."""
-    return text if len(text) <= max_length else f"{text[:max_length]} … ({len(text)} characters)"
 
 
 def user_traceback(trace: TracebackType | None) -> TracebackType | None:

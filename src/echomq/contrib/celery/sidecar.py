@@ -44,6 +44,7 @@ from echomq import (
     Worker,
     WorkerOptions,
 )
+from echomq._utils.remote_errors import ExceptionInfo, rebuild_exception
 from echomq.contrib.celery.broker import create_app
 from echomq.contrib.celery.ipc import (
     Failure,
@@ -67,7 +68,6 @@ from echomq.contrib.celery.revocation import EXPORTED, REPORTED, RevocationCheck
 from echomq.errors import TaskProcessExitedError, UnknownTaskError
 from echomq.tasks import ControlFlow
 from echomq.worker import ShutdownPhase
-from echomq.worker.execution.remote_errors import ExceptionInfo, rebuild_exception
 
 __all__ = ["main"]
 

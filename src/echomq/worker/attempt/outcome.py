@@ -5,6 +5,7 @@ from typing import Final
 from msgspec import Struct
 
 from echomq._utils.clock import RandomSource
+from echomq._utils.text import truncate
 from echomq.errors import (
     CANCELLED,
     COMPENSATED,
@@ -28,7 +29,7 @@ from echomq.tasks.retry import (
     decide_retry,
     find_control_flow,
 )
-from echomq.worker.tracebacks import format_error, truncate
+from echomq.worker.tracebacks import format_error
 
 __all__ = [
     "MAX_UNKNOWN_TASK_ATTEMPTS",

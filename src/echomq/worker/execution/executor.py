@@ -29,6 +29,7 @@ from typing import Final, Protocol, cast
 
 from echomq._utils.aio import create_lazy_task
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
+from echomq._utils.remote_errors import rebuild_exception
 from echomq.client.server_clock import ServerClock
 from echomq.errors import EXPIRED
 from echomq.protocol import Completion
@@ -46,7 +47,6 @@ from echomq.worker.execution.ipc import TASK_PROCESS_HOOKS, RunRequest
 from echomq.worker.execution.isolation import Isolation
 from echomq.worker.execution.prepare import JobPreparer
 from echomq.worker.execution.process_pool import ProcessPool, TaskProcess
-from echomq.worker.execution.remote_errors import rebuild_exception
 from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.execution.timeouts import TimeoutTracker
 from echomq.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, QueueResources

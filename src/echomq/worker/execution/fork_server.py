@@ -28,9 +28,9 @@ import msgspec
 import psutil
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.framing import FrameBuffer, encode_frame
 from echomq._utils.signals import block_signals
 from echomq.worker.execution import process_main
-from echomq.worker.execution.ipc import FrameBuffer, encode_frame
 from echomq.worker.subprocesses import kill_session, open_child_channels
 
 __all__ = ["UNKNOWN_RETURNCODE", "ForkServer", "ForkedChild"]

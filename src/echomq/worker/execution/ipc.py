@@ -1,4 +1,4 @@
-"""Messages between a worker and its task processes, and the framing that the supervisor also uses.
+"""Messages between a worker and its task processes.
 
     worker                      task process
     RunRequest  ------------->                  with `preload`, before the process's first job of each task
@@ -10,32 +10,29 @@
     UpdateReply ------------->
                 <-------------  RunResult
 
-A frame is a 4-byte big-endian length followed by a MessagePack body. Nothing is pickled. Every message from a task
-process carries the `run_id` of its request, so a late message cannot be attributed to the next job.
+Each message is one frame of `_utils/framing.py`. Nothing is pickled. Every message from a task process carries the
+`run_id` of its request, so a late message cannot be attributed to the next job.
 """
 
 import mmap
-import socket
 from enum import IntEnum
 from typing import Final, Literal, Self
 
 import msgspec
 
+from echomq._utils.remote_errors import ExceptionInfo
 from echomq.client.records.replay import JournalReply
 from echomq.protocol.steps.records import NewRecord
 from echomq.tasks.context import UpdateKind
 from echomq.worker.attempt.outcome import BuryAction, DeferAction, RetryAction, RetryDefaults
 from echomq.worker.attempt.state import Event
-from echomq.worker.execution.remote_errors import ExceptionInfo
 from echomq.worker.job import ActiveJob, EarlierAttempts
 
 __all__ = [
-    "RECV_BYTES",
     "SHARED_STACK",
     "SHARED_STOP_MESSAGE",
     "STOP_EVENTS",
     "TASK_PROCESS_HOOKS",
-    "FrameBuffer",
     "Preload",
     "ProcessMessage",
     "RunRequest",
@@ -44,17 +41,11 @@ __all__ = [
     "UpdateReply",
     "UpdateRequest",
     "WaitReport",
-    "encode_frame",
     "read_shared",
     "write_shared",
 ]
 
-MAX_FRAME_BYTES: Final = 256 * 1024 * 1024
 TASK_PROCESS_HOOKS: Final = ("on_enqueue", "around_send", "around", "on_process_start", "on_process_stop")
-RECV_BYTES: Final = 64 * 1024
-_HEADER_BYTES: Final = 4
-
-_encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class Preload(msgspec.Struct, frozen=True):
@@ -198,45 +189,3 @@ def write_shared(memory: mmap.mmap, region: slice, text: str) -> None:
 def read_shared(memory: mmap.mmap, region: slice) -> str:
     """Return what `write_shared` has stored."""
     return memory[region].rstrip(b"\0").decode(errors="replace")
-
-
-def encode_frame(message: object) -> bytes:
-    """Encode a message as a frame. Raises `ValueError` if it is too large."""
-    body = _encode(message)
-    return _check_length(len(body)).to_bytes(_HEADER_BYTES) + body
-
-
-class FrameBuffer:
-    """Splits the bytes from a socket into frames. An invalid length raises `ValueError`."""
-
-    def __init__(self) -> None:
-        self._data = bytearray()
-
-    def feed(self, data: bytes) -> None:
-        """Append received bytes."""
-        self._data += data
-
-    def pop(self) -> bytearray | None:
-        """Remove the next frame and return its body, or return None if it is incomplete."""
-        data = self._data
-        if len(data) < _HEADER_BYTES:
-            return None
-        if len(data) < (end := _HEADER_BYTES + _check_length(int.from_bytes(data[:_HEADER_BYTES]))):
-            return None
-        body = data[_HEADER_BYTES:end]
-        del data[:end]
-        return body
-
-    def recv(self, sock: socket.socket) -> bytearray:
-        """Return the next body, reading from a blocking socket as needed. Raises `EOFError` if the peer closes it."""
-        while not self._data or (body := self.pop()) is None:
-            if not (data := sock.recv(RECV_BYTES)):
-                raise EOFError
-            self._data += data
-        return body
-
-
-def _check_length(length: int) -> int:
-    if length > MAX_FRAME_BYTES:
-        raise ValueError(f"a message of {length} bytes exceeds the IPC limit of {MAX_FRAME_BYTES} bytes")
-    return length

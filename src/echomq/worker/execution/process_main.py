@@ -25,6 +25,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq._utils.framing import FrameBuffer, encode_frame
+from echomq._utils.remote_errors import ExceptionInfo, capture_exception
 from echomq._utils.signals import CONTROL_SIGNALS, STACK_SIGNALS, handle_signals, ignore_signal, unblock_signals
 from echomq.client.results.diagnostics import DEADLOCK_CHECK
 from echomq.client.session import keep_sessions_open
@@ -46,7 +48,6 @@ from echomq.worker.execution.ipc import (
     SHARED_STOP_MESSAGE,
     STOP_EVENTS,
     TASK_PROCESS_HOOKS,
-    FrameBuffer,
     Preload,
     RunRequest,
     RunResult,
@@ -54,17 +55,15 @@ from echomq.worker.execution.ipc import (
     UpdateReply,
     UpdateRequest,
     WaitReport,
-    encode_frame,
     read_shared,
     write_shared,
 )
-from echomq.worker.execution.remote_errors import capture_exception
 from echomq.worker.job import CURRENT_JOB, ActiveJob
 from echomq.worker.log import finish_logging_setup, log_stack
 from echomq.worker.programs import has_zombie, reaped_usage
 from echomq.worker.stats import rss_bytes
 from echomq.worker.subprocesses import default_signals_in_forks, exit_with_parent, kill_own_group
-from echomq.worker.tracebacks import format_thread_stack
+from echomq.worker.tracebacks import format_thread_stack, user_traceback
 
 __all__ = [
     "MAIN_MODULE_NAME",
@@ -145,7 +144,7 @@ def main(
             except ValueError as error:
                 too_large = InvalidResultError(request.task_name, f"returned a result that is too large: {error}")
                 failure = BuryAction(str(too_large))
-                channel.send_result(RunResult(request.run_id, failure=failure, error=capture_exception(too_large)))
+                channel.send_result(RunResult(request.run_id, failure=failure, error=_capture(too_large)))
         for started in tasks.hooks.values():
             started.stop()
 
@@ -231,7 +230,7 @@ def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> R
             action_for_error, error, policy, tasks.retry_defaults, attempt=attempt, rng=SYSTEM_RANDOM
         )
         has_ended_program = reaped_usage() != usage or has_zombie()
-        info = None if (cause := unwrap_step_error(error)) is None else capture_exception(cause)
+        info = None if (cause := unwrap_step_error(error)) is None else _capture(cause)
         return RunResult(request.run_id, failure=action, error=info, has_ended_program=has_ended_program)
 
 
@@ -246,6 +245,10 @@ def _load_middleware(task: Task[..., object], expected: dict[str, str], loader: 
                 f"its subprocess does not have the middleware {name}. Call `app.add_middleware` at import time,"
                 ' not in a lifespan or under `if __name__ == "__main__":`.',
             )
+
+
+def _capture(error: BaseException) -> ExceptionInfo:
+    return capture_exception(error, lambda raised: user_traceback(raised.__traceback__))
 
 
 def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChannel", backoff: Backoff) -> RunResult:
@@ -297,7 +300,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
             result.has_obeyed_stop = True
     if job.recorded_retry is not None:
         cause, delay_ms = job.recorded_retry
-        result.recorded_retry = (capture_exception(cause), delay_ms)
+        result.recorded_retry = (_capture(cause), delay_ms)
     return result
 
 

@@ -21,7 +21,9 @@ from typing import Any, Final, Self, cast
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.framing import FrameBuffer, encode_frame
 from echomq._utils.log_throttle import LogThrottle
+from echomq._utils.remote_errors import rebuild_exception
 from echomq.client.results.diagnostics import DEADLOCK_CHECK
 from echomq.errors import EXPIRED, DeadlockError, TaskProcessExitedError
 from echomq.protocol.ids import JobId
@@ -34,7 +36,6 @@ from echomq.worker.execution.ipc import (
     SHARED_STACK,
     SHARED_STOP_MESSAGE,
     STOP_EVENTS,
-    FrameBuffer,
     Preload,
     ProcessMessage,
     RunRequest,
@@ -43,12 +44,10 @@ from echomq.worker.execution.ipc import (
     UpdateReply,
     UpdateRequest,
     WaitReport,
-    encode_frame,
     read_shared,
     write_shared,
 )
 from echomq.worker.execution.process_main import PROCESS_MARKER, TIMEOUT_SIGNAL, find_task, main
-from echomq.worker.execution.remote_errors import rebuild_exception
 from echomq.worker.job_table import create_anonymous_file
 from echomq.worker.log import LOG
 from echomq.worker.programs import PROGRAMS

@@ -18,10 +18,10 @@ import msgspec
 
 from echomq._utils.aio import in_background
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
 from echomq.client.records.control import DesiredState, ReportedControl
 from echomq.connector.credentials import Credentials
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.worker.execution.ipc import RECV_BYTES, FrameBuffer, encode_frame
 from echomq.worker.fetch.slots import MAX_WORKER_SHARDS
 from echomq.worker.job_table import JobTable, TableField
 from echomq.worker.run_queue import MAX_PENDING_ACKS

@@ -24,10 +24,10 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from echomq._utils.framing import FrameBuffer, encode_frame
 from echomq.client.records.control import DesiredState
 from echomq.connector.credentials import Credentials
 from echomq.connector.options import ConnectionOptions
-from echomq.worker.execution.ipc import FrameBuffer, encode_frame
 from echomq.worker.runtime.exit import ExitReport
 from echomq.worker.runtime.health import HealthReport
 from echomq.worker.runtime.metrics_report import MetricsReport

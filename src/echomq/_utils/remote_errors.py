@@ -1,4 +1,4 @@
-"""Copies an exception from a task process to the worker, without pickle.
+"""Copies an exception from the process that ran a task to the worker, without pickle.
 
 Hooks, log handlers and error trackers run in the worker and expect a real exception. The copy has the original's class,
 message, simple attributes, notes, cause and stack, but no local variables.
@@ -8,14 +8,14 @@ import builtins
 import contextlib
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import lru_cache
 from types import FunctionType, TracebackType
 from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
-from echomq.worker.tracebacks import truncate, user_traceback
+from echomq._utils.text import truncate
 
 __all__ = ["ExceptionInfo", "capture_exception", "rebuild_exception"]
 
@@ -25,6 +25,8 @@ _MAX_ITEMS: Final = 20
 _MAX_MEMBERS: Final = 5
 _MAX_TEXT_LENGTH: Final = 10_000
 _MESSAGE_ATTRIBUTE: Final = "__echomq_message__"
+
+_FindTraceback = Callable[[BaseException], TracebackType | None]
 
 
 class _Frame(NamedTuple):
@@ -47,10 +49,15 @@ class ExceptionInfo(msgspec.Struct, frozen=True):
     is_cause_explicit: bool = False
 
 
-def capture_exception(error: BaseException, depth: int = 0) -> ExceptionInfo:
-    """Describe an exception within bounded size. Never raises."""
+def capture_exception(
+    error: BaseException, find_traceback: _FindTraceback = lambda error: error.__traceback__, depth: int = 0
+) -> ExceptionInfo:
+    """Describe an exception within bounded size. Never raises.
+
+    `find_traceback` supplies the frames of the exception, and of each of its causes and members.
+    """
     try:
-        return _capture(error, depth)
+        return _capture(error, find_traceback, depth)
     except BaseException:  # Inspecting a broken exception can raise anything.
         return ExceptionInfo([("builtins", "Exception")], "(the exception could not be inspected)")
 
@@ -75,11 +82,11 @@ def _placeholder() -> Iterator[None]:
     yield
 
 
-def _capture(error: BaseException, depth: int) -> ExceptionInfo:
+def _capture(error: BaseException, find_traceback: _FindTraceback, depth: int) -> ExceptionInfo:
     is_deep = depth >= _MAX_DEPTH
     cause = error.__cause__ or (None if error.__suppress_context__ else error.__context__)
     members = error.exceptions[:_MAX_MEMBERS] if isinstance(error, BaseExceptionGroup) and not is_deep else ()
-    stack = list(traceback.walk_tb(user_traceback(error.__traceback__)))[-_MAX_FRAMES:]
+    stack = list(traceback.walk_tb(find_traceback(error)))[-_MAX_FRAMES:]
     attributes = [item for item in vars(error).items() if all(map(_is_simple, item))]
     return ExceptionInfo(
         classes=[(_clean(cls.__module__), _clean(cls.__qualname__)) for cls in type(error).__mro__],
@@ -95,8 +102,8 @@ def _capture(error: BaseException, depth: int) -> ExceptionInfo:
             )
             for frame, line in stack
         ],
-        members=[capture_exception(member, depth + 2) for member in members],
-        cause=None if cause is None or is_deep else capture_exception(cause, depth + 1),
+        members=[capture_exception(member, find_traceback, depth + 2) for member in members],
+        cause=None if cause is None or is_deep else capture_exception(cause, find_traceback, depth + 1),
         is_cause_explicit=error.__cause__ is not None,
     )
 

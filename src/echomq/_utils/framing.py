@@ -1,0 +1,56 @@
+"""Frames the messages between processes: a 4-byte big-endian length, followed by a MessagePack body."""
+
+import socket
+from typing import Final
+
+import msgspec
+
+__all__ = ["RECV_BYTES", "FrameBuffer", "encode_frame"]
+
+MAX_FRAME_BYTES: Final = 256 * 1024 * 1024
+RECV_BYTES: Final = 64 * 1024
+_HEADER_BYTES: Final = 4
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+def encode_frame(message: object) -> bytes:
+    """Encode a message as a frame. Raises `ValueError` if it is too large."""
+    body = _encode(message)
+    return _check_length(len(body)).to_bytes(_HEADER_BYTES) + body
+
+
+class FrameBuffer:
+    """Splits the bytes from a socket into frames. An invalid length raises `ValueError`."""
+
+    def __init__(self) -> None:
+        self._data = bytearray()
+
+    def feed(self, data: bytes) -> None:
+        """Append received bytes."""
+        self._data += data
+
+    def pop(self) -> bytearray | None:
+        """Remove the next frame and return its body, or return None if it is incomplete."""
+        data = self._data
+        if len(data) < _HEADER_BYTES:
+            return None
+        if len(data) < (end := _HEADER_BYTES + _check_length(int.from_bytes(data[:_HEADER_BYTES]))):
+            return None
+        body = data[_HEADER_BYTES:end]
+        del data[:end]
+        return body
+
+    def recv(self, sock: socket.socket) -> bytearray:
+        """Return the next body, reading from a blocking socket as needed. Raises `EOFError` if the peer closes it."""
+        while not self._data or (body := self.pop()) is None:
+            if not (data := sock.recv(RECV_BYTES)):
+                raise EOFError
+            self._data += data
+        return body
+
+
+def _check_length(length: int) -> int:
+    if length > MAX_FRAME_BYTES:
+        raise ValueError(f"a message of {length} bytes exceeds the IPC limit of {MAX_FRAME_BYTES} bytes")
+    return length
