@@ -4,7 +4,6 @@ import logging
 import re
 import threading
 import time
-import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -26,12 +25,14 @@ from celery.exceptions import (
 from celery.result import GroupResult
 from kombu import Message, serialization
 from kombu.exceptions import ContentDisallowed, DecodeError, OperationalError
+from msgspec.structs import replace
 from redis import RedisError
 
 from echomq import EchoMQError
+from echomq._utils.remote_errors import ExceptionInfo, capture_exception
 from echomq.contrib.celery import internals
 from echomq.contrib.celery.internals import Request
-from echomq.contrib.celery.ipc import Failure, Outcome, Reply, Report, Run
+from echomq.contrib.celery.ipc import Outcome, Reply, Report, Run
 from echomq.contrib.celery.jobs import RawMessage, decode_message, safe_name
 
 __all__ = ["Dispatcher"]
@@ -41,7 +42,6 @@ _UNREADABLE: Final = (ContentDisallowed, DecodeError, InvalidTaskError)
 _UNAVAILABLE: Final = (OperationalError, BackendError, RedisError, EchoMQError)
 _CAUSE: Final = re.compile(r"^([\w.]+)(?:: (.*))?\n\n(?:The above exception was|During handling of)", re.MULTILINE)
 _POLL_INTERVAL_S: Final = 0.2
-_MAX_MESSAGE_LENGTH: Final = 10_000
 
 
 @dataclass(slots=True)
@@ -77,7 +77,7 @@ class Dispatcher:
             self._start(run, delivery)
         except Exception as error:
             if delivery.request is None or internals.withdraw(delivery.request):
-                self._reply(Reply(run.number, Outcome.NOT_STARTED, _describe(error)))
+                self._reply(Reply(run.number, Outcome.NOT_STARTED, capture_exception(error)))
             else:
                 self._reply(Reply(run.number, Outcome.INTERRUPTED))
                 raise
@@ -132,7 +132,7 @@ class Dispatcher:
             _LOG.exception("Cannot deserialize task %s[%s]", message.headers["task"], message.headers["id"])
             signals.task_rejected.send(sender=consumer, message=message, exc=error)
             consumer.app.backend.mark_as_failure(message.headers["id"], error)
-            self._reply(Reply(run.number, Outcome.FAILED, _describe(error)))
+            self._reply(Reply(run.number, Outcome.FAILED, capture_exception(error)))
             return
         if delivery.request is None:  # Celery has discarded it.
             self._reply(_to_reply(delivery, internals.build_request(consumer, message), states.REVOKED, None))
@@ -211,9 +211,9 @@ def _to_reply(delivery: _Delivery, request: Request, state: str, info: Any) -> R
         error = Retry(exc=error, when=task.default_retry_delay)
     if isinstance(error, Retry):
         delay_s = error.when.timestamp() - time.time() if isinstance(error.when, datetime) else error.when
-        cause = _describe(error.exc) if isinstance(error.exc, BaseException) else None
+        cause = capture_exception(error.exc) if isinstance(error.exc, BaseException) else None
         return reply(Outcome.RETRIED, cause, max(float(delay_s or 0), 0), must_not_repeat=not task.acks_late)
-    return reply(_classify_failure(delivery, request, info), _describe(error, info))
+    return reply(_classify_failure(delivery, request, info), _capture_failure(info))
 
 
 def _classify_failure(delivery: _Delivery, request: Request, info: Any) -> Outcome:
@@ -225,29 +225,16 @@ def _classify_failure(delivery: _Delivery, request: Request, info: Any) -> Outco
     return Outcome.UNACKNOWLEDGED if request.task.acks_late and isinstance(cause, _UNAVAILABLE) else Outcome.FAILED
 
 
-def _describe(error: Any, info: Any = None) -> Failure:
-    """Describe an exception. If it was pickled, only `info` has its frames, and only the text of that its cause."""
-    message = "(str() failed)"
-    with suppress(Exception):
-        message = str(error)
-    frames = [
-        (
-            _clean(frame.f_code.co_filename),
-            max(line or 0, 0),
-            frame.f_code.co_name,
-            str(frame.f_globals.get("__name__")),
-        )
-        for frame, line in traceback.walk_tb(error.__traceback__ if info is None else info.tb)
-    ]
-    failure = Failure([(cls.__module__, cls.__qualname__) for cls in type(error).__mro__], _clean(message), frames)
-    if info is not None and (causes := _CAUSE.findall(info.traceback)):
-        module, _, name = causes[-1][0].rpartition(".")
-        failure.cause = Failure([(module or "builtins", name), ("builtins", "Exception")], _clean(causes[-1][1]))
-    return failure
-
-
-def _clean(text: str) -> str:
-    return text[:_MAX_MESSAGE_LENGTH].encode(errors="replace").decode()
+def _capture_failure(info: Any) -> ExceptionInfo:
+    """Describe a task's exception. If it was pickled, only `info` has its frames, and only as text its cause."""
+    error, cause = internals.unwrap_exception(info), None
+    if causes := _CAUSE.findall(info.traceback):
+        path, message = causes[-1]
+        module, _, name = path.rpartition(".")
+        cause = capture_exception(Exception(message))
+        cause = replace(cause, classes=[(module or "builtins", name), *cause.classes])
+    failure = capture_exception(error, lambda raised: info.tb if raised is error else raised.__traceback__)
+    return replace(failure, cause=cause, is_cause_explicit=False)
 
 
 def _check_redelivery(run: Run, request: Request) -> Reply | None:
@@ -263,7 +250,10 @@ def _check_redelivery(run: Run, request: Request) -> Reply | None:
         internals.report_lost(request, error)
     is_retried = internals.was_retried(request)
     return Reply(
-        run.number, Outcome.RETRIED if is_retried else Outcome.FAILED, _describe(error), must_not_repeat=is_retried
+        run.number,
+        Outcome.RETRIED if is_retried else Outcome.FAILED,
+        capture_exception(error),
+        must_not_repeat=is_retried,
     )
 
 

@@ -15,8 +15,9 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from echomq._utils.remote_errors import ExceptionInfo
+
 __all__ = [
-    "Failure",
     "FromSidecar",
     "Log",
     "Outcome",
@@ -100,21 +101,12 @@ class Outcome(StrEnum):
     """The worker has dropped it, or has failed to start it."""
 
 
-class Failure(msgspec.Struct):
-    """An exception: its MRO as modules and names, and its frames as file, line, function and module."""
-
-    classes: list[tuple[str, str]]
-    message: str
-    frames: list[tuple[str, int, str, str]] = []
-    cause: "Failure | None" = None
-
-
 class Reply(_Message):
     """The reply to the request with the same number."""
 
     number: int
     outcome: Outcome = Outcome.SUCCEEDED
-    failure: Failure | None = None
+    failure: ExceptionInfo | None = None
     retry_delay_s: float = 0
     must_not_repeat: bool = False
     """Whether a redelivery would do harm, should the worker die before it has acknowledged the job."""

@@ -47,7 +47,6 @@ from echomq import (
 from echomq._utils.remote_errors import ExceptionInfo, rebuild_exception
 from echomq.contrib.celery.broker import create_app
 from echomq.contrib.celery.ipc import (
-    Failure,
     FromSidecar,
     Log,
     Outcome,
@@ -310,8 +309,8 @@ def _conclude(ctx: Context, reply: Reply) -> None:
             ctx.snooze(0)
 
 
-def _rebuild(failure: Failure) -> BaseException:
-    error = rebuild_exception(msgspec.convert(failure, ExceptionInfo, from_attributes=True))
+def _rebuild(failure: ExceptionInfo) -> BaseException:
+    error = rebuild_exception(failure)
     is_ordinary = isinstance(error, Exception) and not isinstance(error, EchoMQError | ControlFlow)
     return error if is_ordinary else Fail(repr(error))  # It would be mistaken for the worker's own.
 
