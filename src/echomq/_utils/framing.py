@@ -7,23 +7,24 @@ import msgspec
 
 __all__ = ["RECV_BYTES", "FrameBuffer", "encode_frame"]
 
-MAX_FRAME_BYTES: Final = 256 * 1024 * 1024
+_DEFAULT_MAX_BYTES: Final = 256 * 1024 * 1024
 RECV_BYTES: Final = 64 * 1024
 _HEADER_BYTES: Final = 4
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
-def encode_frame(message: object) -> bytes:
+def encode_frame(message: object, max_bytes: int = _DEFAULT_MAX_BYTES) -> bytes:
     """Encode a message as a frame. Raises `ValueError` if it is too large."""
     body = _encode(message)
-    return _check_length(len(body)).to_bytes(_HEADER_BYTES) + body
+    return _check_length(len(body), max_bytes).to_bytes(_HEADER_BYTES) + body
 
 
 class FrameBuffer:
     """Splits the bytes from a socket into frames. An invalid length raises `ValueError`."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_bytes: int = _DEFAULT_MAX_BYTES) -> None:
+        self._max_bytes = max_bytes
         self._data = bytearray()
 
     def feed(self, data: bytes) -> None:
@@ -35,7 +36,7 @@ class FrameBuffer:
         data = self._data
         if len(data) < _HEADER_BYTES:
             return None
-        if len(data) < (end := _HEADER_BYTES + _check_length(int.from_bytes(data[:_HEADER_BYTES]))):
+        if len(data) < (end := _HEADER_BYTES + _check_length(int.from_bytes(data[:_HEADER_BYTES]), self._max_bytes)):
             return None
         body = data[_HEADER_BYTES:end]
         del data[:end]
@@ -50,7 +51,7 @@ class FrameBuffer:
         return body
 
 
-def _check_length(length: int) -> int:
-    if length > MAX_FRAME_BYTES:
-        raise ValueError(f"a message of {length} bytes exceeds the IPC limit of {MAX_FRAME_BYTES} bytes")
+def _check_length(length: int, max_bytes: int) -> int:
+    if length > max_bytes:
+        raise ValueError(f"a message of {length} bytes exceeds the IPC limit of {max_bytes} bytes")
     return length

@@ -29,11 +29,10 @@ def test_frame_may_arrive_in_pieces() -> None:
     assert frames.pop() == bytearray(msgspec.msgpack.encode("one"))
 
 
-def test_oversized_frame_is_rejected_on_both_sides(monkeypatch: pytest.MonkeyPatch) -> None:
-    frames = framing.FrameBuffer()
+def test_oversized_frame_is_rejected_on_both_sides() -> None:
+    frames = framing.FrameBuffer(max_bytes=10)
     frames.feed(framing.encode_frame("x" * 20))
-    monkeypatch.setattr(framing, "MAX_FRAME_BYTES", 10)
     with pytest.raises(ValueError, match="IPC limit"):
         frames.pop()
     with pytest.raises(ValueError, match="IPC limit"):
-        framing.encode_frame("x" * 20)
+        framing.encode_frame("x" * 20, max_bytes=10)

@@ -1,4 +1,4 @@
-"""The messages between Celery's main process and its sidecar, one line of JSON each.
+"""The messages between Celery's main process and its sidecar, one frame of `_utils/framing.py` each.
 
 main process                sidecar
 Setup       ------------->
@@ -18,6 +18,7 @@ import msgspec
 from echomq._utils.remote_errors import ExceptionInfo
 
 __all__ = [
+    "MAX_REQUEST_BYTES",
     "FromSidecar",
     "Log",
     "Outcome",
@@ -32,10 +33,10 @@ __all__ = [
     "TaskSettings",
     "Terminate",
     "ToSidecar",
-    "encode_line",
 ]
 
-_encode: Final = msgspec.json.Encoder().encode
+MAX_REQUEST_BYTES: Final = 2**32 - 1
+"""The most that a frame can hold. A request contains a whole task message, which can exceed the default limit."""
 
 
 class _Message(msgspec.Struct, tag=True, omit_defaults=True):
@@ -165,8 +166,3 @@ class Log(_Message):
 
 ToSidecar = Settings | Reply | Pause
 FromSidecar = Ready | Run | Report | Terminate | Resize | Log
-
-
-def encode_line(message: Setup | ToSidecar | FromSidecar) -> bytes:
-    """Encode a message."""
-    return _encode(message) + b"\n"

@@ -18,9 +18,8 @@ import pkgutil
 import secrets
 import signal
 import socket
-import sys
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from fractions import Fraction
@@ -44,9 +43,11 @@ from echomq import (
     Worker,
     WorkerOptions,
 )
+from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
 from echomq._utils.remote_errors import ExceptionInfo, rebuild_exception
 from echomq.contrib.celery.broker import create_app
 from echomq.contrib.celery.ipc import (
+    MAX_REQUEST_BYTES,
     FromSidecar,
     Log,
     Outcome,
@@ -60,7 +61,6 @@ from echomq.contrib.celery.ipc import (
     Setup,
     Terminate,
     ToSidecar,
-    encode_line,
 )
 from echomq.contrib.celery.jobs import CHORD_POLLER, read_arguments
 from echomq.contrib.celery.revocation import EXPORTED, REPORTED, RevocationChecker
@@ -84,7 +84,7 @@ _DEFAULT_OPTIONS: Final[dict[str, Any]] = {
     "shutdown_timeout": 7 * 86_400,  # Celery waits for running tasks without a limit.
     "failover_grace": 900,  # Celery's tasks are not affected by an outage of the broker.
 }
-_decode: Final = msgspec.json.Decoder(ToSidecar).decode
+_decode: Final = msgspec.msgpack.Decoder(ToSidecar).decode
 
 
 class _Channel(logging.Handler):
@@ -103,12 +103,12 @@ class _Channel(logging.Handler):
     def send(self, message: FromSidecar) -> None:
         if not self._unsent:
             self._loop.call_soon(self._write)  # Wakes Celery once for all jobs of this iteration.
-        self._unsent.append(encode_line(message))
+        self._unsent.append(encode_frame(message, MAX_REQUEST_BYTES))
 
     def _write(self) -> None:
-        lines, self._unsent = self._unsent, []
+        frames, self._unsent = self._unsent, []
         if not self._writer.is_closing():
-            self._writer.write(b"".join(lines))
+            self._writer.write(b"".join(frames))
 
     def request(self, message: Run | Report) -> asyncio.Future[Reply]:
         self._pending[message.number] = message, (reply := self._loop.create_future())
@@ -362,9 +362,9 @@ class _Sidecar:
         self._is_stopping = False
         app.add_middleware(self._runner)
 
-    async def serve(self, reader: asyncio.StreamReader, parent_pid: int) -> int:
+    async def serve(self, messages: AsyncIterator[ToSidecar], parent_pid: int) -> int:
         """Run until the workers have stopped or Celery is gone, and return the exit code."""
-        reading, requested = asyncio.create_task(self._read(reader)), 0
+        reading, requested = asyncio.create_task(self._read(messages)), 0
         # Celery's pool inherits its end of the socket, which can therefore outlive it.
         while (self._runs or not self._is_stopping) and not reading.done() and os.getppid() == parent_pid:
             await asyncio.wait([reading, *self._runs], timeout=_POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
@@ -379,19 +379,18 @@ class _Sidecar:
             reading.result()
         return self._exit_code
 
-    async def _read(self, reader: asyncio.StreamReader) -> None:
-        with suppress(ConnectionError):
-            while (line := await reader.readline()).endswith(b"\n"):
-                match _decode(line):
-                    case Reply() as reply:
-                        self._channel.resolve(reply)
-                    case Settings() as settings if not self._is_stopping:
-                        self._channel.is_paused = False
-                        self._configure(settings)
-                    case Pause(held, is_final):
-                        if is_final:
-                            self._stop(0)
-                        self._channel.pause(held)
+    async def _read(self, messages: AsyncIterator[ToSidecar]) -> None:
+        async for message in messages:
+            match message:
+                case Reply() as reply:
+                    self._channel.resolve(reply)
+                case Settings() as settings if not self._is_stopping:
+                    self._channel.is_paused = False
+                    self._configure(settings)
+                case Pause(held, is_final):
+                    if is_final:
+                        self._stop(0)
+                    self._channel.pause(held)
 
     def _configure(self, settings: Settings) -> None:
         if shared := sorted(name for name, queue in self._native_tasks.items() if queue in settings.queues):
@@ -443,15 +442,27 @@ def _load_app(setup: Setup) -> EchoMQ:
     return app
 
 
-async def _serve(app: EchoMQ, setup: Setup, sock: socket.socket, parent_pid: int) -> int:
-    reader, writer = await asyncio.open_connection(sock=sock, limit=sys.maxsize)
+async def _receive(reader: asyncio.StreamReader, frames: FrameBuffer) -> AsyncIterator[ToSidecar]:
+    """Yield the messages of Celery's main process until it is gone. `frames` may already hold some."""
+    with suppress(ConnectionError):
+        while True:
+            if (frame := frames.pop()) is not None:
+                yield _decode(frame)
+            elif data := await reader.read(RECV_BYTES):
+                frames.feed(data)
+            else:
+                return
+
+
+async def _serve(app: EchoMQ, setup: Setup, sock: socket.socket, frames: FrameBuffer, parent_pid: int) -> int:
+    reader, writer = await asyncio.open_connection(sock=sock)
     channel, log = _Channel(writer), logging.getLogger("echomq")
     log.handlers, log.propagate = [channel], False
     log.setLevel(setup.log_level)
     logging.getLogger("echomq.worker.completed").setLevel(logging.WARNING)  # Celery logs each task itself.
     channel.send(Ready())
     try:
-        return await _Sidecar(app, setup, channel).serve(reader, parent_pid)
+        return await _Sidecar(app, setup, channel).serve(_receive(reader, frames), parent_pid)
     except Exception:
         _LOG.exception("The sidecar has failed")
         return 1
@@ -465,9 +476,9 @@ def main(socket_fd: int, parent_pid: int) -> None:
         signal.signal(signum, signal.SIG_IGN)  # They may be sent to all processes, but Celery decides when to stop.
     sock = socket.socket(fileno=socket_fd)
     sock.setblocking(True)  # noqa: FBT003 - positional-only
-    with sock.makefile("rb", buffering=0) as stream:
-        setup = msgspec.json.decode(stream.readline(), type=Setup)
+    frames = FrameBuffer()
+    setup = msgspec.msgpack.decode(frames.recv(sock), type=Setup)
     app = _load_app(setup)
     gc.freeze()
     loop = importlib.import_module("uvloop" if find_spec("uvloop") else "asyncio").new_event_loop()
-    os._exit(loop.run_until_complete(_serve(app, setup, sock, parent_pid)))
+    os._exit(loop.run_until_complete(_serve(app, setup, sock, frames, parent_pid)))

@@ -16,6 +16,7 @@ from celery import bootsteps
 from celery.exceptions import ImproperlyConfigured, WorkerShutdown
 from kombu.utils.url import maybe_sanitize_url, parse_url
 
+from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
 from echomq._utils.redaction import RedactLogFilter
 from echomq.contrib.celery import internals
 from echomq.contrib.celery.beat import BackgroundBeat
@@ -23,6 +24,7 @@ from echomq.contrib.celery.broker import build_url
 from echomq.contrib.celery.control import extend_inspect_commands
 from echomq.contrib.celery.dispatcher import Dispatcher
 from echomq.contrib.celery.ipc import (
+    MAX_REQUEST_BYTES,
     FromSidecar,
     Log,
     Pause,
@@ -35,7 +37,6 @@ from echomq.contrib.celery.ipc import (
     TaskSettings,
     Terminate,
     ToSidecar,
-    encode_line,
 )
 from echomq.contrib.celery.jobs import safe_name
 from echomq.contrib.celery.settings import find_problems
@@ -49,11 +50,10 @@ _SIDECAR_CODE: Final = (
     "import sys; sys.path[:] = sys.argv[4:]; from echomq.contrib.celery.sidecar import main;"
     " main(*map(int, sys.argv[2:4]))"
 )
-_RECV_BYTES: Final = 64 * 1024
 _CHECK_INTERVAL_S: Final = 1.0
 _EXIT_TIMEOUT_S: Final = 8.0
 _MAX_CONCURRENCY: Final = 10_000
-_decode: Final = msgspec.json.Decoder(FromSidecar).decode
+_decode: Final = msgspec.msgpack.Decoder(FromSidecar).decode
 
 
 class _SidecarProcess:
@@ -63,7 +63,7 @@ class _SidecarProcess:
         self._worker = worker
         self._consumer = worker.consumer
         self._transport: Transport = worker.consumer.conninfo.transport
-        self._buffer = bytearray()
+        self._frames = FrameBuffer(MAX_REQUEST_BYTES)
         self._pauses = 0
         self._settings: Settings | None = None
         self._reader: threading.Thread | None = None
@@ -84,7 +84,7 @@ class _SidecarProcess:
 
     def send(self, message: Setup | ToSidecar) -> None:
         with self.dispatcher.lock, suppress(OSError):  # `check` notices that it has exited.
-            self._socket.sendall(encode_line(message))
+            self._socket.sendall(encode_frame(message))
 
     def consume(self) -> None:
         """Wait until the sidecar is ready, and have it send tasks. Call this whenever the consumer has connected."""
@@ -185,12 +185,11 @@ class _SidecarProcess:
     def _receive(self) -> bool:
         """Wait for messages and handle them. Return False if no more will come."""
         try:
-            self._buffer += (data := self._socket.recv(_RECV_BYTES))
+            self._frames.feed(data := self._socket.recv(RECV_BYTES))
         except OSError:
             return False
-        while b"\n" in data and (end := self._buffer.find(b"\n")) >= 0:
-            message = _decode(self._buffer[:end])
-            del self._buffer[: end + 1]
+        while (frame := self._frames.pop()) is not None:
+            message = _decode(frame)
             try:
                 self._handle(message)
             except Exception:
