@@ -2,12 +2,14 @@
 
 import asyncio
 import contextlib
+import importlib
 import logging
 import threading
 from asyncio import _get_running_loop  # Returns None instead of raising, which is much faster.
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextvars import copy_context
+from importlib.util import find_spec
 from types import FrameType
 from typing import Any, Final, TypeVar
 
@@ -19,6 +21,7 @@ __all__ = [
     "create_lazy_task",
     "in_background",
     "is_joining",
+    "new_event_loop",
     "run_coroutine",
     "run_in_thread",
     "run_into_future",
@@ -32,6 +35,13 @@ __all__ = [
 T = TypeVar("T")
 
 _log: Final = logging.getLogger("echomq")
+
+
+def new_event_loop() -> asyncio.AbstractEventLoop:
+    """Create the event loop of a worker process, with uvloop if that is installed."""
+    loop_module = importlib.import_module("uvloop" if find_spec("uvloop") else "asyncio")
+    loop: asyncio.AbstractEventLoop = loop_module.new_event_loop()
+    return loop
 
 
 def running_task() -> asyncio.Task[Any] | None:

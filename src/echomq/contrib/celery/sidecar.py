@@ -24,7 +24,6 @@ from contextlib import suppress
 from dataclasses import replace
 from fractions import Fraction
 from functools import cache, partial
-from importlib.util import find_spec
 from itertools import count
 from typing import Any, Final
 
@@ -43,6 +42,7 @@ from echomq import (
     Worker,
     WorkerOptions,
 )
+from echomq._utils.aio import new_event_loop
 from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
 from echomq._utils.remote_errors import ExceptionInfo, rebuild_exception
 from echomq.contrib.celery.broker import create_app
@@ -480,5 +480,4 @@ def main(socket_fd: int, parent_pid: int) -> None:
     setup = msgspec.msgpack.decode(frames.recv(sock), type=Setup)
     app = _load_app(setup)
     gc.freeze()
-    loop = importlib.import_module("uvloop" if find_spec("uvloop") else "asyncio").new_event_loop()
-    os._exit(loop.run_until_complete(_serve(app, setup, sock, frames, parent_pid)))
+    os._exit(new_event_loop().run_until_complete(_serve(app, setup, sock, frames, parent_pid)))

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import gc
-import importlib
 import os
 import signal
 import threading
@@ -11,12 +10,11 @@ from collections.abc import Coroutine, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
-from importlib.util import find_spec
 from typing import Any, Final
 
 import msgspec
 
-from echomq._utils.aio import run_in_thread
+from echomq._utils.aio import new_event_loop, run_in_thread
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.signals import (
     CONTROL_SIGNALS,
@@ -369,8 +367,7 @@ def run_event_loop(main: Coroutine[Any, Any, None], reason: ExitReason) -> list[
 
     If other code ends the loop, as `sys.exit` in a background task does, the loop resumes and the worker drains.
     """
-    loop_module = importlib.import_module("uvloop" if find_spec("uvloop") else "asyncio")
-    loop: asyncio.AbstractEventLoop = loop_module.new_event_loop()
+    loop = new_event_loop()
     executor = ThreadPoolExecutor(thread_name_prefix="asyncio")
     loop.set_default_executor(executor)
     main_task = loop.create_task(main)
