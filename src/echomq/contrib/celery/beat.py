@@ -12,7 +12,7 @@ import socket
 import threading
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count, islice
@@ -107,11 +107,7 @@ class Beat:
     def _run_own_loop(self, send_due: Callable[[], float]) -> float:
         """Let a scheduler decide by itself. Once nothing is due, store its entries for the dashboard."""
         if (wait := send_due() or 0) > 0:
-            entries = islice(self._service.scheduler.schedule.items(), _MAX_LISTED_ENTRIES)
-            if (state := msgspec.json.encode({name: _describe(entry) for name, entry in entries})) != self._saved:
-                self._shared.campaign(self._election, self._candidate, ttl=_TERM_S, rank=self._rank, state=state)
-                self._list_election()
-                self._saved = state
+            self._save(self._service.scheduler.schedule)
         return min(wait, _RENEW_S)
 
     def _take_over(self, state: bytes) -> None:
@@ -140,14 +136,14 @@ class Beat:
             timer = timers.get(name)
             is_same = timer is not None and (entry is timer.source or entry is timer.entry)
             self._timers[name] = timer if timer and is_same else _Timer(entry, entry)
-        if not self._save():
+        if not self._save(self._entries()):
             return 0
         for timer in self._timers.values():
             if timer.due_at <= time.monotonic():
                 if (wait := self._poll(scheduler, timer)) is None:
                     return 0
                 timer.due_at = time.monotonic() + wait
-        self._save()
+        self._save(self._entries())
         now = time.monotonic()
         return max(0, min([_RENEW_S, scheduler.max_interval, *(t.due_at - now for t in self._timers.values())]))
 
@@ -175,16 +171,18 @@ class Beat:
         scheduler.sync()
         return float(wait or 0)
 
-    def _save(self) -> bool:
+    def _entries(self) -> dict[str, ScheduleEntry]:
+        return {name: timer.entry for name, timer in self._timers.items()}
+
+    def _save(self, entries: Mapping[str, ScheduleEntry]) -> bool:
         """Store the status if it has changed. Return False if this turns out not to be the leader any more."""
-        timers = islice(self._timers.items(), None if self._stores_runs else _MAX_LISTED_ENTRIES)
-        self._status = {name: _describe(timer.entry) for name, timer in timers}
-        state = msgspec.json.encode(self._status)
-        if state != self._saved and not self._renew(state):
-            return False
-        if state != self._saved:
+        listed = islice(entries.items(), None if self._stores_runs else _MAX_LISTED_ENTRIES)
+        self._status = {name: _describe(entry) for name, entry in listed}
+        if (state := msgspec.json.encode(self._status)) != self._saved:
+            if not self._renew(state):
+                return False
             self._list_election()
-        self._saved = state
+            self._saved = state
         return True
 
     def _list_election(self) -> None:
@@ -200,7 +198,8 @@ class Beat:
         election = self._shared.campaign(self._election, self._candidate, ttl=_TERM_S, rank=self._rank, state=state)
         if election.leader != self._candidate or election.is_new:
             self.resign()  # The next step takes over afresh, with the stored state.
-        return self._scheduler is not None
+            return False
+        return True
 
 
 def worker_scheduler(celery: Celery, scheduler: object = None) -> Any:
