@@ -198,7 +198,8 @@ class Transport(redis.Transport):  # type: ignore[misc]
     Attributes:
         app: The application that jobs are enqueued with.
         options: The parsed `broker_transport_options`.
-        url: The `broker_url`, with the settings that Celery keeps outside of it.
+        raw_url: The `broker_url`, with the settings that Celery keeps outside of it.
+        url: Its parts. Joining them again can turn `unix:///path` into `unix:/path`.
         unstored_bindings: The bindings that only this connection knows, by exchange.
     """
 
@@ -221,7 +222,8 @@ class Transport(redis.Transport):  # type: ignore[misc]
         super().__init__(client, **kwargs)
         self.app = get_app(client)
         self.options = BrokerOptions.parse(client.transport_options)
-        self.url = urlsplit(build_url(client, self.options))
+        self.raw_url = build_url(client, self.options)
+        self.url = urlsplit(self.raw_url)
         self.unstored_bindings: defaultdict[str, set[tuple[str, ...]]] = defaultdict(set)
         if self.url.scheme.endswith("sentinel"):
             self.Channel, self.default_port = _SentinelChannel, redis.SentinelTransport.default_port

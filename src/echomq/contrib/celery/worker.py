@@ -20,7 +20,6 @@ from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
 from echomq._utils.redaction import RedactLogFilter
 from echomq.contrib.celery import internals
 from echomq.contrib.celery.beat import BackgroundBeat
-from echomq.contrib.celery.broker import build_url
 from echomq.contrib.celery.control import extend_inspect_commands
 from echomq.contrib.celery.dispatcher import Dispatcher
 from echomq.contrib.celery.ipc import (
@@ -157,7 +156,7 @@ class _SidecarProcess:
             worker_options["max_prefetch"] = 0
         return Setup(
             app=options.app,
-            url=build_url(self._consumer.conninfo, options),
+            url=self._transport.raw_url,
             namespace=options.namespace,
             options=worker_options | {"name": self._worker.hostname},
             global_rate_limits=options.global_rate_limits,
