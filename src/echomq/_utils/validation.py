@@ -10,6 +10,7 @@ from echomq._utils.text import DURATION_UNITS_MS
 from echomq.errors import InvalidOptionError
 
 __all__ = [
+    "MAX_CONCURRENCY",
     "MAX_SAFE_INTEGER",
     "Duration",
     "check_number",
@@ -23,6 +24,9 @@ __all__ = [
 
 Duration = float | timedelta
 """A number of seconds, or a timedelta."""
+
+MAX_CONCURRENCY: Final = 10_000
+"""The most slots that a worker can have."""
 
 MAX_SAFE_INTEGER: Final = 2**53 - 1
 """The largest integer that survives the server, where scores and Lua numbers are doubles."""

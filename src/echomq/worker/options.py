@@ -5,7 +5,7 @@ import re
 from dataclasses import dataclass, field
 from typing import Final
 
-from echomq._utils.validation import Duration, check_number, to_ms
+from echomq._utils.validation import MAX_CONCURRENCY, Duration, check_number, to_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import MAX_LEASE_MS
@@ -133,7 +133,7 @@ class WorkerOptions:
     report_interval_ms: int = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        check_number("concurrency", self.concurrency, minimum=1, maximum=10_000)
+        check_number("concurrency", self.concurrency, minimum=1, maximum=MAX_CONCURRENCY)
         check_number("max_prefetch", self.max_prefetch, minimum=0, maximum=MAX_BATCH_SIZE)
         check_number("max_attempts", self.max_attempts, minimum=1)
         check_number("max_crashes", self.max_crashes, minimum=1)

@@ -7,11 +7,11 @@ import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.text import did_you_mean
-from echomq._utils.validation import Duration, to_ms
+from echomq._utils.validation import MAX_CONCURRENCY, Duration, to_ms
 from echomq.client._async.audit import AsyncAuditLog
 from echomq.client._async.runner import AsyncCallRunner, run_or_raise
 from echomq.client.records.activity import WorkerInfo, decode_report
-from echomq.client.records.control import MAX_CONCURRENCY, ControlOutcome, StackDump, describe_outcomes
+from echomq.client.records.control import ControlOutcome, StackDump, describe_outcomes
 from echomq.client.waits import AsyncWaits
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import QueueKeys, worker_key

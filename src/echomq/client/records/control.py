@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Mapping
 from datetime import datetime
 from enum import StrEnum
-from typing import Annotated, Final, Self
+from typing import Annotated, Self
 
 import msgspec
 from msgspec import Struct
@@ -12,9 +12,9 @@ from msgspec.structs import asdict, replace
 
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
+from echomq._utils.validation import MAX_CONCURRENCY
 
 __all__ = [
-    "MAX_CONCURRENCY",
     "ControlOutcome",
     "DesiredState",
     "JobStack",
@@ -22,8 +22,6 @@ __all__ = [
     "StackDump",
     "describe_outcomes",
 ]
-
-MAX_CONCURRENCY: Final = 10_000
 
 
 class DesiredState(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

@@ -18,6 +18,7 @@ from kombu.utils.url import maybe_sanitize_url, parse_url
 
 from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
 from echomq._utils.redaction import RedactLogFilter
+from echomq._utils.validation import MAX_CONCURRENCY
 from echomq.contrib.celery import internals
 from echomq.contrib.celery.beat import BackgroundBeat
 from echomq.contrib.celery.control import extend_inspect_commands
@@ -51,7 +52,6 @@ _SIDECAR_CODE: Final = (
 )
 _CHECK_INTERVAL_S: Final = 1.0
 _EXIT_TIMEOUT_S: Final = 8.0
-_MAX_CONCURRENCY: Final = 10_000
 _decode: Final = msgspec.msgpack.Decoder(FromSidecar).decode
 
 
@@ -106,7 +106,7 @@ class _SidecarProcess:
         settings = Settings(
             queues=[safe_name(queue.name) for queue in queues],
             strict_priority=self._transport.options.queue_order_strategy in ("priority", "sorted"),
-            concurrency=min(internals.pool_size(self._worker), _MAX_CONCURRENCY),
+            concurrency=min(internals.pool_size(self._worker), MAX_CONCURRENCY),
             occupied=sum(not self.dispatcher.owns(request) for request in internals.reserved_requests(consumer)),
             tasks={
                 safe_name(name): self._describe_task(task)

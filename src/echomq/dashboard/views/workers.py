@@ -10,8 +10,9 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
+from echomq._utils.validation import MAX_CONCURRENCY
 from echomq.client import AsyncWorkers, ControlOutcome
-from echomq.client.records.control import MAX_CONCURRENCY, describe_outcomes
+from echomq.client.records.control import describe_outcomes
 from echomq.dashboard.web import ActionResult, action, get_app, int_param, paginate, render, text_param, url
 
 __all__ = ["routes"]
