@@ -179,6 +179,15 @@ def test_rate_limit_across_workers(project: CeleryProject, is_global: bool, star
     assert len(project.events(key)) == starts
 
 
+def test_rate_limit_is_lifted_while_the_worker_runs(project: CeleryProject) -> None:
+    key, node = str(uuid4()), "lifted@test"
+    with project.worker("--hostname", node, "--queues", key, "--pool=threads", target="tenants:app"):
+        project.celery.send_task("tenants.hourly", [key], queue=key).get(WAIT_TIMEOUT_S)
+        project.celery.control.rate_limit("tenants.hourly", 0, destination=[node], reply=True, timeout=WAIT_TIMEOUT_S)
+        project.celery.send_task("tenants.hourly", [key], queue=key).get(WAIT_TIMEOUT_S)
+    assert project.events(key) == ["started"] * 2
+
+
 def test_children_and_retries_keep_the_lane(project: CeleryProject) -> None:
     project.celery.send_task("tenants.family", [1], headers={"echomq_lane": "acme"})
     wait_until(lambda: len(find_jobs(project.mq, "state:completed task:tenants.family")) == 2)

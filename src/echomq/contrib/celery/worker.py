@@ -65,6 +65,7 @@ class _SidecarProcess:
         self._frames = FrameBuffer(MAX_REQUEST_BYTES)
         self._pauses = 0
         self._settings: Settings | None = None
+        self._tasks: dict[str, TaskSettings] | None = None
         self._reader: threading.Thread | None = None
         self._is_ready = self._is_stopping = False
         self.dispatcher = Dispatcher(worker.consumer, self.send)
@@ -102,23 +103,29 @@ class _SidecarProcess:
         consumer = self._consumer
         if not self._is_ready or self._is_stopping or consumer.task_consumer is None:
             return
+        if self._tasks is None:
+            self._tasks = {
+                safe_name(name): self._describe_task(task)
+                for name, task in consumer.app.tasks.items()
+                if name in consumer.strategies
+            }
         queues = [queue for queue in consumer.task_consumer.queues if not internals.is_broadcast(queue)]
         settings = Settings(
             queues=[safe_name(queue.name) for queue in queues],
             strict_priority=self._transport.options.queue_order_strategy in ("priority", "sorted"),
             concurrency=min(internals.pool_size(self._worker), MAX_CONCURRENCY),
             occupied=sum(not self.dispatcher.owns(request) for request in internals.reserved_requests(consumer)),
-            tasks={
-                safe_name(name): self._describe_task(task)
-                for name, task in consumer.app.tasks.items()
-                if name in consumer.strategies
-            },
+            tasks=self._tasks,
         )
         if self._transport.options.queue_order_strategy == "sorted":
             settings.queues.sort()
         if settings != self._settings:
             self._settings = settings
             self.send(settings)
+
+    def forget_tasks(self) -> None:
+        """Have the next `update_settings` describe the tasks again."""
+        self._tasks = None
 
     def poll(self) -> int | None:
         """Return the sidecar's exit code if it has exited of its own accord."""
@@ -258,6 +265,8 @@ class WorkerStep(bootsteps.StartStopStep):  # type: ignore[misc]
         consumer = worker.consumer
         if consumer.conninfo.transport.options.at_least_once:
             internals.observe(consumer, "update_strategies", before=self._acknowledge_late)
+        for method in ("update_strategies", "reset_rate_limits"):
+            internals.observe(consumer, method, after=lambda: self.sidecar.forget_tasks())  # noqa: PLW0108 - it can be replaced
         for method in ("add_task_queue", "cancel_task_queue", "reset_rate_limits"):
             internals.observe(consumer, method, after=lambda *_, **__: self.sidecar.update_settings())
         internals.observe_flush(worker.pool, lambda: self.sidecar.dispatcher.release_unstarted())  # noqa: PLW0108 - it can be replaced
