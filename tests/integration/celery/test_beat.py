@@ -142,6 +142,18 @@ def test_failed_send_is_repeated(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) 
     assert fleet.advance(MINUTE, leader) == ["daily"]
 
 
+def test_slow_send_does_not_postpone_the_next_tick(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    publish = Channel.basic_publish
+
+    def publish_slowly(*args: Any, **kwargs: Any) -> None:
+        fleet.now += MINUTE / 4
+        publish(*args, **kwargs)
+
+    monkeypatch.setattr(Channel, "basic_publish", publish_slowly)
+    leader = fleet.start()
+    assert [len(fleet.advance(START + tick * MINUTE - fleet.now, leader)) for tick in (1, 1.9, 2, 3)] == [1, 1, 2, 3]
+
+
 def test_broken_schedule_does_not_block_the_others(fleet: Fleet) -> None:
     broken = crontab()
     broken.is_due = None

@@ -140,23 +140,25 @@ class Beat:
             return 0
         for timer in self._timers.values():
             if timer.due_at <= time.monotonic():
-                if (wait := self._poll(scheduler, timer)) is None:
+                if (due_at := self._poll(scheduler, timer)) is None:
                     return 0
-                timer.due_at = time.monotonic() + wait
+                timer.due_at = due_at
         self._save(self._entries())
         now = time.monotonic()
         return max(0, min([_RENEW_S, scheduler.max_interval, *(t.due_at - now for t in self._timers.values())]))
 
     def _poll(self, scheduler: Scheduler, timer: _Timer) -> float | None:
-        """Send an entry's task if it is due. Return the seconds until it needs another look, or None if deposed."""
+        """Send an entry's task if it is due. Return the monotonic time of its next check, or None if deposed."""
         entry = timer.entry
         try:
             is_due, wait = scheduler.is_due(entry)
         except Exception:
             _LOG.exception("Cannot tell when periodic task %s is due, retrying in %ds", entry.name, _RETRY_S)
-            return _recover()
+            return _recover() + time.monotonic()
         if not is_due:
-            return float(scheduler.max_interval if wait is None else wait)
+            return time.monotonic() + float(scheduler.max_interval if wait is None else wait)
+        # An interval counts from before the send, but only a send that has succeeded is recorded.
+        run_at, due_at = internals.entry_now(entry), time.monotonic() + float(wait or 0)
         if not self._renew():
             return None
         tick, messages = f"beat:{self._election}:{entry.name}:{entry.last_run_at.timestamp()}", count()
@@ -165,11 +167,11 @@ class Beat:
                 scheduler, entry, connection, lambda: deduplicate(f"{tick}:{next(messages)}", _DEDUPLICATION_S)
             )
         if not is_sent:  # Celery has logged why.
-            return _recover()
-        timer.entry = scheduler.reserve(entry)
+            return _recover() + time.monotonic()
+        timer.entry = internals.record_run(scheduler, entry, run_at)
         self._status[entry.name] = _describe(timer.entry)
         scheduler.sync()
-        return float(wait or 0)
+        return due_at
 
     def _entries(self) -> dict[str, ScheduleEntry]:
         return {name: timer.entry for name, timer in self._timers.items()}

@@ -44,6 +44,7 @@ __all__ = [
     "counts_chord_successes_once",
     "current_request",
     "embedded",
+    "entry_now",
     "extend_listing",
     "find_task",
     "has_own_loop",
@@ -61,6 +62,7 @@ __all__ = [
     "parse_worker_command",
     "pool_size",
     "receivers",
+    "record_run",
     "replace_beat_loop",
     "report_lost",
     "report_revoked",
@@ -428,6 +430,21 @@ def apply_entry(
     finally:
         scheduler.apply_async = apply_async
     return bool(results)
+
+
+def entry_now(entry: ScheduleEntry) -> datetime:
+    """Return the time that an entry would record for a run. django-celery-beat overrides only the private method."""
+    now: datetime = entry._default_now() if hasattr(entry, "model") else entry.default_now()  # noqa: SLF001
+    return now
+
+
+def record_run(scheduler: Scheduler, entry: ScheduleEntry, at: datetime) -> ScheduleEntry:
+    """Return the successor of an entry that has run at a given time. The scheduler's next `sync` stores it."""
+    successor = scheduler.reserve(entry)
+    successor.last_run_at = at
+    if model := getattr(successor, "model", None):
+        model.last_run_at = at
+    return successor
 
 
 def set_last_run(entry: ScheduleEntry, at: datetime, runs: int) -> None:
