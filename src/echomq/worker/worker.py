@@ -171,7 +171,7 @@ class Worker:
         self._report = ShutdownReport()
         self._phase: ShutdownPhase | None = None
         self._phase_lock = threading.RLock()  # Reentrant for signal handlers.
-        self._desired = DesiredState()
+        self._desired = self._initial_state = DesiredState()
         # Set only while the worker is running.
         self._loop: asyncio.AbstractEventLoop | None = None
         self._consumers: ConsumerSet | None = None
@@ -285,6 +285,10 @@ class Worker:
         if self._consumers is not None:
             self._consumers.fail_timed_out(queue, shard, job_id, token, reason=reason)
 
+    def inherit_pause(self, previous: "Worker") -> None:
+        """Start paused if an operator has paused the worker that this one replaces. Internal: used for Celery."""
+        self._desired = self._initial_state = DesiredState(paused=previous._desired.paused)  # noqa: SLF001 - same class
+
     def add_shutdown_callback(self, callback: Callable[[ShutdownPhase], None]) -> None:
         """Register a function to call as the shutdown progresses.
 
@@ -324,7 +328,7 @@ class Worker:
         if self._loop is not None:
             raise AlreadyRunningError(self._name)
         self._loop = asyncio.get_running_loop()
-        self._desired = DesiredState()
+        self._desired = self._initial_state
         try:
             if self._raw_invoker is None:
                 _check_tasks(self._app, checks_imports=self._use_subprocesses and self._supervision is None)
@@ -530,7 +534,7 @@ class Worker:
 
         relays = await stack.enter_async_context(OutboxRelays(app.outbox_relays(), self._rng))
         status, series = self._create_reporters(consumers, weights, relays)
-        initial = status.control if supervision is None else supervision.control
+        initial = ReportedControl(status.id, self._initial_state) if supervision is None else supervision.control
         self._desired = initial.applied
         if initial.applied.paused or initial.applied.concurrency:
             set_capacity(self.concurrency, initial.applied.paused)

@@ -9,6 +9,7 @@ from celery import chain, chord
 from celery.exceptions import ChordError, TaskRevokedError
 
 from echomq import JobId
+from echomq.client import WorkerInfo
 from echomq.contrib.celery.revocation import EXPORTED
 from echomq.protocol.notices.records import Subscription
 from tests.support.celery import CeleryProject, celery_project
@@ -58,6 +59,35 @@ def test_worker_is_controlled_by_its_node_name(project: CeleryProject) -> None:
     for task in held:
         project.mq.session.sync.command("SET", f"release:{task.id}", 1)
     wait_until(lambda: not project.mq.jobs("celery").counts()["active"])
+
+
+def test_pause_outlasts_changes_of_the_queues_and_the_pool(project: CeleryProject) -> None:
+    node, first, second = "paused@test", str(uuid4()), str(uuid4())
+    control, replied = project.celery.control, {"destination": [node], "reply": True, "timeout": WAIT_TIMEOUT_S}
+
+    def wait_for_worker(queues: set[str], concurrency: int) -> WorkerInfo:
+        def find() -> list[WorkerInfo]:
+            listed = project.mq.inspector().workers()
+            return [worker for worker in listed if (set(worker.queues), worker.concurrency) == (queues, concurrency)]
+
+        wait_until(find)
+        return find()[0]
+
+    with project.worker("--hostname", node, "--queues", first, "--concurrency=1", target="tenants:app"):
+        project.mq.workers().pause(wait_for_worker({first}, 1), timeout=WAIT_TIMEOUT_S)
+        wait_until(lambda: control.ping([node]))
+        task = signature(project, "mark").set(queue=second).delay()
+        control.add_consumer(second, **replied)
+        assert wait_for_worker({first, second}, 1).state == "paused"
+        control.pool_grow(1, **replied)
+        assert wait_for_worker({first, second}, 2).state == "paused"
+        control.cancel_consumer(second, **replied)
+        control.cancel_consumer(first, **replied)
+        control.add_consumer(second, **replied)
+        worker = wait_for_worker({second}, 2)
+        assert (worker.state, project.events(task.id)) == ("paused", [])
+        project.mq.workers().resume(worker, timeout=WAIT_TIMEOUT_S)
+        wait_until(lambda: project.events(task.id))
 
 
 def test_operator_pauses_a_task(project: CeleryProject) -> None:

@@ -357,6 +357,7 @@ class _Sidecar:
         self._native_tasks = {task.name: task.definition.queue for task in app.registry}
         self._runner = _Runner(app, channel, global_rate_limits=setup.global_rate_limits)
         self._worker: Worker | None = None
+        self._retired: Worker | None = None
         self._runs: set[asyncio.Task[None]] = set()
         self._exit_code = 0
         self._is_stopping = False
@@ -410,6 +411,8 @@ class _Sidecar:
         if settings.queues and settings.concurrency:
             options = replace(WorkerOptions(**self._options), concurrency=settings.concurrency)
             self._worker = Worker(self._app, settings.queues, strict_priority=settings.strict_priority, options=options)
+            if self._retired is not None:
+                self._worker.inherit_pause(self._retired)
             self._runs.add(run := asyncio.create_task(self._run_worker(self._worker)))
             run.add_done_callback(self._runs.discard)
 
@@ -425,6 +428,7 @@ class _Sidecar:
     def _retire_worker(self) -> None:
         worker, self._worker = self._worker, None
         if worker is not None:
+            self._retired = worker
             worker.shut_down(ShutdownPhase.DRAINING)
 
     def _stop(self, exit_code: int) -> None:
