@@ -1,9 +1,11 @@
 """At-least-once delivery of Celery tasks while workers are killed."""
 
+import signal
 from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
+import psutil
 import pytest
 from celery import chord
 
@@ -55,6 +57,32 @@ def test_tasks_and_chords_survive_killed_workers(project: CeleryProject) -> None
     assert jobs.counts(["dead"])["dead"] == 0
 
 
+@pytest.mark.parametrize(
+    ("pool", "is_stopping"),
+    [
+        ("prefork", False),
+        ("solo", False),
+        pytest.param("prefork", True, marks=pytest.mark.extended),
+        pytest.param("threads", False, marks=pytest.mark.extended),
+        pytest.param("gevent", False, marks=pytest.mark.extended),
+    ],
+)
+def test_task_does_not_outlive_a_killed_sidecar(project: CeleryProject, pool: str, is_stopping: bool) -> None:
+    result = project.celery.send_task("hold_gil")
+    with project.worker("--pool", pool, target="crashes:app") as worker:
+        wait_until(lambda: project.events(result.id))
+        first_run = psutil.Process(int(project.events(result.id)[0]))
+        if is_stopping:
+            worker.process.terminate()
+            worker.wait_for_log("Warm shutdown")
+        worker.sidecar.kill()
+        assert worker.process.wait(WAIT_TIMEOUT_S) == signal.SIGIO
+        wait_until(partial(has_exited, first_run))
+    with project.worker("--pool=solo", target="crashes:app"):
+        result.get(WAIT_TIMEOUT_S)
+    assert len(project.events(result.id)) == 2
+
+
 def test_chord_ends_if_its_last_member_is_killed_while_sending_the_body(project: CeleryProject) -> None:
     signature = project.celery.signature
     result = chord([signature("step", (number,)) for number in (1, 2)], signature("fatal_total")).delay()
@@ -71,6 +99,8 @@ def test_counted_member_that_is_redelivered_does_not_send_the_body_again(server:
         members = [signature("member"), signature("shop.add", (1, 1), queue="idle")]
         chord(members, signature("shop.total"), app=project.celery).delay()
         options = {"app": "crashes:mq", "at_least_once": True, "worker_options": WORKER_OPTIONS}
+        with project.worker(target="crashes:app", broker_transport_options=options) as worker:
+            worker.process.wait(WAIT_TIMEOUT_S)
         with project.worker(target="crashes:app", broker_transport_options=options):
             wait_until(lambda: find_jobs(project.mq, "state:completed task:member"))
         # A `celery.chord_unlock` task would send the body once the other member has finished, as would the counter.

@@ -45,6 +45,7 @@ from echomq import (
 from echomq._utils.aio import new_event_loop
 from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
 from echomq._utils.remote_errors import ExceptionInfo, rebuild_exception
+from echomq.contrib.celery import exit_guard
 from echomq.contrib.celery.broker import create_app
 from echomq.contrib.celery.ipc import (
     MAX_REQUEST_BYTES,
@@ -121,6 +122,9 @@ class _Channel(logging.Handler):
     def resolve(self, reply: Reply) -> None:
         if not (future := self._pending.pop(reply.number)[1]).done():
             future.set_result(reply)
+
+    def has_running_tasks(self) -> bool:
+        return any(isinstance(message, Run) for message, _ in self._pending.values())
 
     def pause(self, held: set[int]) -> None:
         self.is_paused = True
@@ -458,12 +462,15 @@ async def _receive(reader: asyncio.StreamReader, frames: FrameBuffer) -> AsyncIt
                 return
 
 
-async def _serve(app: EchoMQ, setup: Setup, sock: socket.socket, frames: FrameBuffer, parent_pid: int) -> int:
+async def _serve(
+    app: EchoMQ, setup: Setup, sock: socket.socket, frames: FrameBuffer, guard_fd: int, parent_pid: int
+) -> int:
     reader, writer = await asyncio.open_connection(sock=sock)
     channel, log = _Channel(writer), logging.getLogger("echomq")
     log.handlers, log.propagate = [channel], False
     log.setLevel(setup.log_level)
     logging.getLogger("echomq.worker.completed").setLevel(logging.WARNING)  # Celery logs each task itself.
+    exit_guard.arm(guard_fd)
     channel.send(Ready())
     try:
         return await _Sidecar(app, setup, channel).serve(_receive(reader, frames), parent_pid)
@@ -472,9 +479,12 @@ async def _serve(app: EchoMQ, setup: Setup, sock: socket.socket, frames: FrameBu
         return 1
     finally:
         await asyncio.sleep(_SHORT_WAIT_S)  # Sends the last log records.
+        if not channel.has_running_tasks():
+            writer.close()  # No further task may start.
+            exit_guard.disarm(guard_fd)
 
 
-def main(socket_fd: int, parent_pid: int) -> None:
+def main(socket_fd: int, guard_fd: int, parent_pid: int) -> None:
     """Serve Celery's main process, and exit without cancelling the jobs that it has left unfinished."""
     for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1):
         signal.signal(signum, signal.SIG_IGN)  # They may be sent to all processes, but Celery decides when to stop.
@@ -484,4 +494,4 @@ def main(socket_fd: int, parent_pid: int) -> None:
     setup = msgspec.msgpack.decode(frames.recv(sock), type=Setup)
     app = _load_app(setup)
     gc.freeze()
-    os._exit(new_event_loop().run_until_complete(_serve(app, setup, sock, frames, parent_pid)))
+    os._exit(new_event_loop().run_until_complete(_serve(app, setup, sock, frames, guard_fd, parent_pid)))

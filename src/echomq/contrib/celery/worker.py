@@ -19,7 +19,7 @@ from kombu.utils.url import maybe_sanitize_url, parse_url
 from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
 from echomq._utils.redaction import RedactLogFilter
 from echomq._utils.validation import MAX_CONCURRENCY
-from echomq.contrib.celery import internals
+from echomq.contrib.celery import exit_guard, internals
 from echomq.contrib.celery.beat import BackgroundBeat
 from echomq.contrib.celery.control import extend_inspect_commands
 from echomq.contrib.celery.dispatcher import Dispatcher
@@ -47,8 +47,8 @@ __all__ = ["ConsumerStep", "WorkerStep"]
 _LOG: Final = logging.getLogger("echomq.celery")
 _REDACT_FILTER: Final = RedactLogFilter()
 _SIDECAR_CODE: Final = (
-    "import sys; sys.path[:] = sys.argv[4:]; from echomq.contrib.celery.sidecar import main;"
-    " main(*map(int, sys.argv[2:4]))"
+    "import sys; sys.path[:] = sys.argv[5:]; from echomq.contrib.celery.sidecar import main;"
+    " main(*map(int, sys.argv[2:5]))"
 )
 _CHECK_INTERVAL_S: Final = 1.0
 _EXIT_TIMEOUT_S: Final = 8.0
@@ -72,11 +72,13 @@ class _SidecarProcess:
         setup = self._create_setup()
         self._socket, other_end = socket.socketpair()
         self._socket.settimeout(None)
-        with other_end:
-            arguments = (other_end.fileno(), os.getpid(), *sys.path, "")  # Celery adds the working directory.
+        self._guard, guarded_end = exit_guard.create()
+        with other_end, guarded_end:
+            descriptors = (other_end.fileno(), self._guard.fileno())
+            arguments = (*descriptors, os.getpid(), *sys.path, "")  # Celery adds the working directory.
             self._popen = subprocess.Popen(  # noqa: S603 - the command contains no untrusted input
                 [sys.executable, "-c", _SIDECAR_CODE, "echomq-sidecar", *map(str, arguments)],
-                pass_fds=[other_end.fileno()],
+                pass_fds=[*descriptors, guarded_end.fileno()],
                 stdin=subprocess.DEVNULL,
                 start_new_session=True,
             )
@@ -149,8 +151,11 @@ class _SidecarProcess:
             self._receive_all()
         else:
             self._reader.join(_EXIT_TIMEOUT_S)
-        self._popen.kill()
-        self._popen.wait()
+        if self._popen.poll() is None:
+            exit_guard.disarm(self._guard.fileno())
+            self._popen.kill()
+            self._popen.wait()
+        self._guard.close()
         self._socket.close()
 
     def _create_setup(self) -> Setup:
@@ -235,7 +240,7 @@ class _SidecarProcess:
 
 
 class WorkerStep(bootsteps.StartStopStep):  # type: ignore[misc]
-    """Keeps a sidecar running, and takes part in sending the periodic tasks."""
+    """Runs a sidecar, and takes part in sending the periodic tasks."""
 
     label = "echomq"
     requires = ("celery.worker.components:Pool", "celery.worker.components:Beat")
@@ -266,23 +271,18 @@ class WorkerStep(bootsteps.StartStopStep):  # type: ignore[misc]
         if consumer.conninfo.transport.options.at_least_once:
             internals.observe(consumer, "update_strategies", before=self._acknowledge_late)
         for method in ("update_strategies", "reset_rate_limits"):
-            internals.observe(consumer, method, after=lambda: self.sidecar.forget_tasks())  # noqa: PLW0108 - it can be replaced
+            internals.observe(consumer, method, after=self.sidecar.forget_tasks)
         for method in ("add_task_queue", "cancel_task_queue", "reset_rate_limits"):
             internals.observe(consumer, method, after=lambda *_, **__: self.sidecar.update_settings())
-        internals.observe_flush(worker.pool, lambda: self.sidecar.dispatcher.release_unstarted())  # noqa: PLW0108 - it can be replaced
+        internals.observe_flush(worker.pool, self.sidecar.dispatcher.release_unstarted)
 
     def check(self) -> None:
-        """Pass on changes to the pool, and replace a process that was killed."""
+        """Pass on changes to the pool, and shut down once the sidecar has stopped."""
         if (exit_code := self.sidecar.poll()) is None:
             self.sidecar.update_settings()
             self._beat.keep_running()
-        elif exit_code >= 0:  # An operator has stopped it, or it has logged a fatal error.
+        else:  # An operator has stopped it, or it has logged a fatal error.
             internals.request_shutdown(exit_code)
-        else:
-            _LOG.error("echomq's sidecar was killed by signal %d; starting a new one", -exit_code)
-            self.sidecar.close()
-            self.sidecar = _SidecarProcess(self._worker)
-            self.sidecar.consume()
 
     def close(self, _worker: Any) -> None:
         """Stop claiming jobs. Celery calls this before it waits for the pool."""

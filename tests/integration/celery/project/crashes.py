@@ -1,5 +1,6 @@
 """Adds tasks to the application in shop.py that let a test choose when a process dies."""
 
+import ctypes
 import os
 import signal
 from contextlib import contextmanager
@@ -16,6 +17,16 @@ def step(number, blocks=False):
     if blocks and record(f"step-{number}", "run") == 1:
         signal.pause()
     return number
+
+
+@app.task(name="hold_gil", bind=True)
+def hold_gil(self):
+    """The first run lasts until it is killed, and lets no Python code run in its process, not even for a signal."""
+    if record(self.request.id, os.getpid()) == 1:
+        libc, mutex = ctypes.PyDLL(None), ctypes.create_string_buffer(128)
+        libc.pthread_mutex_init(mutex, None)
+        libc.pthread_mutex_lock(mutex)
+        libc.pthread_mutex_lock(mutex)
 
 
 @app.task(name="fatal_total")
