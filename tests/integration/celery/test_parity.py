@@ -60,7 +60,7 @@ def test_task_processes_are_forks_of_a_process_without_threads(project: CeleryPr
         assert (project.events("worker_init"), main.num_threads()) == ([str(main.pid)], 1)
 
 
-def test_bootsteps_broadcasts_strategies_and_shutdown(project: CeleryProject) -> None:
+def test_bootsteps_broadcasts_and_shutdown(project: CeleryProject) -> None:
     project.celery.conf.task_queues = [Queue("celery"), Broadcast("news")]
     with project.worker("-n", NODE, "-c1", target=TARGET) as worker:
         assert project.call("log_context", task_id="traced")["task_id"] == "traced"
@@ -68,8 +68,6 @@ def test_bootsteps_broadcasts_strategies_and_shutdown(project: CeleryProject) ->
         assert command(project, "answer") == 42
         if project.settings["broker_transport"]:  # A stock producer does not declare the exchange.
             assert project.call("shop.add", 2, 3, queue="news") == 5
-        project.celery.send_task("batched", ["item"])
-        wait_until(lambda: project.events("strategy") == ["item"])
         project.call("leave_thread")
         project.celery.control.shutdown()
         assert worker.process.wait(WAIT_TIMEOUT_S) == 0
@@ -129,8 +127,8 @@ def test_fixtures_of_celery(project: CeleryProject, monkeypatch: pytest.MonkeyPa
 def test_producer_without_the_setting_and_results_by_rpc(project: CeleryProject) -> None:
     script = f"from shop import add; assert add.delay(2, 3).get({WAIT_TIMEOUT_S}) == 5"
     with project.worker(result_backend="rpc://"):
-        for transport in {None, project.settings["broker_transport"]}:
-            with project.run("-c", script, result_backend="rpc://", broker_transport=transport) as producer:
+        for settings in ({}, {"broker_transport": None}, {"broker_transport": None, "task_protocol": 1}):
+            with project.run("-c", script, result_backend="rpc://", **settings) as producer:
                 assert producer.process.wait(WAIT_TIMEOUT_S) == 0
 
 

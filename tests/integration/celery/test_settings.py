@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from celery import Celery
+from celery import Celery, Task
 from kombu.common import Broadcast
 
 from echomq.contrib.celery.settings import DIFFERENCES, find_problems
@@ -33,7 +33,7 @@ def test_defaults_make_no_difference() -> None:
     ("settings", "level", "name"),
     [
         ({"broker_url": "redis+socket:///run/redis.sock"}, "error", "broker_url redis+socket://"),
-        ({"task_protocol": 1}, "warning", "task_protocol"),
+        ({"task_protocol": 1}, "error", "task_protocol"),
         ({"task_queues": [Broadcast("news")]}, "warning", "queue news"),
         ({"broker_url": "rediss://host"}, "note", "broker_url rediss://"),
         ({"beat_schedule": {"a": {"task": "a", "schedule": 1}}}, "note", "PersistentScheduler"),
@@ -42,6 +42,12 @@ def test_defaults_make_no_difference() -> None:
 )
 def test_setting_is_found(settings: dict[str, Any], level: str, name: str) -> None:
     assert find({}, **settings) == [(level, [name])]
+
+
+def test_custom_strategy_is_an_error() -> None:
+    celery = create_app()
+    celery.register_task(type("Batched", (Task,), {"name": "batched", "Strategy": "proj:collect"}))
+    assert find_problems(celery, {})[0][:2] == ("error", ["Strategy of batched"])
 
 
 @pytest.mark.slow

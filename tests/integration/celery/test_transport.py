@@ -69,6 +69,13 @@ def test_topic_exchange_uses_the_configured_bindings(project: CeleryProject) -> 
         project.celery.send_task("shop.add", exchange="other", routing_key="eu.paid")
 
 
+def test_protocol_1_is_refused(project: CeleryProject, server: RealServer) -> None:
+    project.celery.conf.task_protocol = 1
+    with pytest.raises(InvalidOptionError):
+        project.celery.send_task("shop.add")
+    assert server.execute("LLEN", "celery") == b":0\r\n"
+
+
 def test_sent_event_is_no_job(project: CeleryProject) -> None:
     project.celery.conf.task_send_sent_event = True
     project.celery.send_task("shop.add")

@@ -33,7 +33,7 @@ from echomq._utils.remote_errors import ExceptionInfo, capture_exception
 from echomq.contrib.celery import internals
 from echomq.contrib.celery.internals import Request
 from echomq.contrib.celery.ipc import Outcome, Reply, Report, Run
-from echomq.contrib.celery.jobs import RawMessage, decode_message, safe_name
+from echomq.contrib.celery.jobs import decode_message
 
 __all__ = ["Dispatcher"]
 
@@ -118,9 +118,6 @@ class Dispatcher:
     def _start(self, run: Run, delivery: _Delivery) -> None:
         consumer, raw = self._consumer, decode_message(run.arguments)
         raw["properties"].setdefault("delivery_info", {})["redelivered"] = run.is_redelivered
-        if internals.has_strategy(consumer.app.tasks[raw["headers"]["task"]]):
-            self._pass_to_kombu(run, raw)
-            return
         message = internals.build_message(consumer, raw)
         message.on_echomq_request = partial(self._watch, delivery)
         try:
@@ -136,13 +133,6 @@ class Dispatcher:
             return
         if delivery.request is None:  # Celery has discarded it.
             self._reply(_to_reply(delivery, internals.build_request(consumer, message), states.REVOKED, None))
-
-    def _pass_to_kombu(self, run: Run, raw: RawMessage) -> None:
-        """A custom strategy holds any number of messages, and does not say when their tasks end."""
-        names = {safe_name(queue.name): queue.name for queue in self._consumer.task_consumer.queues}
-        with self._consumer.app.connection_or_acquire() as connection:
-            connection.default_channel.publish_to_list(raw, names[run.queue])
-        self._reply(Reply(run.number))
 
     def _watch(self, delivery: _Delivery, request: Request) -> None:
         def on_end(state: str, info: Any) -> None:

@@ -35,6 +35,7 @@ __all__ = [
     "Request",
     "active_apps",
     "apply_entry",
+    "apps_of_broker",
     "build_message",
     "build_request",
     "claim_beat_service",
@@ -84,11 +85,15 @@ _RETRIED_ATTRIBUTE = "was_retried_after_loss"
 _resolve = cache(symbol_by_name)
 
 
-def configured_queues(connection: Connection) -> list[Queue]:
-    """Return the queues of the applications that use a broker. `current_app` may be another one in a thread."""
+def apps_of_broker(connection: Connection) -> list[Celery]:
+    """Return the applications that use a broker. `current_app` may be another one in a thread."""
     apps = [app for app in list(_state._get_active_apps()) if app.conf.broker_transport]  # noqa: SLF001
-    own = [app for app in apps if app.connection_for_write().hostname == connection.hostname]
-    return [queue for app in own for queue in list(app.amqp.queues.values())]
+    return [app for app in apps if app.connection_for_write().hostname == connection.hostname]
+
+
+def configured_queues(connection: Connection) -> list[Queue]:
+    """Return the queues of the applications that use a broker."""
+    return [queue for app in apps_of_broker(connection) for queue in list(app.amqp.queues.values())]
 
 
 def has_strategy(task: Task) -> bool:

@@ -121,7 +121,6 @@ class Run(_Message):
     """A request to run a task. `arguments` are those of its job."""
 
     number: int
-    queue: str
     arguments: dict[str, str]
     is_first_claim: bool = True
     is_redelivered: bool = False

@@ -146,13 +146,10 @@ def _own_loop(celery: Celery, flags: _Flags) -> list[str]:
     return [cls.__name__] if cls and internals.has_own_loop(cls) else []
 
 
-def _without_leases(celery: Celery, _flags: _Flags) -> Iterable[str]:
-    yield from (f"Strategy of {name}" for name, task in celery.tasks.items() if internals.has_strategy(task))
+def _broadcast_queues(celery: Celery, _flags: _Flags) -> Iterable[str]:
     for name, queue in celery.amqp.queues.items():
         if internals.is_broadcast(queue):
             yield f"queue {queue.alias or name}"
-    if celery.conf.task_protocol == 1:
-        yield "task_protocol"
 
 
 def _prefetch_settings(celery: Celery, flags: _Flags) -> Iterable[str]:
@@ -181,16 +178,30 @@ DIFFERENCES: Final = (
         lambda celery, _: [] if isinstance(celery.conf.broker_transport_options.get("app"), str | None) else ["app"],
     ),
     Difference(
+        "`task_protocol = 1`",
+        "error",
+        "Remove it, or sending a task raises `InvalidOptionError`. Every worker since Celery 4 reads protocol 2.",
+        lambda celery, _: ["task_protocol"] if celery.conf.task_protocol == 1 else [],
+    ),
+    Difference(
+        "A custom `Task.Strategy`, as in celery-batches",
+        "error",
+        "Its tasks cannot have leases. Use `batch_task`, or move them to a Celery application without the setting.",
+        lambda celery, _: (
+            f"Strategy of {name}" for name, task in celery.tasks.items() if internals.has_strategy(task)
+        ),
+    ),
+    Difference(
         "django-celery-beat without `beat_scheduler`",
         "warning",
         "Workers ignore its tables. Set `beat_scheduler` to the class that you pass to `celery beat`, and check again.",
         _unread_tables,
     ),
     Difference(
-        "`Broadcast` queues, `task_protocol = 1`, and a custom `Task.Strategy` as in celery-batches",
+        "`Broadcast` queues",
         "warning",
-        "These tasks stay on kombu's Redis transport, without leases, lanes or dead jobs.",
-        _without_leases,
+        "A broadcast is not a job. As on Redis, it reaches the workers that are connected, and is never stored.",
+        _broadcast_queues,
     ),
     Difference(
         "Receivers of `beat_init`",

@@ -180,7 +180,6 @@ class _Runner(Middleware):
         task = self.settings.tasks[ctx.task]
         run = Run(
             next(self._channel.numbers),
-            ctx.queue,
             arguments,
             is_first_claim=ctx.token == 1,
             is_redelivered=ctx.retries > 0 if task.rate else ctx.token > 1,

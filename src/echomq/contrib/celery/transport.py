@@ -37,7 +37,7 @@ from echomq.contrib.celery import internals
 from echomq.contrib.celery.broker import BrokerOptions, build_url, get_app
 from echomq.contrib.celery.control import store_revocation
 from echomq.contrib.celery.jobs import RawMessage, prepare_job, safe_name
-from echomq.errors import ValidationError
+from echomq.errors import InvalidOptionError, ValidationError
 
 __all__ = ["Channel", "Transport"]
 
@@ -71,6 +71,8 @@ class Channel(redis.Channel):  # type: ignore[misc]
         """Enqueue a job in each queue that a task message is routed to, and pass any other message on."""
         if (is_task := message["headers"].keys() >= {"task", "id"}) and exchange:
             self._declare_task_queues()
+        if not is_task and "reply_to" in message["properties"]:  # Protocol 1 has no headers, but always this.
+            _refuse_protocol_1(self.connection.client)
         is_broadcast = self.typeof(exchange).type == "fanout"
         if is_task and not is_broadcast:
             self._enqueue(message, exchange, routing_key)
@@ -81,10 +83,6 @@ class Channel(redis.Channel):  # type: ignore[misc]
         with suppress(*self.connection_errors if _IS_DEFERRING.get() and routing_key == "task.sent" else ()):
             _ = self.pool  # Creating it completes the names of the pub/sub channels.
             super().basic_publish(message, exchange, routing_key, **kwargs)
-
-    def publish_to_list(self, message: RawMessage, queue: str) -> None:
-        """Send a task message as kombu's Redis transport does."""
-        super().basic_publish(message, "", queue)
 
     def _enqueue(self, message: RawMessage, exchange: str, routing_key: str) -> None:
         message["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key)
@@ -251,6 +249,11 @@ def _extend_worker(sender: Any, **_: object) -> None:
     if hasattr(sender, "app"):
         sender.app.steps["worker"].add("echomq.contrib.celery.worker:WorkerStep")
         sender.app.steps["consumer"].add("echomq.contrib.celery.worker:ConsumerStep")
+
+
+def _refuse_protocol_1(connection: Connection) -> None:
+    if any(celery.conf.task_protocol == 1 for celery in internals.apps_of_broker(connection)):
+        raise InvalidOptionError("task_protocol", 1, "2, the default, which every worker since Celery 4 reads")
 
 
 def _read_own_body(message: RawMessage) -> Any:

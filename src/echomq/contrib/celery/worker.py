@@ -109,7 +109,7 @@ class _SidecarProcess:
             self._tasks = {
                 safe_name(name): self._describe_task(task)
                 for name, task in consumer.app.tasks.items()
-                if name in consumer.strategies
+                if name in consumer.strategies and not internals.has_strategy(task)  # It may be added after start-up.
             }
         queues = [queue for queue in consumer.task_consumer.queues if not internals.is_broadcast(queue)]
         settings = Settings(
@@ -176,8 +176,6 @@ class _SidecarProcess:
         )
 
     def _describe_task(self, task: Any) -> TaskSettings:
-        if internals.has_strategy(task):  # It only passes through.
-            return TaskSettings(acks_late=True, rate=0)
         rate = 0 if self._consumer.disable_rate_limits else internals.parse_rate(task.rate_limit)
         return TaskSettings(bool(task.acks_late), rate)
 

@@ -66,16 +66,3 @@ def clean_up(self):
             time.sleep(0.02)
     finally:
         record(self.request.id, "finally")
-
-
-def record_message(task, app, consumer):
-    def handle(message, *_):
-        record("strategy", message.payload[0][0])
-        message.ack()
-
-    return handle
-
-
-@app.task(name="batched", Strategy="deployment:record_message")
-def batched(item):
-    pass
