@@ -14,6 +14,7 @@ from typing import Any, Final, cast
 import psutil
 import redis
 from celery import Celery
+from celery.backends.redis import RedisBackend
 from kombu import pools
 
 from echomq import EchoMQ, JobRecord
@@ -153,6 +154,8 @@ def celery_project(server: RealServer, **settings: Any) -> Iterator[CeleryProjec
             if (consumer := getattr(project.celery.backend, "result_consumer", None)) is not None:
                 consumer.stop()
                 consumer.cancel_for = lambda _task_id: None
+            if isinstance(backend := project.celery.backend, RedisBackend):
+                backend.client.connection_pool.disconnect()  # An unclosed socket would fail a later test.
             # Connections are cached for the whole process, and remember which queues they have declared.
             pools.reset()
             if project.settings["broker_transport"]:
