@@ -43,12 +43,30 @@ _MAX_DEPTH: Final = 32
 _MAX_NAME_LENGTH: Final = 200
 _MAX_LOGGED_LENGTH: Final = 64 * 1024
 _MAX_SECRET_LENGTH: Final = 8 * 1024
-_SEPARATORS: Final = re.compile(r"[\W_]+")
-# "token" only matches at the end, so that `max_tokens` and `token_count` stay visible.
-_SENSITIVE_NAME: Final = re.compile(
-    r"passw(or)?d|passphrase|secret(?!ar)|credential|authorization|cookie|(api|access|private|signing|encryption)key"
-    r"|(card|creditcard)number|(token|jwt|sessionid|sessionkey)$|^(auth|pwd|otp|cvv|cvc|ssn)$"
+_MIN_TOKEN_LENGTH: Final = 20
+_WORD: Final = re.compile(r"[A-Z]{2,}+s(?![a-z])|[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
+# These parts mark a secret anywhere in a name, whatever separates its words.
+_SENSITIVE_PART: Final = re.compile(
+    r"passw(or)?d|passphrase|passcode|secret(?!ar)|credential|authorization|cookie|mnemonic|seedphrase|accesssignature"
+    r"|(api|access|private|signing|encryption)key|cardnumber|(token|jwt|sessionid|sessionkey)$"
 )
+# These only do as its last words, so that `passenger`, `pin_id` and `token_count` stay visible.
+_SENSITIVE_ENDING: Final = re.compile(
+    r"""
+    (?:^|_)
+    (?: (?:db)?(?:pass|pwd?) | pin | [th]?otp | cv[vc] | ssn | dsn | auth | bearer | creds | jwt | psk | token(?!s)
+      | csrf | xsrf | (?:php)?sessid | conn(?:ection)?_?str(?:ing)?
+      | (?:account|app|auth|client|consumer|decryption|hmac|licen[cs]e|master|priv|sas|shared|ssh|subscription)_?key
+      | (?:access|auth|backup|mfa|recovery|reset|security|verification)_?code
+    )s?
+    (?:_(?:b|base|bytes|code|confirm|confirmation|hash|header|hex|number|pem|str|string|value)s?)?$
+    """,
+    re.VERBOSE,
+)
+# These are secrets unless the value is a number, or the name says that it is one.
+_SECRET_OR_NUMBER: Final = re.compile(r"(?:^|_)sig$|tokens$")
+_COUNT: Final = re.compile(r"(?:^|_)(?:max|min|n|num|total|input|output|prompt|completion)_(?:[a-z]+_)?tokens$")
+_NUMBER: Final = re.compile(r"\d{1,9}(?![\w%+/=-]|\.\w)")
 _SENSITIVE_IN_QUERY: Final = re.compile(r"key|sig|pass|.*signature", re.IGNORECASE)
 
 # Secrets that are recognized by their form. The group that matches is kept.
@@ -57,8 +75,19 @@ _SECRET: Final = re.compile(
     (://[^\s:/"\[]*+:) (?!\d{1,5}[/?\#]) (?:(?!://)[^\s"])+ (?=@)   # The password of a URL, but not a port.
     | (://) [\w-]{16,}+ (?=@)                                       # A token in place of the username.
     | (\b[Bb]earer\ ) (?!(?i:tokens?|auth|authentication|scheme)(?![\w.-]\w)) [\w.~+/=-]++
+    | (\bBasic\ ) (?=[A-Za-z0-9+/][a-z]*+[A-Z0-9+/]) (?:[A-Za-z0-9+/]{4}){2,}+ (?:[A-Za-z0-9+/]{2,3}={1,2})? (?![\w-])
+    | (hooks\.slack\.com/services/ | discord\.com/api/webhooks/) [\w/-]++
+    | (?<![\w-]) (?:                                                # The prefixes that providers give their tokens.
+        A[KS]IA[A-Z0-9]{16}\b                                       # AWS
+        | (?: gh[opsur]_ | github_pat_ | glpat- | xox[a-z]- | xapp-  # GitHub, GitLab and Slack
+            | [rs]k_(?:live|test)_ | whsec_ | shp(?:at|ss)_         # Stripe and Shopify
+            | AIza | ya29\. | GOCSPX- | pypi-AgE                    # Google and PyPI
+          ) [\w-]{16,}+
+        | sk-[\w-]{32,}+ | (?:hf|npm)_[A-Za-z0-9]{30,}+             # OpenAI, Anthropic, Hugging Face and npm
+        | SG\.[\w-]{16,}+\.[\w-]{16,}+                              # SendGrid
+      )
     | (?<![\w-]) eyJ[\w-]++\.[\w-]++\.[\w.-]*+                      # A JSON Web Token.
-    | (-----BEGIN\ [A-Z\ ]{0,20}PRIVATE\ KEY-----) (?:[^-]|-(?!----))*+
+    | (-----BEGIN\ [A-Z\ ]{0,20}PRIVATE\ KEY(?:\ BLOCK)?-----) (?:[^-]|-(?!----))*+
     """,
     re.VERBOSE,
 )
@@ -103,11 +132,11 @@ def redact_for_log(text: str, apply: Callable[[str], str] = redact) -> str:
     return f"{apply(text[:_MAX_LOGGED_LENGTH])[:-_MAX_SECRET_LENGTH]} … ({len(text)} characters)"
 
 
-def is_sensitive(name: object) -> bool:
+def is_sensitive(name: object, *, is_number: bool = False) -> bool:
     """Return whether the name of an argument, field or header suggests that its value is a secret."""
     if isinstance(name, bytes):
         name = name.decode("latin-1")
-    return isinstance(name, str) and _is_sensitive(name[-_MAX_NAME_LENGTH:])
+    return isinstance(name, str) and _is_sensitive(name[-_MAX_NAME_LENGTH:], is_number)
 
 
 class Redactor:
@@ -195,8 +224,11 @@ def _copy(value: Any) -> Any:
 
 
 @lru_cache(maxsize=1024)
-def _is_sensitive(name: str) -> bool:
-    return _SENSITIVE_NAME.search(_SEPARATORS.sub("", name).lower()) is not None
+def _is_sensitive(name: str, is_number: bool) -> bool:
+    words = "_".join(_WORD.findall(name)).lower()
+    if _SENSITIVE_PART.search(words.replace("_", "")) or _SENSITIVE_ENDING.search(words):
+        return True
+    return not is_number and _SECRET_OR_NUMBER.search(words) is not None and _COUNT.search(words) is None
 
 
 def _redact(value: Any, depth: int) -> Any:
@@ -209,10 +241,12 @@ def _redact(value: Any, depth: int) -> Any:
     if depth >= _MAX_DEPTH:
         return REDACTED
     if isinstance(value, Mapping):
-        hides_value = _is_label(value.get("name")) or _is_label(value.get("key"))
+        hides_value = any(_is_label(value.get(field)) for field in ("name", "key", "$echomq"))
         return {
             _redact(key, depth + 1): (
-                REDACTED if is_sensitive(key) or (hides_value and key == "value") else _redact(item, depth + 1)
+                REDACTED
+                if is_sensitive(key, is_number=isinstance(item, int | float)) or (hides_value and key == "value")
+                else _redact(item, depth + 1)
             )
             for key, item in value.items()
         }
@@ -231,7 +265,7 @@ def _is_label(item: object) -> bool:
 
 
 def _redact_text(text: str) -> str:
-    if text.isalnum():
+    if len(text) < _MIN_TOKEN_LENGTH and text.isalnum():
         return text
     text = _SECRET.sub(lambda match: (match[match.lastindex] if match.lastindex else "") + REDACTED, text)
     parts: list[str] = []
@@ -249,8 +283,9 @@ def _find_secret(text: str, label: re.Match[str]) -> tuple[int, int]:
     name, start = (label["name"] or label["option"])[-_MAX_NAME_LENGTH:], label.end()
     before = text[max(label.start() - 10, 0) : label.start()]
     is_query = before.endswith(("?", "&")) and label[0].endswith("=")
+    is_number = _NUMBER.match(text, start) is not None
     if (
-        not (_is_sensitive(name) or (is_query and _SENSITIVE_IN_QUERY.fullmatch(name)))
+        not (_is_sensitive(name, is_number) or (is_query and _SENSITIVE_IN_QUERY.fullmatch(name)))
         or (label["pair"] and not name.startswith("--") and not _PAIR_START.search(before))
         or (label["colon"] and _EXCEPTION_NAME.fullmatch(name))
     ):

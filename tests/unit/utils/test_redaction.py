@@ -29,6 +29,27 @@ def test_ordinary_names_stay_visible() -> None:
     assert Redactor()("t", values) == values
 
 
+def test_words_of_a_name_are_matched() -> None:
+    names = "pin db_pass tokens apiKey OTPs cvv2 sentryDSN PIN_CODE smtp.pwd refresh_tokens AccountKey basic_auth"
+    values = dict.fromkeys([*names.split(), "token_value", "recovery_codes", "connectionString"], "s")
+    assert redact(values) == dict.fromkeys(values, REDACTED)
+    assert redact({"pin": 1234}) == {"pin": REDACTED}
+
+
+def test_names_that_only_contain_a_sensitive_word_stay_visible() -> None:
+    names = "shipping passenger bypass keyword pin_id pinned token_count max_tokens sort_key footprint status_code"
+    values = {**dict.fromkeys(names.split(), "s"), "tokens": 5, "cached_tokens": 7, "sig": 15}
+    assert redact(values) == values
+
+
+@pytest.mark.parametrize(
+    "prefix", ["AKIA", "ghp_", "github_pat_", "xoxb-", "sk_live_", "sk-proj-", "AIza", "glpat-", "whsec_", "hf_"]
+)
+def test_token_is_recognized_by_its_prefix(prefix: str) -> None:
+    token = prefix + "A1B2" * (4 if prefix == "AKIA" else 9)
+    assert redact([token, f"rejected {token}.", prefix]) == [REDACTED, f"rejected {REDACTED}.", prefix]
+
+
 def test_credentials_in_urls_are_hidden() -> None:
     shown = Redactor()("t", {"a": "redis://:/TopSecret=@host/0", "b": "https://host/?page=2&access_token=abc#top"})
     assert shown == {"a": f"redis://:{REDACTED}@host/0", "b": f"https://host/?page=2&access_token={REDACTED}#top"}
@@ -88,6 +109,10 @@ def test_async_hook_is_rejected() -> None:
         "-----BEGIN RSA PRIVATE KEY-----«\nMIIE\n»-----END RSA PRIVATE KEY-----",
         "cut off: password='«a b»\nnext line",
         '    credentials = «{»\n  File "shop.py", line 3',
+        "Protocol=https;AccountName=shop;AccountKey=«a+b/c==» failed",
+        "SharedAccessSignature=«sv» or SharedAccessSignature sr=shop&sig=«a%2Fb»&se=1 or sig=«4f»",
+        "rejected Basic «Ym9iOnB3ZA==» for pin=«1234» after tokens=512, tokens=«['a', 'b']»",
+        "Basic authentication failed for the Basic Plan of task-0123456789abcdef0123456789abcdef",
         "jwt.InvalidToken: expired. NoCredentialsError: none found. The Bearer token is missing",
         "    token = fetch(user)\n    if token == other: max_tokens=5",
         "https://host:8080/users/a@b.example?page=2 ssh://git@host ('name', 'password', 'email') key=1",
@@ -124,7 +149,7 @@ def test_value_that_contains_itself_is_cut_off() -> None:
 def test_repetitive_text_takes_linear_time() -> None:
     """With a quadratic pattern, one of these would take longer than the suite's timeout."""
     units = ["://a:", "a-", "eyJ-", "\\", " ", "token=(", "token='\\", "token = a(", "token=a.", 'cookie:="', "--a "]
-    for unit in [*units, "-----BEGIN PRIVATE KEY-----", "token=[']"]:
+    for unit in [*units, "-----BEGIN PRIVATE KEY-----", "token=[']", "Basic aaaa", "-sk-", "SG.", "A", "Aa", "pin_"]:
         assert redact(f"token={unit * (300_000 // len(unit))} ://:TopSecret@").count("TopSecret") == 0
 
 
