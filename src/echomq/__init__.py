@@ -46,6 +46,7 @@ from echomq.tasks import (
     Unique,
 )
 from echomq.tasks.limits import Limit, Rate
+from echomq.tasks.serialization.secrets import Secret
 
 if TYPE_CHECKING:
     from echomq.tasks.filters import JobFilter
@@ -101,6 +102,7 @@ __all__ = [
     "ResultNotFoundError",
     "ResultTimeoutError",
     "Retry",
+    "Secret",
     "ShutdownReport",
     "Signal",
     "Snooze",

@@ -50,6 +50,7 @@ from echomq.tasks.limits import DeclaredLimits, LaneLimitOptions, LimitOptions
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.periodic import build_schedule, build_trigger
 from echomq.tasks.registry import check_import_path
+from echomq.tasks.serialization.secrets import check_registered_class
 
 if TYPE_CHECKING:
     from echomq.client import (
@@ -631,6 +632,7 @@ class EchoMQ:
         Args:
             cls: The class.
             encode: Converts an instance to any value that echomq can serialize without an annotation.
+                For an argument that is part of a key, equal instances must give equal values.
             decode: Converts that value back. The writer also calls it, to verify the value.
             name: Identifies the type in payloads. Defaults to the name of the class.
 
@@ -641,6 +643,7 @@ class EchoMQ:
             InvalidOptionError: The class is built in, the class or name is already registered, or a function is
                 missing.
         """
+        check_registered_class(cls)
         self._registry.types.add(cls, encode=encode, decode=decode, name=name)
         return cls
 

@@ -12,7 +12,7 @@ from echomq import client, errors
 TOP_LEVEL_NAMES = [
     "EchoMQ", "ConnectionOptions", "DiscardReason", "DiscardedJob", "Durability",
     "Task", "Message", "Context", "Depends", "Middleware", "EnqueueRequest",
-    "BatchItem",
+    "BatchItem", "Secret",
     "Backoff", "Retry", "Snooze", "Fail", "Unique", "Limit", "Signal",
     "JobHandle", "JobId", "JobState", "JobStatus", "JobRecord", "JobFilter", "HistoryOptions",
     "Cron", "Every", "MisfirePolicy",

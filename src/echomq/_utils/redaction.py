@@ -4,36 +4,47 @@ Stored data is never changed. The input is untrusted, so every pattern takes lin
 has scanned, or cannot start again inside it.
 """
 
+import copy
 import inspect
+import json
 import logging
 import os
 import pkgutil
 import re
 import sys
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, Final, TypeVar, cast, overload
+from typing import Any, Final, Self, TypeVar, cast, overload
+from urllib.parse import quote, quote_plus
 
+from echomq._utils.paths import get_path
 from echomq.errors import InvalidOptionError
 
 __all__ = [
+    "ALL_ARGUMENTS",
+    "NO_SECRETS",
     "REDACTED",
     "RedactHook",
     "RedactLogFilter",
     "Redactor",
+    "SecretValues",
     "import_hook",
     "is_sensitive",
     "redact",
     "redact_for_log",
+    "select_secrets",
 ]
 
 T = TypeVar("T")
 
 REDACTED: Final = "[redacted]"
 """Shown in place of a hidden value."""
+
+ALL_ARGUMENTS: Final = "**"
+"""The path of a secret that can have any name."""
 
 RedactHook = Callable[[str | None, dict[str, Any]], Mapping[str, Any]]
 """Takes a task name, which is None if unknown, and a copy of some job data by name. Returns what may be shown."""
@@ -44,6 +55,8 @@ _MAX_NAME_LENGTH: Final = 200
 _MAX_LOGGED_LENGTH: Final = 64 * 1024
 _MAX_SECRET_LENGTH: Final = 8 * 1024
 _MIN_TOKEN_LENGTH: Final = 20
+_FRAGMENT_LENGTH: Final = 12
+_MAX_WORD_LENGTH: Final = 3
 _WORD: Final = re.compile(r"[A-Z]{2,}+s(?![a-z])|[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
 # These parts mark a secret anywhere in a name, whatever separates its words.
 _SENSITIVE_PART: Final = re.compile(
@@ -136,23 +149,114 @@ def is_sensitive(name: object, *, is_number: bool = False) -> bool:
     """Return whether the name of an argument, field or header suggests that its value is a secret."""
     if isinstance(name, bytes):
         name = name.decode("latin-1")
-    return isinstance(name, str) and _is_sensitive(name[-_MAX_NAME_LENGTH:], is_number)
+    return isinstance(name, str) and _is_sensitive(name[-_MAX_NAME_LENGTH:], is_number=is_number)
+
+
+class SecretValues:
+    """The declared secrets of a job, which it finds in text as they are, quoted, or encoded for a URL.
+
+    Messages are often cut short, so any 12 consecutive characters of a secret count. One of up to three characters only
+    counts as a whole word.
+    """
+
+    def __init__(self, values: Iterable[object] = ()) -> None:
+        self._by_length: dict[int, set[str]] = {}
+        for text in {spelling for value in values for spelling in _spell(value) if spelling}:
+            length = min(len(text), _FRAGMENT_LENGTH)
+            last = len(text) - length
+            starts = (*range(0, last, 1 if len(text) <= _MAX_SECRET_LENGTH else length), last)
+            self._by_length.setdefault(length, set()).update(text[start : start + length] for start in starts)
+
+    def __bool__(self) -> bool:
+        return bool(self._by_length)
+
+    def hide(self, value: T) -> T:
+        """Return a copy of text or nested data in which the secrets are replaced by `REDACTED`."""
+        return cast("T", self._hide(value, 0)) if self else value
+
+    def _hide(self, value: Any, depth: int) -> Any:
+        if isinstance(value, str):
+            return REDACTED.join(map(self._hide_text, value.split(REDACTED)))
+        if depth >= _MAX_DEPTH:
+            return REDACTED
+        if isinstance(value, Mapping):
+            return {self._hide(key, depth + 1): self._hide(item, depth + 1) for key, item in value.items()}
+        for cls in (list, tuple, set, frozenset):
+            if isinstance(value, cls):
+                return cls(self._hide(item, depth + 1) for item in value)
+        text = next(_spell(value), "")
+        return value if self._hide_text(text) == text else REDACTED
+
+    def _hide_text(self, text: str) -> str:
+        spans = sorted(
+            (start, start + length)
+            for length, fragments in self._by_length.items()
+            for start in range(len(text) - length + 1)
+            if text[start : start + length] in fragments
+            and (length > _MAX_WORD_LENGTH or _is_whole_word(text, start, start + length))
+        )
+        parts: list[str] = []
+        copied = 0
+        for start, end in spans:
+            if start > copied or not parts:
+                parts += text[copied:start], REDACTED
+            copied = max(copied, end)
+        return "".join(parts) + text[copied:]
+
+
+NO_SECRETS: Final = SecretValues()
+
+
+def select_secrets(arguments: Mapping[str, object], paths: Iterable[str]) -> list[object]:
+    """Return the values at the paths of declared secrets."""
+    return [get_path(arguments, () if path == ALL_ARGUMENTS else tuple(path.split(".", 1))) for path in {*paths}]
 
 
 class Redactor:
     """Applies the application's hook and then `redact`. If the hook fails, every value is hidden.
 
+    It only hides declared secrets once `redactor_for` has bound it to a job. `find_declared` returns their paths by
+    task name, for jobs whose producer did not list them.
+
     The hook defaults to the function that `ECHOMQ_REDACT` names. An invalid one raises `InvalidOptionError`.
     """
 
-    def __init__(self, hook: RedactHook | None = None) -> None:
+    def __init__(
+        self, hook: RedactHook | None = None, find_declared: Callable[[str], Sequence[str]] | None = None
+    ) -> None:
+        self.find_declared = find_declared
+        self.secret_paths: frozenset[str] = frozenset()
+        self._secrets = NO_SECRETS
         if hook is None and (path := os.environ.get(_HOOK_VARIABLE)):
             hook = import_hook(_HOOK_VARIABLE, path)
         self._hook = None if hook is None else _check_hook("redact", hook)
 
+    def with_secrets(self, paths: Iterable[str], values: SecretValues) -> Self:
+        """Return a copy that also hides the arguments at these paths, and these values wherever they occur."""
+        bound = copy.copy(self)
+        bound.secret_paths, bound._secrets = frozenset(paths), values  # noqa: SLF001 - of the same class
+        return bound
+
+    def arguments(self, task: str | None, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        """Return what may be shown of a job's arguments."""
+        paths = self.secret_paths
+
+        def hide(path: str, value: object) -> object:
+            if path in paths or ALL_ARGUMENTS in paths:
+                return REDACTED
+            if "." not in path and isinstance(value, list | tuple):
+                return type(value)(hide(f"{path}.{index}", item) for index, item in enumerate(value))
+            if "." not in path and isinstance(value, dict):
+                return {key: hide(f"{path}.{key}", item) for key, item in value.items()}
+            return value
+
+        return self(task, {name: hide(name, value) for name, value in arguments.items()} if paths else arguments)
+
     def __call__(self, task: str | None, values: Mapping[str, Any]) -> dict[str, Any]:
-        """Return what may be shown of a job's arguments or headers."""
+        """Return what may be shown of named values, such as a job's headers."""
         try:
+            if self._secrets:
+                values = {name: self._secrets.hide(value) for name, value in values.items()}
             return redact({**(values if self._hook is None else self._hook(task, _copy(values)))})
         except Exception as error:
             # The message could quote the data.
@@ -180,22 +284,25 @@ class Redactor:
 class RedactLogFilter(logging.Filter):
     """Hides secrets in the message and the traceback of log records, by the same rules as the dashboard.
 
-    The worker's own handler and its job events do this already. Add the filter to your handlers to cover the records
-    of your code and of libraries. A handler that reads `exc_info` or `extra` still sees the original values.
+    The worker's subclass, which is the public one, also hides the declared secrets of the running job.
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Change the record. Never rejects it."""
+        hide = self._hide
         with suppress(Exception):  # The handler reports a record that cannot be formatted.
-            if (shown := redact_for_log(message := record.getMessage())) != message:
+            if (shown := hide(message := record.getMessage())) != message:
                 record.msg, record.args = shown, ()
         with suppress(Exception):
             if record.exc_text:
-                record.exc_text = redact_for_log(record.exc_text)
+                record.exc_text = hide(record.exc_text)
             elif record.exc_info:
                 text = "".join(traceback.format_exception(*record.exc_info)).rstrip("\n")
-                record.exc_text = None if (shown := redact_for_log(text)) == text else shown
+                record.exc_text = None if (shown := hide(text)) == text else shown
         return True
+
+    def _hide(self, text: str) -> str:
+        return redact_for_log(text)
 
 
 def import_hook(option: str, path: str) -> RedactHook:
@@ -216,6 +323,22 @@ def _check_hook(option: str, hook: RedactHook) -> RedactHook:
     return hook
 
 
+def _spell(value: object) -> Iterator[str]:
+    """Yield the ways in which a single value is usually written."""
+    if value is None or isinstance(value, bool):
+        return
+    with suppress(Exception):  # `__str__` can raise, also for an integer with thousands of digits.
+        if isinstance(value, bytes | bytearray):
+            yield from (value.decode(errors="replace"), repr(bytes(value))[2:-1], value.hex())
+            return
+        yield (text := str(value))
+        yield from (text.strip(), repr(text)[1:-1], json.dumps(text)[1:-1], quote(text), quote_plus(text))
+
+
+def _is_whole_word(text: str, start: int, end: int) -> bool:
+    return not (text[max(start - 1, 0) : start].isalnum() or text[end : end + 1].isalnum())
+
+
 def _copy(value: Any) -> Any:
     """Copy the containers, so that a hook can change them in place."""
     if isinstance(value, Mapping):
@@ -224,7 +347,7 @@ def _copy(value: Any) -> Any:
 
 
 @lru_cache(maxsize=1024)
-def _is_sensitive(name: str, is_number: bool) -> bool:
+def _is_sensitive(name: str, *, is_number: bool) -> bool:
     words = "_".join(_WORD.findall(name)).lower()
     if _SENSITIVE_PART.search(words.replace("_", "")) or _SENSITIVE_ENDING.search(words):
         return True
@@ -285,7 +408,7 @@ def _find_secret(text: str, label: re.Match[str]) -> tuple[int, int]:
     is_query = before.endswith(("?", "&")) and label[0].endswith("=")
     is_number = _NUMBER.match(text, start) is not None
     if (
-        not (_is_sensitive(name, is_number) or (is_query and _SENSITIVE_IN_QUERY.fullmatch(name)))
+        not (_is_sensitive(name, is_number=is_number) or (is_query and _SENSITIVE_IN_QUERY.fullmatch(name)))
         or (label["pair"] and not name.startswith("--") and not _PAIR_START.search(before))
         or (label["colon"] and _EXCEPTION_NAME.fullmatch(name))
     ):

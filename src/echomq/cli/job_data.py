@@ -11,6 +11,7 @@ from echomq.cli.output import JsonValue, Record, bytes_fields
 from echomq.errors import DecodeError
 from echomq.tasks.serialization.envelope import MAX_DISPLAYED_BYTES, decode_envelope, decompress_payload
 from echomq.tasks.serialization.results import decode_stored_result
+from echomq.tasks.serialization.secrets import redactor_for
 from echomq.tasks.serialization.values import decode_stored_arguments, decode_stored_value
 
 __all__ = ["json_value", "payload_fields", "value_fields"]
@@ -30,8 +31,11 @@ def payload_fields(payload: bytes | None, redactor: Redactor | None) -> Record:
         arguments = decode_stored_arguments(envelope.arguments(encoding, max_bytes=MAX_DISPLAYED_BYTES), encoding)
     except (DecodeError, msgspec.MsgspecError, ValueError, RecursionError):
         return {"payload": REDACTED}
-    headers = envelope.headers or {}
-    shown = {"args": redactor(envelope.task, arguments), "headers": headers and redactor(envelope.task, headers)}
+    headers, redactor = envelope.headers or {}, redactor_for(payload, redactor)
+    shown = {
+        "args": redactor.arguments(envelope.task, arguments),
+        "headers": headers and redactor(envelope.task, headers),
+    }
     # The link to a workflow can contain the result of the previous step.
     if shown == {"args": arguments, "headers": headers} and not (envelope.workflow and envelope.workflow.previous):
         return bytes_fields("payload", redact(decompress_payload(payload)))

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final
 
 import sentry_sdk
@@ -9,12 +10,17 @@ from sentry_sdk.integrations import logging as sentry_logging
 from sentry_sdk.scope import use_isolation_scope, use_scope
 from sentry_sdk.utils import event_from_exception
 
+from echomq._utils.redaction import SecretValues
 from echomq.tasks import Context, EnqueueRequest, Middleware, Snooze
+from echomq.worker.log import current_secrets
 
 __all__ = ["SentryMiddleware"]
 
 _TRACE_HEADERS: Final = ("sentry-trace", "baggage")
 _SCOPES_KEY: Final = "sentry.scopes"
+_DATA_FIELDS: Final = frozenset(
+    {"data", "description", "extra", "formatted", "message", "params", "tags", "value", "vars"}
+)
 _OPERATION: Final = "queue.process"
 _ORIGIN: Final = "auto.queue.echomq"
 
@@ -93,7 +99,20 @@ def _job_scope(ctx: Context) -> Iterator[sentry_sdk.Scope]:
         tags = {"task": ctx.task, "job_id": str(ctx.job_id), "queue": ctx.queue, "lane": ctx.lane}
         scope.set_tags({f"echomq.{name}": value for name, value in tags.items() if value})
         scope.set_context("echomq", {**tags, "attempt": ctx.attempt})
+        if secrets := current_secrets():
+            scope.add_event_processor(partial(_hide_secrets, secrets))
         yield scope
+
+
+def _hide_secrets(secrets: SecretValues, event: Any, _hint: object) -> Any:
+    """Hide declared secrets in the parts of an event that hold application data, including local variables."""
+
+    def hide(value: Any) -> Any:
+        if isinstance(value, dict):
+            return {key: secrets.hide(item) if key in _DATA_FIELDS else hide(item) for key, item in value.items()}
+        return [*map(hide, value)] if isinstance(value, list) else value
+
+    return hide(event)
 
 
 def _trace_headers(ctx: Context) -> dict[str, str]:

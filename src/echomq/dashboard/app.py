@@ -66,7 +66,7 @@ class Dashboard:
         self._bulk_runs = BulkRuns(app, self._scans)
         self._state = {
             "app": app,
-            "redact": Redactor(redact),
+            "redact": Redactor(redact, app.registry.find_secret_paths),
             "scans": self._scans,
             "bulk_runs": self._bulk_runs,
             "registry": Registry(app),

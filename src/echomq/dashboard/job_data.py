@@ -37,7 +37,7 @@ def job_data(job: JobRecord, redact: Redactor) -> list[JobData]:
     elif (arguments := job.display_arguments) is None:
         parts = [_undecodable("Payload", job.payload, job)]
     elif arguments:
-        parts = [JobData("Arguments", format_value(redact(job.task, arguments)))]
+        parts = [JobData("Arguments", format_value(redact.arguments(job.task, arguments)))]
     else:
         parts = [JobData("Arguments", None, "None.")]
     if headers := job.headers:
@@ -58,7 +58,7 @@ def summarize_arguments(job: JobRecord, redact: Redactor) -> str:
         return ""
     if not _is_small(job.payload) or (arguments := job.display_arguments) is None:
         return f"{size(len(job.payload))} payload"
-    values = redact(job.task, arguments).items()
+    values = redact.arguments(job.task, arguments).items()
     line = ", ".join(f"{name}={format_value(value, _MAX_SUMMARY_LENGTH, indent=False)}" for name, value in values)
     return clip(line, _MAX_SUMMARY_LENGTH)
 

@@ -18,6 +18,7 @@ from echomq.protocol.search.records import ScheduledCounts
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.tags import MAX_TAG_LENGTH, MAX_TAGS
 from echomq.tasks.filters import JobFilter, ListedState
+from echomq.tasks.serialization.secrets import redactor_for
 
 __all__ = ["Listing", "read_errors", "read_jobs", "read_scheduled"]
 
@@ -114,6 +115,7 @@ async def _latest(request: Request, key: tuple[object, ...], start: Callable[[],
 
 def _row(listed: ListedJob, redactor: Redactor) -> _Row:
     job = listed.record
+    redactor = redactor_for(job.payload, redactor)
     last = job.attempts[-1] if job.attempts else None
     return _Row(
         job_id=job.job_id,

@@ -4,6 +4,7 @@ Span names, kinds and attributes follow the semantic conventions for messaging s
 """
 
 import asyncio
+import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, Literal
@@ -15,6 +16,7 @@ from opentelemetry.trace import Link, Span, SpanKind, StatusCode, TracerProvider
 from echomq.errors import CANCELLED, TIMED_OUT, InvalidOptionError, JobTimeoutError
 from echomq.tasks import Context, EnqueueRequest, Fail, Middleware, Retry, Snooze
 from echomq.tasks.retry import Suspend, find_control_flow
+from echomq.worker.log import current_secrets
 
 __all__ = ["OpenTelemetryMiddleware"]
 
@@ -222,5 +224,10 @@ def _record_error(span: Span, error: BaseException) -> None:
     span.set_attribute("error.type", error_type)
     span.set_status(StatusCode.ERROR)
     with suppress(Exception):  # Formatting runs the exception's own code, and must not replace it.
-        span.set_status(StatusCode.ERROR, str(error))
-        span.record_exception(error)
+        secrets = current_secrets()
+        span.set_status(StatusCode.ERROR, message := secrets.hide(str(error)))
+        if secrets:
+            stack = secrets.hide("".join(traceback.format_exception(error)))
+            span.record_exception(error, {"exception.message": message, "exception.stacktrace": stack})
+        else:
+            span.record_exception(error)

@@ -2,7 +2,7 @@
 
 import inspect
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import partial
@@ -10,13 +10,14 @@ from types import FunctionType, MethodType
 from typing import Any, Final, Literal, TypedDict, cast
 
 from echomq._utils.introspection import get_signature, is_async_callable, wraps_async_callable
+from echomq._utils.redaction import ALL_ARGUMENTS
 from echomq._utils.text import did_you_mean
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import DecodeError, InvalidOptionError, InvalidTaskError, UnknownOptionError, UnknownTaskError
 from echomq.protocol.keys import LaneName, check_queue, lane_name
 from echomq.protocol.validation import check_priority
 from echomq.tasks.batch import BATCH_OPTIONS, BatchPolicy
-from echomq.tasks.job_tags import check_tag_templates
+from echomq.tasks.job_tags import check_tag_templates, template_parameters
 from echomq.tasks.limits import Limit
 from echomq.tasks.naming import check_aliases, check_task_name, default_task_name
 from echomq.tasks.retry import Backoff, RetryPolicy, RetryStrategy
@@ -142,6 +143,7 @@ class TaskSchema:
         "_arguments",
         "_encoding",
         "_inspect",
+        "_public_names",
         "_results",
         "_signature",
         "_task",
@@ -161,7 +163,9 @@ class TaskSchema:
         stores_result: bool = True,
         is_batch: bool = False,
         is_lenient: bool = False,
+        public_names: Collection[str] = (),
     ) -> None:
+        self._public_names = public_names
         self.is_lenient = is_lenient
         self._warned: set[str] = set()
         self._task = task
@@ -179,7 +183,7 @@ class TaskSchema:
         """The function's parameters and return type."""
         if self._signature is None:
             try:
-                self._signature = self._inspect()
+                self._signature = self._check_secrets(self._inspect())
             except (UnresolvedHintError, UnsupportedHintError) as error:
                 raise self._invalid_task(error) from error
         return self._signature
@@ -220,7 +224,7 @@ class TaskSchema:
             Whether all types are known. If not, using the schema now would treat the undefined ones as `Any` for good.
         """
         try:
-            self._inspect(allow_undefined=False)
+            self._check_secrets(self._inspect(allow_undefined=False))
         except (UnresolvedHintError, UnregisteredTypeError):
             return False
         except UnsupportedHintError as error:
@@ -232,7 +236,7 @@ class TaskSchema:
         skipped = list(self._inspect.keywords["supplied"])
         while True:
             try:
-                self._inspect(supplied=skipped)
+                self._check_secrets(self._inspect(supplied=skipped))
             except (UnresolvedHintError, UnsupportedHintError) as error:
                 if error.parameter in skipped:  # It cannot be skipped, like "return".
                     return
@@ -240,6 +244,16 @@ class TaskSchema:
                 yield self._invalid_task(error)
             else:
                 return
+
+    def _check_secrets(self, signature: TaskSignature) -> TaskSignature:
+        """Reject a secret in a tag or in the key of a limit. The hash of a short one is easy to reverse."""
+        secret = {*signature.secret_names, *(path.partition(".")[0] for path in signature.secret_paths)}
+        named = {param.name for param in signature.parameters if not param.is_variadic}
+        for name in self._public_names:
+            if name in secret or (ALL_ARGUMENTS in secret and name not in named):
+                problem = "contains a `Secret`, so it cannot be in a tag or the key of a limit, which are shown."
+                raise UnsupportedHintError(name, f"{problem} Use an id instead.")
+        return signature
 
     def _invalid_task(self, error: UnresolvedHintError | UnsupportedHintError) -> InvalidTaskError:
         if error.parameter == "return":
@@ -330,6 +344,8 @@ class TaskDefinition:
     tags: tuple[str, ...] = ()
     limit: Limit | None = None
     is_reference: bool = False
+    find_secret_paths: Callable[[str], tuple[str, ...]] | None = field(default=None, compare=False)
+    """For a reference, asks the registry, which may have the task itself."""
     lifespan_names: set[str] = field(default_factory=set, compare=False)
     """Shared with the registry, because a lifespan may be registered after the task."""
     by_queue: dict[str, "TaskDefinition"] = field(default_factory=dict, compare=False)
@@ -387,6 +403,12 @@ class TaskDefinition:
         return self.kind is TaskKind.THREAD and self.executor is None
 
     @property
+    def secret_paths(self) -> tuple[str, ...]:
+        """Where the values of the parameters that are declared secret can be in the stored arguments."""
+        find = self.find_secret_paths
+        return self.schema.signature.secret_paths if find is None else find(self.name)
+
+    @property
     def names(self) -> tuple[str, ...]:
         """The name, followed by the aliases."""
         return (self.name, *self.aliases)
@@ -439,6 +461,8 @@ def define_task(
     has_result = kind is not TaskKind.GENERATOR and not (returns_none if batch is None else batch_returns_none)(
         function
     )
+    tags = check_tag_templates(options["tags"], None if batch else function) if "tags" in options else ()
+    limit = _check_limit(options, batch)
     definition = TaskDefinition(
         name=name,
         aliases=check_aliases(name, options.get("aliases", ())),
@@ -465,14 +489,15 @@ def define_task(
             stores_result=result_ttl_ms is not None,
             is_batch=batch is not None,
             is_lenient=_is_lenient(options.get("on_type_mismatch", "error")),
+            public_names=template_parameters(tags).union(limit.parameters if limit else ()),
         ),
         batch=batch,
         writer=_writer_class(options.get("compression"))(name, version, encoding),
         upgrades=Upgrades(name, version),
         on_commit=check_on_commit(options.get("on_commit")),
         unique=check_unique(options.get("unique")),
-        tags=check_tag_templates(options["tags"], None if batch else function) if "tags" in options else (),
-        limit=_check_limit(options, batch),
+        tags=tags,
+        limit=limit,
     )
     for option in (definition.unique, definition.limit):
         if option is not None and batch is None:  # `Message.to_job` does the exact check.

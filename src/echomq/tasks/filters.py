@@ -23,6 +23,7 @@ from echomq.protocol.tags import check_tags
 from echomq.protocol.waits import WaitKind
 from echomq.tasks.history import JobRecord, error_group, last_error, summarize_error
 from echomq.tasks.job_tags import to_text
+from echomq.tasks.serialization.secrets import redactor_for
 
 __all__ = ["SCHEDULED_STATES", "FilterMatcher", "JobFilter", "ListedState"]
 
@@ -310,14 +311,16 @@ class FilterMatcher:
 
     def _has_error(self, job: JobRecord, text: str) -> bool:
         error = last_error(job)
-        return text in error and text in self._redactor.text(job.task, "error", error)
+        return text in error and text in redactor_for(job.payload, self._redactor).text(job.task, "error", error)
 
     def _lacks_argument(self, job: JobRecord, name: str) -> bool:
         return (arguments := job.display_arguments) is not None and name not in arguments
 
     def _has_arguments(self, job: JobRecord) -> bool:
         arguments = job.display_arguments or {}
-        return self._are_equal(arguments) and self._are_equal(self._redactor(job.task, arguments))
+        return self._are_equal(arguments) and self._are_equal(
+            redactor_for(job.payload, self._redactor).arguments(job.task, arguments)
+        )
 
     def _are_equal(self, arguments: Mapping[str, object]) -> bool:
         for path, text in self._arguments:

@@ -25,6 +25,7 @@ from echomq.protocol.waits import WaitKind
 from echomq.tasks.serialization.celery_calls import is_celery_call, read_celery_arguments, read_celery_id
 from echomq.tasks.serialization.codecs import Encoding
 from echomq.tasks.serialization.envelope import MAX_DISPLAYED_BYTES, decode_envelope, peek_task_name
+from echomq.tasks.serialization.secrets import redactor_for
 from echomq.tasks.serialization.values import decode_stored_arguments
 
 __all__ = [
@@ -382,7 +383,7 @@ def last_error(job: JobRecord) -> str:
 
 def summarize_error(job: JobRecord, redactor: Redactor) -> str:
     """Return what may be shown of the first line of a job's last error."""
-    return redactor.text(job.task, "error", last_error(job).partition("\n")[0])
+    return redactor_for(job.payload, redactor).text(job.task, "error", last_error(job).partition("\n")[0])
 
 
 def error_pattern(error: str | None) -> str:

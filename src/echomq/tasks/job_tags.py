@@ -12,7 +12,7 @@ from echomq._utils.redaction import is_sensitive, redact
 from echomq.errors import InvalidOptionError
 from echomq.protocol.tags import INVALID_TAG_CHARACTER, MAX_TAG_LENGTH, check_tags
 
-__all__ = ["check_tag_templates", "render_tags", "to_text"]
+__all__ = ["check_tag_templates", "render_tags", "template_parameters", "to_text"]
 
 _PLACEHOLDER: Final = re.compile(r"\{([^{}]*)\}")
 
@@ -32,6 +32,11 @@ def check_tag_templates(templates: object, function: Callable[..., object] | Non
                 hint = f"The task has these parameters: {', '.join(parameters) or 'none'}."
                 raise InvalidOptionError("a tag", template, "made of arguments, as in order:{order_id}", hint=hint)
     return tuple(templates)
+
+
+def template_parameters(templates: Collection[str]) -> set[str]:
+    """Return the names of the arguments that the templates use."""
+    return {path.partition(".")[0] for template in templates for path in _PLACEHOLDER.findall(template)}
 
 
 def render_tags(templates: Collection[str], arguments: Mapping[str, object]) -> list[str]:

@@ -16,7 +16,7 @@ from echomq.protocol.keys import LaneName, lane_name
 from echomq.protocol.tags import MAX_TAGS, check_tags
 from echomq.protocol.validation import check_max_attempts, check_priority
 from echomq.tasks.definition import TaskDefinition, TaskOptions, timeouts_ms
-from echomq.tasks.job_tags import render_tags
+from echomq.tasks.job_tags import render_tags, template_parameters
 from echomq.tasks.limits import Limit
 from echomq.tasks.serialization.envelope import StepLink
 from echomq.tasks.serialization.values import decode_stored_arguments
@@ -211,7 +211,8 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         delay_ms = options.delay_ms if options.unique is None else options.effective_delay_ms
         tags = self._render_tags() if options.tag_templates else options.tags
         has_copies = options.priority or delay_ms or options.at_ms
-        if not (has_limits or expires_in_ms or has_copies or options.headers or workflow or tags):
+        secrets = self.definition.secret_paths
+        if not (has_limits or expires_in_ms or has_copies or options.headers or workflow or tags or secrets):
             return writer.write(self.arguments)
         return writer.write_with_options(
             self.arguments,
@@ -226,11 +227,18 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
             headers=options.headers,
             workflow=workflow,
             tags=tags,
+            secrets=secrets,
         )
 
     def _render_tags(self) -> tuple[str, ...]:
-        arguments = decode_stored_arguments(self.arguments, self.definition.encoding)
-        return tuple(dict.fromkeys([*render_tags(self.options.tag_templates, arguments), *self.options.tags]))
+        templates, encoding = self.options.tag_templates, self.definition.encoding
+
+        def render(arguments: bytes) -> list[str]:
+            return render_tags(templates, decode_stored_arguments(arguments, encoding))
+
+        codec = self.definition.schema.arguments(encoding)
+        codec.check_repeatable(self.arguments, template_parameters(templates), render, "Use an id in the task's tags.")
+        return tuple(dict.fromkeys([*render(self.arguments), *self.options.tags]))
 
 
 def resolve_options(base: ResolvedOptions, options: Mapping[str, Any]) -> ResolvedOptions:

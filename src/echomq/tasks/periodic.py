@@ -130,9 +130,13 @@ class PeriodicTask(Struct, frozen=True):
         options = self.options
         job_options: dict[str, Any] = {name: value for name, value in options.items() if name in _JOB_OPTIONS}
         task = self.task.options(**job_options)
+        message = task.message(*options.get("args", ()), **options.get("kwargs", {}))
+        codec = task.definition.schema.arguments(task.definition.encoding)
+        remedy = "Workers would disagree about the schedule, so pass an id."
+        codec.check_repeatable(message.arguments, codec.names, bytes, remedy)
         return build_schedule(
             self.name,
-            task.message(*options.get("args", ()), **options.get("kwargs", {})),
+            message,
             self.trigger,
             misfire=options.get("misfire", DEFAULT_MISFIRE_POLICY),
             overlaps=options.get("overlaps", True),

@@ -10,6 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from echomq._utils.declaration import Declaration
+from echomq._utils.redaction import ALL_ARGUMENTS
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError, InvalidTaskError, UnknownTaskError, ValidationError
 from echomq.protocol.keys import check_queue
@@ -161,9 +162,17 @@ class TaskRegistry:
     def reference(self, name: str, *, queue: str, version: int) -> TaskDefinition:
         """Return the definition for `EchoMQ.task_by_name`. Cached, because its codecs are slow to build."""
         key = (check_task_name(name), check_queue(queue), check_number("version", version, minimum=1))
-        return self._references.get(key) or self._references.setdefault(
-            key, define_reference(name, queue=queue, version=version, types=self.types, defaults=self.defaults)
-        )
+        if key not in self._references:
+            reference = define_reference(name, queue=queue, version=version, types=self.types, defaults=self.defaults)
+            self._references.setdefault(key, replace(reference, find_secret_paths=self.find_secret_paths))
+        return self._references[key]
+
+    def find_secret_paths(self, name: str) -> tuple[str, ...]:
+        """Return the `secret_paths` of a task if it is registered. One with invalid annotations hides everything."""
+        try:
+            return () if (task := self._by_name.get(name)) is None else task.definition.secret_paths
+        except InvalidTaskError:
+            return (ALL_ARGUMENTS,)
 
     def owns(self, definition: TaskDefinition) -> bool:
         """Return whether the definition is that of a registered task or of a reference, on any queue."""

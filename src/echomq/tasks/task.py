@@ -338,6 +338,8 @@ class Task(Generic[P, R]):
         is_simple = options.is_simple and options.max_attempts == self.definition.policy.max_attempts
         if not is_simple or self.definition.limit is not None or {*map(type, items)} != {tuple}:
             return None
+        if self.definition.secret_paths:
+            return None
         return (self._codec or self._load_codec()).encode_batch(cast("list[tuple[Any, ...]]", items))
 
     def _to_message(self, index: int, item: object) -> Message[R]:

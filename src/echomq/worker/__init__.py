@@ -1,9 +1,8 @@
 """The worker: fetches jobs, runs them, renews their leases and acknowledges the results."""
 
-from echomq._utils.redaction import RedactLogFilter
 from echomq.worker.execution.invoke import RawHandler
 from echomq.worker.job import current_job
-from echomq.worker.log import JobLogFilter
+from echomq.worker.log import JobLogFilter, RedactLogFilter
 from echomq.worker.monitoring.metrics import Histogram, TaskMetrics
 from echomq.worker.options import WorkerOptions
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport

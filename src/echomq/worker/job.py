@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.redaction import NO_SECRETS, SecretValues
 from echomq.app import EchoMQ
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.workflows import AsyncWorkflows
@@ -29,6 +30,7 @@ from echomq.tasks.batch import BatchItem
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.registry import TaskRequest
 from echomq.tasks.serialization.envelope import StepLink, decode_envelope
+from echomq.tasks.serialization.secrets import list_parts, read_secrets
 from echomq.tasks.workflows.handle import WorkflowBackend
 from echomq.worker.attempt.lease import Lease
 from echomq.worker.attempt.outcome import AckAction, BuryAction, RetryAction
@@ -151,6 +153,7 @@ class ActiveJob(AttemptState):
     action: AckAction | None = None
     """What the result or the exception calls for. None until the handler has exited."""
     _state: dict[str, Any] | None = None
+    _secrets: SecretValues | None = None
 
     @classmethod
     def from_claim(cls, claimed: Claimed, *, deadline_ms: int, queue: str = "") -> Self:
@@ -198,6 +201,29 @@ class ActiveJob(AttemptState):
         if self._state is None:
             self._state = {}
         return self._state
+
+    @property
+    def secrets(self) -> SecretValues:
+        """The arguments that are declared secret. The errors of a job in a batch can also quote those of the others."""
+        if self._secrets is not None:
+            return self._secrets
+        if self.batch is not None:
+            return self.batch.secrets
+        values = [value for job in self.members for value in job._list_secrets()]  # noqa: SLF001 - of the same class
+        secrets = SecretValues(values) if values else NO_SECRETS
+        if self.has_started:  # Until then, the arguments and the members can change.
+            self._secrets = secrets
+        return secrets
+
+    def _list_secrets(self) -> list[object]:
+        """Return the values both as they are stored and as the task receives them."""
+        if (request := self.request) is None:
+            return read_secrets(self.payload)[1]
+        if not (request.definition.secret_paths or request.envelope.secrets):
+            return []
+        received = [getattr(request.arguments, name) for name in request.definition.schema.signature.secret_names]
+        stored = read_secrets(self.payload, request.definition.secret_paths)[1]
+        return [*stored, *list_parts([value for value in received if value is not msgspec.UNSET])]
 
     @property
     def is_process_task(self) -> bool:
@@ -373,6 +399,7 @@ class ActiveBatch(ActiveJob):
         """Start the batch, and those of its jobs that have not been stopped."""
         ActiveJob.start(self)
         for job in self.jobs:
+            job._secrets = self.secrets  # noqa: SLF001 - it is logged after it has left the batch
             with contextlib.suppress(asyncio.CancelledError):
                 job.start(state)
         if not any(job.has_started for job in self.jobs):

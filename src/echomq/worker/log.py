@@ -18,8 +18,9 @@ from time import strftime  # noqa: TID251 - reads no clock
 from types import TracebackType
 from typing import Any, Final
 
+from echomq._utils import redaction
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.redaction import RedactLogFilter, Redactor, redact_for_log
+from echomq._utils.redaction import NO_SECRETS, Redactor, SecretValues, redact, redact_for_log
 from echomq._utils.text import truncate
 from echomq.errors import CANCELLED, parse_dead_reason
 from echomq.protocol import Completed, Dead, Delayed, Released, Scheduled
@@ -37,7 +38,9 @@ __all__ = [
     "LOG",
     "DefaultHandler",
     "JobLogFilter",
+    "RedactLogFilter",
     "TextLogFormatter",
+    "current_secrets",
     "describe_shard",
     "enable_loggers",
     "finish_logging_setup",
@@ -65,6 +68,23 @@ _UNSAFE_IN_BLOCK: Final = re.compile(rf"(?!\n  ){_CONTROL_CHARACTERS}")  # Allow
 _MAX_FRAMES: Final = 50
 _MAX_LINE_LENGTH: Final = 2_000
 _MAX_TRACEBACK_LINES: Final = 500
+
+
+def current_secrets() -> SecretValues:
+    """Return the declared secrets of the job that is running."""
+    return NO_SECRETS if (job := CURRENT_JOB.get()) is None else job.secrets
+
+
+class RedactLogFilter(redaction.RedactLogFilter):
+    """Hides secrets in the message and the traceback of log records, by the same rules as the dashboard.
+
+    The worker's own handler and its job events do this already. Add the filter to your handlers to cover the records
+    of your code and of libraries. A handler that reads `exc_info` or `extra` still sees the original values.
+    """
+
+    def _hide(self, text: str) -> str:
+        return _redact_text(text)
+
 
 _redact_record: Final = RedactLogFilter().filter
 
@@ -252,18 +272,19 @@ def log_job_event(
         enable_loggers()
     if not logger.isEnabledFor(level):
         return
-    args = (*(_escape_argument(arg, _UNSAFE_IN_LINE) for arg in args), _describe_job(job))
+    args = (*(_escape_argument(arg, _UNSAFE_IN_LINE, job) for arg in args), _describe_job(job))
     file, line, function, _ = logger.findCaller(stacklevel=2)
     record = logger.makeRecord(logger.name, level, file, line, f"{message} [%s]", args, None, function)
     vars(record).update(_job_fields(job), event=event)
-    record.exc_text = _escape_block(redact_for_log(details)) or None
+    record.exc_text = _escape_block(_redact_text(details, job)) or None
     if error is not None:
         with contextlib.suppress(BaseException):  # If the exception is too broken to format, spare the handlers too.
             trace = user_traceback(error.__traceback__)
             record.exc_text = _escape_block(_redact_error(job, _format_traceback(error, trace)))
-            record.exc_info = (type(error), error, trace)
+            if not job.secrets:  # Handlers such as Sentry's would read the message and the local variables.
+                record.exc_info = (type(error), error, trace)
     logger.handle(record)
-    if logger is DEAD_LOG and record.exc_info:
+    if logger is DEAD_LOG and error is not None:
         _report_to_sentry(record)
 
 
@@ -378,19 +399,22 @@ def _is_stock_handler(handler: logging.Handler) -> bool:
 
 
 def _escape_record(record: logging.LogRecord) -> bool:
+    job = _find_job_argument(record) or CURRENT_JOB.get()
     if isinstance(record.args, tuple):
-        record.args = tuple(_escape_argument(arg, _UNSAFE_IN_BLOCK) for arg in record.args)
+        record.args = tuple(_escape_argument(arg, _UNSAFE_IN_BLOCK, job) for arg in record.args)
     if record.exc_info and record.exc_info[1] is not None and not record.exc_text:
         with contextlib.suppress(Exception):
-            record.exc_text = _escape_block(redact_for_log(_format_traceback(record.exc_info[1], record.exc_info[2])))
+            record.exc_text = _escape_block(_redact_text(_format_traceback(*record.exc_info[1:]), job))
+        if job is not None and job.secrets:
+            record.exc_info = None
     return True
 
 
-def _escape_argument(value: object, unsafe: re.Pattern[str]) -> object:
+def _escape_argument(value: object, unsafe: re.Pattern[str], job: ActiveJob | None) -> object:
     """Return the redacted and escaped text of a value if that differs, and otherwise the value itself."""
     if isinstance(value, str | Exception | ActiveJob):
         with contextlib.suppress(Exception):  # The logging module reports a broken `__str__`.
-            if (shown := _escape(redact_for_log(text := str(value)), unsafe)) != text:
+            if (shown := _escape(_redact_text(text := str(value), job), unsafe)) != text:
                 return shown
     return value
 
@@ -413,8 +437,13 @@ def _format_traceback(error: BaseException, trace: TracebackType | None) -> str:
     return "".join(traceback.format_exception(type(error), error, trace, limit=-_MAX_FRAMES))
 
 
+def _redact_text(text: str, job: ActiveJob | None = None) -> str:
+    secrets = current_secrets() if job is None else job.secrets
+    return redact_for_log(text, lambda part: redact(secrets.hide(part)))
+
+
 def _redact_error(job: ActiveJob, error: str) -> str:
-    return redact_for_log(error, lambda text: Redactor().text(job.task_name or None, "error", text))
+    return redact_for_log(error, lambda text: Redactor().text(job.task_name or None, "error", job.secrets.hide(text)))
 
 
 def _describe_job(job: ActiveJob) -> str:

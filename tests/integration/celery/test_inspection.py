@@ -9,10 +9,11 @@ from uuid import uuid4
 
 import pytest
 
-from echomq import EchoMQ, Worker
+from echomq import EchoMQ, Secret, Worker
 from echomq.cli.permissions import Role
 from echomq.contrib.celery.revocation import RevocationChecker
 from echomq.dashboard import REDACTED, Dashboard
+from echomq.errors import InvalidTaskError
 from tests.support.acl import role_rules
 from tests.support.celery import CeleryProject, celery_project
 from tests.support.cli import cli
@@ -32,6 +33,13 @@ def project(server: RealServer) -> Iterator[CeleryProject]:
     with celery_project(server) as project:
         project.celery.conf.broker_transport_options = {"app": project.mq, "lane": f"{__name__}:pick_lane"}
         yield project
+
+
+def test_declared_secret_is_rejected(project: CeleryProject) -> None:
+    def unlock(code: Secret[str]) -> None: ...
+
+    with pytest.raises(InvalidTaskError):
+        project.celery.task(name="unlock", shared=False)(unlock).delay("TopSecret")
 
 
 def test_header_and_function_pick_the_lane_and_purge_empties_it(project: CeleryProject) -> None:

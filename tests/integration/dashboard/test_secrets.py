@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from echomq import Context, EchoMQ, Worker
+from echomq import Context, EchoMQ, Secret, Worker
 from echomq.client.events import Subscription
 from echomq.dashboard import REDACTED, Dashboard
 from echomq.errors import JobFailedError, WorkflowFailedError
@@ -91,6 +91,45 @@ async def test_no_view_shows_a_secret(app: EchoMQ, encoding: Any, caplog: pytest
     assert URL in revealed["last_error"]
     assert SECRET in (revealed["payload"] or base64.b64decode(revealed["payload_base64"]).decode("latin-1"))
     assert URL in cli(f"job logs {failed.job_id} --reveal").stdout
+
+
+async def test_no_view_shows_a_declared_secret(app: EchoMQ, caplog: pytest.LogCaptureFixture) -> None:
+    @app.task(name="call", max_attempts=1, unique=True)
+    async def call(ctx: Context, code: Secret[str], fails: bool) -> str:
+        await ctx.astep("fetch", lambda: f"got {code}")
+        await ctx.alog(f"using {code}")
+        if fails:
+            raise ValueError(f"rejected {code}")
+        return f"accepted {code}"
+
+    failed, done = await call.aenqueue(SECRET, fails=True), await call.aenqueue(SECRET, fails=False)
+    flow = await chain(call.options(unique=False).step(SECRET, fails=True)).aenqueue()
+    app.schedule("daily", call.message(SECRET, fails=False), every=86_400)
+    with caplog.at_level(logging.INFO, "echomq"):
+        async with running_worker(Worker(app, "default", options=fast_options())):
+            assert await done.aresult() == f"accepted {SECRET}"
+            with pytest.raises(JobFailedError):
+                await failed.aresult()
+            with pytest.raises(WorkflowFailedError):
+                await flow.aresult()
+
+    assert not [record for record in caplog.records if record.exc_info]
+    shown = {"log": caplog.text}
+    commands = [f"job show {failed.job_id}", f"job logs {failed.job_id}", f"job show {done.job_id}", "job list"]
+    for command in [*commands, f"workflow show {flow.workflow_id}", "schedule show default daily"]:
+        shown[command] = cli(f"{command} --json").stdout
+    assert [cli(f"job count {term}").stdout for term in (f"code={SECRET}", "fails=true")] == ["0\n", "2\n"]
+    waiting = await call.aenqueue(f"{SECRET}2", fails=False)
+    assert cli(f"job show {waiting.job_id} --json").data["dedup_id"] == REDACTED
+
+    # Only the dashboard has the definition that says what this job's producer did not.
+    unlisted = app.jobs("default").enqueue(b'{"task": "call", "args": {"code": "%b"}}' % SECRET.encode())
+    dashboard = Dashboard(app, auth="none")
+    async with asgi_client(dashboard) as client:
+        for path in (*(f"/jobs/{job.job_id}" for job in (failed, done, unlisted)), "/jobs"):
+            shown[path] = (await client.get(path)).text
+    await dashboard.aclose()
+    assert not [view for view, text in shown.items() if SECRET in text or REDACTED not in text]
 
 
 @pytest.mark.parametrize(

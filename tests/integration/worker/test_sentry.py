@@ -11,7 +11,7 @@ from tests.support.subprocesses import run_python
 PROGRAM = """
 import asyncio, json, logging, sys
 import sentry_sdk
-from echomq import EchoMQ, Worker
+from echomq import EchoMQ, Secret, Worker
 from echomq.contrib.sentry import SentryMiddleware
 
 events, spans = [], []
@@ -38,7 +38,8 @@ def fail(user):
     raise ValueError(user)
 
 @app.task(name="thread", max_attempts=1)
-def thread(user: str) -> None:
+def thread(user: str, code: Secret[str] = "") -> None:
+    sentry_sdk.set_extra("note", f"using {code}")
     fail(user)
 
 @app.task(name="coroutine", max_attempts=1)
@@ -56,7 +57,7 @@ async def main():
                 sentry_sdk.continue_trace({})
                 with start(name="request"):
                     traces[user] = sentry_sdk.get_traceparent().partition("-")[0]
-                    await task.aenqueue(user)
+                    await task.aenqueue(user, **({"code": "Top" + "Secret"} if task is thread else {}))
         await app.ajobs("sentry").enqueue(b'{"task":"thread","args":{"user":"late"},"expires_at":1}')
         while (await app.ajobs("sentry").counts(("dead",)))["dead"] < 5:
             await asyncio.sleep(0.01)
@@ -88,6 +89,11 @@ def test_event_has_only_the_scope_of_its_own_job(captured: Any) -> None:
         assert [name for name in event["tags"] if name in USERS] == [user]
         assert [crumb["message"] for crumb in event["breadcrumbs"]["values"] if crumb["category"] == "test"] == [user]
         assert event["transaction"] == event["tags"]["echomq.task"]
+
+
+def test_event_hides_a_declared_secret(captured: Any) -> None:
+    event = by_user(captured)["cy"]
+    assert (event["extra"]["note"], "TopSecret" in json.dumps(event["exception"])) == ("using [redacted]", False)
 
 
 def test_job_continues_the_trace_of_its_caller(captured: Any) -> None:

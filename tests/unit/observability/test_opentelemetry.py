@@ -12,7 +12,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import NoOpTracerProvider, SpanKind, StatusCode
 
-from echomq import Context, EchoMQ, EnqueueRequest, Fail, Middleware, Retry
+from echomq import Context, EchoMQ, EnqueueRequest, Fail, Middleware, Retry, Secret
 from echomq.errors import ConnectionFailedError, InvalidOptionError
 from echomq.observability.opentelemetry import OpenTelemetryMiddleware
 from echomq.testing import memory_app
@@ -232,3 +232,14 @@ def test_jobs_get_no_headers_without_an_sdk(stack: ExitStack) -> None:
 def test_invalid_option_is_rejected(option: str) -> None:
     with pytest.raises(InvalidOptionError):
         Traced(**{option: "other"})
+
+
+def test_span_hides_a_declared_secret(traced: Traced) -> None:
+    @traced.app.task(name="unlock", max_attempts=1)
+    def unlock(code: Secret[str]) -> None:
+        raise ValueError(code)
+
+    unlock.enqueue("TopSecret")
+    traced.drain()
+    (span,) = traced.spans("process")
+    assert (span.status.description, "TopSecret" in span.to_json()) == ("[redacted]", False)

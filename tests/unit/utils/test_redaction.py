@@ -33,7 +33,7 @@ def test_words_of_a_name_are_matched() -> None:
     names = "pin db_pass tokens apiKey OTPs cvv2 sentryDSN PIN_CODE smtp.pwd refresh_tokens AccountKey basic_auth"
     values = dict.fromkeys([*names.split(), "token_value", "recovery_codes", "connectionString"], "s")
     assert redact(values) == dict.fromkeys(values, REDACTED)
-    assert redact({"pin": 1234}) == {"pin": REDACTED}
+    assert Redactor()("t", {"pin": 1234}) == {"pin": REDACTED}
 
 
 def test_names_that_only_contain_a_sensitive_word_stay_visible() -> None:

@@ -18,6 +18,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.limits.calls import UNLIMITED_CONCURRENCY
 from echomq.protocol.states import JobState
 from echomq.tasks.history import JobRecord
+from echomq.tasks.serialization.secrets import redactor_for
 from echomq.tasks.status import JobStatus, WaitReason
 
 __all__ = [
@@ -167,7 +168,7 @@ class JobDetails(Struct, frozen=True, kw_only=True):
 
     def with_redacted_errors(self, redactor: Redactor) -> "JobDetails":
         """Return a copy for display, without secrets in its errors and reasons. Its other data is unchanged."""
-        job, status = self.record, self.status
+        job, status, redactor = self.record, self.status, redactor_for(self.record.payload, redactor)
 
         def hide(error: str | None) -> str | None:
             return redactor.text(job.task, "error", error)

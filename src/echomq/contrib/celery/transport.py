@@ -37,7 +37,8 @@ from echomq.contrib.celery import internals
 from echomq.contrib.celery.broker import BrokerOptions, build_url, get_app
 from echomq.contrib.celery.control import store_revocation
 from echomq.contrib.celery.jobs import RawMessage, prepare_job, safe_name
-from echomq.errors import InvalidOptionError, ValidationError
+from echomq.errors import InvalidOptionError, InvalidTaskError, ValidationError
+from echomq.tasks.serialization.secrets import find_secret_parameters
 
 __all__ = ["Channel", "Transport"]
 
@@ -267,6 +268,12 @@ def _read_own_body(message: RawMessage) -> Any:
 def _parameter_names(name: str) -> list[str]:
     """Return the names of a task's positional parameters, or none if this process does not define the task."""
     if name not in _PARAMETER_NAMES and (task := internals.find_task(name)) is not None:
+        secret: frozenset[str] = frozenset()
+        with suppress(TypeError, ValueError):
+            secret = find_secret_parameters(task.run, with_wrappers=False)
+        if secret:
+            problem = "cannot be a `Secret` in a Celery task. Hide it with `argsrepr` and `kwargsrepr`."
+            raise InvalidTaskError(name, problem, parameter=min(secret))
         _PARAMETER_NAMES[name] = []
         with suppress(TypeError, ValueError):
             parameters = inspect.signature(task.run).parameters.values()

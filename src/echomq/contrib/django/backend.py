@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final
 
 import django
@@ -22,12 +22,14 @@ from django.conf import settings
 from django.core import checks
 from django.utils import timezone
 
+from echomq._utils.introspection import get_signature
 from echomq.contrib.django.conf import APP_NAME, get_app
 from echomq.errors import InvalidIdError
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
 from echomq.tasks import Context, JobRecord, Middleware, Task
 from echomq.tasks.middleware import EnqueueRequest
+from echomq.tasks.serialization.secrets import find_secret_parameters, stored_paths
 
 if TYPE_CHECKING or django.VERSION < (6,) or "django_tasks" in settings.INSTALLED_APPS:
     from django_tasks import base, exceptions, signals, task_backends
@@ -193,7 +195,14 @@ def _wrap(declared: "base.Task[..., Any]") -> Callable[..., Any]:
     function = run_async if inspect.iscoroutinefunction(declared.func) else run
     for attribute in ("__module__", "__name__", "__qualname__"):  # `functools.wraps` would replace the signature too.
         setattr(function, attribute, getattr(declared.func, attribute))
+    vars(function)["find_secret_paths"] = partial(_find_secret_paths, declared)
     return function
+
+
+def _find_secret_paths(declared: "base.Task[..., Any]") -> tuple[str, ...]:
+    parameters = [(name, param.kind) for name, param in get_signature(declared.func).parameters.items()]
+    secret = find_secret_parameters(declared.func)
+    return stored_paths(parameters[declared.takes_context :], secret, args="args", kwargs="kwargs")
 
 
 def _call(result: "base.TaskResult[Any]") -> Any:

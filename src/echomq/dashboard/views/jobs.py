@@ -11,7 +11,6 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
-from echomq._utils.redaction import Redactor
 from echomq.client import AsyncJobs, JobDetails
 from echomq.client.records.timeline import describe_journal
 from echomq.dashboard.formatting import split_error
@@ -41,6 +40,7 @@ from echomq.protocol.jobs.records import StateChanged
 from echomq.protocol.states import JobState
 from echomq.tasks.filters import ListedState
 from echomq.tasks.history import error_group, summarize_error
+from echomq.tasks.serialization.secrets import redactor_for
 from echomq.tasks.serialization.steps import signal_from_json
 from echomq.tasks.status import parse_progress
 
@@ -80,7 +80,7 @@ async def _job_page(request: Request) -> Response:
 
 
 def _render_job(request: Request, details: JobDetails, log: _LogPage, **context: object) -> Response:
-    redact: Redactor = request.state.redact
+    redact = redactor_for(details.record.payload, request.state.redact)
     group = error_group(details.record.task, summarize_error(details.record, redact))
     reason = parse_dead_reason(details.record.error or "")
     details = details.with_redacted_errors(redact)

@@ -34,7 +34,7 @@ from echomq.tasks.serialization.hashing import MIN_CHECKED_BYTES
 from echomq.tasks.serialization.hints import name_actual_class
 from echomq.tasks.serialization.signature import SUPPLIED_HINT, InjectedParameter, PayloadParameter, TaskSignature
 from echomq.tasks.serialization.tags import TAG_KEY, TypeRegistry, find_tag
-from echomq.tasks.serialization.values import LenientCodec, ValueCodec, Warn, decode_hook
+from echomq.tasks.serialization.values import LenientCodec, RandomizedValueError, ValueCodec, Warn, decode_hook
 
 __all__ = ["ArgumentCodec", "Arguments", "OpenArgument", "fill_arguments"]
 
@@ -45,6 +45,10 @@ _POSITIONAL_KEY: Final = "*"
 _POSITIONAL_KINDS: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _COMPLEX_KINDS: Final = (Parameter.POSITIONAL_ONLY, Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _CONTEXT_NAMES: Final = ("ctx", "context", "self")
+_HIDDEN_REASON: Final = "the value is invalid or changes when serialized; the details are hidden because of a `Secret`"
+_RANDOMIZED_HINT: Final = (
+    "To encrypt job data, use `EchoMQ(encryption_keys=...)` instead of encrypting values yourself."
+)
 _PARAMETER_IN_TEXT: Final = re.compile(r"argument:? '(\w+)'$")
 
 
@@ -99,10 +103,15 @@ class ArgumentCodec:
         self._task = task
         self._signature = signature
         self._required = [param for param in parameters if not param.is_optional]
+
+        def warn_of(name: str, problem: str) -> None:
+            assert warn is not None
+            warn(name, _HIDDEN_REASON if self._is_secret(name) else problem)
+
         self._codecs = {
             param.name: ValueCodec(param.hint, encoding, types)
             if warn is None
-            else LenientCodec(param.hint, encoding, types, warn, param.name, can_mark=not param.is_variadic)
+            else LenientCodec(param.hint, encoding, types, warn_of, param.name, can_mark=not param.is_variadic)
             for param in parameters
         }
         self._untyped = ValueCodec(Any, encoding, types)
@@ -253,14 +262,18 @@ class ArgumentCodec:
         """Return bytes that are the same for equal calls, considering all arguments or only the named ones.
 
         Arguments that equal their default are left out, so adding an optional parameter does not change the result.
+
+        Raises:
+            InvalidArgumentsError: The encoding of an argument is randomized.
         """
         arguments, parts = self.decode(encoded), {}
         for param in self._signature.parameters:
             value = getattr(arguments, param.name)
             if value is UNSET or (names is not None and param.name not in names):
                 continue
-            if not (param.has_default and self._is_default(param, value)):
-                parts[param.name] = self._key_codec.canonicalize(value)
+            key = self._to_key(param.name, value, "Leave it out with `Unique(by=[...])`, or pass `unique_key=`.")
+            if not (param.has_default and self._is_default(param, key)):
+                parts[param.name] = key
         return msgspec.msgpack.encode(sorted(parts.items()))
 
     def decode_some(self, encoded: bytes, names: Container[str]) -> Arguments:
@@ -275,7 +288,7 @@ class ArgumentCodec:
         """Return bytes that are the same for calls with equal values at these paths, whatever their names are.
 
         Raises:
-            InvalidArgumentsError: An argument has nothing at its path.
+            InvalidArgumentsError: An argument has nothing at its path, or its encoding is randomized.
         """
         defaults, parts = {param.name: param.default for param in self._signature.parameters if param.has_default}, []
         for name, *rest in paths:
@@ -284,16 +297,46 @@ class ArgumentCodec:
             if value is UNSET:
                 reason = f"`{name}` has no `{'.'.join(rest)}`, which is the key of the task's limit"
                 raise InvalidArgumentsError(self._task, reason, parameter=name)
-            parts.append(self._key_codec.canonicalize(value))
+            parts.append(self._to_key(name, value, "Give the limit another `key`, such as an id."))
         return msgspec.msgpack.encode(parts)
 
-    def _is_default(self, param: PayloadParameter, value: object) -> bool:
+    def check_repeatable(
+        self, encoded: bytes, names: Iterable[str], derive: Callable[[bytes], object], remedy: str
+    ) -> None:
+        """Raise `InvalidArgumentsError` unless equal values of these arguments give equal results of `derive`.
+
+        `derive` receives stored arguments that consist of one of them.
+        """
+        for name in {name if name in self._codecs else self._var_keyword or "" for name in names} - {""}:
+            if not self._codecs[name].may_use_custom_encoder(encoded):
+                continue
+            try:
+                value = getattr(self.decode_some(encoded, [name]), name)
+            except DecodeError:  # It is the placeholder for the result of another step.
+                continue
+            if value is not UNSET and derive(self._encode_each({name: value})) != derive(
+                self._encode_each({name: value})
+            ):
+                reason = f"`{name}` is encoded differently each time. {remedy} {_RANDOMIZED_HINT}"
+                raise InvalidArgumentsError(self._task, reason, parameter=name)
+
+    def _to_key(self, name: str, value: object, remedy: str) -> bytes:
+        try:
+            return self._key_codec.canonicalize(value)
+        except RandomizedValueError as error:
+            reason = f"`{name}` cannot be part of a key, because {error}. {remedy} {_RANDOMIZED_HINT}"
+            raise InvalidArgumentsError(self._task, reason, parameter=name) from None
+
+    def _is_secret(self, name: str) -> bool:
+        return name in self._signature.secret_names
+
+    def _is_default(self, param: PayloadParameter, key: bytes) -> bool:
         codec = self._codecs[param.name]
         try:
             default = codec.decode(codec.encode(param.default))  # As a stored argument would be, such as 1.0 for 1.
+            return self._key_codec.canonicalize(default) == key
         except InvalidValueError:
             return False
-        return self._key_codec.canonicalize(default) == self._key_codec.canonicalize(value)
 
     def to_call_args(
         self, arguments: Arguments, injected: Mapping[str, object]
@@ -351,6 +394,8 @@ class ArgumentCodec:
         try:
             return Raw(self._codecs[name].encode(list(value) if name == self._var_positional else value))
         except InvalidValueError as error:
+            if self._is_secret(name):  # The reason and the cause can quote the value.
+                raise self._invalid_arguments(_describe_hidden(name, error), name) from None
             if not error.path:
                 error.reason = name_actual_class(error.reason, value)
             raise self._invalid_arguments(error.describe(f"$.{name}"), name) from error.__cause__
@@ -401,6 +446,8 @@ class ArgumentCodec:
             return codec.decode(encoded)
         except InvalidValueError as error:
             error_class = SignatureMismatchError if isinstance(error, UnknownNameError) else DecodeError
+            if self._is_secret(name):
+                raise error_class(self._task, _describe_hidden(name, error), parameter=name) from None
             raise error_class(self._task, error.describe(f"$.{name}"), parameter=name) from error.__cause__
 
     def _complex_call_args(
@@ -442,6 +489,11 @@ def fill_arguments(task: str, encoded: bytes | Raw, values: Mapping[str, object]
     except (msgspec.DecodeError, ValueError, IndexError, RecursionError) as error:
         raise DecodeError(task, describe_codec_error(error)) from error
     return Raw(get_encoder(encoding)({**stored, _POSITIONAL_KEY: positional} if positional else stored))
+
+
+def _describe_hidden(name: str, error: InvalidValueError) -> str:
+    """Describe an error in a secret argument by its fields only, because the keys of a dict are data."""
+    return InvalidValueError(_HIDDEN_REASON, error.path.partition("[")[0]).describe(f"$.{name}")
 
 
 def _item_hint(container: Any) -> Any:

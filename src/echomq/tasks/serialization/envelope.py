@@ -38,6 +38,7 @@ __all__ = [
     "peek_task_name",
     "replace_arguments",
     "replace_headers",
+    "replace_secrets",
 ]
 
 MAX_VERSION: Final = 2**31 - 1
@@ -121,6 +122,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         delay_ms: A copy of the delay that the job was enqueued with, which does not count as wait time.
         due_at: Likewise, a copy of the time that the job was scheduled for, in Unix milliseconds.
         headers: User-defined metadata.
+        secrets: The paths of the arguments that must not be shown.
         workflow: Set if the job is a step of a workflow.
         tags: The job's tags, separated by spaces. The server only indexes them if they are the first field.
     """
@@ -140,6 +142,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     delay_ms: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     due_at: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     headers: dict[str, str] | None = None
+    secrets: tuple[str, ...] | None = None
     workflow: StepLink | None = None
 
     def arguments(self, encoding: Encoding, *, max_bytes: int | None = None) -> bytes | Raw:
@@ -213,6 +216,12 @@ def replace_arguments(payload: bytes, arguments: bytes | Raw, encoding: Encoding
 def replace_headers(payload: bytes, headers: Mapping[str, str], encoding: Encoding) -> bytes:
     """Return a valid envelope with other headers. Unknown keys are preserved."""
     return encode(encoding, {**split_map(encoding, payload), "headers": headers})
+
+
+def replace_secrets(payload: bytes, paths: Sequence[str]) -> bytes:
+    """Return a valid envelope that lists other secret arguments. Unknown keys are preserved."""
+    encoding = decode_envelope(payload)[1]
+    return encode(encoding, {**split_map(encoding, payload), "secrets": paths})
 
 
 def copy_payload(payload: bytes, *, tags: Sequence[str], headers: Mapping[str, str]) -> bytes:
@@ -297,6 +306,7 @@ class EnvelopeWriter:
         headers: Mapping[str, str] | None = None,
         workflow: StepLink | None = None,
         tags: Sequence[str] = (),
+        secrets: Sequence[str] = (),
     ) -> bytes:
         """Return an envelope that includes the optional fields that are set."""
         optional = {
@@ -309,6 +319,7 @@ class EnvelopeWriter:
             "delay_ms": delay_ms,
             "due_at": due_at,
             "headers": dict(headers) if headers else None,
+            "secrets": secrets or None,
             "workflow": workflow,
         }
         present = {key: value for key, value in optional.items() if value is not None}

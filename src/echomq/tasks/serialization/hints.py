@@ -59,6 +59,7 @@ __all__ = [
     "is_undefined",
     "name_actual_class",
     "name_expected_class",
+    "resolve_hint",
     "resolve_hints",
     "returns_none",
     "walk_types",
@@ -147,7 +148,7 @@ def resolve_hints(
     inner = inspect.unwrap(function)
     namespace = getattr(inner, "__globals__", {})
     annotations = get_annotations(inner)
-    return {name: _resolve(name, annotations[name], namespace, fallbacks) for name in names if name in annotations}
+    return {name: resolve_hint(name, annotations[name], namespace, fallbacks) for name in names if name in annotations}
 
 
 def returns_none(function: Callable[..., object]) -> bool:
@@ -310,7 +311,10 @@ def _find_unsupported(hint: object, registry: TypeRegistry) -> Iterator[object]:
             yield cls
 
 
-def _resolve(parameter: str, hint: object, namespace: dict[str, object], fallbacks: Mapping[str, object] | None) -> Any:
+def resolve_hint(
+    parameter: str, hint: object, namespace: dict[str, object], fallbacks: Mapping[str, object] | None
+) -> Any:
+    """Evaluate one annotation in a module's namespace. See `resolve_hints`."""
     if type(hint) is type:
         return hint
     # Resolve one annotation at a time so that the error can name the parameter.

@@ -20,6 +20,14 @@ from echomq.tasks.serialization.hints import (
     check_hint,
     resolve_hints,
 )
+from echomq.tasks.serialization.secrets import (
+    NOT_A_PARAMETER,
+    Secret,
+    find_secret_parameters,
+    has_secret,
+    is_secret,
+    stored_paths,
+)
 from echomq.tasks.serialization.tags import TypeRegistry
 
 __all__ = [
@@ -34,7 +42,7 @@ __all__ = [
 SUPPLIED_HINT: Final = "If a decorator supplies it, list it in `@app.task(supplied=[...])`."
 
 # These work in annotations even if the task's module only imports them under `if TYPE_CHECKING`.
-_FALLBACK_NAMES: Final = {"BatchItem": BatchItem, "Context": Context, "Depends": Depends}
+_FALLBACK_NAMES: Final = {"BatchItem": BatchItem, "Context": Context, "Depends": Depends, "Secret": Secret}
 _GENERATOR_TYPES: Final = frozenset({"AsyncIterator", "AsyncGenerator", "AsyncIterable"})
 _VARIADIC_KINDS: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
@@ -76,6 +84,8 @@ class TaskSignature(Struct, frozen=True):
         supplied: The names of the parameters that a decorator supplies.
         is_decorated: Whether the function is wrapped by a decorator.
         accepts_keywords: False if a decorator's wrapper only accepts the arguments by position.
+        secret_names: The parameters that are declared secret.
+        secret_paths: Where their values can be in the stored arguments.
     """
 
     all: tuple[PayloadParameter | InjectedParameter, ...]
@@ -83,6 +93,8 @@ class TaskSignature(Struct, frozen=True):
     supplied: tuple[str, ...] = ()
     is_decorated: bool = False
     accepts_keywords: bool = True
+    secret_names: frozenset[str] = frozenset()
+    secret_paths: tuple[str, ...] = ()
 
     @property
     def parameters(self) -> tuple[PayloadParameter, ...]:
@@ -146,7 +158,15 @@ def inspect_signature(
             raise UnregisteredTypeError("return", f"{error} To discard the result, set `result_ttl=None`.") from None
         returns = Any
     accepts_keywords = is_batch or _accepts_keywords(function, supplied)
-    return TaskSignature(parameters, returns, tuple(supplied), is_decorated, accepts_keywords)
+    if stores_result and has_secret(returns):
+        raise UnsupportedHintError("return", NOT_A_PARAMETER)
+    stored = {param.name: param.kind for param in parameters if isinstance(param, PayloadParameter)}
+    injected = [param.name for param in parameters if isinstance(param, InjectedParameter)]
+    secret = find_secret_parameters(function, skipped=[*supplied, *injected])
+    secret = frozenset([ITEM_PARAMETER]) if is_batch and secret else secret
+    # An integration whose function takes another one's call as data says where the secrets of that call are.
+    paths = getattr(function, "find_secret_paths", lambda: stored_paths(stored.items(), secret))()
+    return TaskSignature(parameters, returns, tuple(supplied), is_decorated, accepts_keywords, secret, paths)
 
 
 def batch_returns_none(function: Callable[..., object]) -> bool:
@@ -202,6 +222,8 @@ def _classify(
         field_hint = _field_hint(param, hint)
         check_hint(param.name, field_hint, registry)
         return PayloadParameter(param.name, field_hint, param.kind, has_default, param.default if has_default else None)
+    if is_secret(hint):
+        raise UnsupportedHintError(param.name, "is injected and never stored, so it cannot be a `Secret`")
     if param.kind in _VARIADIC_KINDS:
         raise UnsupportedHintError(param.name, "is variadic and cannot be injected")
     # Type checkers can only remove a leading positional parameter from the signature of enqueue().

@@ -22,6 +22,7 @@ from echomq.tasks.serialization.hints import (
     check_hint,
     resolve_hints,
 )
+from echomq.tasks.serialization.secrets import NOT_A_PARAMETER, has_secret
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.serialization.values import ValueCodec
 
@@ -47,6 +48,8 @@ def codec_for(hint: Any, types: TypeRegistry) -> ValueCodec:
     Raises:
         UnregisteredTypeError: Values of this type cannot be serialized.
     """
+    if has_secret(hint):
+        raise UnregisteredTypeError("the value", NOT_A_PARAMETER)
     try:
         check_hint("the value", hint, types)
     except UnregisteredTypeError:

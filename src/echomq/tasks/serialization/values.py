@@ -43,7 +43,15 @@ from echomq.tasks.serialization.models import ModelFields, is_pydantic_model, lo
 from echomq.tasks.serialization.roundtrip import check_equivalent, field_names, has_partial_equality
 from echomq.tasks.serialization.tags import UNCHECKED_TAG, Packer, TypeRegistry, find_tag, tagged
 
-__all__ = ["LenientCodec", "ValueCodec", "Warn", "decode_hook", "decode_stored_arguments", "decode_stored_value"]
+__all__ = [
+    "LenientCodec",
+    "RandomizedValueError",
+    "ValueCodec",
+    "Warn",
+    "decode_hook",
+    "decode_stored_arguments",
+    "decode_stored_value",
+]
 
 T = TypeVar("T")
 
@@ -65,6 +73,10 @@ _LOCATED_MESSAGE: Final = re.compile(r"(.*?)(?: - at `(key` in `)?\$(.*)`)?", re
 _UNKNOWN_NAME_MESSAGE: Final = re.compile(r"Invalid (?:enum )?value|Object (?:contains unknown|missing required) field")
 
 
+class RandomizedValueError(InvalidValueError):
+    """Equal values have different encodings, so no key can be derived from them."""
+
+
 class ValueCodec:
     """Encodes and decodes the values of one annotation. All methods raise `InvalidValueError`.
 
@@ -80,6 +92,7 @@ class ValueCodec:
         "_dicts_as_records",
         "_encode",
         "_has_classes",
+        "_has_custom",
         "_has_dicts",
         "_has_iterables",
         "_is_untyped",
@@ -116,6 +129,7 @@ class ValueCodec:
         self._key_checker = KeyChecker(find_key_hints(self.hint), encoding, decode_hook)
         has_any_keys = encoding == "msgpack" and (self._is_untyped or bool(custom))
         self.may_have_slow_keys = has_any_keys or self._key_checker.has_typed_keys
+        self._has_custom = bool(custom)
         self._has_classes = bool(classes)
         self._has_iterables = bool(custom) or any(
             isinstance(part, info.CollectionType | info.TupleType | info.DictType) for part in parts
@@ -130,6 +144,10 @@ class ValueCodec:
     def accepts_objects(self) -> bool:
         """Whether msgspec could mistake a tagged value for a dict or record instead of rejecting it."""
         return self._is_untyped or self._has_classes or self._has_dicts
+
+    def may_use_custom_encoder(self, encoded: bytes) -> bool:
+        """Return whether a registered type or a model's serializer may have written a value in this data."""
+        return self._has_custom or (bool(self._types.by_class) and find_tag(encoded) is not None)
 
     def needs_tags(self, value: object) -> bool:
         """Return whether a value must be tagged even if its untagged form decodes to an equal value."""
@@ -169,20 +187,35 @@ class ValueCodec:
             raise self._translate(error) from _root_cause(error)
 
     def canonicalize(self, value: Any) -> bytes:
-        """Return bytes that identify a decoded value, whatever the order of its dicts and sets."""
+        """Return bytes that identify a decoded value, whatever the order of its dicts and sets.
+
+        Raises:
+            RandomizedValueError: The encoder of a registered type returns something else each time.
+        """
+        encoded_types: set[str] = set()
+        canonical = self._canonicalize(value, encoded_types)
+        if encoded_types and canonical != self._canonicalize(value, encoded_types):
+            raise RandomizedValueError(f"{' or '.join(sorted(encoded_types))} is encoded differently each time")
+        return canonical
+
+    def _canonicalize(self, value: Any, encoded_types: set[str]) -> bytes:
+        def canonicalize(part: object) -> bytes:
+            return self._canonicalize(part, encoded_types)
+
         custom = self._types.find(type(value))
         if custom is not None and custom.encode is not None:
-            kind, parts = custom.name, [self.canonicalize(custom.encode(value))]
+            encoded_types.add(custom.name)
+            kind, parts = custom.name, [canonicalize(custom.encode(value))]
         elif isinstance(value, dict):
-            kind, parts = "dict", sorted(map(self.canonicalize, value.items()))
+            kind, parts = "dict", sorted(map(canonicalize, value.items()))
         elif isinstance(value, set | frozenset):
-            kind, parts = "set", sorted(map(self.canonicalize, value))
+            kind, parts = "set", sorted(map(canonicalize, value))
         elif isinstance(value, list | tuple):
-            kind, parts = "list", list(map(self.canonicalize, value))
+            kind, parts = "list", list(map(canonicalize, value))
         elif (names := field_names(value)) is not None:
             fields = dict(value) if is_pydantic_model(type(value)) else {n: getattr(value, n, UNSET) for n in names}
             kind = type(value).__name__
-            parts = sorted(self.canonicalize(field) for field in fields.items() if field[1] is not UNSET)
+            parts = sorted(canonicalize(field) for field in fields.items() if field[1] is not UNSET)
         else:
             kind, parts = "", [self.encode_unchecked(value)]
         return msgspec.msgpack.encode([kind, parts])

@@ -13,6 +13,7 @@ from types import GeneratorType, NoneType
 from typing import TYPE_CHECKING, Any, Final, Generic, Optional, TypeVar, Union, overload
 
 from echomq._utils.blocking import blocking
+from echomq._utils.redaction import ALL_ARGUMENTS
 from echomq._utils.text import AttributeHint
 from echomq._utils.validation import Duration
 from echomq.errors import InvalidWorkflowError
@@ -258,6 +259,8 @@ class Step(Workflow[R_co]):
             encoded, open_arguments = codec.encode_partial(args, kwargs, _is_open)
         else:
             encoded, open_arguments = codec.encode(args, kwargs), []
+        if definition.secret_paths:
+            _check_secret_inputs(definition, open_arguments)
         limit = definition.limit
         if limit is not None and limit.ordered and limit.parameters & {argument.name for argument in open_arguments}:
             raise InvalidWorkflowError(
@@ -542,6 +545,17 @@ def group(*steps: Any) -> Workflow[list[Any]]:
 def build_graph(workflow: Workflow[Any]) -> Graph:
     """Return the steps of a workflow, or raise `InvalidWorkflowError`."""
     return _GraphBuilder(*_check_members("wait_for", (workflow,), allow_iterable=False)).build()
+
+
+def _check_secret_inputs(definition: TaskDefinition, inputs: Iterable[OpenArgument]) -> None:
+    paths = definition.secret_paths
+    for argument in inputs:
+        stored = (f"*.{argument.key[1:]}", "*") if argument.key.startswith("*") else (argument.key,)
+        if any(path in paths for path in (*stored, ALL_ARGUMENTS)):
+            raise InvalidWorkflowError(
+                f"`{argument.name}` of {definition.name} is a `Secret` and cannot be the result of another step,"
+                " because results are shown. Pass the secret's id, or enqueue the job from that step."
+            )
 
 
 def _is_open(value: object) -> bool:

@@ -17,6 +17,7 @@ from echomq.tasks.history import (
     encode_batch,
     encode_journal,
 )
+from echomq.tasks.serialization.envelope import replace_secrets
 from echomq.worker.job import ActiveJob
 
 __all__ = ["HistoryWriter"]
@@ -81,6 +82,10 @@ class HistoryWriter:
             payload, result = job.payload, getattr(ack.action, "result", None)
             if mode is not True or (payload is not None and len(payload) > max_bytes):
                 payload = None
+            elif payload and (request := job.request) and (paths := request.definition.secret_paths):
+                listed = request.envelope.secrets or ()
+                if listed != paths:  # The producer did not know them.
+                    payload = replace_secrets(payload, sorted({*paths, *listed}))
             if result is not None and (mode is not True or len(result) > max_bytes or not _stores_result(job)):
                 result = None
             steps = None

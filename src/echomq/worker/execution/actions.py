@@ -5,6 +5,8 @@ from collections.abc import Mapping
 from enum import Enum, auto
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from echomq._utils.clock import RandomSource
 from echomq.errors import JobTimeoutError, TaskProcessExitedError
 from echomq.protocol import Completion
@@ -113,7 +115,7 @@ class ActionChooser:
         """Turn a success into a failure. This comes last, so that no stop reason runs the job beside its retry."""
         if job.recorded_retry is not None and type(job.action) is Completion:
             job.error, delay_ms = job.recorded_retry
-            job.action = RetryAction(delay_ms, 0, format_error(job.error), superseded=True)
+            job.action = RetryAction(delay_ms, 0, job.secrets.hide(format_error(job.error)), superseded=True)
         job.recorded_retry = None  # Its traceback refers to the job.
 
     def for_exception(self, job: ActiveJob, error: BaseException) -> AckAction:
@@ -142,6 +144,10 @@ class ActionChooser:
         request = None if job.phase in (Phase.WAITING, Phase.STARTING) else job.request
         policy = _DEFAULT_POLICY if request is None else request.definition.policy
         action = action_for_error(error, policy, self.retry_defaults, attempt=job.counted_attempts, rng=self._rng)
+        if (
+            isinstance(action, RetryAction | BuryAction) and job.secrets
+        ):  # Events and workflows copy it without the job.
+            action = replace(action, error=job.secrets.hide(action.error))
         if issubclass(type(error), TaskProcessExitedError):
             return action_for_crash(action, crashes=job.earlier.crashes + 1, max_crashes=self._max_crashes)
         return action

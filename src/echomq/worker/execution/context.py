@@ -10,17 +10,20 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
+from echomq._utils.redaction import REDACTED
 from echomq.client._async.tasks import steps as async_steps
 from echomq.client._sync.tasks import steps as sync_steps
 from echomq.client.records.replay import JournalReply, Replay
 from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ServerError
 from echomq.protocol import Gone, Stale
 from echomq.protocol.steps.records import NewRecord
-from echomq.tasks.context import UpdateKind
+from echomq.protocol.validation import MAX_PROGRESS_BYTES
+from echomq.tasks.context import UpdateKind, encode_progress
 from echomq.tasks.retry import Backoff, RetryPolicy
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.workflows.handle import WorkflowBackend
@@ -108,6 +111,7 @@ class LocalContextBackend(_StepBackend):
 
     def update(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
         """Send an update for a job, or for each job of a batch. A rejected fencing token marks a job as lost."""
+        data = _hide_secrets(job, kind, data)
         for member in job.members:
             if not self._is_backing_off():
                 jobs = self._queue.sync_jobs().consumer
@@ -117,6 +121,7 @@ class LocalContextBackend(_StepBackend):
 
     async def aupdate(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
         """Asynchronous version of `update`."""
+        data = _hide_secrets(job, kind, data)
         await asyncio.gather(*(self._aupdate_one(member, kind, data) for member in job.members))
 
     async def _aupdate_one(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
@@ -231,6 +236,21 @@ class IpcContextBackend(_StepBackend):
         if reply.stop_message is not None and reply.stop_message != job.stop_message:
             job.record_stop(Event.CANCEL, reply.stop_message)
         return reply
+
+
+def _hide_secrets(job: ActiveJob, kind: UpdateKind, data: bytes) -> bytes:
+    """Hide declared secrets before an update is sent, because its event is shown without the job's arguments."""
+    if not (secrets := job.secrets):
+        return data
+    if kind != "progress":
+        return secrets.hide(data.decode()).encode()
+    report = msgspec.json.decode(data)
+    hidden = msgspec.json.encode(report | {name: secrets.hide(report[name]) for name in report.keys() - {"fraction"}})
+    return (
+        hidden
+        if len(hidden) <= max(len(data), MAX_PROGRESS_BYTES)
+        else encode_progress(report.get("fraction"), REDACTED)
+    )
 
 
 def _check_lease(job: ActiveJob, verdict: object) -> None:

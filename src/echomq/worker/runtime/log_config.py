@@ -13,7 +13,7 @@ from pythonjsonlogger.msgspec import MsgspecFormatter
 from echomq._utils.redaction import redact
 from echomq.errors import InvalidOptionError
 from echomq.worker.execution.process_main import SETUP_HOOK_VARIABLE
-from echomq.worker.log import JOB_FIELDS, DefaultHandler, TextLogFormatter, is_job_event
+from echomq.worker.log import JOB_FIELDS, DefaultHandler, TextLogFormatter, current_secrets, is_job_event
 
 __all__ = [
     "LEVELS",
@@ -101,7 +101,7 @@ class JsonLogFormatter(MsgspecFormatter):
             elif name not in _UNTRUNCATED_FIELDS:
                 log_data[name] = _to_json_value(value)
                 if not is_event and name not in JOB_FIELDS:
-                    log_data[name] = redact({name: log_data[name]}).popitem()[1]
+                    log_data[name] = redact({name: current_secrets().hide(log_data[name])}).popitem()[1]
         return log_data
 
     def jsonify_log_record(self, log_data: dict[str, Any]) -> str:

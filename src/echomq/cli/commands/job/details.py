@@ -5,7 +5,7 @@ from dataclasses import asdict
 
 from msgspec import structs
 
-from echomq._utils.redaction import Redactor
+from echomq._utils.redaction import REDACTED, Redactor
 from echomq.cli.base import command
 from echomq.cli.commands.job.common import duration_s, find_job, get_state, group, has_completed, resolve_target
 from echomq.cli.exit_codes import ExitCode
@@ -28,6 +28,7 @@ from echomq.protocol import Logs, StoredJob
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState
 from echomq.tasks import Attempt, JobRecord
+from echomq.tasks.serialization.secrets import redactor_for
 
 __all__ = ["logs", "show", "state", "why"]
 
@@ -42,10 +43,10 @@ def show(
     json: JsonOption = False,
 ) -> None:
     """Show a job in any state, with its attempts and durable steps."""
-    redactor = None if reveal else Redactor()
     with open_app(url, namespace) as app:
         queue, job_id = resolve_target(app, target)
         details = find_job(app, queue, job_id)
+        redactor = None if reveal else redactor_for(details.record.payload, Redactor())
         details = details if redactor is None else details.with_redacted_errors(redactor)
         found, queue = details.record, details.record.queue
         record: Record = {"queue": queue, "job_id": str(job_id), "task": found.task}
@@ -81,7 +82,8 @@ def show(
                 "lane": job.lane,
                 "priority": job.priority if json else job.priority or None,
                 "unique": job.unique_rule,
-                "dedup_id": job.dedup_id,
+                # It is a hash of the arguments, from which a short secret can be guessed.
+                "dedup_id": REDACTED if job.dedup_id and redactor and redactor.secret_paths else job.dedup_id,
                 "duplicates": job.duplicates if job.dedup_id else None,
                 "cancel_requested": is_cancelling if json else is_cancelling or None,
                 "cancel_reason": details.status.cancel_reason or None,
@@ -211,7 +213,8 @@ def logs(
         if isinstance(page, Logs):
             total, lines = page.total, [line.decode("utf-8", "backslashreplace") for line in page.lines]
             if not reveal:
-                redactor, task = Redactor(), find_job(app, queue, job_id).record.task
+                job = find_job(app, queue, job_id).record
+                redactor, task = redactor_for(job.payload, Redactor()), job.task
                 lines = [redactor.text(task, "log", line) for line in lines]
             if not total:
                 notice(f"job {job_id} has no log lines")

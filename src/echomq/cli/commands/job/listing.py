@@ -30,6 +30,7 @@ from echomq.cli.output import (
 from echomq.client import ErrorGroup, ErrorSummary, JobScan, ListedJob
 from echomq.protocol.keys import is_lane_name
 from echomq.tasks.filters import JobFilter, ListedState
+from echomq.tasks.serialization.secrets import redactor_for
 
 __all__ = ["count", "errors", "list_jobs"]
 
@@ -153,7 +154,10 @@ def _explain_no_jobs(app: EchoMQ, wanted: JobFilter) -> None:
 
 def _job_row(listed: ListedJob, redactor: Redactor, *, json: bool) -> Record:
     job, is_completed = listed.record, listed.state is ListedState.COMPLETED
-    arguments = None if (decoded := job.display_arguments) is None else json_value(redactor(job.task, decoded))
+    redactor = redactor_for(job.payload, redactor)
+    arguments = (
+        None if (decoded := job.display_arguments) is None else json_value(redactor.arguments(job.task, decoded))
+    )
     # The first line holds the exception type and message.
     error = job.error if json else (job.error or "").strip().partition("\n")[0]
     row: Record = {

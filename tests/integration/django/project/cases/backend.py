@@ -42,6 +42,12 @@ class BackendTests(TestCase):
         stored = add.get_result(result.id)
         assert (stored.args, stored.kwargs) == (result.args, result.kwargs)
 
+    def test_declared_secret_is_hidden(self):
+        results = [standard.unlock.enqueue("visa", "TopSecret"), standard.unlock.enqueue("visa", code="TopSecret")]
+        self.jobs.drain(raise_errors=False)
+        for result in results:
+            assert app.inspector().job(result.id).record.error.startswith("[redacted] does not unlock visa")
+
     async def test_async_task_and_api(self):
         await Note.objects.acreate(text="a")
         result = await count_notes.aenqueue()

@@ -6,7 +6,7 @@ import django
 from django.dispatch import receiver
 
 from demo.models import Note
-from echomq import Fail
+from echomq import Fail, Secret
 
 if django.VERSION < (6,):
     from django_tasks import TaskResultStatus, default_task_backend, exceptions, signals, task
@@ -19,6 +19,11 @@ __all__ = ["TaskResultStatus", "default_task_backend", "exceptions", "signals"]
 @task
 def add(a, b=0):
     return {"sum": (a + b,)}
+
+
+@task(takes_context=True)
+def unlock(context, card, code: Secret[str]):
+    raise Fail(f"{code} does not unlock {card}")
 
 
 @task(queue_name="mail")
