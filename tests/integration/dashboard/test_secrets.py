@@ -13,6 +13,7 @@ from echomq.client.events import Subscription
 from echomq.dashboard import REDACTED, Dashboard
 from echomq.errors import JobFailedError, WorkflowFailedError
 from echomq.protocol.events import QueueEvent
+from echomq.testing import server_app
 from echomq.workflows import chain
 from tests.support.cli import cli
 from tests.support.servers import RealServer
@@ -130,6 +131,26 @@ async def test_no_view_shows_a_declared_secret(app: EchoMQ, caplog: pytest.LogCa
             shown[path] = (await client.get(path)).text
     await dashboard.aclose()
     assert not [view for view, text in shown.items() if SECRET in text or REDACTED not in text]
+
+
+_process_app = EchoMQ()
+
+
+@_process_app.task(executor="process", max_attempts=1)
+def unlock(code: Secret[str]) -> None:
+    raise ValueError(f"rejected {code}")
+
+
+@pytest.mark.slow
+async def test_error_of_a_task_process_is_stored_without_the_secret(server: RealServer) -> None:
+    with server_app(server.url, _process_app):
+        job = await unlock.aenqueue(SECRET)
+        async with running_worker(Worker(_process_app, "default", options=fast_options())):
+            with pytest.raises(JobFailedError):
+                await job.aresult()
+        details = await _process_app.ainspector().job(job.job_id)
+    assert details is not None
+    assert (details.record.error or "").startswith(f"ValueError: rejected {REDACTED}")
 
 
 @pytest.mark.parametrize(

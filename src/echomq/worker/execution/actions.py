@@ -73,6 +73,13 @@ def _ending_of(action: AckAction) -> _Ending:
     return _Ending.FAILED if type(action) is RetryAction and action.wait is None else _Ending.DECIDED
 
 
+def _hide_secrets(job: ActiveJob, action: AckAction) -> AckAction:
+    """Hide declared secrets before an error is stored, because events and workflows show it without the arguments."""
+    if isinstance(action, RetryAction | BuryAction) and job.secrets:
+        return replace(action, error=job.secrets.hide(action.error))
+    return action
+
+
 class ActionChooser:
     """Applies a worker's retry settings. Does no I/O, and may be called from a job's thread.
 
@@ -122,7 +129,7 @@ class ActionChooser:
         """Return the action for any exception that ended a job's preparation or execution."""
         if type(error) is EndAttempt:
             job.error = error.error
-            return error.action
+            return _hide_secrets(job, error.action) if job.has_started else error.action  # From a task process.
         if not issubclass(type(error), asyncio.CancelledError):
             return self.for_error(job, error)
         action = self.for_error(job, error) if job.stop_reason is None else self.for_stop(job)
@@ -143,11 +150,10 @@ class ActionChooser:
         # An error during preparation did not come from the task, so the task's rules do not apply.
         request = None if job.phase in (Phase.WAITING, Phase.STARTING) else job.request
         policy = _DEFAULT_POLICY if request is None else request.definition.policy
-        action = action_for_error(error, policy, self.retry_defaults, attempt=job.counted_attempts, rng=self._rng)
-        if (
-            isinstance(action, RetryAction | BuryAction) and job.secrets
-        ):  # Events and workflows copy it without the job.
-            action = replace(action, error=job.secrets.hide(action.error))
+        action: AckAction = action_for_error(
+            error, policy, self.retry_defaults, attempt=job.counted_attempts, rng=self._rng
+        )
+        action = _hide_secrets(job, action)
         if issubclass(type(error), TaskProcessExitedError):
             return action_for_crash(action, crashes=job.earlier.crashes + 1, max_crashes=self._max_crashes)
         return action
