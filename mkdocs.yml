@@ -85,6 +85,7 @@ nav:
           - how-to/deployment.md
           - how-to/access-control.md
           - how-to/secrets.md
+          - how-to/encryption.md
           - how-to/production.md
           - how-to/runbook.md
           - how-to/prometheus.md
@@ -150,6 +151,7 @@ nav:
       - protocol/events.md
       - protocol/notices.md
       - protocol/history.md
+      - protocol/encryption.md
       - protocol/search.md
       - protocol/monitoring.md
       - protocol/envelope.md

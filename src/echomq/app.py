@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from copy import copy
 from dataclasses import replace
@@ -50,6 +50,7 @@ from echomq.tasks.limits import DeclaredLimits, LaneLimitOptions, LimitOptions
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.periodic import build_schedule, build_trigger
 from echomq.tasks.registry import check_import_path
+from echomq.tasks.serialization.encryption import Keyring
 from echomq.tasks.serialization.secrets import check_registered_class
 
 if TYPE_CHECKING:
@@ -153,6 +154,9 @@ class EchoMQ:
         connection: Timeouts and other connection settings.
         durability: When an enqueue returns: once the job is in the server's "memory", on its disk ("fsync") or
             "replicated". Pass a `Durability` to set the number of replicas or the timeout.
+        encryption_keys: Encrypts job data on the server. Lists random keys of at least 32 characters, of which the
+            first encrypts and all decrypt, and a secret that starts with `hash:` and never changes. One string with
+            commas also works. Defaults to `ECHOMQ_ENCRYPTION_KEYS`. Requires the `encryption` extra.
         enqueue_retry_timeout: How long an enqueue is retried while the server is unavailable, in seconds or as a
             timedelta. 0 disables retries. Nothing is retried until the application has reached its server once.
         node_id: A fixed node id (0 to 1023) for minting job ids. By default one is leased from the server. Processes
@@ -193,6 +197,7 @@ class EchoMQ:
         events: bool | None = None,
         connection: ConnectionOptions | None = None,
         durability: DurabilityLevel | Durability = "memory",
+        encryption_keys: Sequence[str] | None = None,
         enqueue_retry_timeout: Duration = 20,
         node_id: int | None = None,
         max_payload_bytes: int = MAX_PAYLOAD_BYTES,
@@ -220,7 +225,7 @@ class EchoMQ:
         if not isinstance(events, bool | None):
             raise InvalidOptionError("events", events, "True, False or None")
         self._publishes_events = bool(read_flag(environ, "ECHOMQ_EVENTS")) if events is None else events
-        self._registry = TaskRegistry(task_defaults)
+        self._registry = TaskRegistry(task_defaults, Keyring.from_setting(encryption_keys, environ))
         self._lifespans: list[tuple[Lifespan, Declaration]] = []
         self._middleware = MiddlewareStack()
         self._declared_limits: dict[str, DeclaredLimits] = {}
@@ -237,6 +242,7 @@ class EchoMQ:
                 node_id=node_id,
                 policy=EnqueuePolicy(retry_timeout_s, None if durability.level == "memory" else durability),
                 namespace=self._namespace,
+                keyring=self._registry.keyring,
             )
             settings = ClientSettings(
                 registry=self._registry,

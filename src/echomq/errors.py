@@ -53,6 +53,7 @@ __all__ = [
     "JobFailedError",
     "JobTimeoutError",
     "LifespanError",
+    "MissingKeyError",
     "NoPermissionError",
     "NodeLeaseExpiredError",
     "NotCommittedError",
@@ -679,6 +680,21 @@ class SignatureMismatchError(DecodeError):
     A timeout that the task cannot have counts too. This is expected during a rolling deployment, so a worker defers the
     job instead of dead-lettering it.
     """
+
+
+class MissingKeyError(DecodeError):
+    """Stored data is encrypted with a key that is not among this process's `encryption_keys`.
+
+    This is expected while a new key is being deployed, so a worker defers the job without using an attempt.
+
+    Attributes:
+        key_id: The id of the key. Workers log the ids of their keys when they start.
+    """
+
+    def __init__(self, task: str | None, key_id: str, *, kind: str = "payload") -> None:
+        reason = f"it is encrypted with key {key_id}, which this process lacks. Add it to ECHOMQ_ENCRYPTION_KEYS."
+        super().__init__(task, reason, kind=kind)
+        self.key_id = key_id
 
 
 class UnknownTaskError(EchoMQError):

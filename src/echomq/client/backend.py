@@ -165,7 +165,7 @@ class ClientBackend:
             self._diagnostics.report_slow_wait(handle, outcome)
             if SYSTEM_CLOCK.monotonic() < deadline:
                 outcome = self._wait(handle, deadline)
-        return self.sync.check_history(handle, outcome or self._final_check(handle))
+        return self.sync.read_outcome(handle, outcome or self._final_check(handle))
 
     async def await_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str:
         """Asynchronous version of `wait_finished`."""
@@ -186,7 +186,7 @@ class ClientBackend:
         finally:
             if timer is not None:
                 timer.cancel()
-        return await self.aio.check_history(handle, state or await self._afinal_check(handle))
+        return await self.aio.read_outcome(handle, state or await self._afinal_check(handle))
 
     def events(self, handle: JobHandle[Any]) -> Generator[JobEvent, None, None]:
         """Stream the job's events until it finishes."""

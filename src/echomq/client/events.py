@@ -20,6 +20,7 @@ from echomq._utils.text import pluralize
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._sync.queue.jobs import Jobs
+from echomq.client.encryption import decrypt_verdict
 from echomq.client.session import SessionManager
 from echomq.connector.aio.pubsub import AsyncPubSub
 from echomq.connector.sync.pubsub import SyncPubSub
@@ -74,7 +75,8 @@ class _Subscription:
         if (event := decode_event(queue, message)) is None:
             _log.debug("Queue %s: ignoring a malformed event: %.200r", queue, message)
             return None
-        return event if self._types is None or event.type in self._types else None
+        is_wanted = self._types is None or event.type in self._types
+        return decrypt_verdict(self._sessions.keyring, event) if is_wanted else None
 
     def _report(self, gap: EventGap) -> None:
         if self._on_gap is not None:

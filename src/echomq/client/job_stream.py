@@ -10,13 +10,13 @@ from typing import Any, Final, assert_never
 from echomq._utils.aio import wait_event
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._sync.queue.jobs import Jobs
+from echomq.client.encryption import decrypt_verdict
 from echomq.client.events import Subscription
 from echomq.client.results.common import TerminalState
 from echomq.client.session import Session, SessionManager
 from echomq.errors import EchoMQError
 from echomq.protocol import Failed, Finished, Gone, Removed
 from echomq.protocol.events import EventType, QueueEvent, decode_event
-from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.states import JobState
 from echomq.tasks import JobChanged, JobEvent, JobHandle, JobLogged, JobProgressed, JobStatus
@@ -38,7 +38,7 @@ def stream_events(
 
     A status includes the payload, so it is only read when `read_phase` returns None or something new.
     """
-    buffer = _EventBuffer(jobs.queue, handle.job_id)
+    buffer = _EventBuffer(jobs.queue, handle)
     last: JobStatus | None = None
     last_phase = None
     with closing(Subscription(sessions, [jobs], types=None, on_gap=lambda _: None)) as subscription:
@@ -63,7 +63,7 @@ async def astream_events(
     session: Session, keys: QueueKeys, handle: JobHandle[Any], read_phase: Callable[[JobHandle[Any]], Awaitable[object]]
 ) -> AsyncGenerator[JobEvent, None]:
     """Asynchronous version of `stream_events`."""
-    buffer = _EventBuffer(keys.queue, handle.job_id)
+    buffer = _EventBuffer(keys.queue, handle)
     waiter = await session.aresult_waiter(keys)
     waiter.pubsub.add_handler(keys.events, buffer.handle_message)
     finished = asyncio.ensure_future(waiter.wait(keys, handle.job_id))
@@ -90,7 +90,7 @@ async def astream_events(
                 yield event
             await wait_event(buffer.changed, _POLL_INTERVAL_S)
         else:
-            status = _final_status(finished.result())
+            status = _final_status(decrypt_verdict(handle.definition.keyring, finished.result()))
         for event in buffer.drain():
             yield event
         yield JobChanged(status)
@@ -104,10 +104,11 @@ async def astream_events(
 class _EventBuffer:
     """Buffers the published events of one job until the consumer reads them."""
 
-    def __init__(self, queue: str, job_id: JobId) -> None:
+    def __init__(self, queue: str, handle: JobHandle[Any]) -> None:
         self.changed = asyncio.Event()
         self._queue = queue
-        self._job_id = job_id
+        self._job_id = handle.job_id
+        self._keyring = handle.definition.keyring
         self._events: deque[JobEvent] = deque()
         self._dropped = 0
 
@@ -115,7 +116,7 @@ class _EventBuffer:
         """Buffer a message from the queue's events channel if it is about this job."""
         # Every stream sees the events of the whole queue, so the cheap test comes first.
         if self._job_id.encode() in message and (event := decode_event(self._queue, message)):
-            self.add(event)
+            self.add(decrypt_verdict(self._keyring, event))
 
     def add(self, event: QueueEvent) -> None:
         """Buffer an event if it is a progress report or a log line of this job."""

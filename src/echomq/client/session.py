@@ -47,6 +47,7 @@ from echomq.protocol.shards import ShardLayout
 from echomq.tasks import TaskRegistry
 from echomq.tasks.limits import DeclaredLimits
 from echomq.tasks.middleware import MiddlewareStack
+from echomq.tasks.serialization.encryption import NO_KEYS, Keyring
 from echomq.tasks.status import TEST_SERVER
 
 __all__ = ["ClientSettings", "EnqueuePolicy", "Session", "SessionManager", "keep_sessions_open"]
@@ -278,8 +279,10 @@ class SessionManager:
         node_id: int | None,
         policy: EnqueuePolicy,
         namespace: str | None,
+        keyring: Keyring = NO_KEYS,
     ) -> None:
         self.namespace = namespace
+        self.keyring = keyring
         self.current = Session(address_factory(), options, NodeIdLease(node_id=node_id), policy)
         self._address_factory = address_factory
         self._options = options

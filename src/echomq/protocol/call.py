@@ -159,6 +159,12 @@ class Transition(Struct, frozen=True, kw_only=True):
         """Like `for_queue`, for a call about one job, whose row is the key named `job`."""
         return self.for_queue(keys, args, decoder, job_id, job=keys.job(job_id), **given)
 
+    def positions(self, name: str, count: int) -> range:
+        """Return where an argument occurs among `count` arguments."""
+        if name in self.args:
+            return range(self.args.index(name), count)[:1]
+        return range(len(self.args) + self.more_args.index(name), count, len(self.more_args))
+
     def accepts(self, keys: int, args: int) -> bool:
         """Return whether these numbers of keys and arguments are valid."""
         extra_args = args - len(self.args)

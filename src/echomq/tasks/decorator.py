@@ -126,7 +126,7 @@ class TaskDecorator:
             check_options(merged)
             return TaskDecorator(self._registry, self._backend, merged)
         definition = define_task(function, merged, self._registry.types, defaults=self._registry.defaults)
-        definition = replace(definition, lifespan_names=self._registry.lifespan_names)
+        definition = replace(definition, keyring=self._registry.keyring, lifespan_names=self._registry.lifespan_names)
         task: TaskFunction[..., Any, ..., Any] = TaskFunction(definition, self._backend)
         self._registry.add(task)
         return task
@@ -200,6 +200,7 @@ class BatchTaskDecorator:
             defaults=self._registry.defaults,
             batch=policy,
         )
+        definition = replace(definition, keyring=self._registry.keyring)
         task: TaskFunction[..., Any, ..., Any] = TaskFunction(definition, self._backend)
         self._registry.add(task)
         return task

@@ -23,6 +23,7 @@ from echomq.tasks.naming import check_aliases, check_task_name, default_task_nam
 from echomq.tasks.retry import Backoff, RetryPolicy, RetryStrategy
 from echomq.tasks.serialization.arguments import ArgumentCodec, Arguments
 from echomq.tasks.serialization.codecs import Encoding
+from echomq.tasks.serialization.encryption import NO_KEYS, Keyring
 from echomq.tasks.serialization.envelope import MAX_VERSION, CompressingWriter, Compression, EnvelopeWriter
 from echomq.tasks.serialization.hints import (
     UnregisteredTypeError,
@@ -346,6 +347,7 @@ class TaskDefinition:
     is_reference: bool = False
     find_secret_paths: Callable[[str], tuple[str, ...]] | None = field(default=None, compare=False)
     """For a reference, asks the registry, which may have the task itself."""
+    keyring: Keyring = field(default=NO_KEYS, compare=False)
     lifespan_names: set[str] = field(default_factory=set, compare=False)
     """Shared with the registry, because a lifespan may be registered after the task."""
     by_queue: dict[str, "TaskDefinition"] = field(default_factory=dict, compare=False)

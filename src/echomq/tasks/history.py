@@ -37,6 +37,7 @@ __all__ = [
     "StoredAttempt",
     "StoredCompletion",
     "add_failure",
+    "convert_batch",
     "decode_completions",
     "decode_journal",
     "encode_batch",
@@ -272,6 +273,21 @@ _decode_attempts: Final = msgspec.msgpack.Decoder(list[StoredAttempt]).decode
 def encode_batch(worker: str, origin_s: float, jobs: Sequence[StoredCompletion]) -> bytes:
     """Encode completed jobs, whose times are in seconds since the Unix time `origin_s`."""
     return _encode((worker, origin_s, jobs))
+
+
+def convert_batch(
+    records: bytes, convert_payload: Callable[[bytes], bytes], convert_value: Callable[[bytes], bytes]
+) -> bytes:
+    """Return a batch in which the payloads, and the results, failures and steps, are replaced."""
+
+    def convert(job: StoredCompletion) -> StoredCompletion:
+        job_id, token, task, lane, payload, result, started_s, finished_s, failures, attempt, steps = job
+        payload = payload and convert_payload(payload)
+        result, failures, steps = (value and convert_value(value) for value in (result, failures, steps))
+        return job_id, token, task, lane, payload, result, started_s, finished_s, failures, attempt, steps
+
+    worker, origin_s, jobs = _decode_batch(records)
+    return encode_batch(worker, origin_s, [*map(convert, jobs)])
 
 
 def decode_completions(batch: HistoryBatch) -> Iterator[tuple[JobId, CompletedJob]]:

@@ -18,6 +18,7 @@ from echomq.tasks.context import DependencyOverrides
 from echomq.tasks.definition import TaskDefaults, TaskDefinition, check_defaults, define_reference
 from echomq.tasks.naming import check_task_name, script_module_name
 from echomq.tasks.serialization.arguments import ArgumentCodec, Arguments
+from echomq.tasks.serialization.encryption import NO_KEYS, Keyring
 from echomq.tasks.serialization.envelope import Envelope, decode_envelope
 from echomq.tasks.serialization.signature import InjectedParameter
 from echomq.tasks.serialization.tags import TypeRegistry
@@ -70,6 +71,7 @@ class TaskRegistry:
     Attributes:
         defaults: The options of tasks that do not set their own.
         dependency_overrides: The replacements for providers, which workers read when they start.
+        keyring: The application's encryption keys.
         lifespan_names: The names of the application's lifespans.
         on_replace: Called with the declaration of a task that was redefined, that task and its replacement.
         types: The classes that were registered with `EchoMQ.register_type`.
@@ -84,12 +86,14 @@ class TaskRegistry:
         "_tasks",
         "defaults",
         "dependency_overrides",
+        "keyring",
         "lifespan_names",
         "on_replace",
         "types",
     )
 
-    def __init__(self, defaults: TaskDefaults | None = None) -> None:
+    def __init__(self, defaults: TaskDefaults | None = None, keyring: Keyring = NO_KEYS) -> None:
+        self.keyring = keyring
         self.defaults = check_defaults({} if defaults is None else defaults)
         self.dependency_overrides: DependencyOverrides = {}
         self.lifespan_names: set[str] = set()
@@ -164,7 +168,8 @@ class TaskRegistry:
         key = (check_task_name(name), check_queue(queue), check_number("version", version, minimum=1))
         if key not in self._references:
             reference = define_reference(name, queue=queue, version=version, types=self.types, defaults=self.defaults)
-            self._references.setdefault(key, replace(reference, find_secret_paths=self.find_secret_paths))
+            reference = replace(reference, keyring=self.keyring, find_secret_paths=self.find_secret_paths)
+            self._references.setdefault(key, reference)
         return self._references[key]
 
     def find_secret_paths(self, name: str) -> tuple[str, ...]:

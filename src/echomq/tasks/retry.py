@@ -1,5 +1,6 @@
 """Retry backoff, and the rules that decide whether a failed job runs again."""
 
+import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -13,7 +14,7 @@ from msgspec.structs import asdict
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq._utils.lazy import LazyModule
 from echomq._utils.validation import Duration, to_ms
-from echomq.errors import DecodeError, InvalidOptionError, InvalidResultError
+from echomq.errors import DecodeError, InvalidOptionError, InvalidResultError, MissingKeyError
 from echomq.protocol.limits.calls import MAX_PAUSE_MS
 from echomq.protocol.validation import check_max_attempts
 
@@ -37,6 +38,7 @@ __all__ = [
     "Snooze",
     "Suspend",
     "decide_retry",
+    "defer_for_key",
     "find_control_flow",
     "unwrap_step_error",
 ]
@@ -47,6 +49,7 @@ _MAX_HEADER_PAUSE_S: Final = 3600
 _DEFAULT_HEADER_PAUSE_S: Final = 60
 
 _MAX_EXPONENT: Final = 64
+_MISSING_KEY_DELAY_S: Final = 5
 _MAX_GROUP_DEPTH: Final = 10
 _MAX_GROUP_MEMBERS: Final = 1_000
 _MAX_TYPES_LISTED: Final = 5
@@ -269,7 +272,7 @@ def decide_retry(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
     The first rule that applies wins:
 
     1. The task raised `Retry`, `Snooze` or `Fail`. `Fail` also counts as one of several members of an exception group.
-    2. The payload or the result is invalid: fail.
+    2. An encryption key is missing: snooze. The payload or the result is invalid: fail.
     3. `never_retry` matches the error, or any member of an exception group: fail.
     4. `retry_strategy` returns or raises a decision.
     5. `retry_on` matches neither the error nor all members of an exception group: fail.
@@ -285,6 +288,12 @@ def decide_retry(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
         return _apply_rules(policy, error, attempt)
     except BaseException as failure:  # isinstance() and str() can run arbitrary user code.
         return Retry(reason=f"could not apply the retry policy: {type(failure).__name__}")
+
+
+def defer_for_key(error: MissingKeyError) -> Snooze:
+    """Leave a running job to a worker that has the key, and say why."""
+    logging.getLogger("echomq.worker").warning("Job cannot continue on this worker: %s", error)
+    return Snooze(_MISSING_KEY_DELAY_S)
 
 
 def find_control_flow(error: BaseException) -> ControlFlow | None:
@@ -306,6 +315,8 @@ def _apply_rules(policy: RetryPolicy, error: BaseException, attempt: int) -> Ret
         return raised
     if failures := [member for member in _walk_group(error) if isinstance(member, Fail)]:
         return failures[0]
+    if isinstance(error, MissingKeyError):
+        return defer_for_key(error)
     if isinstance(error, DecodeError | InvalidResultError):
         return Fail(str(error))
     excluded = _first_match(error, policy.never_retry)

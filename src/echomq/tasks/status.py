@@ -466,8 +466,8 @@ def _last_attempt(status: JobStatus) -> Iterator[WaitReason]:
         return
     if status.unknown_task_count:
         times = pluralize(status.unknown_task_count, "time")
-        message = f"deferred {times} because the worker does not know its task or arguments"
-        yield WaitReason("deferred", message, "deploy the code that enqueued the job to the workers")
+        message = f"deferred {times} because the worker does not know its task, arguments or encryption key"
+        yield WaitReason("deferred", message, "deploy the producer's code and keys to the workers")
     elif status.error is not None:  # A retry of a Celery task is a new job, which has no attempts yet.
         attempt = f"attempt {status.attempts}" if status.attempts else "an earlier attempt"
         yield WaitReason("attempt_failed", f"{attempt} failed ({_first_line(status.error)})")

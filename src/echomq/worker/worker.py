@@ -545,6 +545,9 @@ class Worker:
         await stack.enter_async_context(CancellationListener(trackers, app.session, control))
         await stack.enter_async_context(run_reporters([status, MarkWriter(app, options), *series]))
         await stack.enter_async_context(control)
+        if (keyring := app.registry.keyring).key_ids:
+            written = f"key {keyring.key_ids[0]}" if keyring.encrypts else "no key"
+            LOG.info("Encrypting with %s, and decrypting with %s", written, ", ".join(keyring.key_ids))
         return consumers
 
     def _apply_desired_state(self, set_capacity: Callable[[int, bool], None], state: DesiredState) -> None:

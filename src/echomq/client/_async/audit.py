@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 
 from echomq.client._async.runner import AsyncCallRunner
+from echomq.client.encryption import decrypt_verdict
 from echomq.client.records.audit import (
     ACTOR,
     IS_IN_ACTION,
@@ -25,6 +26,7 @@ from echomq.client.records.audit import (
 from echomq.client.waits import AsyncWaits
 from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ValidationError
 from echomq.protocol.monitoring.calls import append_audit, read_audit
+from echomq.tasks.serialization.encryption import NO_KEYS, Keyring
 
 __all__ = ["AsyncAuditLog", "audited"]
 
@@ -39,7 +41,8 @@ class AsyncAuditLog:
     Each entry also goes to the `echomq.audit` logger. An action stands even if its entry cannot be stored.
     """
 
-    def __init__(self, runner: AsyncCallRunner, namespace: str | None) -> None:
+    def __init__(self, runner: AsyncCallRunner, namespace: str | None, keyring: Keyring = NO_KEYS) -> None:
+        self._keyring = keyring
         self._runner = runner
         self._namespace = namespace
 
@@ -50,7 +53,7 @@ class AsyncAuditLog:
         for encoded in stored:
             with suppress(msgspec.DecodeError, ValueError):
                 entries.append(msgspec.json.decode(encoded, type=AuditEntry))
-        return AuditPage(total, entries)
+        return AuditPage(total, decrypt_verdict(self._keyring, entries))
 
     @asynccontextmanager
     async def action(self, name: str, /, **target: object) -> AsyncIterator[AuditAction]:

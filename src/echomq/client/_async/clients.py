@@ -30,6 +30,7 @@ from echomq.client._async.tasks.producer import AsyncProducer
 from echomq.client._async.tasks.references import AsyncReferenceChecker
 from echomq.client._async.workers import AsyncWorkers
 from echomq.client.deferred import DeferredSends, Outbox, RowOutcome
+from echomq.client.encryption import decrypt_verdict
 from echomq.client.records.audit import Actor, acting_as, within_action
 from echomq.client.records.outbox import Action, Change, decode_schedule, encode_schedule
 from echomq.client.records.retention import ServerMemory
@@ -101,7 +102,7 @@ class AsyncClients:
             directory=directory,
             publishes_events=settings.publishes_events,
         )
-        self.audit_log = AsyncAuditLog(runner, namespace)
+        self.audit_log = AsyncAuditLog(runner, namespace, sessions.keyring)
         self.shared = AsyncSharedState(runner, namespace)
         self.lanes = partial(AsyncLanes, runner=runner, namespace=namespace, directory=directory)
         self.workflows = cache(partial(AsyncWorkflows, runner=runner, namespace=namespace, directory=directory))
@@ -140,7 +141,7 @@ class AsyncClients:
             max_payload_bytes=max_payload_bytes,
         )
         self._changes = AsyncChangeDeferrer(
-            settings.middleware, backend.get_outbox, backend.send_deferred_change, namespace
+            settings.middleware, backend.get_outbox, backend.send_deferred_change, namespace, sessions.keyring
         )
         self.graphs = AsyncGraphClient(
             jobs,
@@ -372,6 +373,7 @@ class AsyncClients:
             EchoMQError: The change cannot be made now.
         """
         verdict: object
+        change = change.decrypted(self._sessions.keyring)
         try:
             if change.action.subject == "workflow":
                 verdict = await self.graphs.apply_change(change)
@@ -443,10 +445,10 @@ class AsyncClients:
         if not handle.is_new and isinstance(row := await self.jobs_for(handle).get_job(handle.job_id), StoredJob):
             check_task(row.payload, handle.job_id, handle.definition.names)
 
-    async def check_history(self, handle: JobHandle[Any], outcome: TerminalState | str) -> TerminalState | str:
-        """Correct `Gone` for a job that stores no result, and completed so long ago that its receipt has expired."""
+    async def read_outcome(self, handle: JobHandle[Any], outcome: TerminalState | str) -> TerminalState | str:
+        """Decrypt what a result waiter has received, and correct `Gone` for a job whose receipt has expired."""
         if not isinstance(outcome, Gone) or handle.definition.result_ttl_ms is not None:
-            return outcome
+            return decrypt_verdict(self._sessions.keyring, outcome)
         record = await find_completed(self.jobs_for(handle), handle.job_id)
         return outcome if record is None else Finished(handle.job_id, b"", record.attempt_count, 0)
 

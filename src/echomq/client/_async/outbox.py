@@ -12,6 +12,7 @@ from echomq.client.waits import AsyncWaits
 from echomq.protocol.ids import JobId
 from echomq.tasks import Message
 from echomq.tasks.middleware import MiddlewareStack
+from echomq.tasks.serialization.encryption import Keyring
 from echomq.tasks.transactions import Deferral, OnCommit, check_on_commit, missing_integration_error
 
 __all__ = ["AsyncChangeDeferrer", "check_shard_counts", "divert", "find_or_send", "mint_ids"]
@@ -45,6 +46,7 @@ class AsyncChangeDeferrer:
         get_outbox: Returns the transactional outbox, if one is in use.
         apply: The synchronous clients' `apply_change`.
         namespace: The application's namespace.
+        keyring: The application's encryption keys.
     """
 
     def __init__(
@@ -53,7 +55,9 @@ class AsyncChangeDeferrer:
         get_outbox: Callable[[], Outbox | None],
         apply: Callable[[Change], None],
         namespace: str | None,
+        keyring: Keyring,
     ) -> None:
+        self._keyring = keyring
         self._middleware = middleware
         self._get_outbox = get_outbox
         self._apply = apply
@@ -67,7 +71,10 @@ class AsyncChangeDeferrer:
             deferral = await AsyncWaits.for_call(partial(outbox.divert, [change.order_key(self._namespace)]))
         if deferral is None:
             return False
-        send = DeferredSend(partial(self._apply, change), lambda: [OutboxEntry(change_row(change, self._namespace))])
+        send = DeferredSend(
+            partial(self._apply, change),
+            lambda: [OutboxEntry(change_row(change.encrypted(self._keyring), self._namespace))],
+        )
         await deferral.aapply(send)
         return True
 

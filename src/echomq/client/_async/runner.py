@@ -7,6 +7,7 @@ from typing import Any, Protocol, TypeVar, Unpack
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._async.retry import AsyncRetrier
 from echomq.client.connections import CommandOptions
+from echomq.client.encryption import with_encryption
 from echomq.client.session import SessionManager
 from echomq.client.waits import AsyncWaits
 from echomq.errors import EchoMQError
@@ -48,10 +49,14 @@ async def run_or_raise(
 
 
 class AsyncSessionRunner:
-    """The runner of an application. Clients outlive sessions, so it looks up the current one for every call."""
+    """The runner of an application, which also encrypts its data.
+
+    Clients outlive sessions, so it looks up the current one for every call.
+    """
 
     def __init__(self, sessions: SessionManager) -> None:
         self._sessions = sessions
+        self._keyring = sessions.keyring
 
     @property
     def conflicting_counts(self) -> dict[str, int]:
@@ -61,6 +66,8 @@ class AsyncSessionRunner:
     async def run(self, call: Call[T]) -> T:
         """Run a call and return its verdict."""
         session, transition = self._sessions.current, call.transition
+        if self._keyring.key_ids:
+            call = with_encryption(self._keyring, call)
         if (
             transition.retry == "resend_missing"
             and session.breaker.failure is None
@@ -75,7 +82,7 @@ class AsyncSessionRunner:
                 return verdict
             return verdicts_or_raise(await AsyncRetrier(session, started).resend_missing([call], [first_error]))[0]
         if transition.registry == "adds" or transition.confirm != "never":
-            return verdicts_or_raise(await self.run_all([call]))[0]
+            return verdicts_or_raise(await self._run_all([call]))[0]
         if transition.retry == "outside_cluster":
             return await AsyncRetrier(session, SYSTEM_CLOCK.monotonic()).lease_node_id(call)
         if transition.registry is not None:  # Let this process's own registrations reach the registry first.
@@ -86,6 +93,10 @@ class AsyncSessionRunner:
 
     async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         """Pipeline calls with the policy of the first, and return a verdict or an exception for each, in order."""
+        keyring = self._keyring
+        return await self._run_all([with_encryption(keyring, call) for call in calls] if keyring.key_ids else calls)
+
+    async def _run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         session = self._sessions.current
         if calls and (calls[0].transition.registry == "adds" or calls[0].transition.confirm == "always"):
             return await AsyncRetrier(session, SYSTEM_CLOCK.monotonic()).write(calls)

@@ -10,6 +10,7 @@ from typing import Any, Final, TypeVar, cast
 import msgspec
 
 from echomq.client._sync.runner import SyncCallRunner
+from echomq.client.encryption import decrypt_verdict
 from echomq.client.records.audit import (
     ACTOR,
     IS_IN_ACTION,
@@ -26,6 +27,7 @@ from echomq.client.records.audit import (
 from echomq.client.waits import SyncWaits
 from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ValidationError
 from echomq.protocol.monitoring.calls import append_audit, read_audit
+from echomq.tasks.serialization.encryption import NO_KEYS, Keyring
 
 __all__ = ["AuditLog", "audited"]
 
@@ -40,7 +42,8 @@ class AuditLog:
     Each entry also goes to the `echomq.audit` logger. An action stands even if its entry cannot be stored.
     """
 
-    def __init__(self, runner: SyncCallRunner, namespace: str | None) -> None:
+    def __init__(self, runner: SyncCallRunner, namespace: str | None, keyring: Keyring = NO_KEYS) -> None:
+        self._keyring = keyring
         self._runner = runner
         self._namespace = namespace
 
@@ -51,7 +54,7 @@ class AuditLog:
         for encoded in stored:
             with suppress(msgspec.DecodeError, ValueError):
                 entries.append(msgspec.json.decode(encoded, type=AuditEntry))
-        return AuditPage(total, entries)
+        return AuditPage(total, decrypt_verdict(self._keyring, entries))
 
     @contextmanager
     def action(self, name: str, /, **target: object) -> Iterator[AuditAction]:

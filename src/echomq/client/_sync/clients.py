@@ -31,6 +31,7 @@ from echomq.client._sync.tasks.producer import SyncProducer
 from echomq.client._sync.tasks.references import SyncReferenceChecker
 from echomq.client._sync.workers import Workers
 from echomq.client.deferred import DeferredSends, Outbox, RowOutcome
+from echomq.client.encryption import decrypt_verdict
 from echomq.client.records.audit import Actor, acting_as, within_action
 from echomq.client.records.outbox import Action, Change, decode_schedule, encode_schedule
 from echomq.client.records.retention import ServerMemory
@@ -102,7 +103,7 @@ class SyncClients:
             directory=directory,
             publishes_events=settings.publishes_events,
         )
-        self.audit_log = AuditLog(runner, namespace)
+        self.audit_log = AuditLog(runner, namespace, sessions.keyring)
         self.shared = SharedState(runner, namespace)
         self.lanes = partial(Lanes, runner=runner, namespace=namespace, directory=directory)
         self.workflows = cache(partial(Workflows, runner=runner, namespace=namespace, directory=directory))
@@ -141,7 +142,7 @@ class SyncClients:
             max_payload_bytes=max_payload_bytes,
         )
         self._changes = SyncChangeDeferrer(
-            settings.middleware, backend.get_outbox, backend.send_deferred_change, namespace
+            settings.middleware, backend.get_outbox, backend.send_deferred_change, namespace, sessions.keyring
         )
         self.graphs = SyncGraphClient(
             jobs,
@@ -371,6 +372,7 @@ class SyncClients:
             EchoMQError: The change cannot be made now.
         """
         verdict: object
+        change = change.decrypted(self._sessions.keyring)
         try:
             if change.action.subject == "workflow":
                 verdict = self.graphs.apply_change(change)
@@ -442,10 +444,10 @@ class SyncClients:
         if not handle.is_new and isinstance(row := self.jobs_for(handle).get_job(handle.job_id), StoredJob):
             check_task(row.payload, handle.job_id, handle.definition.names)
 
-    def check_history(self, handle: JobHandle[Any], outcome: TerminalState | str) -> TerminalState | str:
-        """Correct `Gone` for a job that stores no result, and completed so long ago that its receipt has expired."""
+    def read_outcome(self, handle: JobHandle[Any], outcome: TerminalState | str) -> TerminalState | str:
+        """Decrypt what a result waiter has received, and correct `Gone` for a job whose receipt has expired."""
         if not isinstance(outcome, Gone) or handle.definition.result_ttl_ms is not None:
-            return outcome
+            return decrypt_verdict(self._sessions.keyring, outcome)
         record = find_completed(self.jobs_for(handle), handle.job_id)
         return outcome if record is None else Finished(handle.job_id, b"", record.attempt_count, 0)
 

@@ -12,6 +12,7 @@ from typing import Any, Final, cast
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq.client.encryption import encrypt_call
 from echomq.client.records.audit import Actor
 from echomq.errors import DecodeError
 from echomq.protocol import NewJob, NewSchedule
@@ -25,6 +26,7 @@ from echomq.protocol.shards import ShardLayout
 from echomq.protocol.timing import Cron, Every
 from echomq.tasks import Message
 from echomq.tasks.middleware import id_of
+from echomq.tasks.serialization.encryption import Keyring, check_decrypted
 
 __all__ = [
     "Action",
@@ -91,6 +93,17 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
     def home(self) -> str:
         """The queue on whose first shard the marker of its row is kept."""
         return self.queue or "default"
+
+    def encrypted(self, keyring: Keyring) -> "Change":
+        """Return the change as the outbox stores it."""
+        text = keyring.encrypt(self.text.encode(errors="replace")).decode()
+        return msgspec.structs.replace(self, text=text, value=keyring.encrypt(self.value))
+
+    def decrypted(self, keyring: Keyring) -> "Change":
+        """Reverse `encrypted`, or raise `DecodeError`."""
+        stored = (self.text.encode(errors="replace"), self.value)
+        text, value = (check_decrypted(None, keyring.decrypt(part), "outbox row") for part in stored)
+        return msgspec.structs.replace(self, text=text.decode(), value=value)
 
     def order_key(self, namespace: str | None) -> str:
         """Return the key that keeps the changes of one target in order."""
@@ -172,7 +185,7 @@ def message_row(message: Message[Any], layout: ShardLayout, now_ms: int, *, has_
         job = msgspec.structs.replace(job, delay_ms=None, at_ms=now_ms + job.delay_ms)
     keys = layout.route(job)
     data = RowData(
-        [store_call(enqueue_job(keys, job))],
+        [store_call(encrypt_call(message.definition.keyring, enqueue_job(keys, job)))],
         has_chosen_id,
         lane=None if job.lane is None else lane_name(job.lane),
         is_scheduled=job.delay_ms is not None or job.at_ms is not None,

@@ -16,7 +16,15 @@ from msgspec.structs import replace
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.text import pluralize
 from echomq.client.records.branches import Branches, Handler
-from echomq.errors import CANCELLED, TIMED_OUT, InvalidTaskError, JobTimeoutError, StepFailedError
+from echomq.errors import (
+    CANCELLED,
+    TIMED_OUT,
+    DecodeError,
+    InvalidTaskError,
+    JobTimeoutError,
+    MissingKeyError,
+    StepFailedError,
+)
 from echomq.protocol import Token
 from echomq.protocol.ids import JobId
 from echomq.protocol.steps.records import (
@@ -40,9 +48,11 @@ from echomq.tasks.retry import (
     Snooze,
     Suspend,
     decide_retry,
+    defer_for_key,
     find_control_flow,
 )
 from echomq.tasks.serialization.codecs import InvalidValueError
+from echomq.tasks.serialization.encryption import check_decrypted
 from echomq.tasks.serialization.exceptions import FailedCalls
 from echomq.tasks.serialization.hints import UnregisteredTypeError
 from echomq.tasks.serialization.steps import codec_for
@@ -182,6 +192,11 @@ class Replay:
             raise self.interrupt(asyncio.CancelledError("the job was removed or claimed again"))
         if reply == "full":
             raise self.fail(name, _TOO_MANY if len(self.steps) >= MAX_RECORDS else _TOO_LARGE)
+        try:
+            for record in (*reply.steps, *reply.signals):
+                check_decrypted(None, record.value, f"step or signal {record.subject!r}")
+        except DecodeError as error:
+            raise self.reject(error) from None
         if reply.now_ms:
             self._replied_at_ms, self._clock_offset_ms = reply.now_ms, reply.now_ms - SYSTEM_CLOCK.monotonic_ms()
         for record in reply.steps:
@@ -355,6 +370,10 @@ class Replay:
     def fail(self, name: str, problem: str) -> BaseException:
         """Dead-letter the job because of a mistake in its code, which a retry would repeat."""
         return self.interrupt(Fail(f"Step {name!r} {problem}."))
+
+    def reject(self, error: DecodeError) -> BaseException:
+        """End the attempt because of data that cannot be decrypted, which the task must not take for a failure."""
+        return self.interrupt(defer_for_key(error) if isinstance(error, MissingKeyError) else Fail(str(error)))
 
     def check_stop(self) -> None:
         """Raise if the attempt is ending. Even a clean-up must not start then, because the job will continue."""

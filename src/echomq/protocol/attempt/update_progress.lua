@@ -3,7 +3,7 @@
 -- Keys:
 --   job       job row (hash)
 -- Args:
---   progress  at most 4096 bytes
+--   progress  at most 8192 bytes, which leaves room to encrypt the 4096 that clients allow
 --   id        job id
 --   base      the queue's key prefix
 --   [token]   fencing token; empty skips the check
@@ -17,8 +17,8 @@
 --@use check_optional_token
 --@use to_utf8
 
-if #progress > 4096 then
-  return redis.error_reply('ERR the progress has ' .. #progress .. ' bytes and the limit is 4096')
+if #progress > 8192 then
+  return redis.error_reply('ERR the progress has ' .. #progress .. ' bytes and the limit is 8192')
 end
 local rejection = check_optional_token(job_key, token)
 if rejection then

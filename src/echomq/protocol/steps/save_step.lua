@@ -40,7 +40,7 @@ local step = {
 local write, record
 if kind ~= 'checkpoint' and kind ~= 'stage' then
   write, record = plan_record(job_key, 'step', name, step)
-elseif #data <= 65536 then
+elseif #data <= 98304 then -- Leaves room to encrypt the 64 KiB that clients allow.
   write = function()
     redis.call('HSET', job_key, kind, data)
     if kind == 'stage' and redis.call('HEXISTS', job_key, 'steps') == 0 then

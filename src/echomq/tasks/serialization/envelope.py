@@ -3,7 +3,8 @@
     {"task": "shop.welcome", "args": {"user_id": 42}}
 
 The same map can be written in msgpack; the first byte identifies the format. The arguments stay undecoded until the
-task, and therefore their types, are known. Large ones may be compressed, which leaves the other fields readable.
+task, and therefore their types, are known. Large ones may be compressed, and they and the headers may be encrypted,
+which leaves the other fields readable.
 """
 
 import zlib
@@ -20,6 +21,7 @@ from echomq.protocol.tags import TAGS_FIELD
 from echomq.protocol.validation import MAX_PRIORITY
 from echomq.protocol.workflows.calls import MAX_STEPS
 from echomq.tasks.serialization.codecs import Encoding, describe_codec_error, encode, make_decoder, split_map
+from echomq.tasks.serialization.encryption import Keyring, check_decrypted, undecrypted_error
 
 __all__ = [
     "MAX_DISPLAYED_BYTES",
@@ -30,10 +32,13 @@ __all__ = [
     "EnvelopeWriter",
     "StepInput",
     "StepLink",
+    "check_payload_decrypted",
     "check_task",
     "copy_payload",
     "decode_envelope",
     "decompress_payload",
+    "decrypt_payload",
+    "encrypt_payload",
     "peek_step",
     "peek_task_name",
     "replace_arguments",
@@ -55,6 +60,7 @@ _ZLIB_LEVEL: Final = 1  # Producers may compress on an event loop.
 
 _StepIndex = Annotated[int, Meta(ge=0, le=MAX_STEPS)]
 _MISSING: Final = Raw()
+_PRIVATE_FIELDS: Final = ("args", "headers")
 _EMPTY_MAP: Final[dict[Encoding, bytes]] = {"json": b"{}", "msgpack": b"\x80"}
 
 
@@ -110,6 +116,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     Attributes:
         task: The task name.
         args: The arguments, still encoded.
+        encrypted: The ciphertext of `args` and `headers`, which are then null.
         v: The version of the task's argument schema.
         by_name: Whether the producer only knew the name of the task, and so not its limit.
         compression: The format of the arguments, if they are compressed.
@@ -130,6 +137,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     tags: str = msgspec.field(default="", name=TAGS_FIELD)
     task: Annotated[str, Meta(min_length=1, max_length=128)]
     args: Raw = _MISSING
+    encrypted: str | None = None
     v: Annotated[int, Meta(ge=1, le=MAX_VERSION)] = 1
     by_name: bool = False
     compression: str | None = None
@@ -149,8 +157,10 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         """Return the encoded arguments, or an empty map if `args` is absent.
 
         Raises:
-            DecodeError: Compressed arguments are corrupt or too large, or the arguments exceed `max_bytes`.
+            DecodeError: The arguments are encrypted or exceed `max_bytes`, or compressed ones are corrupt or too large.
         """
+        if self.encrypted is not None:
+            raise undecrypted_error(self.task, self.encrypted, "payload")
         if self.compression == "zlib":
             return self._decompress(encoding, max_bytes or _MAX_DECOMPRESSED_BYTES)
         if max_bytes is not None and len(self.args) > max_bytes:
@@ -203,6 +213,51 @@ def decompress_payload(payload: bytes | None) -> bytes | None:
         return replace_arguments(payload, envelope.arguments(encoding), encoding)
     except (DecodeError, msgspec.DecodeError, UnicodeError):  # `replace_arguments` also decodes unknown keys.
         return payload
+
+
+def encrypt_payload(keyring: Keyring, payload: bytes, *, is_repeatable: bool = False) -> bytes:
+    """Encrypt the arguments and headers of an envelope, or the whole of any other payload. See `Keyring.seal`."""
+    try:
+        envelope, encoding = decode_envelope(payload)
+        fields: dict[str, object] = {**split_map(encoding, payload)}
+    except (DecodeError, msgspec.DecodeError, UnicodeError):
+        return keyring.encrypt(payload, is_repeatable=is_repeatable)
+    if envelope.encrypted is not None:
+        return payload
+    private = {name: fields[name] for name in _PRIVATE_FIELDS if name in fields}
+    ciphertext = keyring.seal(encode(encoding, private), envelope.task.encode(), is_repeatable=is_repeatable)
+    # The fields keep their order, because the server looks for tags at the start and for a workflow at the end.
+    items = [(name, None if name in private else value) for name, value in fields.items()]
+    items.insert(1 if items[0][0] == TAGS_FIELD else 0, ("encrypted", ciphertext))
+    return encode(encoding, dict(items))
+
+
+def decrypt_payload(keyring: Keyring, payload: bytes) -> bytes:
+    """Reverse `encrypt_payload` as far as the keys allow. Headers that were added without the key are kept."""
+    if payload.find(b"encrypted") < 0:
+        return payload
+    try:
+        envelope, encoding = decode_envelope(payload)
+        fields: dict[str, object] = {**split_map(encoding, payload)}
+    except (DecodeError, msgspec.DecodeError, UnicodeError):
+        return keyring.decrypt(payload)
+    if envelope.encrypted is None:
+        return payload
+    if isinstance(opened := keyring.open(envelope.encrypted, envelope.task.encode()), str):
+        return encode(encoding, {**fields, "encrypted": opened})
+    del fields["encrypted"]
+    payload = encode(encoding, {**fields, **split_map(encoding, opened)})
+    if envelope.headers:
+        return replace_headers(payload, {**(decode_envelope(payload)[0].headers or {}), **envelope.headers}, encoding)
+    return payload
+
+
+def check_payload_decrypted(payload: bytes) -> None:
+    """Raise `MissingKeyError` or `DecodeError` if `decrypt_payload` has left a payload encrypted."""
+    if payload.find(b"encrypted") >= 0 and peek_task_name(check_decrypted(None, payload, "payload")) is not None:
+        envelope = decode_envelope(payload)[0]
+        if envelope.encrypted is not None:
+            raise undecrypted_error(envelope.task, envelope.encrypted, "payload")
 
 
 def replace_arguments(payload: bytes, arguments: bytes | Raw, encoding: Encoding) -> bytes:

@@ -16,6 +16,7 @@ import msgspec
 
 from echomq.errors import DecodeError, InvalidResultError
 from echomq.tasks.serialization.codecs import SCALAR_TYPES, Encoding, InvalidValueError, encode, get_encoder, type_name
+from echomq.tasks.serialization.encryption import check_decrypted
 from echomq.tasks.serialization.envelope import MAX_DISPLAYED_BYTES
 from echomq.tasks.serialization.hashing import decode_untyped
 from echomq.tasks.serialization.hints import adapt_hint, format_hint
@@ -97,7 +98,7 @@ class ResultCodec:
 
     def decode(self, encoded: bytes) -> Any:
         """Deserialize a result. Raises `DecodeError` if it was not stored or does not match the annotation."""
-        if encoded.startswith(_ERROR_PREFIX):
+        if check_decrypted(self._task, encoded, "result").startswith(_ERROR_PREFIX):
             raise DecodeError(self._task, f"the job completed, but it {_read_error(encoded)}", kind="result")
         try:
             if encoded[:1] == _MSGPACK_PREFIX:
@@ -132,8 +133,8 @@ class ResultCodec:
 
 
 def decode_stored_result(encoded: bytes) -> Any:
-    """Deserialize a result of any task for display. Raises `DecodeError` if it is too large or invalid."""
-    if len(encoded) > MAX_DISPLAYED_BYTES:
+    """Deserialize any task's result for display. Raises `DecodeError` if it is too large, encrypted or invalid."""
+    if len(check_decrypted(None, encoded, "result")) > MAX_DISPLAYED_BYTES:
         raise DecodeError(None, "it is too large to show", kind="result")
     try:
         if encoded[:1] == _MSGPACK_PREFIX:
@@ -145,7 +146,7 @@ def decode_stored_result(encoded: bytes) -> Any:
 
 def result_as_argument(task: str | None, encoded: bytes, encoding: Encoding) -> msgspec.Raw:
     """Return a stored result of `task` in the encoding of another task's arguments, or raise `DecodeError`."""
-    if encoded.startswith(_ERROR_PREFIX):
+    if check_decrypted(task, encoded, "result").startswith(_ERROR_PREFIX):
         raise DecodeError(task, f"the job completed, but it {_read_error(encoded)}", kind="result")
     is_msgpack = encoded[:1] == _MSGPACK_PREFIX
     body = encoded[1:] if is_msgpack else encoded

@@ -12,7 +12,6 @@ from echomq.errors import (
     TIMED_OUT,
     DecodeError,
     InvalidResultError,
-    SignatureMismatchError,
     UnknownTaskError,
 )
 from echomq.protocol import Completion
@@ -50,7 +49,7 @@ __all__ = [
 ]
 
 MAX_UNKNOWN_TASK_ATTEMPTS: Final = 90
-"""A job is dead-lettered after this many consecutive claims by workers that do not know its task or arguments.
+"""A job is dead-lettered after this many consecutive claims by workers that lack its task, arguments or key.
 
 With the backoff below, that takes about an hour, which is long enough for a rolling deployment.
 """
@@ -188,7 +187,7 @@ def describe_timeout(timeout_ms: int | None) -> str:
 
 
 def action_for_unknown_task(
-    error: UnknownTaskError | SignatureMismatchError, count: int, rng: RandomSource
+    error: UnknownTaskError | DecodeError, count: int, rng: RandomSource
 ) -> DeferAction | BuryAction:
     """Defer a job so that a worker that can run it may claim it, for example during a rolling deployment.
 

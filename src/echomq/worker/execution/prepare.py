@@ -18,13 +18,28 @@ from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.tasks.graphs import load_inputs
 from echomq.client.server_clock import ServerClock
-from echomq.errors import EXPIRED, DecodeError, EchoMQError, SignatureMismatchError, UnknownTaskError, ValidationError
+from echomq.errors import (
+    EXPIRED,
+    DecodeError,
+    EchoMQError,
+    MissingKeyError,
+    SignatureMismatchError,
+    UnknownTaskError,
+    ValidationError,
+)
 from echomq.protocol import AttemptInfo, StoredJob
 from echomq.protocol.gates.records import Admitted, Refused
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.limits import BY_NAME_ERROR, BY_NAME_HINT
 from echomq.tasks.retry import Backoff
-from echomq.tasks.serialization.envelope import StepLink, peek_step, peek_task_name
+from echomq.tasks.serialization.encryption import check_decrypted
+from echomq.tasks.serialization.envelope import (
+    StepLink,
+    check_payload_decrypted,
+    decrypt_payload,
+    peek_step,
+    peek_task_name,
+)
 from echomq.worker.attempt.outcome import (
     BlockAction,
     BuryAction,
@@ -74,6 +89,7 @@ class JobPreparer:
         self._jobs = queue.jobs
         self._workflows = queue.workflows
         self._gates = queue.gates
+        self._keyring = queue.keyring
         self._server_clock = server_clock
         self._options = options
         self._isolation = isolation
@@ -84,6 +100,8 @@ class JobPreparer:
 
     def try_prepare(self, job: ActiveJob) -> Invoker | None:
         """Like `prepare`, but return None if the job needs a request to the server. Most first attempts need none."""
+        if self._keyring.key_ids and job.payload:
+            job.payload = decrypt_payload(self._keyring, job.payload)
         job.step = step = job.step or peek_step(job.payload)
         if job.token != 1 or (step is not None and step.inputs):
             return None
@@ -227,6 +245,9 @@ class JobPreparer:
         job.lease.record_state(_RUNNING)
         try:
             job.set_request(job.request or self._resolver.decode(job.payload))
+            if job.request is None:
+                check_payload_decrypted(job.payload or b"")
+            check_decrypted(job.task_name or None, job.checkpoint_data or b"", "checkpoint")
             invoker = self._resolver.resolve(job.request)
             job.gates = None if job.request is None else self._gates.find_gates(job.request, job.lane)
         except (UnknownTaskError, DecodeError) as error:
@@ -280,7 +301,7 @@ class JobPreparer:
     def _reject(self, job: ActiveJob, error: UnknownTaskError | DecodeError, info: AttemptInfo | None) -> EndAttempt:
         """Defer a job that another worker may be able to decode, and dead-letter any other."""
         job.task_name = peek_task_name(job.payload) or ""
-        if not isinstance(error, UnknownTaskError | SignatureMismatchError):
+        if not isinstance(error, UnknownTaskError | SignatureMismatchError | MissingKeyError):
             return EndAttempt(BuryAction(str(error)), error)
         log_job_event(logging.WARNING, "unknown_task", job, "Job cannot run on this worker: %s", error)
         count = 1 if info is None else info.unknown_deferrals + 1

@@ -48,6 +48,7 @@ class CancellationTracker:
 
     def __init__(self, queue: QueueResources, executor: Executor) -> None:
         self._jobs = queue.jobs
+        self._keyring = queue.keyring
         self._active = queue.active
         self._executor = executor
         self._recently_scheduled = queue.recently_scheduled
@@ -78,7 +79,7 @@ class CancellationTracker:
             LOG.warning("Queue %s: too many pending cancellations, ignoring the one for %s", self._jobs.queue, job_id)
             return
         self._pending_count += 1
-        self._new_requests[job_id] = event.fields.get("reason", "")
+        self._new_requests[job_id] = self._keyring.decrypt_text(event.fields.get("reason", ""))
         if len(self._new_requests) == 1:
             self._loop.call_soon(self._apply_new_requests)
 

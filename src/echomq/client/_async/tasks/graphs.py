@@ -13,6 +13,7 @@ from echomq.client._async.queue.workflows import AsyncWorkflows, find_workflow
 from echomq.client._async.tasks.hooks import subscribe_to_discards
 from echomq.client._async.tasks.references import AsyncReferenceChecker
 from echomq.client.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
+from echomq.client.encryption import encrypt_call
 from echomq.client.records.outbox import Action, Change, workflow_row
 from echomq.client.waits import AsyncWaits
 from echomq.errors import (
@@ -34,6 +35,7 @@ from echomq.protocol.workflows.calls import cancel_workflow, commit_workflow, dr
 from echomq.protocol.workflows.records import NewStep, StepInfo, StepState, Trigger, WorkflowInfo, WorkflowState
 from echomq.tasks import Message, TaskRegistry
 from echomq.tasks.middleware import MiddlewareStack, id_of
+from echomq.tasks.serialization.encryption import check_decrypted, is_encrypted
 from echomq.tasks.serialization.envelope import StepLink
 from echomq.tasks.serialization.results import decode_stored_result
 from echomq.tasks.transactions import Deferral, OnCommit
@@ -180,6 +182,7 @@ class AsyncGraphClient:
             )
             sent_ids.extend(map(id_of, messages))
         calls = [*drafts, commit_workflow(home, workflow_id, token, cancel_reason=cancel_reason)]
+        calls = [encrypt_call(self._registry.keyring, call) for call in calls]
         has_chosen_id = request.workflow_id is not None
         return OutboxEntry(workflow_row(home, workflow_id, calls, request.name, has_chosen_id=has_chosen_id))
 
@@ -370,7 +373,7 @@ async def load_inputs(workflows: AsyncWorkflows, payload: bytes, link: StepLink)
     """
     inputs = (link.inputs or {}).values()
     indexes = result_steps(inputs)
-    if link.previous and len(indexes) == 1:
+    if link.previous and len(indexes) == 1 and not is_encrypted(bytes(link.previous[0])):
         step = StepInfo(indexes[0], "", StepState.COMPLETED, Trigger.SUCCESS, (), result=bytes(link.previous[0]))
         return bind_inputs(payload, {step.index: step}, {})
     try:
@@ -418,6 +421,7 @@ async def _find_failure(workflows: AsyncWorkflows, workflow_id: str, join_index:
         # There is no cause if the dead job has been retried since, and has completed.
         cause = next((step.cause for step in guarded if step.cause is not None), guarded[0].index)
         if (step := await _get_step(workflows, workflow_id, cause)) is not None:
+            check_decrypted(step.name, (step.error or "").rpartition(": ")[2].encode(errors="replace"), "error")
             return StepFailure(workflow_id, str(step.job_id), step.name, step.queue or "", step.error or "")
     raise DecodeError(None, f"workflow {workflow_id} no longer exists")
 

@@ -15,7 +15,7 @@ from echomq.client._sync.tasks.graphs import SyncChildWorkflows
 from echomq.client.records.iteration import create_iteration
 from echomq.client.records.replay import JournalReply, Replay, RunningAttempt
 from echomq.client.waits import SyncWaits
-from echomq.errors import EchoMQError, OutOfMemoryError, WorkflowFailedError
+from echomq.errors import EchoMQError, MissingKeyError, OutOfMemoryError, WorkflowFailedError
 from echomq.protocol import Updated
 from echomq.protocol.ids import JobId
 from echomq.protocol.steps.records import (
@@ -229,6 +229,8 @@ class SyncStepRunner:
                     return self._await_workflow(name, workflow)
                 except WorkflowFailedError as error:
                     raise self._final_error(replay.steps[name], error) from None
+                except MissingKeyError as error:
+                    raise replay.reject(error) from None
                 except OutOfMemoryError:  # Free the slot, because it takes running jobs to make room.
                     self._park(name, Suspension(name, replay.now_ms + _FULL_SERVER_WAIT_MS))
                 except EchoMQError as error:

@@ -4,7 +4,7 @@ local function add_discard(base, id, reason, detail, payload)
   if redis.call('EXISTS', base .. 'subscribed:discards') == 1 then
     local key = base .. 'notices:discards'
     detail = (detail or '') .. '\0'
-    detail = string.sub(detail, 1, math.min(string.find(detail, '\0', 1, true) - 1, 256))
+    detail = string.sub(detail, 1, math.min(string.find(detail, '\0', 1, true) - 1, 8192))
     local length = redis.pcall('RPUSH', key, table.concat({ id, reason, detail, payload or nil }, '\0'))
     if type(length) == 'number' and length > 100000 then
       redis.call('LTRIM', key, -100000, -1)

@@ -1,0 +1,161 @@
+"""The application's encryption keys, and the stored form of an encrypted value. See docs/protocol/encryption.md.
+
+    {"$echomq":"encrypted","value":"<key id>:<base64 of nonce, tag and ciphertext>"}
+
+Decrypting never raises, so that a listing can show the rest of a job. A value whose key is missing stays as it is, and
+one that was altered becomes `ALTERED`. Code that needs the value calls `check_decrypted`, which tells the two apart.
+"""
+
+import hmac
+import re
+import secrets  # noqa: TID251 - a nonce must not come from a seeded generator
+from binascii import a2b_base64, b2a_base64
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Final, Self
+
+from echomq.errors import DecodeError, InvalidOptionError, MissingKeyError
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+
+__all__ = ["ALTERED", "MARKER", "NO_KEYS", "Keyring", "check_decrypted", "is_encrypted", "undecrypted_error"]
+
+ALTERED: Final = "altered"
+"""Replaces a ciphertext that has failed authentication."""
+
+MARKER: Final = b'{"$echomq":"encrypted","value":"'
+"""How every encrypted value begins."""
+
+_VALUE: Final = re.compile(re.escape(MARKER) + rb'([^"]*)"\}')
+_KEY_ID: Final = re.compile("[0-9a-f]{8}(?=:)")
+_VARIABLE: Final = "ECHOMQ_ENCRYPTION_KEYS"
+_PLAINTEXT: Final = "none"
+_HASH_PREFIX: Final = "hash:"
+_MIN_SECRET_LENGTH: Final = 32
+_NONCE_BYTES: Final = 12
+_EXAMPLE: Final = f'{_VARIABLE}="$(openssl rand -hex 32),{_HASH_PREFIX}$(openssl rand -hex 32)"'
+
+
+class Keyring:
+    """Encrypts with the first of an application's keys, and decrypts with any. Thread-safe.
+
+    The cipher is AES-SIV, which stays safe however many values one key encrypts. A key's id is derived from it, so a
+    wrong key counts as a missing one, and is never mistaken for altered data.
+
+    Attributes:
+        key_ids: The ids of the keys, in order. Empty if encryption is not configured.
+        encrypts: Whether new data is encrypted.
+        lists_plaintext: Whether `none` is among the keys, because encryption is being turned on or off.
+    """
+
+    __slots__ = ("_ciphers", "_hash_secret", "encrypts", "key_ids", "lists_plaintext")
+
+    def __init__(self, keys: Sequence[str] = (), hash_secret: str = "") -> None:
+        self._ciphers = {_derive(key, "id")[:4].hex(): _create_cipher(key) for key in keys if key != _PLAINTEXT}
+        self._hash_secret = _derive(hash_secret, "hash")
+        self.key_ids = tuple(self._ciphers)
+        self.encrypts = bool(keys) and keys[0] != _PLAINTEXT
+        self.lists_plaintext = _PLAINTEXT in keys
+
+    def __repr__(self) -> str:
+        return f"Keyring({', '.join(self.key_ids)})"
+
+    @classmethod
+    def from_setting(cls, setting: str | Sequence[str] | None, environ: Mapping[str, str]) -> Self:
+        """Parse `encryption_keys`, or else the environment variable. Raises `InvalidOptionError`."""
+        name = _VARIABLE if setting is None else "encryption_keys"
+        setting = environ.get(_VARIABLE, ()) if setting is None else setting
+        entries = setting.split(",") if isinstance(setting, str) else setting
+        if not isinstance(entries, Sequence) or not all(isinstance(entry, str) for entry in entries):
+            raise _invalid(name, "a list of strings, or one string with commas")
+        entries = [entry.strip() for entry in entries]
+        if entries in ([], [_PLAINTEXT]):
+            return cls()
+        keys = [entry for entry in entries if not entry.startswith(_HASH_PREFIX)]
+        hash_secrets = [entry.removeprefix(_HASH_PREFIX) for entry in entries if entry.startswith(_HASH_PREFIX)]
+        # An empty setting is refused as well, because a secret that failed to load must not turn encryption off.
+        if any(len(secret) < _MIN_SECRET_LENGTH for secret in (*keys, *hash_secrets) if secret != _PLAINTEXT):
+            raise _invalid(name, f"made of random keys with at least {_MIN_SECRET_LENGTH} characters each")
+        if len(hash_secrets) != 1 or hash_secrets == [_PLAINTEXT] or {*keys} <= {_PLAINTEXT}:
+            raise _invalid(name, f"at least one key, and one secret that starts with {_HASH_PREFIX!r}")
+        return cls(keys, hash_secrets[0])
+
+    def hash(self, data: bytes) -> str:
+        """Return 32 hex digits that identify data without letting anyone test a guess. A rotation keeps them."""
+        return hmac.digest(self._hash_secret, data, "sha256")[:16].hex()
+
+    def encrypt(self, data: bytes, *, is_repeatable: bool = False) -> bytes:
+        """Return the stored form of a value. One that is empty or encrypted already stays as it is."""
+        if not (self.encrypts and data) or is_encrypted(data):
+            return data
+        return b'%b%b"}' % (MARKER, self.seal(data, is_repeatable=is_repeatable).encode())
+
+    def decrypt(self, stored: bytes) -> bytes:
+        """Decrypt the values in a stored one, to which the server may have added text of its own."""
+        return _VALUE.sub(self._decrypt_match, stored) if self.key_ids and MARKER in stored else stored
+
+    def decrypt_text(self, stored: str) -> str:
+        """Like `decrypt`, for an error or a reason."""
+        return self.decrypt(stored.encode(errors="replace")).decode(errors="replace") if "$echomq" in stored else stored
+
+    def seal(self, data: bytes, context: bytes = b"", *, is_repeatable: bool = False) -> str:
+        """Return a ciphertext that only opens in the same context. A repeatable one is equal for equal data."""
+        key_id = self.key_ids[0]
+        nonce = bytes(_NONCE_BYTES) if is_repeatable else secrets.token_bytes(_NONCE_BYTES)
+        encrypted = self._ciphers[key_id].encrypt(data, [b"echomq " + context, nonce])
+        return f"{key_id}:{b2a_base64(nonce + encrypted, newline=False).decode()}"
+
+    def open(self, ciphertext: str, context: bytes = b"") -> bytes | str:
+        """Return the data, or else what to keep in its place: the ciphertext if its key is missing, or `ALTERED`."""
+        key_id, _, encoded = ciphertext.partition(":")
+        if (cipher := self._ciphers.get(key_id)) is None:
+            return ciphertext
+        try:
+            data = a2b_base64(encoded, strict_mode=True)
+            return cipher.decrypt(data[_NONCE_BYTES:], [b"echomq " + context, data[:_NONCE_BYTES]])
+        except Exception:  # The library's own class is only imported if there are keys.
+            return ALTERED
+
+    def _decrypt_match(self, match: re.Match[bytes]) -> bytes:
+        opened = self.open(match[1].decode(errors="replace"))
+        return opened if isinstance(opened, bytes) else b'%b%b"}' % (MARKER, opened.encode())
+
+
+def is_encrypted(stored: bytes) -> bool:
+    """Return whether a value consists of nothing but a ciphertext."""
+    return stored.startswith(MARKER) and _VALUE.fullmatch(stored) is not None
+
+
+def check_decrypted(task: str | None, value: bytes, kind: str) -> bytes:
+    """Return a value that `Keyring.decrypt` has returned, or raise `MissingKeyError` or `DecodeError`."""
+    if value.startswith(MARKER):
+        raise undecrypted_error(task, value[len(MARKER) : len(MARKER) + 9].decode(errors="replace"), kind)
+    return value
+
+
+def undecrypted_error(task: str | None, ciphertext: str, kind: str) -> DecodeError:
+    """Return the error for what `Keyring.open` has returned in place of the data."""
+    if key_id := _KEY_ID.match(ciphertext):
+        return MissingKeyError(task, key_id[0], kind=kind)
+    return DecodeError(task, "it fails authentication, so it was altered after it had been encrypted", kind=kind)
+
+
+def _derive(secret: str, purpose: str) -> bytes:
+    return hmac.digest(secret.encode(), f"echomq {purpose}".encode(), "sha512")
+
+
+def _create_cipher(key: str) -> "AESSIV":
+    try:
+        from cryptography.hazmat.primitives.ciphers.aead import AESSIV  # noqa: PLC0415 - an optional extra
+    except ImportError:
+        hint = "Run: pip install cryptography"
+        raise InvalidOptionError("encryption_keys", "…", 'unset without the "encryption" extra', hint=hint) from None
+    return AESSIV(_derive(key, "key"))
+
+
+def _invalid(name: str, expected: str) -> InvalidOptionError:
+    return InvalidOptionError(name, "…", expected, hint=f"For example: {_EXAMPLE}")  # The value is secret.
+
+
+NO_KEYS: Final = Keyring()
+"""The keyring of an application without encryption."""
