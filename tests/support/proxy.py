@@ -12,8 +12,10 @@ __all__ = ["FaultProxy", "fault_proxy"]
 class FaultProxy:
     """Forwards loopback connections to a Unix socket."""
 
-    def __init__(self, unix_path: str) -> None:
+    def __init__(self, unix_path: str, *, records: bool = False) -> None:
         self._unix_path = unix_path
+        self.traffic: list[bytearray] | None = [] if records else None
+        """The data of each connection and direction, if it is recorded."""
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.url = f"valkey://127.0.0.1:{self._listener.getsockname()[1]}"
         self._is_open = threading.Event()
@@ -51,20 +53,23 @@ class FaultProxy:
     def _accept(self) -> None:
         with contextlib.suppress(OSError):
             while True:
-                self._links.append(_Link(self._listener.accept()[0], self._unix_path, self._is_open))
+                self._links.append(_Link(self._listener.accept()[0], self._unix_path, self._is_open, self.traffic))
 
 
 @contextlib.contextmanager
-def fault_proxy(unix_path: str) -> Iterator[FaultProxy]:
+def fault_proxy(unix_path: str, *, records: bool = False) -> Iterator[FaultProxy]:
     """Run a proxy for the duration of the block."""
-    with contextlib.closing(FaultProxy(unix_path)) as proxy:
+    with contextlib.closing(FaultProxy(unix_path, records=records)) as proxy:
         yield proxy
 
 
 class _Link:
     """One client connection and its connection to the server."""
 
-    def __init__(self, client: socket.socket, unix_path: str, is_open: threading.Event) -> None:
+    def __init__(
+        self, client: socket.socket, unix_path: str, is_open: threading.Event, traffic: list[bytearray] | None
+    ) -> None:
+        self._traffic = traffic
         self._client, self._server = client, socket.socket(socket.AF_UNIX)
         self.is_open = is_open
         self._is_reset = False
@@ -91,8 +96,13 @@ class _Link:
             replies.join()
 
     def _copy(self, source: socket.socket, target: socket.socket) -> None:
+        recorded = bytearray()
+        if self._traffic is not None:
+            self._traffic.append(recorded)
         with contextlib.suppress(OSError):
             while (data := source.recv(65536)) and self.is_open.wait() and not self._is_reset:
+                if self._traffic is not None:
+                    recorded += data
                 target.sendall(data)
         self.is_open.wait()
         if target is self._server or not self._is_reset:

@@ -25,6 +25,7 @@ from echomq.errors import InvalidOptionError
 
 __all__ = [
     "ALL_ARGUMENTS",
+    "ENCRYPTED",
     "NO_SECRETS",
     "REDACTED",
     "RedactHook",
@@ -42,6 +43,9 @@ T = TypeVar("T")
 
 REDACTED: Final = "[redacted]"
 """Shown in place of a hidden value."""
+
+ENCRYPTED: Final = "[encrypted]"
+"""Shown in place of a value that this process cannot decrypt."""
 
 ALL_ARGUMENTS: Final = "**"
 """The path of a secret that can have any name."""
@@ -80,6 +84,7 @@ _SENSITIVE_ENDING: Final = re.compile(
 _SECRET_OR_NUMBER: Final = re.compile(r"(?:^|_)sig$|tokens$")
 _COUNT: Final = re.compile(r"(?:^|_)(?:max|min|n|num|total|input|output|prompt|completion)_(?:[a-z]+_)?tokens$")
 _NUMBER: Final = re.compile(r"\d{1,9}(?![\w%+/=-]|\.\w)")
+_CIPHERTEXT: Final = re.compile(r'\{"\$echomq":"encrypted","value":"[^"]*+(?:"\}?)?')  # It may have been cut short.
 _SENSITIVE_IN_QUERY: Final = re.compile(r"key|sig|pass|.*signature", re.IGNORECASE)
 
 # Secrets that are recognized by their form. The group that matches is kept.
@@ -390,6 +395,7 @@ def _is_label(item: object) -> bool:
 def _redact_text(text: str) -> str:
     if len(text) < _MIN_TOKEN_LENGTH and text.isalnum():
         return text
+    text = _CIPHERTEXT.sub(ENCRYPTED, text)
     text = _SECRET.sub(lambda match: (match[match.lastindex] if match.lastindex else "") + REDACTED, text)
     parts: list[str] = []
     copied = position = 0

@@ -6,10 +6,16 @@ from typing import Final
 
 import msgspec
 
-from echomq._utils.redaction import REDACTED, Redactor, redact
+from echomq._utils.redaction import ENCRYPTED, REDACTED, Redactor, redact
 from echomq.cli.output import JsonValue, Record, bytes_fields
 from echomq.errors import DecodeError
-from echomq.tasks.serialization.envelope import MAX_DISPLAYED_BYTES, decode_envelope, decompress_payload
+from echomq.tasks.serialization.encryption import is_encrypted
+from echomq.tasks.serialization.envelope import (
+    MAX_DISPLAYED_BYTES,
+    decode_envelope,
+    decompress_payload,
+    find_undecrypted,
+)
 from echomq.tasks.serialization.results import decode_stored_result
 from echomq.tasks.serialization.secrets import redactor_for
 from echomq.tasks.serialization.values import decode_stored_arguments, decode_stored_value
@@ -23,6 +29,8 @@ def payload_fields(payload: bytes | None, redactor: Redactor | None) -> Record:
     """Represent a payload like `bytes_fields`, as JSON if anything in it is hidden. No redactor reveals everything."""
     if redactor is None:
         return bytes_fields("payload", decompress_payload(payload))
+    if find_undecrypted(payload):
+        return {"payload": ENCRYPTED}
     try:
         envelope, encoding = decode_envelope(payload)
     except DecodeError:
@@ -46,6 +54,8 @@ def value_fields(name: str, data: bytes | None, task: str | None, redactor: Reda
     """Like `payload_fields`, for a result, a progress report or a raw payload."""
     if redactor is None or not data:
         return bytes_fields(name, data)
+    if is_encrypted(data):
+        return {name: ENCRYPTED}
     if len(data) > MAX_DISPLAYED_BYTES:
         return {name: REDACTED}
     try:

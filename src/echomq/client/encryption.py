@@ -95,30 +95,23 @@ ENCRYPTED_ARGS: Final[Mapping[str, Mapping[str, Callable[[Keyring, bytes], bytes
 }
 """For each transition that takes application data, the arguments that hold it and how to encrypt them."""
 
-# Workers decrypt the jobs that they claim themselves, and a move passes jobs on as they are.
+# A move leaves jobs encrypted. Long polls and result waiters have no runner, so their callers decrypt.
 _DECRYPTED_REPLIES: Final = frozenset(
     {
-        "get_attempt_info",
-        "get_children",
-        "get_job",
-        "get_result",
-        "get_steps",
-        "get_workflow",
-        "list_schedules",
-        "list_workflows",
-        "load_journal",
-        "logs",
-        "read_history",
-        "scan_jobs",
-        "take_notices",
+        *("claim", "claim_many", "gclaim", "gwclaim", "gbclaim", "take", "take_notices"),
+        *("get_job", "get_attempt_info", "get_result", "get_children", "load_journal", "logs"),
+        *("get_workflow", "get_steps", "list_workflows", "list_schedules", "read_history", "scan_jobs"),
     }
 )
 
 
 def with_encryption(keyring: Keyring, call: Call[T]) -> Call[T]:
     """Return a call that sends encrypted data, and whose verdict has plain data as far as the keys allow."""
-    if call.transition.name in _DECRYPTED_REPLIES:
-        return replace(call, decoder=lambda reply: decrypt_verdict(keyring, call.decoder(reply)))
+    transition, decode = call.transition, call.decoder
+    if transition.name == "scan_jobs":  # The server cannot search encrypted data, and must not see what is searched.
+        call = replace(call, args=call.args[: len(transition.args)])
+    if transition.name in _DECRYPTED_REPLIES:
+        return replace(call, decoder=lambda reply: decrypt_verdict(keyring, decode(reply)))
     return encrypt_call(keyring, call)
 
 

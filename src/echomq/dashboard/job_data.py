@@ -4,11 +4,11 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
-from echomq._utils.redaction import Redactor
+from echomq._utils.redaction import ENCRYPTED, Redactor
 from echomq.dashboard.formatting import clip, size
 from echomq.errors import DecodeError
 from echomq.tasks import JobRecord
-from echomq.tasks.serialization.envelope import decode_envelope
+from echomq.tasks.serialization.envelope import decode_envelope, find_undecrypted
 from echomq.tasks.serialization.results import decode_stored_result
 
 __all__ = ["JobData", "format_value", "job_data", "summarize_arguments"]
@@ -34,6 +34,8 @@ def job_data(job: JobRecord, redact: Redactor) -> list[JobData]:
     """
     if job.payload is None:
         parts = [JobData("Arguments", None, "Not recorded.")]
+    elif undecrypted := find_undecrypted(job.payload):
+        parts = [JobData("Arguments", None, f"{ENCRYPTED} {undecrypted.reason[:1].upper()}{undecrypted.reason[1:]}")]
     elif (arguments := job.display_arguments) is None:
         parts = [_undecodable("Payload", job.payload, job)]
     elif arguments:
@@ -56,6 +58,8 @@ def summarize_arguments(job: JobRecord, redact: Redactor) -> str:
     """Return one line such as `user_id=7, plan="pro"`, or the size of a large or raw payload."""
     if not job.payload:
         return ""
+    if find_undecrypted(job.payload):
+        return ENCRYPTED
     if not _is_small(job.payload) or (arguments := job.display_arguments) is None:
         return f"{size(len(job.payload))} payload"
     values = redact.arguments(job.task, arguments).items()

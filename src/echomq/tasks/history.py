@@ -24,7 +24,12 @@ from echomq.protocol.steps.records import Journal, Record, RecordKind
 from echomq.protocol.waits import WaitKind
 from echomq.tasks.serialization.celery_calls import is_celery_call, read_celery_arguments, read_celery_id
 from echomq.tasks.serialization.codecs import Encoding
-from echomq.tasks.serialization.envelope import MAX_DISPLAYED_BYTES, decode_envelope, peek_task_name
+from echomq.tasks.serialization.envelope import (
+    EARLIER_ATTEMPTS_HEADER,
+    MAX_DISPLAYED_BYTES,
+    decode_envelope,
+    peek_task_name,
+)
 from echomq.tasks.serialization.secrets import redactor_for
 from echomq.tasks.serialization.values import decode_stored_arguments
 
@@ -58,7 +63,6 @@ MAX_SHOWN_STEPS: Final = 100
 """How many of a job's latest steps and signals are listed, and kept in the history."""
 
 _MAX_STEP_VALUE_BYTES: Final = 1024
-_EARLIER_ATTEMPTS_HEADER: Final = "earlier-attempts"  # Set on a job that retries other jobs.
 _MAX_FAILURES: Final = 25
 _MAX_ERROR_BYTES: Final = 12 * 1024  # One error always fits the limit, even if it does not compress.
 _MAX_UNCOMPRESSED_BYTES: Final = 1024 * 1024
@@ -445,9 +449,9 @@ def _decode_compressed(encoded: bytes | None, decode: Callable[[bytes], list[T]]
 
 
 def _earlier_attempts(payload: bytes | None) -> int:
-    if payload and _EARLIER_ATTEMPTS_HEADER.encode() in payload:
+    if payload and EARLIER_ATTEMPTS_HEADER.encode() in payload:
         with suppress(DecodeError, ValueError):
-            return max(int((decode_envelope(payload)[0].headers or {}).get(_EARLIER_ATTEMPTS_HEADER, 0)), 0)
+            return max(int((decode_envelope(payload)[0].headers or {}).get(EARLIER_ATTEMPTS_HEADER, 0)), 0)
     return 0
 
 

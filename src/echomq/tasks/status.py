@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, assert_never
 import msgspec
 
 from echomq._utils.clock import from_unix_ms
-from echomq._utils.redaction import redact
+from echomq._utils.redaction import ENCRYPTED, redact
 from echomq._utils.text import ellipsize, pluralize
 from echomq.errors import parse_dead_reason
 from echomq.protocol.gates.records import Blocker
@@ -256,6 +256,8 @@ def parse_progress(report: str | bytes | None) -> Progress:
         return Progress()
     if not isinstance(fields, dict):
         return Progress()
+    if fields.get("$echomq") == "encrypted":
+        return Progress(message=ENCRYPTED)
     fraction, message = fields.get("fraction"), fields.get("message")
     return Progress(
         fraction if isinstance(fraction, int | float) else None,

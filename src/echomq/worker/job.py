@@ -29,7 +29,7 @@ from echomq.protocol.steps.records import Journal, NewRecord, Record, RecordKind
 from echomq.tasks.batch import BatchItem
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.registry import TaskRequest
-from echomq.tasks.serialization.encryption import Keyring
+from echomq.tasks.serialization.encryption import NO_KEYS, Keyring
 from echomq.tasks.serialization.envelope import StepLink, decode_envelope
 from echomq.tasks.serialization.secrets import list_parts, read_secrets
 from echomq.tasks.workflows.handle import WorkflowBackend
@@ -499,9 +499,9 @@ class QueueResources:
     """Returns the client for a queue and a shard."""
     workflow_backend: WorkflowBackend
     gates: GateKeeper
-    keyring: Keyring
     active: ActiveJobSet = field(default_factory=ActiveJobSet)
     fetch: FetchStatus = field(default_factory=FetchStatus)
+    keyring: Keyring = NO_KEYS
     is_stopping: bool = False
     recently_scheduled: deque[JobId] = field(default_factory=lambda: deque(maxlen=_MAX_RECENTLY_SCHEDULED))
     """Jobs that this worker just retried or deferred, kept for cancellations that race with the acknowledgement."""
@@ -519,7 +519,7 @@ class QueueResources:
         sync_jobs = cache(lambda: app.jobs(queue).shard(shard))
         jobs, fetch = app.ajobs(queue).shard(shard), FetchStatus()
         gates = GateKeeper(jobs.consumer, fetch, app.registry)
-        return cls(jobs, sync_jobs, workflows, app.workflow_backend, gates, app.registry.keyring, active, fetch)
+        return cls(jobs, sync_jobs, workflows, app.workflow_backend, gates, active, fetch, app.registry.keyring)
 
 
 CURRENT_JOB: Final[ContextVar[ActiveJob | None]] = ContextVar("echomq_job", default=None)

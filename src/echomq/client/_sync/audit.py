@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
+from echomq._utils.redaction import redact
 from echomq.client._sync.runner import SyncCallRunner
 from echomq.client.encryption import decrypt_verdict
 from echomq.client.records.audit import (
@@ -54,7 +55,7 @@ class AuditLog:
         for encoded in stored:
             with suppress(msgspec.DecodeError, ValueError):
                 entries.append(msgspec.json.decode(encoded, type=AuditEntry))
-        return AuditPage(total, decrypt_verdict(self._keyring, entries))
+        return AuditPage(total, [*map(_hide_ciphertext, decrypt_verdict(self._keyring, entries))])
 
     @contextmanager
     def action(self, name: str, /, **target: object) -> Iterator[AuditAction]:
@@ -103,6 +104,10 @@ class AuditLog:
                 self._runner.run(append_audit(self._namespace, msgspec.json.encode(entry), keep=MAX_ENTRIES))
         except (EchoMQError, TimeoutError) as error:
             LOG.warning("Could not store the audit entry for %s: %s", name, str(error) or "timed out")
+
+
+def _hide_ciphertext(entry: AuditEntry) -> AuditEntry:
+    return msgspec.structs.replace(entry, target=redact(entry.target), message=redact(entry.message))
 
 
 def audited(name: str, *, routine: bool = False) -> Callable[[F], F]:

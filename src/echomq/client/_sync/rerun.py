@@ -25,12 +25,11 @@ from echomq.protocol.tags import MAX_TAGS
 from echomq.tasks.filters import JobFilter, ListedState
 from echomq.tasks.history import JobRecord
 from echomq.tasks.registry import TaskRegistry
-from echomq.tasks.serialization.envelope import copy_payload, decode_envelope, peek_task_name
+from echomq.tasks.serialization.envelope import RERUN_HEADER, copy_payload, decode_envelope, peek_task_name
 
 __all__ = ["SyncRerun"]
 
 _TAG: Final = "rerun"
-_HEADER: Final = "rerun-of"
 _UNIQUE_MS: Final = 86_400_000  # An action may wait for its confirmation.
 _FAILED: Final = (ListedState.RETRYING, ListedState.DEAD)
 _COMPLETED: Final = (ListedState.COMPLETED,)
@@ -61,7 +60,7 @@ class SyncRerun:
         starts: dict[tuple[str, int], datetime] = {}
         for scan in self._inspector.scan(JobFilter(queues=wanted.queues if wanted else (), states=_COMPLETED)):
             for job in scan.jobs:
-                if original := job.record.headers.get(_HEADER):
+                if original := job.record.headers.get(RERUN_HEADER):
                     self._last_copies[original] = max(self._last_copies.get(original, ""), str(job.record.job_id))
             starts |= {(job.record.queue, job.shard): at for job in scan.jobs if (at := job.record.finished_at)}
         by_queue = {queue: start for (queue, _), start in sorted(starts.items(), key=lambda item: item[1])}
@@ -125,11 +124,11 @@ class SyncRerun:
 
     def _copy(self, job: JobRecord, job_id: JobId) -> NewJob:
         original, tags = _original_of(job), list(dict.fromkeys([_TAG, *job.tags]))[:MAX_TAGS]
-        payload = copy_payload(job.payload or b"", tags=tags, headers={**job.headers, _HEADER: original})
-        unique = UniqueKey(f"{_HEADER}.{self._last_copies.get(original, original)}", period_ms=_UNIQUE_MS)
+        payload = copy_payload(job.payload or b"", tags=tags, headers={**job.headers, RERUN_HEADER: original})
+        unique = UniqueKey(f"{RERUN_HEADER}.{self._last_copies.get(original, original)}", period_ms=_UNIQUE_MS)
         envelope = decode_envelope(payload)[0]
         return NewJob(job_id, payload, envelope.max_attempts, job.lane, envelope.priority, unique=unique)
 
 
 def _original_of(job: JobRecord) -> str:
-    return job.headers.get(_HEADER, str(job.job_id))
+    return job.headers.get(RERUN_HEADER, str(job.job_id))

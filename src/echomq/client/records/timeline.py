@@ -7,11 +7,12 @@ from typing import Final, Literal
 from msgspec import Struct
 
 from echomq._utils.clock import from_unix_ms
-from echomq._utils.redaction import Redactor
+from echomq._utils.redaction import ENCRYPTED, Redactor
 from echomq.errors import DecodeError
 from echomq.protocol.steps.records import Record, RecordKind
 from echomq.tasks import JobStatus
 from echomq.tasks.history import MAX_SHOWN_STEPS
+from echomq.tasks.serialization.encryption import is_encrypted
 from echomq.tasks.serialization.exceptions import FailedCalls
 from echomq.tasks.serialization.results import decode_stored_result
 
@@ -70,7 +71,8 @@ def describe_journal(status: JobStatus, redactor: Redactor | None) -> tuple[list
         name, error = record.subject, None
         if not is_signal:
             summary = _summarize(record, status)
-            error = FailedCalls.parse(record.value).describe() if record.kind in _FAILURES and record.value else None
+            if record.kind in _FAILURES and record.value:
+                error = ENCRYPTED if is_encrypted(record.value) else FailedCalls.parse(record.value).describe()
         elif error := undelivered.get(record.name):
             summary = "was rejected"
         else:

@@ -22,8 +22,8 @@
 -- with a job's index as its score.
 --
 -- `row` is a list of fields and values, which is empty if the job is gone or corrupt. `at` is the job's score in
--- `schedule` or `active`. A payload that mentions `zlib` or `encrypted` may be unreadable, and counts as containing
--- everything. The batch ends early after 4 MiB have been read.
+-- `schedule` or `active`. A payload that mentions `zlib` may be compressed, and counts as containing everything. The batch
+-- ends early after 4 MiB have been read.
 --@use parse_limit
 --@use try_read
 --@use find_page
@@ -64,7 +64,7 @@ local function may_match(job_key)
     if needles[pos] == '' and has_argument(payload, needles[pos + 1]) then
       return false
     elseif not (find(payload, needles[pos], 1, true) or find(payload, needles[pos + 1], 1, true)) then
-      return find(payload, 'zlib', 1, true) or find(payload, 'encrypted', 1, true)
+      return find(payload, 'zlib', 1, true)
     end
   end
   return true

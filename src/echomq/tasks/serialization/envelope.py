@@ -21,24 +21,26 @@ from echomq.protocol.tags import TAGS_FIELD
 from echomq.protocol.validation import MAX_PRIORITY
 from echomq.protocol.workflows.calls import MAX_STEPS
 from echomq.tasks.serialization.codecs import Encoding, describe_codec_error, encode, make_decoder, split_map
-from echomq.tasks.serialization.encryption import Keyring, check_decrypted, undecrypted_error
+from echomq.tasks.serialization.encryption import MARKER, Keyring, is_encrypted, undecrypted_error
 
 __all__ = [
+    "EARLIER_ATTEMPTS_HEADER",
     "MAX_DISPLAYED_BYTES",
     "MAX_VERSION",
+    "RERUN_HEADER",
     "CompressingWriter",
     "Compression",
     "Envelope",
     "EnvelopeWriter",
     "StepInput",
     "StepLink",
-    "check_payload_decrypted",
     "check_task",
     "copy_payload",
     "decode_envelope",
     "decompress_payload",
     "decrypt_payload",
     "encrypt_payload",
+    "find_undecrypted",
     "peek_step",
     "peek_task_name",
     "replace_arguments",
@@ -51,6 +53,12 @@ MAX_VERSION: Final = 2**31 - 1
 MAX_DISPLAYED_BYTES: Final = 1024 * 1024
 """Larger arguments and results are not decoded for display, because their objects can take 50 times the memory."""
 
+EARLIER_ATTEMPTS_HEADER: Final = "earlier-attempts"
+"""On a job that retries other jobs, their number."""
+
+RERUN_HEADER: Final = "rerun-of"
+"""On the copy of a completed job, the id of the original."""
+
 Compression = Literal["zlib"]
 """The format in which a task's large arguments are compressed."""
 
@@ -61,6 +69,7 @@ _ZLIB_LEVEL: Final = 1  # Producers may compress on an event loop.
 _StepIndex = Annotated[int, Meta(ge=0, le=MAX_STEPS)]
 _MISSING: Final = Raw()
 _PRIVATE_FIELDS: Final = ("args", "headers")
+_READABLE_HEADERS: Final = (EARLIER_ATTEMPTS_HEADER, RERUN_HEADER)
 _EMPTY_MAP: Final[dict[Encoding, bytes]] = {"json": b"{}", "msgpack": b"\x80"}
 
 
@@ -116,7 +125,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     Attributes:
         task: The task name.
         args: The arguments, still encoded.
-        encrypted: The ciphertext of `args` and `headers`, which are then null.
+        encrypted: The ciphertext of `args` and `headers`, which are then null, except for echomq's own headers.
         v: The version of the task's argument schema.
         by_name: Whether the producer only knew the name of the task, and so not its limit.
         compression: The format of the arguments, if they are compressed.
@@ -227,7 +236,9 @@ def encrypt_payload(keyring: Keyring, payload: bytes, *, is_repeatable: bool = F
     private = {name: fields[name] for name in _PRIVATE_FIELDS if name in fields}
     ciphertext = keyring.seal(encode(encoding, private), envelope.task.encode(), is_repeatable=is_repeatable)
     # The fields keep their order, because the server looks for tags at the start and for a workflow at the end.
-    items = [(name, None if name in private else value) for name, value in fields.items()]
+    own = {name: text for name, text in (envelope.headers or {}).items() if name in _READABLE_HEADERS}
+    readable = {"args": None, "headers": own or None}
+    items = [(name, readable.get(name, value)) for name, value in fields.items()]
     items.insert(1 if items[0][0] == TAGS_FIELD else 0, ("encrypted", ciphertext))
     return encode(encoding, dict(items))
 
@@ -252,12 +263,17 @@ def decrypt_payload(keyring: Keyring, payload: bytes) -> bytes:
     return payload
 
 
-def check_payload_decrypted(payload: bytes) -> None:
-    """Raise `MissingKeyError` or `DecodeError` if `decrypt_payload` has left a payload encrypted."""
-    if payload.find(b"encrypted") >= 0 and peek_task_name(check_decrypted(None, payload, "payload")) is not None:
+def find_undecrypted(payload: bytes | None) -> DecodeError | None:
+    """Return why `decrypt_payload` has left a payload encrypted, if it has."""
+    if payload is None or payload.find(b"encrypted") < 0:
+        return None
+    if is_encrypted(payload):
+        return undecrypted_error(None, payload.removeprefix(MARKER).decode(errors="replace"), "payload")
+    try:
         envelope = decode_envelope(payload)[0]
-        if envelope.encrypted is not None:
-            raise undecrypted_error(envelope.task, envelope.encrypted, "payload")
+    except DecodeError:
+        return None
+    return None if envelope.encrypted is None else undecrypted_error(envelope.task, envelope.encrypted, "payload")
 
 
 def replace_arguments(payload: bytes, arguments: bytes | Raw, encoding: Encoding) -> bytes:

@@ -14,9 +14,10 @@ from typing import Any, Final
 
 import msgspec
 
+from echomq._utils.redaction import ENCRYPTED
 from echomq.errors import DecodeError, InvalidResultError
 from echomq.tasks.serialization.codecs import SCALAR_TYPES, Encoding, InvalidValueError, encode, get_encoder, type_name
-from echomq.tasks.serialization.encryption import check_decrypted
+from echomq.tasks.serialization.encryption import check_decrypted, is_encrypted
 from echomq.tasks.serialization.envelope import MAX_DISPLAYED_BYTES
 from echomq.tasks.serialization.hashing import decode_untyped
 from echomq.tasks.serialization.hints import adapt_hint, format_hint
@@ -133,8 +134,10 @@ class ResultCodec:
 
 
 def decode_stored_result(encoded: bytes) -> Any:
-    """Deserialize any task's result for display. Raises `DecodeError` if it is too large, encrypted or invalid."""
-    if len(check_decrypted(None, encoded, "result")) > MAX_DISPLAYED_BYTES:
+    """Deserialize a result of any task for display. Raises `DecodeError` if it is too large or invalid."""
+    if is_encrypted(encoded):
+        return ENCRYPTED
+    if len(encoded) > MAX_DISPLAYED_BYTES:
         raise DecodeError(None, "it is too large to show", kind="result")
     try:
         if encoded[:1] == _MSGPACK_PREFIX:

@@ -35,8 +35,8 @@ from echomq.tasks.retry import Backoff
 from echomq.tasks.serialization.encryption import check_decrypted
 from echomq.tasks.serialization.envelope import (
     StepLink,
-    check_payload_decrypted,
     decrypt_payload,
+    find_undecrypted,
     peek_step,
     peek_task_name,
 )
@@ -245,8 +245,8 @@ class JobPreparer:
         job.lease.record_state(_RUNNING)
         try:
             job.set_request(job.request or self._resolver.decode(job.payload))
-            if job.request is None:
-                check_payload_decrypted(job.payload or b"")
+            if job.request is None and (undecrypted := find_undecrypted(job.payload)):
+                raise undecrypted
             check_decrypted(job.task_name or None, job.checkpoint_data or b"", "checkpoint")
             invoker = self._resolver.resolve(job.request)
             job.gates = None if job.request is None else self._gates.find_gates(job.request, job.lane)

@@ -402,7 +402,9 @@ def load_result(workflows: Workflows, info: WorkflowInfo, registry: TaskRegistry
 
     def value_of(index: int) -> Any:
         step = steps[index]
-        return decoders[step.name](step.result) if step.state is StepState.COMPLETED and step.result else None
+        if step.state is not StepState.COMPLETED or not step.result:
+            return None
+        return decoders[step.name](check_decrypted(step.name, step.result, "result"))
 
     return assemble(output, value_of)
 

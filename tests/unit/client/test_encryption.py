@@ -1,0 +1,112 @@
+"""The keys, the stored forms, and the table of what is encrypted."""
+
+import base64
+import hmac
+from typing import Any
+
+import msgspec
+import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+
+from echomq import Context, EchoMQ
+from echomq.client.encryption import ENCRYPTED_ARGS
+from echomq.errors import InvalidOptionError, MissingKeyError
+from echomq.protocol.catalog import TRANSITIONS
+from echomq.tasks.serialization.encryption import Keyring
+from echomq.tasks.serialization.envelope import (
+    EnvelopeWriter,
+    StepLink,
+    decode_envelope,
+    decrypt_payload,
+    encrypt_payload,
+    find_undecrypted,
+)
+from echomq.testing import memory_app
+
+KEY, OTHER, HASH = "k" * 32, "o" * 32, "hash:" + "h" * 32
+KEYRING = Keyring.from_setting([KEY, HASH], {})
+
+
+@pytest.mark.parametrize(
+    "setting",
+    ["", KEY, HASH, f"none,{HASH}", f"short,{HASH}", f"{KEY},hash:short", f"{KEY},,{HASH}", f"{KEY},{HASH},{HASH}x"],
+)
+def test_incomplete_setting_is_refused_without_repeating_it(setting: str) -> None:
+    with pytest.raises(InvalidOptionError) as raised:
+        EchoMQ(environ={"ECHOMQ_ENCRYPTION_KEYS": setting})
+    assert not [secret for secret in (KEY, HASH, "short") if secret in f"{raised.value} {vars(raised.value)}"]
+
+
+@pytest.mark.parametrize("setting", [[KEY.encode(), HASH], [None, HASH], {KEY: HASH}, 5])
+def test_keys_must_be_strings(setting: Any) -> None:
+    with pytest.raises(InvalidOptionError):
+        EchoMQ(encryption_keys=setting)
+
+
+def test_argument_takes_precedence_over_the_environment() -> None:
+    environ = {"ECHOMQ_ENCRYPTION_KEYS": f"{KEY}, {HASH}"}
+    assert EchoMQ(environ=environ).registry.keyring.key_ids == KEYRING.key_ids
+    assert not EchoMQ(encryption_keys=[], environ=environ).registry.keyring.key_ids
+
+
+def test_stored_form_is_the_documented_one() -> None:
+    key_id, encoded = msgspec.json.decode(KEYRING.encrypt(b"data"))["value"].split(":")
+    data, cipher = base64.b64decode(encoded), AESSIV(hmac.digest(KEY.encode(), b"echomq key", "sha512"))
+    assert key_id == hmac.digest(KEY.encode(), b"echomq id", "sha512")[:4].hex()
+    assert cipher.decrypt(data[12:], [b"echomq ", data[:12]]) == b"data"
+
+
+def test_only_repeatable_ciphertexts_are_equal() -> None:
+    assert KEYRING.encrypt(b"data") != KEYRING.encrypt(b"data")
+    assert KEYRING.encrypt(b"data", is_repeatable=True) == KEYRING.encrypt(b"data", is_repeatable=True)
+
+
+@pytest.mark.parametrize("encoding", ["json", "msgpack"])
+def test_envelope_keeps_what_the_server_reads(encoding: Any) -> None:
+    link, headers = StepLink("JOB00000000000", "mail", 1, previous=[]), {"user": "Ada", "rerun-of": "JOB1"}
+    arguments = getattr(msgspec, encoding).encode({"name": "Ada"})
+    payload = EnvelopeWriter("greet", 2, encoding).write_with_options(
+        arguments, headers=headers, workflow=link, tags=["vip"]
+    )
+    encrypted = encrypt_payload(KEYRING, payload)
+    envelope = decode_envelope(encrypted)[0]
+    assert (envelope.task, envelope.v, envelope.workflow, envelope.headers) == ("greet", 2, link, {"rerun-of": "JOB1"})
+    assert (encrypted[1:11], encrypted[-15:]) == (payload[1:11], payload[-15:])
+    assert b'Ada"' not in encrypted
+    assert decrypt_payload(KEYRING, encrypted) == payload
+    assert encrypt_payload(KEYRING, encrypted) == encrypted
+
+
+@pytest.mark.parametrize("payload", [b"\xff raw", b'{"not": "an envelope"}', b'{"task":"greet"}'])
+def test_any_payload_survives_and_names_its_missing_key(payload: bytes) -> None:
+    encrypted = encrypt_payload(KEYRING, payload)
+    assert decrypt_payload(KEYRING, encrypted) == payload
+    error = find_undecrypted(decrypt_payload(Keyring.from_setting([OTHER, HASH], {}), encrypted))
+    assert isinstance(error, MissingKeyError)
+    assert error.key_id == KEYRING.key_ids[0]
+
+
+def test_every_argument_that_can_hold_data_is_encrypted() -> None:
+    """A new transition fails this test until it is in the table, or is listed here."""
+    names = {"payload", "template", "result", "reason", "failure", "failures", "last_error", "data", "line", "records"}
+    found = {(each.name, name) for each in TRANSITIONS for name in (*each.args, *each.more_args) if name in names}
+    encrypted = {(transition, name) for transition, args in ENCRYPTED_ARGS.items() for name in args}
+    assert found - encrypted == {("suspend", "reason")}  # That is the kind of wait.
+    assert encrypted <= {(each.name, name) for each in TRANSITIONS for name in (*each.args, *each.more_args)}
+
+
+def test_size_limits_apply_to_plain_data_in_memory() -> None:
+    app = EchoMQ(encryption_keys=[KEY, HASH], max_payload_bytes=70_000)
+    with memory_app(app) as testing:
+
+        @app.task(name="large")
+        def large(ctx: Context, text: str) -> str:
+            ctx.progress(message="x" * 4000)
+            if ctx.checkpoint_value is None:
+                ctx.checkpoint(text[:65_000])
+                ctx.snooze(0)
+            return f"{ctx.checkpoint_value}{text[65_000:]}"
+
+        job = large.enqueue("x" * 69_000)
+        testing.drain()
+        assert job.result() == "x" * 69_000
