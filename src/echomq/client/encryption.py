@@ -5,9 +5,9 @@ limits and comparisons do not depend on encryption, and the scripts below them t
 """
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 from msgspec import Struct
@@ -118,6 +118,9 @@ def with_encryption(keyring: Keyring, call: Call[T]) -> Call[T]:
 def encrypt_call(keyring: Keyring, call: Call[T]) -> Call[T]:
     """Return a call with the application's data encrypted, if the keyring does that."""
     transition = call.transition
+    if transition.name == "send_signal":  # Its identity is a digest of the caller's key.
+        job_id, signal, identity, value = cast("Sequence[bytes]", call.args)
+        call = replace(call, args=(job_id, signal, keyring.hash(identity.decode()).encode(), value))
     if not keyring.encrypts or transition.name not in ENCRYPTED_ARGS:
         return call
     args: list[Any] = [*call.args]

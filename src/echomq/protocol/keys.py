@@ -51,6 +51,7 @@ __all__ = [
     "parse_registered",
     "queue_patterns",
     "shared_key",
+    "split_pair",
     "task_list_key",
     "worker_key",
     "workers_key",
@@ -89,7 +90,8 @@ _QUEUE_PATTERN: Final = re.compile(r"[A-Za-z0-9._-]{1,128}")
 _NAMESPACE_PATTERN: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _BASE_PATTERN: Final = re.compile(rb"emq:\{([A-Za-z0-9._-]+)\}:")
 _SHARD_PATTERN: Final = re.compile(r"(.+)\.shard([1-9][0-9]{0,2})\.\.[0-9]+")
-_DEDUP_PATTERN: Final = re.compile(r"[A-Za-z0-9._-]{1,255}")
+_DEDUP_PATTERN: Final = re.compile(r"[A-Za-z0-9._-]{1,255}|[0-9a-f]{32}\+[0-9a-f]{32}")
+_PAIR_PATTERN: Final = re.compile(r"([^:]+:|)([0-9a-f]+)\+([0-9a-f]+)(.*)")
 # Any lane would get a distinct key. This excludes what is unsafe in logs, shell commands and space-separated fields.
 _LANE_PATTERN: Final = re.compile(r"[\w.@+:/=-]{1,128}")
 _GATE_PATTERN: Final = re.compile(r"[A-Za-z0-9._-]{1,128}(:[\w.@+:/=-]{0,200})?")
@@ -196,6 +198,12 @@ def check_gate(name: str) -> bytes:
     if not isinstance(name, str) or _GATE_PATTERN.fullmatch(name) is None:
         raise InvalidNameError("gate name", name, "a task name, optionally followed by a colon and a key")
     return name.encode()
+
+
+def split_pair(name: str) -> tuple[str, ...]:
+    """Return the one or two names in a gate or deduplication id, preferred first. See docs/protocol/encryption.md."""
+    pair = _PAIR_PATTERN.fullmatch(name) if "+" in name else None
+    return (name,) if pair is None else (pair[1] + pair[2] + pair[4], pair[1] + pair[3] + pair[4])
 
 
 def check_schedule(name: str) -> bytes:

@@ -28,7 +28,7 @@ def job_shard(job_id: JobId, lane: LaneName | None, count: int, unique: UniqueKe
     """Return the index of the shard that a job is enqueued on."""
     if lane is not None:
         return crc32(check_lane(lane)) % count
-    return crc32((job_id if unique is None else unique.dedup_id).encode()) % count
+    return crc32((job_id if unique is None else unique.plain_id or unique.dedup_id).encode()) % count
 
 
 def placement(job: NewJob) -> LaneName | None:
@@ -45,7 +45,7 @@ def placement(job: NewJob) -> LaneName | None:
             hint = "Its duplicates could be on other shards. Use `Unique(by=[...])`, or a queue without shards."
             expected = "based on every argument in the key of the task's limit on a sharded queue"
             raise InvalidOptionError("unique", job.unique.rule.value, expected, hint=hint)
-        return job.gate[-_MAX_LANE_LENGTH:]
+        return (job.plain_gate or job.gate)[-_MAX_LANE_LENGTH:]
     if job.gate.split(":", 2)[2:] != [lane_name(job.lane)]:
         hint = "A limit cannot span shards. Use `Limit(..., per_lane=True)` to apply it to each lane separately."
         raise InvalidOptionError("lane", job.lane, "None for a task with a limit on a sharded queue", hint=hint)

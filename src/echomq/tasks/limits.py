@@ -19,6 +19,7 @@ from echomq.protocol.keys import LaneName, lane_name
 from echomq.protocol.limits.records import UNLIMITED, Unlimited
 from echomq.protocol.validation import MAX_CONCURRENCY_LIMIT
 from echomq.tasks.naming import check_task_name
+from echomq.tasks.serialization.encryption import Keyring
 
 __all__ = [
     "BY_NAME_ERROR",
@@ -38,6 +39,7 @@ __all__ = [
     "check_queue_limits",
     "check_task_limits",
     "declare_limited_task",
+    "hash_gate",
     "parse_limit",
 ]
 
@@ -186,6 +188,14 @@ class Limit:
         """Return the name of a job's gate, given its key in canonical form. The key is hashed: it may be a secret."""
         name = f"{self.name or task}:{hashlib.sha256(key).hexdigest()[:24] if self.paths else ''}"
         return f"{name}:{lane}" if self.per_lane and lane is not None else name
+
+
+def hash_gate(keyring: Keyring, gate: str) -> str:
+    """Return the name that the server gets for a gate from `Limit.gate`."""
+    if not keyring.key_ids:
+        return gate
+    name, digest, *lane = gate.split(":", 2)
+    return ":".join([name, digest and keyring.hash(digest), *lane])
 
 
 def declare_limited_task(name: str, by_name_queue: str = "") -> Declared:

@@ -17,7 +17,7 @@ from echomq.protocol.tags import MAX_TAGS, check_tags
 from echomq.protocol.validation import check_max_attempts, check_priority
 from echomq.tasks.definition import TaskDefinition, TaskOptions, timeouts_ms
 from echomq.tasks.job_tags import render_tags, template_parameters
-from echomq.tasks.limits import Limit
+from echomq.tasks.limits import Limit, hash_gate
 from echomq.tasks.serialization.envelope import StepLink
 from echomq.tasks.serialization.values import decode_stored_arguments
 from echomq.tasks.transactions import OnCommit, check_on_commit
@@ -141,10 +141,11 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         if (unique := options.unique) is None:
             return None
         if options.unique_key is not None:
-            return unique.build_key(definition.name, options.lane, options.unique_key)
+            return unique.build_key(definition.name, options.lane, options.unique_key, definition.keyring)
         codec = definition.schema.arguments(definition.encoding)
         unique.check_parameters(definition.name, codec.names)
-        return unique.build_key(definition.name, options.lane, codec.canonicalize(self.arguments, unique.by))
+        identity = codec.canonicalize(self.arguments, unique.by)
+        return unique.build_key(definition.name, options.lane, identity, definition.keyring)
 
     def to_job(self, job_id: JobId, payload: bytes, expires_at: int | None = None) -> NewJob:
         """Return the job to send to the server, given its id and the results of `payload()` and `expires_at()`."""
@@ -166,7 +167,9 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         )
         if (limit := self.definition.limit) is None:
             return job
-        return msgspec.structs.replace(job, gate=self._gate(limit), is_ordered=limit.ordered)
+        plain = self._gate(limit)
+        gate = hash_gate(self.definition.keyring, plain)
+        return msgspec.structs.replace(job, gate=gate, is_ordered=limit.ordered, plain_gate=plain)
 
     def _spans_gates(self) -> bool:
         """Return whether a duplicate of the job can have another key of the task's limit."""
@@ -179,9 +182,9 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
     def ordered_gate(self) -> str | None:
         """Return the gate whose line the job joins, or None if its task is not ordered. Internal."""
         limit = self.definition.limit
-        return self._gate(limit) if limit is not None and limit.ordered else None
+        return hash_gate(self.definition.keyring, self._gate(limit)) if limit is not None and limit.ordered else None
 
-    def _gate(self, limit: Limit) -> str | None:
+    def _gate(self, limit: Limit) -> str:
         definition = self.definition
         codec = definition.schema.arguments(definition.encoding)
         return definition.gate(codec, codec.decode_some(self.arguments, limit.parameters), self.options.lane)

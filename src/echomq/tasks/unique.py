@@ -12,6 +12,7 @@ from echomq._utils.validation import Duration, check_parameter_names, to_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol import UniqueKey, UniqueRule
 from echomq.protocol.enqueue.calls import MAX_HOLD_MS
+from echomq.tasks.serialization.encryption import Keyring
 
 __all__ = ["Unique", "check_unique", "check_unique_key"]
 
@@ -75,11 +76,11 @@ class Unique:
         """Raise `InvalidOptionError` unless `by` only lists some of these parameter names."""
         check_parameter_names("by", self.by or (), task, names)
 
-    def build_key(self, task: str, lane: str | None, identity: str | bytes) -> UniqueKey:
+    def build_key(self, task: str, lane: str | None, identity: str | bytes, keyring: Keyring) -> UniqueKey:
         """Return the key of a job, given the caller's key or the arguments in canonical form."""
         digest = hashlib.sha256(msgspec.msgpack.encode([task, lane, identity])).hexdigest()[:32]
         rule = UniqueRule(self.until or "finished") if self.debounce_ms is None else UniqueRule.DEBOUNCE
-        return UniqueKey(digest, rule, self.period_ms or 0, self.max_delay_ms)
+        return UniqueKey(keyring.hash(digest), rule, self.period_ms or 0, self.max_delay_ms, plain_id=digest)
 
 
 def check_unique(value: object) -> Unique | None:

@@ -135,7 +135,7 @@ class JobMatcher:
         unique, key = self._options.unique, self._options.unique_key
         if unique is None or key is None:
             return (unique is None) == (job.dedup_id is None)
-        return job.dedup_id == unique.build_key(self._task.name, job.lane, key).dedup_id
+        return job.dedup_id == unique.build_key(self._task.name, job.lane, key, self._task.definition.keyring).dedup_id
 
     def _matches_due_time(self, job: EnqueuedJob) -> bool:
         at_ms, delay_ms = self._options.at_ms, self._options.delay_ms or 0

@@ -18,7 +18,9 @@ from echomq.protocol import Stale, Token
 from echomq.protocol.gates.calls import MAX_GATES_PER_CALL
 from echomq.protocol.gates.records import Admitted, GatesAdvanced, Refused
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import split_pair
 from echomq.tasks.definition import TaskDefinition
+from echomq.tasks.limits import hash_gate
 from echomq.tasks.registry import TaskRegistry, TaskRequest
 from echomq.tasks.serialization.envelope import peek_task_name
 from echomq.worker.attempt.outcome import AckAction, BlockAction, BuryAction
@@ -40,6 +42,11 @@ class JobGates(NamedTuple):
     declared: str | None = None
     operator: str | None = None
 
+    @property
+    def names(self) -> list[str]:
+        """Every name that the server may have used for them."""
+        return [name for gate in self if gate for name in split_pair(gate)]
+
 
 class GateKeeper:
     """A worker's dealings with the gates of one queue or shard.
@@ -57,6 +64,7 @@ class GateKeeper:
         self._due: dict[tuple[str | None, JobId | None], None] = {}
         self._requests = 0
         self._late_log = LogThrottle(initial=60, maximum=3600)
+        self._hash_log = LogThrottle(initial=60, maximum=3600)
         self._on_due: Callable[[], None] = lambda: None
         self._on_scheduled: Callable[[int], None] = lambda _: None
         self.has_gates = False
@@ -86,6 +94,7 @@ class GateKeeper:
                 own = definition.gate(request.codec, request.arguments, lane)
             except InvalidArgumentsError:  # Jobs from before the limit may lack its key. They share a gate.
                 own = definition.limit.gate(definition.name, lane, b"")
+            own = hash_gate(definition.keyring, own)
         task = next((name for name in definition.names if name in ruled), None)
         return JobGates(own, task) if own or task else None
 
@@ -97,10 +106,23 @@ class GateKeeper:
         self.has_gates = True
         verdict = await self._jobs.admit(job_id, token, declared=declared, task=gates.operator)
         if isinstance(verdict, Admitted) and verdict.needs_advance:
-            self._mark_due(filter(None, gates), None)
-        if isinstance(verdict, Admitted) and verdict.joined_late:
+            self._mark_due(gates.names, None)
+        if isinstance(verdict, Admitted) and verdict.has_other_hash:
+            self.warn_of_other_hash(job_id, definition)
+        elif isinstance(verdict, Admitted) and verdict.joined_late:
             self._warn_of_late_job(job_id, definition)
         return verdict
+
+    def warn_of_other_hash(self, job_id: JobId, definition: TaskDefinition) -> None:
+        """Report a job whose key has another name than this worker gives it. Refusing it would not undo that."""
+        if self._hash_log.should_log(now=int(SYSTEM_CLOCK.monotonic())):
+            _log.error(
+                "Job %s of %s was enqueued with other encryption settings or another key, so `unique` and `limit` do"
+                " not hold between it and newer jobs. Restore the hash secret if it has changed. If encryption is"
+                " being turned on, list `none` after the key until the earlier jobs have ended.",
+                job_id,
+                definition.name,
+            )
 
     def _warn_of_late_job(self, job_id: JobId, definition: TaskDefinition) -> None:
         """Such a job is not refused, because it may be from the release before the one that added the limit."""
@@ -115,7 +137,7 @@ class GateKeeper:
     def record_ack(self, job_id: JobId, gates: JobGates | None, action: AckAction) -> None:
         """Have `advance` visit the gates of a job that was acknowledged. A blocked job keeps its reservations."""
         if gates is not None:
-            self._mark_due(filter(None, gates), None if type(action) is BlockAction else job_id)
+            self._mark_due(gates.names, None if type(action) is BlockAction else job_id)
         elif type(action) is BuryAction:
             self.record_dead(job_id)
 

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client.deferred import DeferredSend, DeferredSends, Outbox, OutboxEntry
 from echomq.client.records.audit import ACTOR
-from echomq.client.records.outbox import Change, change_row, order_key_of
+from echomq.client.records.outbox import Change, change_row, order_keys_of
 from echomq.client.waits import SyncWaits
 from echomq.protocol.ids import JobId
 from echomq.tasks import Message
@@ -34,7 +34,7 @@ def divert(messages: Sequence[Message[Any]], outbox: Outbox | None) -> Deferral 
     """Divert jobs that no transaction holds to the outbox, in an outage or if they would overtake its rows."""
     if outbox is None:
         return None
-    keys = {key for message in messages if (key := order_key_of(message, outbox.layout(message.definition.queue)))}
+    keys = {key for message in messages for key in order_keys_of(message, outbox.layout(message.definition.queue))}
     in_outage = all(message.options.on_commit is not False for message in messages)
     return SyncWaits.for_call(partial(outbox.divert, keys, in_outage=in_outage)) if keys or in_outage else None
 

@@ -62,9 +62,12 @@ class OutboxTable:
         """Store rows, and set their `previous`."""
         last: dict[str, str] = {}
         for batch in split_batches(rows, lambda row: len(row.data)):
-            last |= self.last_pending({row.order_key for row in batch if row.order_key}.difference(last))
+            keys = {key for row in batch for key in (row.order_key, row.other_key) if key}
+            last |= self.last_pending(keys.difference(last))
             values: list[Any] = []
             for row in batch:
+                if row.other_key in last:
+                    self._join_other_chain(row, last)
                 if row.order_key:
                     row.previous, last[row.order_key] = last.get(row.order_key), row.marker_id
                 values += row.marker_id, str(row.job_id), row.queue, row.name, row.order_key, row.data
@@ -72,6 +75,14 @@ class OutboxTable:
             tuples = ", ".join([f"({_placeholders(range(8))}, '{RowState.PENDING}', 0, 0)"] * len(batch))
             columns = f"{_COLUMNS}, namespace, created_at_ms, state, due_at_ms, failures"
             self._execute(f"INSERT INTO {TABLE_NAME} ({columns}) VALUES {tuples}", values)
+
+    def _join_other_chain(self, row: OutboxRow, last: dict[str, str]) -> None:
+        """Give a row the other name of its key. Concurrent transactions can start a chain under each, so merge them."""
+        row.order_key, row.other_key = row.other_key, row.order_key
+        if row.order_key and row.other_key and last.pop(row.other_key, None):
+            statement = f"UPDATE {TABLE_NAME} SET order_key = %s WHERE order_key = %s"
+            self._execute(statement, [row.order_key, row.other_key])
+            last |= self.last_pending([row.order_key])
 
     def last_pending(self, order_keys: Collection[str]) -> dict[str, str]:
         """Return the marker id of the last pending row of each key that has one."""

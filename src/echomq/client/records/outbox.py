@@ -19,7 +19,7 @@ from echomq.protocol import NewJob, NewSchedule
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import enqueue_job
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import QueueKeys, lane_name
+from echomq.protocol.keys import QueueKeys, lane_name, split_pair
 from echomq.protocol.outbox.calls import store_call
 from echomq.protocol.outbox.records import StoredCall
 from echomq.protocol.shards import ShardLayout
@@ -37,7 +37,7 @@ __all__ = [
     "decode_schedule",
     "encode_schedule",
     "message_row",
-    "order_key_of",
+    "order_keys_of",
     "workflow_row",
 ]
 
@@ -97,13 +97,14 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
     def encrypted(self, keyring: Keyring) -> "Change":
         """Return the change as the outbox stores it."""
         text = keyring.encrypt(self.text.encode(errors="replace")).decode()
-        return msgspec.structs.replace(self, text=text, value=keyring.encrypt(self.value))
+        key = self.key and keyring.encrypt(self.key.encode(errors="replace")).decode()
+        return msgspec.structs.replace(self, text=text, value=keyring.encrypt(self.value), key=key)
 
     def decrypted(self, keyring: Keyring) -> "Change":
         """Reverse `encrypted`, or raise `DecodeError`."""
-        stored = (self.text.encode(errors="replace"), self.value)
-        text, value = (check_decrypted(None, keyring.decrypt(part), "outbox row") for part in stored)
-        return msgspec.structs.replace(self, text=text.decode(), value=value)
+        stored = (self.text.encode(errors="replace"), self.value, (self.key or "").encode(errors="replace"))
+        text, value, key = (check_decrypted(None, keyring.decrypt(part), "outbox row") for part in stored)
+        return msgspec.structs.replace(self, text=text.decode(), value=value, key=key.decode() or None)
 
     def order_key(self, namespace: str | None) -> str:
         """Return the key that keeps the changes of one target in order."""
@@ -161,6 +162,7 @@ class OutboxRow(msgspec.Struct, eq=False):
         order_key: Rows that share one are sent in the order in which they were stored.
         data: An encoded `RowData`.
         previous: The marker id of the last earlier row with this order key that was pending when this one was read.
+        other_key: The order key's other name while encryption is being turned on or off. It is not stored.
     """
 
     marker_id: str
@@ -170,6 +172,7 @@ class OutboxRow(msgspec.Struct, eq=False):
     order_key: str | None
     data: bytes
     previous: str | None = None
+    other_key: str | None = None
 
     @property
     def is_change(self) -> bool:
@@ -190,7 +193,10 @@ def message_row(message: Message[Any], layout: ShardLayout, now_ms: int, *, has_
         lane=None if job.lane is None else lane_name(job.lane),
         is_scheduled=job.delay_ms is not None or job.at_ms is not None,
     )
-    return _new_row(keys, job.job_id, message.definition.name, _order_key(keys, job), data)
+    order_key, other_key, *_ = *_order_keys(keys, job), None, None
+    row = _new_row(keys, job.job_id, message.definition.name, order_key, data)
+    row.other_key = other_key
+    return row
 
 
 def workflow_row(
@@ -211,12 +217,12 @@ def change_row(change: Change, namespace: str | None) -> OutboxRow:
     return _new_row(keys, job_id, change.action.value, change.order_key(namespace), data)
 
 
-def order_key_of(message: Message[Any], layout: ShardLayout) -> str | None:
-    """Return the order key that the row of a message would have."""
+def order_keys_of(message: Message[Any], layout: ShardLayout) -> list[str]:
+    """Return the order keys that the row of a message could have."""
     if message.definition.limit is None and message.options.unique is None:
-        return None
+        return []
     job = message.to_job(id_of(message), b"")
-    return _order_key(layout.route(job), job)
+    return _order_keys(layout.route(job), job)
 
 
 def _new_row(keys: QueueKeys, job_id: JobId, name: str, order_key: str | None, data: RowData) -> OutboxRow:
@@ -224,8 +230,8 @@ def _new_row(keys: QueueKeys, job_id: JobId, name: str, order_key: str | None, d
     return OutboxRow(SYSTEM_RANDOM.token_hex(16), job_id, keys.queue, name[:_MAX_NAME_LENGTH], order_key, encoded)
 
 
-def _order_key(keys: QueueKeys, job: NewJob) -> str | None:
-    return job.order_key and _hash_key(keys, job.order_key)
+def _order_keys(keys: QueueKeys, job: NewJob) -> list[str]:
+    return [_hash_key(keys, name) for name in split_pair(job.order_key)] if job.order_key else []
 
 
 def _hash_key(keys: QueueKeys, name: str) -> str:

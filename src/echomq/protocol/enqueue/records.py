@@ -42,6 +42,7 @@ class UniqueKey(Struct, frozen=True, gc=False):
         max_delay_ms: How long debouncing may postpone the job in total.
         expires_at_ms: The Unix time at which the job stops blocking duplicates unless it has started.
         spans_gates: Whether jobs with this key can have different gates. It is not sent to the server.
+        plain_id: The name that the key has without encryption. It only chooses the shard, and defaults to `dedup_id`.
     """
 
     dedup_id: str
@@ -50,6 +51,7 @@ class UniqueKey(Struct, frozen=True, gc=False):
     max_delay_ms: int | None = None
     expires_at_ms: int | None = None
     spans_gates: bool = False
+    plain_id: str | None = None
 
 
 class JobOptions(TypedDict, total=False):
@@ -75,6 +77,7 @@ class NewJob(Struct, frozen=True, gc=False):
         last_error: For a scheduled job that retries a failed one, that job's error. It is then listed as retrying.
         gate: The gate of its task's limit. The jobs of a gate are enqueued on the same shard.
         is_ordered: Whether the job joins the line of that gate.
+        plain_gate: The name that the gate has without encryption. It only chooses the shard, and defaults to `gate`.
     """
 
     job_id: JobId
@@ -88,6 +91,7 @@ class NewJob(Struct, frozen=True, gc=False):
     last_error: str | None = None
     gate: str | None = None
     is_ordered: bool = False
+    plain_gate: str | None = None
 
     @property
     def is_batchable(self) -> bool:

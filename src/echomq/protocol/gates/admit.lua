@@ -18,7 +18,8 @@
 --   `["stale"]`: the caller does not hold the job, or the job is cancelled and has no steps to clean up
 --   `WRONGTYPE`: a key has the wrong type
 --
--- `late` is 1 if the job was enqueued without its ordered gate, and has only now joined the line.
+-- `late` is 1 if the job was enqueued without its ordered gate, and has only now joined the line. It is 2 if the job
+-- had another gate than this one or this [pair](encryption.md#hashed-keys), and either has a hashed key.
 --
 -- A job that the operator's limit refuses keeps a reservation at its other gate, so that the two do not pass jobs back
 -- and forth. One that is refused for a pause keeps nothing. A job whose key has changed leaves its former gate.
@@ -30,6 +31,7 @@
 --@use join_line
 --@use wait_gate
 --@use load_attempt
+--@use pick_gate
 
 local call, base, now = redis.call, base_key, now_ms()
 local job, status, rejection = load_attempt(job_key, token, 'cancel', 'steps', 'wait', 'gate', 'ordered')
@@ -43,6 +45,7 @@ local rule_name = string.match(gate, '^[^:]+:')
 if gate ~= '' then
   check_rule(rule_name and rule or '')
 end
+local gate, other_name = pick_gate(base, gate)
 local stored_rule = rule_name and call('HGET', gate_rules_key, rule_name)
 local declared, operator = rule_name and load_gate(base, gate, now, rule), task ~= '' and load_gate(base, task, now)
 call('ZCARD', gates_key) -- type check
@@ -114,4 +117,9 @@ if leave_former_gate then
   leave_former_gate()
 end
 local is_late = declared and declared.is_ordered and not (job.ordered and job.gate == gate)
-return closed and { 'refused', closed.name } or { 'admitted', needs_advance and 1 or 0, is_late and 1 or 0 }
+local late = is_late and 1 or 0
+if leave_former_gate and job.gate ~= other_name then
+  local hashed = '^[^:]+:' .. string.rep('%x', 32)
+  late = (string.find(gate, hashed) or string.find(job.gate, hashed)) and 2 or late
+end
+return closed and { 'refused', closed.name } or { 'admitted', needs_advance and 1 or 0, late }

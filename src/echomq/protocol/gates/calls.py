@@ -102,8 +102,8 @@ def _encode_rate(rate: RateLimit | Keep | None) -> bytes:
 
 def _decode_admit(job_id: JobId, reply: Reply) -> Admitted | Refused | Stale:
     match reply:
-        case [b"admitted", 0 | 1 as advance, 0 | 1 as late]:
-            return Admitted(needs_advance=advance == 1, joined_late=late == 1)
+        case [b"admitted", 0 | 1 as advance, 0 | 1 | 2 as late]:
+            return Admitted(needs_advance=advance == 1, joined_late=late == 1, has_other_hash=late == 2)
         case [b"refused", gate]:
             return Refused(decode_text(gate))
         case [b"stale"]:

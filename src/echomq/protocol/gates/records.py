@@ -63,10 +63,12 @@ class Admitted(Struct, frozen=True):
     Attributes:
         needs_advance: Other jobs wait for the next token: call `advance_gates`.
         joined_late: The job was enqueued without its ordered gate, so it may be out of order.
+        has_other_hash: The job was enqueued for another gate, and one of the two has a hashed key.
     """
 
     needs_advance: bool
     joined_late: bool = False
+    has_other_hash: bool = False
 
 
 class Refused(Struct, frozen=True):

@@ -43,7 +43,10 @@ local lane = load_destination(base, group)
 if not parse_counter(job.attempts) then
   return redis.error_reply(bad_counter_message(job_key, 'attempts'))
 end
-local has_lost_key = job.unique and try_read('GET', base .. 'de:' .. job.unique) ~= id
+local has_lost_key = false
+for name in string.gmatch(job.unique or '', '[^+]+') do
+  has_lost_key = has_lost_key or try_read('GET', base .. 'de:' .. name) ~= id
+end
 local rule = job.unique_rule or 'finished'
 if has_lost_key then
   if rule == 'debounce' or find_holder(base, job.unique, rule) then

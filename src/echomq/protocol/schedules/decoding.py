@@ -84,7 +84,7 @@ def _build_schedule(name: str, next_at_ms: int | None, fields: dict[bytes, bytes
 
 def parse_unique_key(text: bytes) -> UniqueKey | None:
     """Parse the `unique` field of a schedule record, or return None if it is invalid."""
-    match = re.fullmatch(rb"([\w.-]{1,255}) (finished|started|debounce) (\d{1,13})", text)
+    match = re.fullmatch(rb"([\w.+-]{1,255}) (finished|started|debounce) (\d{1,13})", text)
     return None if match is None else UniqueKey(match[1].decode(), UniqueRule(match[2].decode()), int(match[3]))
 
 

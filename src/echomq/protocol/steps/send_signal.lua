@@ -7,7 +7,7 @@
 -- Args:
 --   id        job id
 --   name      signal name
---   identity  the same for every resend of the signal, without spaces
+--   identity  the same for every resend of the signal, without spaces; may be a [pair](encryption.md#hashed-keys)
 --   value     the signal's value, a NUL byte and its sender
 -- Reply:
 --   `["sent"]`: stored
@@ -24,13 +24,14 @@
 --@use flush_lanes
 --@use read_wait
 
-local call, key = redis.call, name .. ' ' .. identity
+local preferred, other = string.match(identity, '^(%x+)%+(%x+)$')
+local call, key = redis.call, name .. ' ' .. (preferred or identity)
 local job, row_err = read_row(job_key, 'attempts', 'group', 'state', 'wait', 'signal:' .. key)
 if row_err then
   return row_err
 elseif not job.attempts then
   return { 'gone' }
-elseif job['signal:' .. key] then
+elseif job['signal:' .. key] or (other and call('HEXISTS', job_key, 'signal:' .. name .. ' ' .. other) == 1) then
   return { 'duplicate' }
 elseif job.state == 'moving' then
   return { 'locked' }

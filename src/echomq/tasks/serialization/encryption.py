@@ -28,6 +28,7 @@ MARKER: Final = b'{"$echomq":"encrypted","value":"'
 
 _VALUE: Final = re.compile(re.escape(MARKER) + rb'([^"]*)"\}')
 _KEY_ID: Final = re.compile("[0-9a-f]{8}(?=:)")
+_DIGEST: Final = re.compile("[0-9a-f]{32}")
 _VARIABLE: Final = "ECHOMQ_ENCRYPTION_KEYS"
 _PLAINTEXT: Final = "none"
 _HASH_PREFIX: Final = "hash:"
@@ -48,10 +49,11 @@ class Keyring:
         lists_plaintext: Whether `none` is among the keys, because encryption is being turned on or off.
     """
 
-    __slots__ = ("_ciphers", "_hash_secret", "encrypts", "key_ids", "lists_plaintext")
+    __slots__ = ("_ciphers", "_hash_id", "_hash_secret", "encrypts", "key_ids", "lists_plaintext")
 
     def __init__(self, keys: Sequence[str] = (), hash_secret: str = "") -> None:
         self._ciphers = {_derive(key, "id")[:4].hex(): _create_cipher(key) for key in keys if key != _PLAINTEXT}
+        self._hash_id = _derive(hash_secret, "hash id")[:2].hex()
         self._hash_secret = _derive(hash_secret, "hash")
         self.key_ids = tuple(self._ciphers)
         self.encrypts = bool(keys) and keys[0] != _PLAINTEXT
@@ -80,9 +82,22 @@ class Keyring:
             raise _invalid(name, f"at least one key, and one secret that starts with {_HASH_PREFIX!r}")
         return cls(keys, hash_secrets[0])
 
-    def hash(self, data: bytes) -> str:
-        """Return 32 hex digits that identify data without letting anyone test a guess. A rotation keeps them."""
-        return hmac.digest(self._hash_secret, data, "sha256")[:16].hex()
+    def hash(self, digest: str) -> str:
+        """Return what to send in place of the unkeyed digest of a key, against which anyone could test a guess.
+
+        A rotation does not change it. While encryption is being turned on or off, other processes send either the
+        digest or its hash, so this is the pair `<preferred>+<other>`, which the scripts treat as one key.
+        """
+        if not self.key_ids:
+            return digest
+        hashed = self._hash_id + hmac.digest(self._hash_secret, digest.encode(), "sha256")[:14].hex()
+        if not self.lists_plaintext:
+            return hashed
+        return f"{hashed}+{digest}" if self.encrypts else f"{digest}+{hashed}"
+
+    def is_foreign(self, name: str) -> bool:
+        """Return whether a name is a digest or a hash that `hash` cannot return, because of other settings."""
+        return not (self.lists_plaintext or name.startswith(self._hash_id)) and _DIGEST.fullmatch(name) is not None
 
     def encrypt(self, data: bytes, *, is_repeatable: bool = False) -> bytes:
         """Return the stored form of a value. One that is empty or encrypted already stays as it is."""

@@ -8,6 +8,7 @@ import msgspec
 
 from echomq.errors import InvalidWorkflowError
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import split_pair
 from echomq.protocol.workflows.calls import MAX_STEPS
 from echomq.protocol.workflows.records import NewStep, StepJob, Trigger
 from echomq.tasks.message import Message
@@ -85,7 +86,8 @@ class Graph:
     @property
     def ordered_tasks(self) -> dict[str, str]:
         """Maps each gate whose line a step joins to the name of that step's task."""
-        return {gate: node.message.definition.name for node, gate in self._gates.items() if gate and node.message}
+        tasks = {gate: node.message.definition.name for node, gate in self._gates.items() if gate and node.message}
+        return {name: task for gate, task in tasks.items() for name in split_pair(gate)}
 
     def build_steps(
         self, messages: Sequence[Message[Any]], job_ids: Sequence[JobId], *, workflow_id: JobId, queue: str, shard: int

@@ -12,6 +12,7 @@ from echomq.client.results import diagnostics
 from echomq.errors import DeadlockError
 from echomq.protocol import StoredJob
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import split_pair
 from echomq.protocol.states import JobState
 from echomq.worker.job import CURRENT_JOB, ActiveJob, ActiveJobSet
 
@@ -83,7 +84,7 @@ class DeadlockDetector:
             awaited = await self._queues[queue][0].get_job(job_id)
         except diagnostics.LOOKUP_ERRORS:
             return False
-        return isinstance(awaited, StoredJob) and awaited.gate == job.gates.declared
+        return isinstance(awaited, StoredJob) and awaited.gate in split_pair(job.gates.declared or "")
 
     async def _is_unstarted(self, queue: str, job_id: JobId) -> bool:
         jobs, shards = self._queues[queue]

@@ -63,6 +63,7 @@ T = TypeVar("T")
 _RUNNING, _WAITING = RecordState.RUNNING, RecordState.WAITING  # Looking up an enum member is slow in Python 3.11.
 _RETRY_DELAY_S: Final = 0.2
 _MAX_START_DELAY_S: Final = 0.05
+_HASH_CHECK_INTERVAL_S: Final = 10
 """How long the rate limit token of a claim is valid. Prefetched jobs normally start well within this time."""
 _UNLIMITED_TTL_S: Final = 10
 """How long to rely on a reply that the queue has no rate limit. Asking for each late job would delay the next ones."""
@@ -97,6 +98,7 @@ class JobPreparer:
         self._info_loader = _AttemptInfoLoader(queue.jobs)
         self._start_reporter = _StartReporter(queue.jobs)
         self._unlimited_until = 0.0
+        self._next_hash_check = 0.0
 
     def try_prepare(self, job: ActiveJob) -> Invoker | None:
         """Like `prepare`, but return None if the job needs a request to the server. Most first attempts need none."""
@@ -108,6 +110,8 @@ class JobPreparer:
         invoker = self._decode(job, None)
         if job.request is None:
             return invoker
+        if job.request.definition.unique is not None and self._is_hash_check_due():
+            return None
         envelope = job.request.envelope
         is_refused = envelope.by_name and job.request.definition.unique is not None
         if envelope.expires_in_ms is not None or job.gates is not None or is_refused:
@@ -138,6 +142,7 @@ class JobPreparer:
             except DecodeError as error:
                 raise self._reject(job, error, info) from None
         invoker = self._decode(job, info)
+        await self._check_unique_key(job)
         if not _may_have_run(job, info) and (expires_at_ms := await self._load_expiry(job)) is not None:
             if (now_ms := self._server_clock.cached_ms()) is None:
                 now_ms = await _retry(job, "read the server clock", self._server_clock.anow_ms)
@@ -148,6 +153,18 @@ class JobPreparer:
         if info is not None and invoker.kind is not TaskKind.PROCESS and self._is_suspect(job, info):
             await self._isolate(job, info)
         return invoker
+
+    def _is_hash_check_due(self) -> bool:
+        return self._keyring.encrypts and SYSTEM_CLOCK.monotonic() >= self._next_hash_check
+
+    async def _check_unique_key(self, job: ActiveJob) -> None:
+        """Notice a skipped deploy or a changed hash secret. A claim does not return the key, so take samples."""
+        if job.request is None or job.request.definition.unique is None or not self._is_hash_check_due():
+            return
+        self._next_hash_check = SYSTEM_CLOCK.monotonic() + _HASH_CHECK_INTERVAL_S
+        row = await _retry(job, "load the unique key", lambda: self._jobs.get_job(job.job_id))
+        if isinstance(row, StoredJob) and self._keyring.is_foreign(row.dedup_id or ""):
+            self._gates.warn_of_other_hash(job.job_id, job.request.definition)
 
     def _check_producer_knew_limit(self, job: ActiveJob) -> None:
         request = job.request

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from echomq._utils.aio import wait_event
 from echomq._utils.clock import SYSTEM_RANDOM, RandomSource
 from echomq.app import EchoMQ
+from echomq.client.encryption import encrypt_call
 from echomq.errors import EchoMQError, NoPermissionError, ShardCountError, WrongTypeError
 from echomq.protocol import NewSchedule, ScheduleChange
 from echomq.protocol.declarations.calls import declare, digest
@@ -357,7 +358,8 @@ def _declare_schedule(app: EchoMQ, periodic: PeriodicTask) -> _Schedule:
     layout = app.async_clients.directory.layout_of(queue, app.shard_count(queue))
     keys = layout.for_schedule(new.name, new.lane)
     location = f"{queue}/{keys.shard}/{new.name}"
-    version = digest([location, *register_schedule(keys, new).args])
+    # A digest of the plain arguments would let anyone test a guess, and would not change with the encryption key.
+    version = digest([location, *encrypt_call(app.registry.keyring, register_schedule(keys, new)).args])
     identities = [periodic.identity, *periodic.former_identities]
     subjects = [f"schedule {queue} {new.name}", *(f"task {task} {name}" for task, name in identities)]
     return _Schedule(new, keys, [Declared(subject, version, location) for subject in subjects])

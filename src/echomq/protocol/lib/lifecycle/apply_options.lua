@@ -6,10 +6,12 @@ local function apply_options(job_key, options)
     index_tags(base, id, options.tags)
   end
   if options.gate then
-    redis.call('HSET', job_key, 'gate', options.gate)
+    --@use pick_gate
+    local gate = pick_gate(base, options.gate)
+    redis.call('HSET', job_key, 'gate', gate)
     if options.ordered then
       --@use join_line
-      join_line(base, options.gate, id, true)
+      join_line(base, gate, id, true)
     end
   end
 end

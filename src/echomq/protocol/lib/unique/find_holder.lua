@@ -3,7 +3,7 @@
 -- The key only names a job, and the job's state decides. No transition that ends a job has to release the key, so it
 -- cannot be left behind by a crash or by another implementation.
 --
--- A key of the wrong type is free.
+-- A key of the wrong type is free. A pair is held if either of its names is.
 --@use try_read
 --@use read_fields
 --@use now_ms
@@ -21,8 +21,7 @@ local function is_queued(base, id, group)
   return false
 end
 
-local function find_holder(base, did, rule)
-  local key = base .. 'de:' .. did
+local function find_holder_of(base, key, rule)
   local id = try_read('GET', key)
   if not id then
     return nil
@@ -34,6 +33,16 @@ local function find_holder(base, did, rule)
   local is_fresh = job.attempts == '0' or (job.state ~= 'active' and job.attempts == (job.unstarted_claims or '0'))
   if is_fresh or (job.attempts and rule == 'finished') or is_in_period(key, id) then
     return id, is_fresh
+  end
+  return nil
+end
+
+local function find_holder(base, did, rule)
+  for name in string.gmatch(did, '[^+]+') do
+    local id, is_fresh = find_holder_of(base, base .. 'de:' .. name, rule)
+    if id then
+      return id, is_fresh
+    end
   end
   return nil
 end
