@@ -13,6 +13,8 @@ from kombu.common import Broadcast
 
 from echomq.contrib.celery.settings import DIFFERENCES, find_problems
 
+ENCRYPTED = {"broker_transport_options": {"encryption_keys": ["k" * 32, "hash:" + "h" * 32]}}
+
 
 def create_app(**settings: Any) -> Celery:
     celery = Celery(set_as_current=False)
@@ -27,6 +29,7 @@ def find(flags: dict[str, Any], **settings: Any) -> list[tuple[str, list[str]]]:
 
 def test_defaults_make_no_difference() -> None:
     assert find({"prefetch_multiplier": 4}) == []
+    assert find({}, result_backend="redis://host") == find({}, result_backend="rpc://", **ENCRYPTED) == []
 
 
 @pytest.mark.parametrize(
@@ -35,6 +38,7 @@ def test_defaults_make_no_difference() -> None:
         ({"broker_url": "redis+socket:///run/redis.sock"}, "error", "broker_url redis+socket://"),
         ({"task_protocol": 1}, "error", "task_protocol"),
         ({"task_queues": [Broadcast("news")]}, "warning", "queue news"),
+        (ENCRYPTED | {"result_backend": "redis://:secret@host"}, "warning", "result_backend redis"),
         ({"broker_url": "rediss://host"}, "note", "broker_url rediss://"),
         ({"beat_schedule": {"a": {"task": "a", "schedule": 1}}}, "note", "PersistentScheduler"),
         ({"broker_transport_options": {"visibility_timeout": 1, "at_least_once": True}}, "note", "visibility_timeout"),
@@ -55,7 +59,9 @@ def test_custom_strategy_is_an_error() -> None:
 def test_check_reads_the_command_and_names_the_applications_scheduler(tmp_path: Path, broker: str, code: int) -> None:
     (package := tmp_path / "proj").mkdir()
     (package / "__init__.py").touch()
-    (package / "settings.py").write_text("INSTALLED_APPS = ['django_celery_beat', 'proj']")
+    (package / "settings.py").write_text(
+        "INSTALLED_APPS = ['django_celery_beat', 'proj']\nECHOMQ = {'ENCRYPTION_KEYS': 'unused'}"
+    )
     (package / "celery.py").write_text("from celery import Celery\napp = Celery('proj')")
     (package / "schedulers.py").write_text("class Conditional(Mixin, BaseDatabaseScheduler): ...")
     command = f"/usr/bin/celery -A proj -b {broker} worker -E -Q shard:1 --prefetch-multiplier 1"
@@ -67,7 +73,7 @@ def test_check_reads_the_command_and_names_the_applications_scheduler(tmp_path: 
         check=False,
     )
     names = {name for row in json.loads(result.stdout)["differences"] for name in row["names"]}
-    assert names >= {"proj.schedulers:Conditional", "worker_prefetch_multiplier", "queue shard:1"}
+    assert names >= {"proj.schedulers:Conditional", "worker_prefetch_multiplier", "queue shard:1", "ENCRYPTION_KEYS"}
     assert result.returncode == code
 
 

@@ -28,7 +28,7 @@ from echomq.contrib.celery import internals
 from echomq.contrib.celery.broker import BrokerOptions, get_app
 from echomq.contrib.celery.jobs import deduplicate, safe_name
 from echomq.errors import EchoMQError
-from echomq.tasks.serialization.celery_calls import BEAT_INDEX, BeatEntry, read_beat_entries
+from echomq.tasks.serialization.celery_calls import BEAT_INDEX, BeatEntry, read_beat_entries, write_beat_entries
 
 __all__ = ["BackgroundBeat", "Beat", "join_celery_beat", "read_status", "worker_scheduler"]
 
@@ -65,6 +65,7 @@ class Beat:
 
     def __init__(self, app: EchoMQ, service: Service, *, rank: int) -> None:
         self._shared = app.shared()
+        self._keyring = app.registry.keyring
         self._service = service
         self._rank = rank
         self._election = _election_name(service.app)
@@ -113,7 +114,7 @@ class Beat:
     def _take_over(self, state: bytes) -> None:
         self._step_down()
         scheduler = Scheduler(self._service.app) if self._stores_runs else self._service.get_scheduler()
-        known = (self._status, read_beat_entries(state))
+        known = (self._status, read_beat_entries(state, self._keyring))
         for name, entry in list(scheduler.schedule.items()):
             # Entries from code may have been sent by a leader with another scheduler class.
             if name in scheduler.app.conf.beat_schedule or name == "celery.backend_cleanup":
@@ -180,7 +181,7 @@ class Beat:
         """Store the status if it has changed. Return False if this turns out not to be the leader any more."""
         listed = islice(entries.items(), None if self._stores_runs else _MAX_LISTED_ENTRIES)
         self._status = {name: _describe(entry) for name, entry in listed}
-        if (state := msgspec.json.encode(self._status)) != self._saved:
+        if (state := write_beat_entries(self._status, self._keyring)) != self._saved:
             if not self._renew(state):
                 return False
             self._list_election()
@@ -275,7 +276,7 @@ def join_celery_beat(app: EchoMQ) -> None:
 def read_status(celery: Celery, app: EchoMQ) -> tuple[str | None, dict[str, BeatEntry]]:
     """Return the leader, if there is one, and the entries as of the latest leader."""
     election = app.shared().get_election(_election_name(celery))
-    return election.leader, read_beat_entries(election.state)
+    return election.leader, read_beat_entries(election.state, app.registry.keyring)
 
 
 def _recover() -> float:

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 __all__ = ["BrokerOptions", "build_url", "create_app", "get_app"]
 
+_MAX_PAYLOAD_BYTES: Final = 512 * 1024 * 1024  # The limit of a Redis broker.
 _CERT_REQS: Final = {ssl.CERT_NONE: "none", ssl.CERT_OPTIONAL: "optional", ssl.CERT_REQUIRED: "required"}
 
 
@@ -26,6 +27,7 @@ class BrokerOptions(msgspec.Struct, frozen=True, kw_only=True):
     app: Any = None
     at_least_once: bool = False
     beat: bool = True
+    encryption_keys: str | tuple[str, ...] | None = None  # Celery hides a setting that has `key` in its name.
     global_keyprefix: str = ""
     global_rate_limits: bool = False
     higher_priority_first: bool = False
@@ -57,7 +59,9 @@ def get_app(connection: "Connection") -> EchoMQ:
     """Return the application behind a kombu connection. Connections with the same settings share one."""
     options = BrokerOptions.parse(connection.transport_options)
     if options.app is None:
-        return create_app(build_url(connection, options), options.namespace)
+        return create_app(build_url(connection, options), options.namespace, options.encryption_keys)
+    if options.encryption_keys is not None:
+        raise InvalidOptionError("broker_transport_options['encryption_keys']", "…", "passed to the `app` instead")
     app = pkgutil.resolve_name(options.app) if isinstance(options.app, str) else options.app
     if not isinstance(app, EchoMQ):
         raise InvalidOptionError("broker_transport_options['app']", options.app, "an EchoMQ or its import path")
@@ -65,9 +69,9 @@ def get_app(connection: "Connection") -> EchoMQ:
 
 
 @cache
-def create_app(url: str, namespace: str | None) -> EchoMQ:
+def create_app(url: str, namespace: str | None, encryption_keys: str | tuple[str, ...] | None) -> EchoMQ:
     """Return the application for a broker."""
-    return EchoMQ(url, namespace=namespace, max_payload_bytes=512 * 1024 * 1024)  # The limit of a Redis broker.
+    return EchoMQ(url, namespace=namespace, encryption_keys=encryption_keys, max_payload_bytes=_MAX_PAYLOAD_BYTES)
 
 
 def build_url(connection: "Connection", options: BrokerOptions) -> str:

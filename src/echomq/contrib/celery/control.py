@@ -37,7 +37,7 @@ def store_revocation(app: EchoMQ, find_celery: Callable[[], Celery], command: Ma
     elif method == "revoke_by_stamped_headers":
         if isinstance(headers := arguments["headers"], list):  # From the command line.
             headers = dict(header.split("=", 1) for header in headers)
-        revoke(app, stamp_markers(headers))
+        revoke(app, stamp_markers(app, headers))
 
 
 def _store_revoked_states(app: EchoMQ, backend: Any, task_ids: set[str]) -> None:

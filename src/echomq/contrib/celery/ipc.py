@@ -44,11 +44,12 @@ class _Message(msgspec.Struct, tag=True, omit_defaults=True):
 
 
 class Setup(_Message):
-    """How to create the worker. `app` is the import path of an `EchoMQ`, which replaces `url` and `namespace`."""
+    """How to create the worker. `app` is the import path of an `EchoMQ`, which replaces the next three fields."""
 
     app: str | None
     url: str
     namespace: str | None
+    encryption_keys: str | tuple[str, ...] | None
     options: dict[str, Any]
     global_rate_limits: bool
     log_level: int

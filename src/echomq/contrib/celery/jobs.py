@@ -132,10 +132,15 @@ def read_arguments(payload: bytes | None) -> dict[str, str] | None:
     return dict(arguments) if arguments.keys() == {"message", *_LIFTED_HEADERS} else None
 
 
-def list_jobs(app: EchoMQ, queue: str, state: str) -> Iterator[ListedJob]:
-    """Yield the jobs of Celery tasks in one state, in the order in which they run, are due or lose their lease."""
+def list_jobs(app: EchoMQ, queue: str, state: str, *, with_unreadable: bool = False) -> Iterator[ListedJob]:
+    """Yield the jobs of Celery tasks in one state, in the order in which they run, are due or lose their lease.
+
+    `with_unreadable` adds those that may be Celery tasks, but whose encryption key is missing.
+    """
     for batch in app.inspector().scan(JobFilter(queues=[queue], states=[state]), newest_first=False):
-        yield from (job for job in batch.jobs if job.record.external_id)
+        for job in batch.jobs:
+            if job.record.external_id or (with_unreadable and job.record.task and job.record.arguments is None):
+                yield job
 
 
 def _parse_json(text: str) -> Any:

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final
 
 from celery import Celery
+from kombu.exceptions import ContentDisallowed
 from kombu.pidbox import Mailbox
 from kombu.utils import json
 
@@ -86,7 +87,10 @@ class Migration:
     def celery_workers(self) -> list[str]:
         """Return the names of the workers that answer a ping through the Redis broker within a second."""
         mailbox = Mailbox(self._celery.conf.control_exchange, type="fanout", accept=["json"])
-        return [name for reply in mailbox(self._connection).multi_call("ping", timeout=1) for name in reply]
+        try:
+            return [name for reply in mailbox(self._connection).multi_call("ping", timeout=1) for name in reply]
+        except ContentDisallowed:
+            return ["one that encrypts its replies"]
 
     def echomq_workers(self) -> list[str]:
         """Return the ids of the live echomq workers that run Celery tasks from the selected queues."""
@@ -155,7 +159,11 @@ class Migration:
                     continue
                 name, arguments = names.get(queue, queue), job.record.arguments or {}
                 # A Celery worker would not know that the task is revoked.
-                if job.record.state == "active" or is_revoked(self.app, job.record.enqueued_at, arguments):
+                if (
+                    job.record.state == "active"
+                    or not arguments
+                    or is_revoked(self.app, job.record.enqueued_at, arguments)
+                ):
                     yield Move(name)
                 else:
                     yield Move(
@@ -165,7 +173,7 @@ class Migration:
     def _list_unfinished(self, queue: str) -> Iterator[ListedJob]:
         # A job that becomes due meanwhile moves from an earlier listing to a later one.
         for state in ("active", "scheduled", "blocked", "pending"):
-            yield from list_jobs(self.app, queue, state)
+            yield from list_jobs(self.app, queue, state, with_unreadable=True)
 
     def _export(self, queue: str, message: RawMessage, listed: ListedJob) -> None:
         job, due_at = listed.record, listed.due_at

@@ -5,6 +5,7 @@ need not pay for that, one more marker says that there have been revocations, an
 call that sets it outwaits those caches, so no revoked task starts once a call has returned.
 """
 
+import hashlib
 import math
 import time
 from collections.abc import Iterable, Mapping
@@ -36,9 +37,14 @@ def id_markers(task_ids: Iterable[object]) -> list[str]:
     return [f"id {task_id}" for task_id in task_ids]
 
 
-def stamp_markers(stamps: Mapping[str, Any]) -> list[str]:
-    """Return the markers that revoke tasks by their stamps. Each header has one value or a list."""
-    return [f"stamp {header}={value}" for header, values in stamps.items() for value in maybe_list(values) or ()]
+def stamp_markers(app: EchoMQ, stamps: Mapping[str, Any]) -> list[str]:
+    """Return the markers that revoke tasks by their stamps. Each header has one value or a list.
+
+    A stamp is hashed like a unique key, so it has two markers while encryption is being turned on or off.
+    """
+    texts = [f"{header}={value}" for header, values in stamps.items() for value in maybe_list(values) or ()]
+    digests = [hashlib.sha256(text.encode()).hexdigest()[:32] for text in texts]
+    return [f"stamp {form}" for digest in digests for form in app.registry.keyring.hash(digest).split("+")]
 
 
 def revoke(app: EchoMQ, markers: list[str]) -> None:
@@ -53,7 +59,7 @@ def revoke(app: EchoMQ, markers: list[str]) -> None:
 
 def is_revoked(app: EchoMQ, enqueued_at: datetime | None, arguments: Mapping[str, str]) -> bool:
     """Return whether the job with these arguments must not start."""
-    ages = app.shared().get_markers(_REVOKED, _markers_of(arguments))
+    ages = app.shared().get_markers(_REVOKED, _markers_of(app, arguments))
     return any(age <= _max_age(enqueued_at) for age in ages.values())
 
 
@@ -61,6 +67,7 @@ class RevocationChecker:
     """An asynchronous `is_revoked` that only looks up a job if the application revokes at all."""
 
     def __init__(self, app: EchoMQ) -> None:
+        self._app = app
         self._shared = app.ashared()
         self._cached_flag = (-math.inf, math.inf)  # When it was read, and its age.
 
@@ -72,15 +79,14 @@ class RevocationChecker:
             self._cached_flag = now, flag_age
         if flag_age > (max_age := _max_age(enqueued_at)) + _WINDOW_S:  # The flag is renewed only once per window.
             return False
-        return any(
-            age <= max_age for age in (await self._shared.get_markers(_REVOKED, _markers_of(arguments))).values()
-        )
+        ages = await self._shared.get_markers(_REVOKED, _markers_of(self._app, arguments))
+        return any(age <= max_age for age in ages.values())
 
 
 def _max_age(enqueued_at: datetime | None) -> float:
     return time.time() - (enqueued_at.timestamp() if enqueued_at else 0) + _WINDOW_S
 
 
-def _markers_of(arguments: Mapping[str, str]) -> list[str]:
+def _markers_of(app: EchoMQ, arguments: Mapping[str, str]) -> list[str]:
     headers = decode_message(arguments)["headers"]
-    return id_markers([headers["id"]]) + stamp_markers(headers.get("stamps") or {})
+    return id_markers([headers["id"]]) + stamp_markers(app, headers.get("stamps") or {})

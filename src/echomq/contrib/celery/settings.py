@@ -108,6 +108,24 @@ def _unverified_tls(celery: Celery, _flags: _Flags) -> list[str]:
     return ["broker_url rediss://"] if is_unverified and not celery.conf.broker_use_ssl else []
 
 
+def _has_keys(celery: Celery) -> bool:
+    if any(_unusable_urls(celery, {})):
+        return False
+    return bool(get_app(celery.connection_for_write(transport=Transport)).registry.keyring.key_ids)
+
+
+def _readable_backend(celery: Celery, _flags: _Flags) -> list[str]:
+    backend = celery.backend_cls or celery.conf.result_backend or "disabled"
+    name = str(backend).partition("://")[0]  # The rest may contain a password.
+    return [f"result_backend {name}"] if name not in ("disabled", "rpc") and _has_keys(celery) else []
+
+
+def _unused_django_keys(celery: Celery, _flags: _Flags) -> list[str]:
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    is_set = settings is not None and settings.configured and getattr(settings, "ECHOMQ", {}).get("ENCRYPTION_KEYS")
+    return ["ENCRYPTION_KEYS"] if is_set and not _has_keys(celery) else []
+
+
 def _unread_tables(celery: Celery, flags: _Flags) -> list[str]:
     """Name the application's own subclasses if it has any, because the base class may not load all of its entries."""
     is_default = (flags.get("scheduler") or celery.conf.beat_scheduler) == internals.SETTING_DEFAULTS["beat_scheduler"]
@@ -196,6 +214,18 @@ DIFFERENCES: Final = (
         "warning",
         "Workers ignore its tables. Set `beat_scheduler` to the class that you pass to `celery beat`, and check again.",
         _unread_tables,
+    ),
+    Difference(
+        "A result backend, with encryption",
+        "warning",
+        "Celery stores results and errors there, unencrypted. Keep personal data out of them, or use `rpc://`.",
+        _readable_backend,
+    ),
+    Difference(
+        "Encryption keys only in Django's `ECHOMQ` setting",
+        "warning",
+        'Celery tasks are not encrypted. Set the transport option `app` to "echomq.contrib.django:app".',
+        _unused_django_keys,
     ),
     Difference(
         "`Broadcast` queues",

@@ -1,7 +1,8 @@
 """The kombu transport, which enqueues Celery's task messages as jobs.
 
 It extends kombu's Redis transport, and leaves every other message to that: events, remote control, broadcasts and the
-replies of `rpc://`. Tools such as Flower therefore work without the setting. Workers receive jobs from their sidecar.
+replies of `rpc://`. Tools such as Flower therefore work without the setting, unless the application encrypts its data.
+Workers receive jobs from their sidecar.
 """
 
 import inspect
@@ -36,6 +37,7 @@ from echomq import ConnectionFailedError, EchoMQ, OutcomeUnknownError
 from echomq.contrib.celery import internals
 from echomq.contrib.celery.broker import BrokerOptions, build_url, get_app
 from echomq.contrib.celery.control import store_revocation
+from echomq.contrib.celery.encryption import EncryptingChannel
 from echomq.contrib.celery.jobs import RawMessage, prepare_job, safe_name
 from echomq.errors import InvalidOptionError, InvalidTaskError, ValidationError
 from echomq.tasks.serialization.secrets import find_secret_parameters
@@ -49,7 +51,7 @@ _IS_DEFERRING: Final = ContextVar("echomq_celery_deferring", default=False)
 _PARAMETER_NAMES: Final[dict[str, list[str]]] = {}
 
 
-class Channel(redis.Channel):  # type: ignore[misc]
+class Channel(EncryptingChannel):
     """Turns task messages into jobs. While those are deferred to a commit, it does not use the server."""
 
     connection: "Transport"

@@ -170,6 +170,7 @@ class _SidecarProcess:
             app=options.app,
             url=self._transport.raw_url,
             namespace=options.namespace,
+            encryption_keys=options.encryption_keys,
             options=worker_options | {"name": self._worker.hostname},
             global_rate_limits=options.global_rate_limits,
             log_level=logging.getLogger("echomq").getEffectiveLevel(),
@@ -339,7 +340,7 @@ class ConsumerStep(bootsteps.StartStopStep):  # type: ignore[misc]
         broker = consumer.conninfo.info() | {
             name: address[name] for name in ("hostname", "port", "userid", "transport")
         }
-        options = broker["transport_options"].items()
+        options = (broker["transport_options"] | {"encryption_keys": None}).items()
         broker["transport_options"] = {name: value for name, value in options if isinstance(value, str | int | float)}
         broker["virtual_host"] = address["virtual_host"] or "/"
         broker["alternates"] = list(map(maybe_sanitize_url, broker["alternates"]))

@@ -30,7 +30,7 @@ async def _read_celery_entries(app: EchoMQ) -> list[tuple[str, BeatEntry, str | 
     shared, rows = app.ashared(), []
     for name in sorted(msgspec.json.decode((await shared.get_election(BEAT_INDEX)).state or b"[]")):
         election = await shared.get_election(name)
-        entries = read_beat_entries(election.state)
+        entries = read_beat_entries(election.state, app.registry.keyring)
         rows += [(entry_name, entries[entry_name], election.leader) for entry_name in sorted(entries)]
     return rows
 

@@ -13,8 +13,11 @@ from datetime import datetime
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
+from echomq._utils.redaction import ENCRYPTED
 from echomq.tasks.serialization.codecs import Encoding
+from echomq.tasks.serialization.encryption import Keyring, is_encrypted
 
 __all__ = [
     "BEAT_INDEX",
@@ -24,6 +27,7 @@ __all__ = [
     "read_beat_entries",
     "read_celery_arguments",
     "read_celery_id",
+    "write_beat_entries",
 ]
 
 BEAT_INDEX: Final = "celery-beats"
@@ -45,10 +49,27 @@ class BeatEntry(msgspec.Struct, frozen=True):
     runs: int
 
 
-def read_beat_entries(state: bytes) -> dict[str, BeatEntry]:
+def write_beat_entries(entries: Mapping[str, BeatEntry], keyring: Keyring) -> bytes:
+    """Encode the state of a scheduler's election. Equal entries have equal states.
+
+    A schedule is encrypted because it is the `repr` of any object. Every leader can read the last runs.
+    """
+
+    def encrypt(entry: BeatEntry) -> BeatEntry:
+        return replace(entry, schedule=keyring.encrypt(entry.schedule.encode(), is_repeatable=True).decode())
+
+    return msgspec.json.encode({name: encrypt(entry) for name, entry in entries.items()})
+
+
+def read_beat_entries(state: bytes, keyring: Keyring) -> dict[str, BeatEntry]:
     """Decode the state of a scheduler's election, which may be empty."""
+
+    def decrypt(entry: BeatEntry) -> BeatEntry:
+        schedule = keyring.decrypt_text(entry.schedule)
+        return replace(entry, schedule=ENCRYPTED if is_encrypted(schedule.encode()) else schedule)
+
     try:
-        return msgspec.json.decode(state, type=dict[str, BeatEntry])
+        return {name: decrypt(entry) for name, entry in msgspec.json.decode(state, type=dict[str, BeatEntry]).items()}
     except msgspec.DecodeError:
         return {}
 

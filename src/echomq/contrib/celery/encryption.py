@@ -1,0 +1,105 @@
+"""Encrypts the messages that kombu's Redis transport carries, such as events, remote control and `rpc://` results.
+
+An encrypted message is a valid kombu message whose body is the ciphertext of the original. Only its route and its
+priority stay readable. Tasks do not pass through here, since they are jobs.
+"""
+
+import logging
+import math
+import time
+from queue import Empty
+from typing import Any, Final
+
+from kombu.transport import redis
+from kombu.utils import json
+
+from echomq.contrib.celery.jobs import RawMessage
+from echomq.errors import MissingKeyError
+from echomq.tasks.serialization.encryption import Keyring, undecrypted_error
+
+__all__ = ["EncryptingChannel"]
+
+_LOG: Final = logging.getLogger("echomq.celery")
+_CONTENT_TYPE: Final = "application/x-echomq-encrypted"
+_CONTEXT: Final = b"kombu message"  # No task has this name.
+_STORED_FORM: Final = "echomq_stored_form"
+_PUT_BACK_PAUSE_S: Final = 0.1
+_LOG_INTERVAL_S: Final = 60
+
+
+class _Message(redis.Channel.Message):  # type: ignore[misc]
+    def __init__(self, payload: RawMessage, *args: Any, **kwargs: Any) -> None:
+        super().__init__(payload, *args, **kwargs)
+        self._raw = payload.get(_STORED_FORM, payload)  # kombu stores this until the message is acknowledged.
+
+
+class EncryptingChannel(redis.Channel):  # type: ignore[misc]
+    """Encrypts what it sends if the application does, and receives both plain and encrypted messages."""
+
+    Message = _Message
+    _warned_at = -math.inf
+
+    @property
+    def _keyring(self) -> Keyring:
+        keyring: Keyring = self.connection.app.registry.keyring
+        return keyring
+
+    def basic_consume(self, queue: str, *args: Any, **kwargs: Any) -> None:
+        """Consume the messages of a queue that this process can read."""
+        super().basic_consume(queue, *args, **kwargs)
+        callbacks = self.connection._callbacks  # noqa: SLF001 - shared by kombu's transport and its channels
+        deliver = callbacks[queue]
+
+        def decrypt_and_deliver(stored: RawMessage) -> None:
+            if (message := self._decrypt(stored, queue)) is not None:
+                deliver(message)
+            elif queue not in self._fanout_queues:
+                raise Empty  # It may come back, and must not keep `drain_events` from timing out.
+
+        callbacks[queue] = decrypt_and_deliver
+
+    def _get(self, queue: str) -> RawMessage:
+        if (message := self._decrypt(super()._get(queue), queue)) is None:
+            raise Empty
+        return message
+
+    def _put(self, queue: str, message: RawMessage, **kwargs: Any) -> None:
+        super()._put(queue, self._encrypt(message), **kwargs)
+
+    def _put_fanout(self, exchange: str, message: RawMessage, routing_key: str, **kwargs: Any) -> None:
+        super()._put_fanout(exchange, self._encrypt(message), routing_key, **kwargs)
+
+    def _encrypt(self, message: RawMessage) -> RawMessage:
+        if not self._keyring.encrypts or message.get("content-type") == _CONTENT_TYPE:
+            return message
+        properties = message["properties"]
+        return {
+            "body": self._keyring.seal(json.dumps(message).encode(), _CONTEXT),
+            "content-type": _CONTENT_TYPE,
+            "content-encoding": "utf-8",
+            "headers": {},
+            "properties": {name: properties.get(name) for name in ("delivery_info", "delivery_tag", "priority")},
+        }
+
+    def _decrypt(self, stored: RawMessage, queue: str) -> RawMessage | None:
+        """Return a plain message, or None after dealing with one that cannot be read."""
+        if stored.get("content-type") != _CONTENT_TYPE:
+            return stored
+        if isinstance(opened := self._keyring.open(stored["body"], _CONTEXT), bytes):
+            message: RawMessage = json.loads(opened)
+            message["headers"] |= stored["headers"]  # kombu marks a redelivery in both of these.
+            message["properties"]["delivery_info"] = stored["properties"]["delivery_info"]
+            return message | {_STORED_FORM: stored}
+        if not isinstance(error := undecrypted_error(None, opened, "message"), MissingKeyError):
+            _LOG.error("Discarding a message from queue %s. %s", queue, error)
+            return None
+        is_queued = queue not in self._fanout_queues
+        if is_queued:
+            self._put(queue, stored)  # At the back, so that it does not hold up readable ones.
+            time.sleep(_PUT_BACK_PAUSE_S)  # Otherwise a consumer would spin on it.
+        if time.monotonic() - self._warned_at >= _LOG_INTERVAL_S:
+            self._warned_at = time.monotonic()
+            _LOG.warning(
+                "%s queue %s. %s", "Leaving messages in" if is_queued else "Skipping messages of", queue, error
+            )
+        return None
