@@ -20,12 +20,12 @@ def test_nothing_is_kept_without_a_subscription(case: Case) -> None:
 def test_each_discard_is_taken_once_and_in_order(case: Case) -> None:
     case.given(case.seed().pending(J1, payload=b"one").pending(J2, payload=b"t\0o"))
     case.body.run(take_notices(case.keys, BOTH, limit=0))
-    case.body.run(cancel(case.keys, J1, reason="x" * 300))
+    case.body.run(cancel(case.keys, J1, reason="x" * 4096))
     case.body.run(cancel(case.keys, J2, reason="a\0b"))
     taken = [case.body.run(take_notices(case.keys, BOTH, limit=limit)) for limit in (0, 1, 1, 1)]
     assert [(notices.discards, notices.more) for notices in taken] == [
         ((), True),
-        ((DiscardNotice(J1, DiscardReason.CANCELLED, "x" * 256, b"one"),), True),
+        ((DiscardNotice(J1, DiscardReason.CANCELLED, "x" * 4096, b"one"),), True),
         ((DiscardNotice(J2, DiscardReason.CANCELLED, "a", b"t\0o"),), False),
         ((), False),
     ]

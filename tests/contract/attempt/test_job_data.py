@@ -172,11 +172,11 @@ def test_rejects_arguments_out_of_range(case: Case) -> None:
         update_data(case.keys, J1, b"x", token=0)  # type: ignore[arg-type]  # deliberately invalid
 
 
-def test_client_and_server_limit_progress_to_4_kib(case: Case) -> None:
+def test_client_limits_progress_to_4_kib_and_server_to_twice_that(case: Case) -> None:
     case.given(case.seed().pending(J1))
     with pytest.raises(PayloadTooLargeError, match=r"4097 .*4096"):
         update_progress(case.keys, J1, b"x" * 4097)
-    long = with_args(update_progress(case.keys, J1, b"x"), b"x" * 4097, J1, case.keys.base)
+    long = with_args(update_progress(case.keys, J1, b"x"), b"x" * 8193, J1, case.keys.base)
     case.assert_error_code(long, "ERR")
     case.assert_step(
         update_progress(case.keys, J1, b"x" * 4096), Updated(J1), case.seed().pending(J1, progress=b"x" * 4096)

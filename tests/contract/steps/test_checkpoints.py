@@ -81,7 +81,7 @@ def test_server_enforces_size_limit(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=1))
     call = save_checkpoint(case.keys, J1, Token(1), b"x")
     case.assert_reply(
-        replace(call, args=(*call.args[:6], b"x" * (MAX_CHECKPOINT_BYTES + 1), *call.args[7:])), [b"full"]
+        replace(call, args=(*call.args[:6], b"x" * (MAX_CHECKPOINT_BYTES * 3 // 2 + 1), *call.args[7:])), [b"full"]
     )
 
 

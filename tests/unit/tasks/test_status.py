@@ -29,12 +29,12 @@ DUE_MS = 1_900_000_000_000
             JobStatus(job_id=JOB_ID, state=JobState.SCHEDULED, due_at_ms=DUE_MS, attempts=4, unknown_task_count=4),
             (
                 "scheduled for 2030-03-17 17:46:40 UTC; deferred 4 times"
-                " because the worker does not know its task or arguments"
+                " because the worker does not know its task, arguments or encryption key"
             ),
         ),
         (
             JobStatus(job_id=JOB_ID, state=JobState.PENDING, attempts=1, unknown_task_count=1),
-            "pending; deferred 1 time because the worker does not know its task or arguments",
+            "pending; deferred 1 time because the worker does not know its task, arguments or encryption key",
         ),
         (JobStatus(job_id=JOB_ID, state=JobState.PENDING), "pending"),
         (JobStatus(job_id=JOB_ID, state=JobState.PENDING, ahead=1), "pending with 1 job ahead"),

@@ -26,6 +26,7 @@ from echomq.protocol import (
 from echomq.protocol.call import Call, Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.tasks.registry import TaskRegistry
 from echomq.worker import ShutdownReport, WorkerOptions
 from echomq.worker.execution.executor import Executor
 from echomq.worker.job import ActiveJob
@@ -126,7 +127,7 @@ class FakeApp:
     session_manager = async_clients = directory = consumer = session
     history_options = workflow_backend = None
     publishes_events = False
-    registry = ()
+    registry = TaskRegistry()
 
     def outbox_relays(self) -> tuple[()]:
         return ()

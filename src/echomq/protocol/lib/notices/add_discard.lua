@@ -3,6 +3,7 @@
 local function add_discard(base, id, reason, detail, payload)
   if redis.call('EXISTS', base .. 'subscribed:discards') == 1 then
     local key = base .. 'notices:discards'
+    -- The limit leaves room for an encrypted reason, which would be unreadable if it were cut.
     detail = (detail or '') .. '\0'
     detail = string.sub(detail, 1, math.min(string.find(detail, '\0', 1, true) - 1, 8192))
     local length = redis.pcall('RPUSH', key, table.concat({ id, reason, detail, payload or nil }, '\0'))
