@@ -78,7 +78,7 @@ class MemoryDatabase(Store):
         """Return a copy of every key, with exact timestamps."""
         return {
             key: (
-                (entry.value.order if isinstance(entry.value, SortedSet) else entry.value).copy(),
+                _contents(entry.value),
                 entry.expires_at_ms,
                 entry.fields_expire_at_ms.copy(),
             )
@@ -128,6 +128,8 @@ class MemoryBody:
                 return map_watch_deadline(bytes(value), self._hours) if is_watch(key) else bytes(value)
             case list():
                 return tuple(value)
+            case store.Stream():
+                return tuple(item for (_, end), (_, chunk) in value.entries for item in (b"%d" % end, chunk))
             case set():
                 return frozenset(value)
             case dict():
@@ -150,6 +152,9 @@ class MemoryBody:
         value = entry.value
         if isinstance(value, bytes):
             return bytearray(map_watch_deadline(value, self.at_ms) if is_watch(key) else value)
+        if isinstance(value, tuple) and entry.kind == "stream":
+            entries = [((1, int(end)), [b"c", chunk]) for end, chunk in zip(value[::2], value[1::2], strict=True)]
+            return store.Stream(entries, entries[-1][0])
         if isinstance(value, tuple | frozenset):
             return list(value) if entry.kind == "list" else set(value)
         if entry.kind == "hash":
@@ -184,3 +189,9 @@ class MemoryBody:
         messages = list(self.database.published)
         self.database.published.clear()
         return messages
+
+
+def _contents(value: store.Value) -> object:
+    if isinstance(value, store.Stream):
+        return value.entries.copy()
+    return (value.order if isinstance(value, SortedSet) else value).copy()

@@ -29,6 +29,8 @@ VALUES: dict[str, tuple[list[str], list[str]]] = {
     "at": (["4102444800000", "1"], ["0", "x"]),
     "score": (["0", "1", "-2", "1.5", "1e15", "1767225600000", "1e300", "inf", "-inf"], ["nan", "x", "", " 1"]),
     "bound": (["-inf", "inf", "+inf", "(inf", "0", "(0", "1", "(1", "1.5", "-2", "(1e15"], ["x", "(x"]),
+    "id": (["0-0", "1-1", "1-2", "2-1", "3-5", "7-0"], []),
+    "edge": (["-", "+", "1-2", "(1-2", "3-5", "(3-5"], []),
     "lex": (["-", "+", "[a", "(a", "[b", "(c", "["], ["a", ""]),
 }
 TEMPLATES = {
@@ -43,6 +45,8 @@ TEMPLATES = {
     " member|ZADD 1 member 2|ZREM member member|ZCOUNT bound bound|ZRANGE int int|ZRANGE int int WITHSCORES|ZRANGE"
     " bound bound BYSCORE|ZRANGE bound bound BYSCORE LIMIT int int WITHSCORES|ZRANGE bound bound BYSCORE LIMIT int int"
     " REV",
+    "stream": "XLEN|XADD id c text|XRANGE edge edge|XRANGE edge edge COUNT 2|XREVRANGE edge edge COUNT 1"
+    "|XTRIM MINID id",
     "lexset": "ZADD 0 member 0 member|ZREM member|ZRANGE lex lex BYLEX|ZRANGE lex lex BYLEX LIMIT int int",
 }
 ANY_TYPE = "EXISTS list|TYPE|PEXPIRE ttl|DEL nothing|UNLINK|PUBLISH text"

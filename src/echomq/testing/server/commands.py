@@ -12,7 +12,7 @@ from operator import itemgetter
 from typing import Final, TypeVar
 
 from echomq.protocol.call import ErrorReply, Reply
-from echomq.testing.server.store import SortedSet, Store
+from echomq.testing.server.store import SortedSet, Store, Stream
 
 __all__ = ["COMMANDS", "Status", "execute", "format_number"]
 
@@ -480,3 +480,63 @@ def _ranks_by_member(zset: SortedSet, low: bytes, high: bytes) -> range:
         return bisect(zset.order, bound[1:], key=itemgetter(1))
 
     return range(rank(low, is_upper=False), rank(high, is_upper=True))
+
+
+# --- streams ----------------------------------------------------------------------------------------------------------
+
+
+@_command(2)
+def _xlen(store: Store, key: bytes) -> Reply:
+    return len(store.get(key, Stream).entries)
+
+
+@_command(-5)
+def _xadd(store: Store, key: bytes, entry_id: bytes, *pairs: bytes) -> Reply:
+    parsed = _parse_entry_id(entry_id)
+    if len(pairs) % 2:
+        raise _arity_error(b"XADD")
+    if parsed == (0, 0):
+        raise ErrorReply("ERR The ID specified in XADD must be greater than 0-0")
+    if parsed <= (stream := store.get(key, Stream, create=True)).last_id:
+        raise ErrorReply("ERR The ID specified in XADD is equal or smaller than the target stream top item")
+    stream.entries.append((parsed, list(pairs)))
+    stream.last_id = parsed
+    return b"%d-%d" % parsed
+
+
+@_command(-4)
+def _xrange(store: Store, key: bytes, low: bytes, high: bytes, *args: bytes) -> Reply:
+    return _read_entries(store.get(key, Stream), low, high, args, step=1)
+
+
+@_command(-4)
+def _xrevrange(store: Store, key: bytes, high: bytes, low: bytes, *args: bytes) -> Reply:
+    return _read_entries(store.get(key, Stream), low, high, args, step=-1)
+
+
+@_command(-4)
+def _xtrim(store: Store, key: bytes, *args: bytes) -> Reply:
+    (lowest,) = _parse_options(b"XTRIM", args, minid=1)["minid"]
+    entries = store.get(key, Stream).entries
+    count = bisect_left(entries, _parse_entry_id(lowest), key=itemgetter(0))
+    del entries[:count]
+    return count
+
+
+def _parse_entry_id(text: bytes) -> tuple[int, int]:
+    if (match := re.fullmatch(rb"(\d+)-(\d+)", text)) is None:
+        raise _unsupported(b"the stream id", text)
+    return int(match[1]), int(match[2])
+
+
+def _read_entries(stream: Stream, low: bytes, high: bytes, args: Sequence[bytes], *, step: int) -> Reply:
+    def rank(bound: bytes, *, is_upper: bool) -> int:
+        if bound in (b"-", b"+"):
+            return 0 if bound == b"-" else len(stream.entries)
+        bisect = bisect_left if bound.startswith(b"(") == is_upper else bisect_right
+        return bisect(stream.entries, _parse_entry_id(bound.removeprefix(b"(")), key=itemgetter(0))
+
+    ranks = range(rank(low, is_upper=False), rank(high, is_upper=True))[::step]
+    for count in _parse_options(b"XRANGE", args, count=1).get("count", ()):
+        ranks = ranks[: _parse_int(count)]
+    return [[b"%d-%d" % stream.entries[rank][0], stream.entries[rank][1]] for rank in ranks]

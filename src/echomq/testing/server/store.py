@@ -8,7 +8,7 @@ from typing import Final, TypeAlias, TypeVar
 
 from echomq.protocol.call import ErrorReply
 
-__all__ = ["Entry", "SortedSet", "Store", "Value"]
+__all__ = ["Entry", "SortedSet", "Store", "Stream", "Value"]
 
 
 class SortedSet:
@@ -38,10 +38,25 @@ class SortedSet:
         return len(self.scores)
 
 
-Value: TypeAlias = SortedSet | dict[bytes, bytes] | list[bytes] | set[bytes] | bytearray
+@dataclass(slots=True)
+class Stream:
+    """Entries in the order of their ids. Unlike other collections, it exists even when it is empty."""
+
+    entries: list[tuple[tuple[int, int], list[bytes]]] = field(default_factory=list)
+    last_id: tuple[int, int] = (0, 0)
+
+
+Value: TypeAlias = SortedSet | Stream | dict[bytes, bytes] | list[bytes] | set[bytes] | bytearray
 V = TypeVar("V", bound=Value)
 
-_TYPE_NAMES: Final = {SortedSet: b"zset", dict: b"hash", list: b"list", set: b"set", bytearray: b"string"}
+_TYPE_NAMES: Final = {
+    SortedSet: b"zset",
+    Stream: b"stream",
+    dict: b"hash",
+    list: b"list",
+    set: b"set",
+    bytearray: b"string",
+}
 
 
 @dataclass(slots=True)

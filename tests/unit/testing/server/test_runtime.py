@@ -50,9 +50,9 @@ def test_script_cannot_swallow_an_unimplemented_feature(script: str) -> None:
 
 
 def test_unimplemented_raw_command_gets_an_error_reply() -> None:
-    reply = MemoryServer(ManualClock()).command([b"XADD"])
+    reply = MemoryServer(ManualClock()).command([b"GEOADD"])
     assert isinstance(reply, ErrorReply)
-    assert "XADD" in reply.text
+    assert "GEOADD" in reply.text
 
 
 def test_keyboard_interrupt_stops_a_script() -> None:
