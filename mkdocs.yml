@@ -144,6 +144,7 @@ nav:
       - protocol/schedules.md
       - protocol/declarations.md
       - protocol/unique.md
+      - protocol/output.md
       - protocol/moves.md
       - protocol/workflows.md
       - protocol/steps.md

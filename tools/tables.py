@@ -92,7 +92,7 @@ QUEUE_KEYS = [
     ("metrics:completed", "hash", "`count` of completed jobs"),
     ("metrics:failed", "hash", "`count` of dead-lettered jobs"),
     ("job:<id>", "hash", "The [job row](jobs.md#the-row)"),
-    ("job:<id>:logs", "list", "Log lines, oldest first"),
+    ("job:<id>:logs", "list", "Lines from `add_log`, oldest first"),
     ("g:<group>:pending", "zset", "Ready jobs of a lane; score is the negated priority"),
     ("de:<did>", "string", "The job that last acquired a [unique key](unique.md)"),
     ("ring", "list", "[Serviceable lanes](claiming.md#the-ring) in turn order"),
@@ -101,10 +101,14 @@ QUEUE_KEYS = [
     ("gactive", "hash", "Number of active jobs per lane"),
     ("gweight", "hash", "Weight per lane"),
     ("wake", "list", "Up to 64 [wake-up tokens](claiming.md#waking-workers)"),
-    ("events", "channel", "Life-cycle, progress and log [events](events.md)"),
+    ("events", "channel", "Life-cycle and progress [events](events.md)"),
 ]
 EXTENSION_KEYS = [
     ("job:<id>:result", "hash", "`result`, `attempts` and `completed_at` of a completed job; has a TTL"),
+    ("job:<id>:output", "stream", "The job's [output](output.md)"),
+    ("outputs", "zset", "Jobs with output that are not known to have finished; score is the time of the next check"),
+    ("outputs:done", "zset", "Finished jobs with output; score is the time of its deletion"),
+    ("outputs:sizes", "hash", "`<bytes> <keep_ms>` of each job's output, and their `total` bytes"),
     ("lanes", "zset", "Lanes with waiting or active jobs; score 0"),
     ("rota", "hash", "State of the [rotation](claiming.md#rotation): `flat`, `turn` and `left`"),
     ("fresh_next", "set", "Lanes that must serve a [fresh job](claiming.md#retry-interleaving) next"),
@@ -156,7 +160,7 @@ EXTENSION_KEYS = [
     ("tags:done", "zset", "The same for jobs that are gone; score is the last history batch that may have them"),
     ("results", "hash", "The bytes of [indexed results](history.md#retention-budget) per task; expires"),
     ("results:<task>", "list", "`<expiry> <bytes> <names>` of a task's results and receipts, oldest first; expires"),
-    ("retention", "hash", "The last `budget`, estimates of `charts` and `dead`, and the count `dropped_dead`"),
+    ("retention", "hash", "The last `budget`, estimates of `charts` and `dead`, `dropped_dead` and `lost_output`"),
     ("expiries", "zset", "The keys that expire without a TTL, so that they cannot be evicted; score is the time"),
     ("backlog", "hash", "[Backlog limits](backlog.md) of the queue, and its count"),
     ("gbacklog", "hash", "Backlog limit per lane"),
@@ -218,6 +222,7 @@ FAMILY_TITLES = {
     "queues": "Managing queues",
     "lanes": "Managing lanes",
     "limits": "Managing limits",
+    "output": "Job output",
     "gates": "Limits of tasks and keys",
     "schedules": "Managing schedules",
     "workflows": "Workflows",
@@ -241,10 +246,10 @@ and [Schedules](schedules.md).
 
 - Names in `[brackets]` may be omitted from the end of the list. An optional argument may also be empty.
 - Names in `{braces}` repeat as a group.
-- Keys have the [name](keys.md) shown, except: `job` is `job:<id>`, with the subkeys `logs` and `result`; `lane` is
-  `g:<group>:pending`; `record` is `schedules:<name>`; `dedup` is `de:<did>`; `nodes` and `owners` are the global node
-  keys; `minute` and `hour` are `series:<period>`; the registries use [global keys](monitoring.md); and `base` is the
-  key prefix itself.
+- Keys have the [name](keys.md) shown, except: `job` is `job:<id>`, with the subkeys `logs`, `output` and `result`;
+  `lane` is `g:<group>:pending`; `record` is `schedules:<name>`; `dedup` is `de:<did>`; `nodes` and `owners` are the
+  global node keys; `minute` and `hour` are `series:<period>`; the registries use [global keys](monitoring.md); and
+  `base` is the key prefix itself.
 - Uppercase replies are [errors](connections.md#error-codes)."""
 
 

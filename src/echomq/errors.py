@@ -172,7 +172,7 @@ class PayloadTooLargeError(ValidationError):
     """A payload, result or progress value exceeds its size limit."""
 
     def __init__(self, kind: str, size_bytes: int, limit_bytes: int) -> None:
-        alternative = "" if kind in ("progress", "checkpoint", "signal") else ", or raise `max_payload_bytes`"
+        alternative = "" if kind in ("progress", "checkpoint", "signal", "chunk") else ", or raise `max_payload_bytes`"
         super().__init__(
             f"{kind} is {size_bytes} bytes, but the limit is {limit_bytes}. Store the data elsewhere and pass a"
             f" reference to it{alternative}."

@@ -14,6 +14,7 @@ from echomq.client import AsyncBulk
 from echomq.protocol import Claimed
 from tests.browser.checks import HOSTILE, HOSTILE_STRINGS, PageMonitor, check_page
 from tests.browser.deployment import HOSTILE_LANE, Deployment
+from tests.support.output import store_log_lines
 from tests.support.subprocesses import wait_until
 
 
@@ -146,7 +147,7 @@ def test_job_page_shows_hostile_data_as_text(page: Page, deployment: Deployment,
 def test_open_traceback_survives_live_updates(page: Page, deployment: Deployment, url: str) -> None:
     page.goto(f"{url}/jobs/{deployment.dead[0]}")
     page.locator("#attempt-1 summary").press("Enter")
-    deployment.app.jobs("default").consumer.add_log(deployment.dead[0], HOSTILE_STRINGS[1].encode())
+    store_log_lines(deployment.app.jobs("default"), deployment.dead[0], HOSTILE_STRINGS[1])
     expect(page.locator("#logs")).to_contain_text(HOSTILE_STRINGS[1])
     expect(page.locator("#attempt-1 pre")).to_be_visible()
 

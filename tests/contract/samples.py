@@ -99,6 +99,7 @@ from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
 from echomq.protocol.outbox.calls import finish_relay, relay, store_call
 from echomq.protocol.outbox.records import MarkRule
+from echomq.protocol.output.calls import append_output, read_output, sweep_output
 from echomq.protocol.queries.calls import (
     browse,
     counts,
@@ -538,6 +539,15 @@ SAMPLES: Final = (
         "update_progress", lambda c: (c.seed().active(J1, 1, expires=1), update_progress(c.keys, J1, b"x", token=_ONE))
     ),
     Sample("add_log", lambda c: (c.seed().active(J1, 1, expires=1), add_log(c.keys, J1, b"x", token=_ONE))),
+    Sample(
+        "append_output",
+        lambda c: (
+            c.seed().active(J1, 1, expires=1),
+            append_output(c.keys, J1, _ONE, [b"x"], writer="w", first=1, keep_ms=HOUR),
+        ),
+    ),
+    Sample("read_output", lambda c: (c.seed().pending(J1).output(J1, b"log 0 1"), read_output(c.keys, J1))),
+    Sample("sweep_output", lambda c: (c.seed().output(J1, b"x", due=-1), sweep_output(c.keys))),
     Sample("logs", lambda c: (_with_subkeys(c.seed().pending(J1)), logs(c.keys, J1))),
     Sample(
         "remove",

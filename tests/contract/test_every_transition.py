@@ -376,6 +376,7 @@ NEEDS_MEMORY = frozenset(
         "register_queues",
         "record_series",
         "index_results",
+        "append_output",
         "set_control",
         "store_stacks",
         "repair",

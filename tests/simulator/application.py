@@ -48,7 +48,7 @@ OUTCOMES: dict[str, Callable[[], BaseException]] = {
     "snooze": lambda: Snooze(PAUSE),
     "rate_limited": lambda: RateLimited(PAUSE),
 }
-STEPS = ("step", "sleep", "wait_for_signal", "wait_for", "iterate", "checkpoint", "progress", "log")
+STEPS = ("step", "sleep", "wait_for_signal", "wait_for", "iterate", "checkpoint", "progress", "log", "emit")
 """The methods of `Context` that a call can use."""
 
 FINAL_LOOKUP_ERROR: Options = {
@@ -278,6 +278,8 @@ class Behavior:
             case "checkpoint":
                 step.value = ctx.checkpoint_value
                 await ctx.acheckpoint(step.serial)
+            case "emit":
+                await ctx.aemit(step.serial)
             case _:
                 await (ctx.aprogress(0.5) if step.kind == "progress" else ctx.alog("line"))
 

@@ -94,7 +94,7 @@ class LuaBody:
         match kind:
             case b"list" if b"}:results:" in key:
                 return tuple(re.sub(rb"^\d+", lambda at: b"%d" % self._hours(int(at[0])), part) for part in parts)
-            case b"list":
+            case b"list" | b"stream":
                 return tuple(parts)
             case b"set":
                 return frozenset(parts)
@@ -130,6 +130,10 @@ class LuaBody:
         value = entry.value
         if isinstance(value, bytes):
             return [[b"SET", key, map_watch_deadline(value, self.at_ms) if is_watch(key) else value]]
+        if isinstance(value, tuple) and entry.kind == "stream":
+            return [
+                [b"XADD", key, b"1-" + end, b"c", chunk] for end, chunk in zip(value[::2], value[1::2], strict=True)
+            ]
         if isinstance(value, tuple | frozenset):
             command = b"RPUSH" if entry.kind == "list" else b"SADD"
             return [[command, key, *value]]
@@ -214,6 +218,11 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
   local kind, value, fields = redis.call('TYPE', key).ok, nil, {}
   if kind == 'string' then value = redis.call('GET', key)
   elseif kind == 'list' then value = redis.call('LRANGE', key, 0, -1)
+  elseif kind == 'stream' then
+    value = {}
+    for i, entry in ipairs(redis.call('XRANGE', key, '-', '+')) do
+      value[2 * i - 1], value[2 * i] = entry[1]:match('%d+$'), entry[2][2]
+    end
   elseif kind == 'set' then value = redis.call('SMEMBERS', key)
   elseif kind == 'zset' then value = redis.call('ZRANGE', key, 0, -1, 'WITHSCORES')
   elseif kind == 'hash' then
@@ -243,7 +252,7 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
   if kind == 'zset' and (key:sub(-8) == '}:active' or key:sub(-10) == '}:schedule' or key:sub(-11) == '}:schedules'
     or key:sub(-8) == '}:repeat' or key:sub(-11) == '}:throttled' or key:sub(-9) == '}:gpauses'
     or key:sub(-8) == '}:unique' or key == '{emq}:nodes' or key:sub(-15) == '}:workflows:due'
-    or key:sub(-10) == '}:expiries') then
+    or key:sub(-10) == '}:expiries' or key:find('}:outputs')) then
     local flat = redis.call('ZRANGE', key, 0, -1, 'WITHSCORES')
     for i = 1, #flat, 2 do redis.call('ZADD', key, 'XX', text(tonumber(flat[i + 1]) - span), flat[i]) end
   elseif kind == 'hash' then

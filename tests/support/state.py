@@ -65,7 +65,10 @@ Value = bytes | Mapping[bytes, bytes] | tuple[bytes, ...] | frozenset[bytes] | M
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One key: its type, its value, and the TTLs of the key and its fields in hours."""
+    """One key: its type, its value, and the TTLs of the key and its fields in hours.
+
+    The value of a stream alternates between offsets and chunks. It is loaded with 1 as the time in each id.
+    """
 
     kind: str
     value: Value
@@ -90,6 +93,8 @@ def is_time_scored(key: bytes) -> bool:
                 b"}:gpauses",
                 b"}:unique",
                 b"}:expiries",
+                b"}:outputs",
+                b"}:outputs:done",
                 b"}:tags:due",
                 b"}:moved_to",
                 b"}:workflows:due",
@@ -108,6 +113,8 @@ def map_field_times(field: bytes, text: bytes, change: Callable[[int], int]) -> 
         number, kind, saved_at, due, value = record.groups()
         due = b"%d" % change(int(due)) if kind in (b"sleep", b"wait") else due
         return b"%b %b %d %b %b" % (number, kind, change(int(saved_at)), due, value)
+    if field == b"output_end":
+        return re.sub(rb"\d+(?=-\d+$)", b"1", text)  # As in `Entry`.
     is_timestamp = field in TIME_FIELDS and len(text) <= 15 and text.lstrip(b"-").isdigit()
     return b"%d" % change(int(text)) if is_timestamp else text
 
@@ -146,6 +153,7 @@ class Seed:
         self.lists: dict[bytes, list[bytes]] = {}
         self.sets: dict[bytes, set[bytes]] = {}
         self.strings: dict[bytes, bytes] = {}
+        self.streams: dict[bytes, tuple[bytes, ...]] = {}
         self.ttls: dict[bytes, int] = {}
         self.field_ttls: dict[bytes, dict[bytes, int]] = {}
         self.explicit_keys: set[bytes] = set()
@@ -153,7 +161,7 @@ class Seed:
 
     def copy(self) -> "Seed":
         other = copy.copy(self)
-        for name in ("zsets", "hashes", "lists", "sets", "strings", "ttls", "field_ttls", "explicit_keys"):
+        for name in ("zsets", "hashes", "lists", "sets", "strings", "streams", "ttls", "field_ttls", "explicit_keys"):
             setattr(other, name, copy.deepcopy(getattr(self, name)))
         return other
 
@@ -164,6 +172,7 @@ class Seed:
         found.update((key, self._entry("hash", key, dict(pairs))) for key, pairs in self.hashes.items() if pairs)
         found.update((key, self._entry("list", key, tuple(lines))) for key, lines in self.lists.items() if lines)
         found.update((key, self._entry("set", key, frozenset(names))) for key, names in self.sets.items() if names)
+        found.update((key, self._entry("stream", key, items)) for key, items in self.streams.items())
         found.update((key, self._entry("string", key, value)) for key, value in self.strings.items())
         keys = self.keys
         if {keys.group_defaults, keys.group_rate, keys.group_pauses, keys.throttled} & found.keys():
@@ -328,6 +337,19 @@ class Seed:
         self._mark_explicit(key)
         self.lists[key] = list(lines)
         return self
+
+    def output(self, job: JobId, *chunks: bytes, start: int = 0, due: int = 0, is_done: bool = False) -> Self:
+        """Store a job's output as the writer `w` would, with a lifetime of an hour."""
+        items, end, base = list[bytes](), start, self.keys.base
+        for chunk in chunks:
+            items += (b"%d" % (end := end + len(chunk) + 32), chunk)
+        self.streams[self.keys.job_output(job)] = tuple(items)
+        sizes = self.hashes.setdefault(base + b"outputs:sizes", {})
+        sizes[job.encode()] = b"%d %d" % (end - start + 5000, HOUR)
+        sizes[b"total"] = b"%d" % sum(int(size.split()[0]) for name, size in sizes.items() if name != b"total")
+        if self.keys.job(job) in self.hashes:
+            self.fields(self.keys.job(job), output_end=b"w %d 1-%d" % (len(chunks), end))
+        return self.member(base + (b"outputs:done" if is_done else b"outputs"), job, due)
 
     def wake_tokens(self, *counts: int) -> Self:
         """Set the `wake` list, in pop order."""

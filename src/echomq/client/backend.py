@@ -15,6 +15,7 @@ from echomq.client._async.clients import AsyncClients
 from echomq.client._sync.clients import SyncClients
 from echomq.client.deferred import DeferredSends
 from echomq.client.events import AsyncSubscription, Subscription
+from echomq.client.job_output import afollow_output, follow_output
 from echomq.client.job_stream import astream_events, stream_events
 from echomq.client.outbox.database import GuardedDatabase
 from echomq.client.outbox.producer import OutboxProducer
@@ -31,6 +32,7 @@ from echomq.protocol import Waiting
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.tasks import JobChanged, JobEvent, JobHandle, JobStatus, Message, ResolvedOptions, TaskDefinition
+from echomq.tasks.output import Chunk
 from echomq.tasks.workflows.handle import WorkflowStatus
 
 __all__ = ["ClientBackend"]
@@ -206,6 +208,14 @@ class ClientBackend:
         async with aclosing(astream_events(self.sessions.current, keys, handle, self.aio.read_phase)) as events:
             async for event in events:
                 yield event
+
+    def output(self, handle: JobHandle[Any], cursor: str, keepalive_ms: int | None) -> Generator[Chunk, None, None]:
+        """Follow the job's output until it has ended."""
+        return follow_output(self.sessions, self.sync.output_reader(handle, cursor), keepalive_ms)
+
+    def aoutput(self, handle: JobHandle[Any], cursor: str, keepalive_ms: int | None) -> AsyncGenerator[Chunk, None]:
+        """Asynchronous version of `output`."""
+        return afollow_output(self.sessions, self.aio.output_reader(handle, cursor), keepalive_ms)
 
     async def _find_keys(self, handle: JobHandle[Any]) -> QueueKeys:
         jobs = self.aio.jobs_for(handle)

@@ -52,6 +52,11 @@ def _encrypt_signal(keyring: Keyring, stored: bytes) -> bytes:
     return keyring.encrypt(value) + separator + sender
 
 
+def _encrypt_chunk(keyring: Keyring, chunk: bytes) -> bytes:
+    type_name, part, value = chunk.split(b" ", 2)
+    return b" ".join([type_name, part, keyring.encrypt(value)])
+
+
 def _encrypt_history(keyring: Keyring, records: bytes) -> bytes:
     return convert_batch(records, lambda payload: encrypt_payload(keyring, payload), keyring.encrypt)
 
@@ -71,6 +76,7 @@ _RESULT: Final = {"result": Keyring.encrypt}
 ENCRYPTED_ARGS: Final[Mapping[str, Mapping[str, Callable[[Keyring, bytes], bytes]]]] = {
     "add_log": {"line": Keyring.encrypt},
     "append_audit": {"entry": _encrypt_audit_entry},
+    "append_output": {"chunk": _encrypt_chunk, "parts": Keyring.encrypt},
     "cancel": _REASON,
     "cancel_workflow": _REASON,
     "commit_workflow": _REASON,
@@ -99,7 +105,7 @@ ENCRYPTED_ARGS: Final[Mapping[str, Mapping[str, Callable[[Keyring, bytes], bytes
 _DECRYPTED_REPLIES: Final = frozenset(
     {
         *("claim", "claim_many", "gclaim", "gwclaim", "gbclaim", "take", "take_notices"),
-        *("get_job", "get_attempt_info", "get_result", "get_children", "load_journal", "logs"),
+        *("get_job", "get_attempt_info", "get_result", "get_children", "load_journal", "logs", "read_output"),
         *("get_workflow", "get_steps", "list_workflows", "list_schedules", "read_history", "scan_jobs"),
     }
 )

@@ -19,7 +19,7 @@ from echomq.protocol import Failed, Finished, Gone, Removed
 from echomq.protocol.events import EventType, QueueEvent, decode_event
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.states import JobState
-from echomq.tasks import JobChanged, JobEvent, JobHandle, JobLogged, JobProgressed, JobStatus
+from echomq.tasks import JobChanged, JobEvent, JobHandle, JobProgressed, JobStatus
 
 __all__ = ["astream_events", "stream_events"]
 
@@ -34,7 +34,7 @@ _MAX_BUFFERED_EVENTS: Final = 10_000
 def stream_events(
     sessions: SessionManager, jobs: Jobs, handle: JobHandle[Any], read_phase: Callable[[JobHandle[Any]], object]
 ) -> Generator[JobEvent, None, None]:
-    """Yield a job's state changes, progress updates and log lines until it finishes.
+    """Yield a job's state changes and progress updates until it finishes.
 
     A status includes the payload, so it is only read when `read_phase` returns None or something new.
     """
@@ -119,13 +119,11 @@ class _EventBuffer:
             self.add(decrypt_verdict(self._keyring, event))
 
     def add(self, event: QueueEvent) -> None:
-        """Buffer an event if it is a progress report or a log line of this job."""
+        """Buffer an event if it is a progress report of this job."""
         if event.job_id != self._job_id:
             return
         if event.type == EventType.PROGRESS and "progress" in event.fields:
             self._append(JobProgressed(event.fields["progress"]))
-        elif event.type == EventType.LOG:
-            self._append(JobLogged(event.fields.get("line")))
 
     def drain(self) -> list[JobEvent]:
         """Return and clear the buffered events."""

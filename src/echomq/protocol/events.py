@@ -33,7 +33,6 @@ class EventType(StrEnum):
         REQUEUED: An interrupted job is pending again. `reason` is "released" or "lease_expired".
         CANCELLED: The job was cancelled.
         PROGRESS: The task reported `progress`.
-        LOG: The task wrote a log `line`.
     """
 
     ENQUEUED = "enqueued"
@@ -45,7 +44,6 @@ class EventType(StrEnum):
     REQUEUED = "requeued"
     CANCELLED = "cancelled"
     PROGRESS = "progress"
-    LOG = "log"
 
 
 class QueueEvent(Struct, frozen=True):

@@ -371,6 +371,10 @@ class QueueKeys:
         """Return the key of a job's log."""
         return b"%b%b:logs" % (self._job_prefix, job_id.encode())
 
+    def job_output(self, job_id: JobId) -> bytes:
+        """Return the key of a job's output."""
+        return b"%b%b:output" % (self._job_prefix, job_id.encode())
+
     def job_lock(self, job_id: JobId) -> bytes:
         """Return the key that other clients use to lock a running job."""
         return b"%b%b:lock" % (self._job_prefix, job_id.encode())

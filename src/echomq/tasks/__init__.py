@@ -16,6 +16,7 @@ from echomq.tasks.handle import CancelResult, HandleBackend, JobHandle, unwrap_r
 from echomq.tasks.limits import LaneLimitOptions, Limit, LimitOptions, Rate, TaskLimitOptions
 from echomq.tasks.message import EnqueueOptions, Message, ResolvedOptions
 from echomq.tasks.middleware import DiscardedJob, EnqueueRequest, Middleware
+from echomq.tasks.output import Chunk
 from echomq.tasks.periodic import PeriodicRegistry, PeriodicTask, ScheduleDecorator, ScheduleOptions, TriggerOptions
 from echomq.tasks.registry import TaskRegistry, TaskRequest
 from echomq.tasks.retry import Backoff, ControlFlow, Fail, RateLimited, Retry, RetryPolicy, Snooze, decide_retry
@@ -25,14 +26,14 @@ from echomq.tasks.unique import Unique
 if TYPE_CHECKING:
     from echomq.tasks.filters import JobFilter, ListedState
     from echomq.tasks.history import Attempt, HistoryOptions, JobRecord
-    from echomq.tasks.status import JobChanged, JobEvent, JobLogged, JobProgressed, JobStatus
+    from echomq.tasks.status import JobChanged, JobEvent, JobProgressed, JobStatus
 else:
     __getattr__, __dir__ = lazy_exports(
         __name__,
         {
             "echomq.tasks.filters": ["JobFilter", "ListedState"],
             "echomq.tasks.history": ["Attempt", "HistoryOptions", "JobRecord"],
-            "echomq.tasks.status": ["JobChanged", "JobEvent", "JobLogged", "JobProgressed", "JobStatus"],
+            "echomq.tasks.status": ["JobChanged", "JobEvent", "JobProgressed", "JobStatus"],
         },
     )
 
@@ -42,6 +43,7 @@ __all__ = [
     "BatchItem",
     "BatchTaskDecorator",
     "CancelResult",
+    "Chunk",
     "Context",
     "ControlFlow",
     "Depends",
@@ -56,7 +58,6 @@ __all__ = [
     "JobEvent",
     "JobFilter",
     "JobHandle",
-    "JobLogged",
     "JobProgressed",
     "JobRecord",
     "JobStatus",

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from types import UnionType
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NoReturn, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, ParamSpec, Protocol, TypeVar, cast, overload
 from uuid import UUID, uuid5
 
 import msgspec
@@ -16,6 +16,7 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.validation import Duration, to_ms, to_unix_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
+from echomq.protocol.output.records import LOG, check_chunk_type
 from echomq.protocol.validation import MAX_TIMESTAMP_MS, check_signal_name, check_step_name
 from echomq.tasks.retry import Backoff, Fail, Retry, RetryPolicy, Snooze
 
@@ -30,7 +31,6 @@ __all__ = [
     "RunningStep",
     "Signal",
     "StepRunner",
-    "UpdateKind",
     "WorkflowLike",
     "encode_progress",
     "find_resource",
@@ -45,8 +45,6 @@ if TYPE_CHECKING:
     V = typing_extensions.TypeVar("V", default=Any)  # `typing` only has defaults from Python 3.13.
 else:
     V = TypeVar("V")
-
-UpdateKind = Literal["progress", "log"]
 
 _KEY_NAMESPACE: Final = UUID("6f1c3a52-0d7e-4b8a-9c35-e2a4b7d91f60")
 _NO_OPTIONS: Final[Mapping[str, Any]] = {}
@@ -215,12 +213,20 @@ class ContextBackend(Protocol):
         """The objects yielded by the app's lifespans, by type."""
         ...
 
-    def update(self, job: Any, kind: UpdateKind, data: bytes) -> None:
-        """Store an encoded progress report or log line."""
+    def update(self, job: Any, data: bytes) -> None:
+        """Store an encoded progress report."""
         ...
 
-    async def aupdate(self, job: Any, kind: UpdateKind, data: bytes) -> None:
+    async def aupdate(self, job: Any, data: bytes) -> None:
         """Asynchronous version of `update`."""
+        ...
+
+    def emit(self, job: Any, type_name: str, value: object) -> None:
+        """Add a chunk to the job's output."""
+        ...
+
+    async def aemit(self, job: Any, type_name: str, value: object) -> None:
+        """Asynchronous version of `emit`."""
         ...
 
     def steps(self, job: Any) -> StepRunner:
@@ -239,7 +245,7 @@ class Context:
     out. In unit tests, use `echomq.testing.FakeJob().context`.
 
     A context is valid until the task returns, and its attributes can be read from any thread. If the job's lease
-    was lost, progress, log lines and checkpoints are discarded and `cancelled` is set.
+    was lost, progress, output and checkpoints are discarded and `cancelled` is set.
 
     Example:
         ```py
@@ -396,26 +402,47 @@ class Context:
             InvalidOptionError: `fraction` is not a number from 0 to 1.
             PayloadTooLargeError: The report is too large.
         """
-        self._backend.update(self._job, "progress", encode_progress(fraction, message))
+        self._backend.update(self._job, encode_progress(fraction, message))
 
     async def aprogress(self, fraction: float | None = None, message: str | None = None) -> None:
         """Asynchronous version of `progress`."""
-        await self._backend.aupdate(self._job, "progress", encode_progress(fraction, message))
+        await self._backend.aupdate(self._job, encode_progress(fraction, message))
+
+    @blocking
+    def emit(self, value: object, *, type: str = "message") -> None:  # noqa: A002 - as in `Chunk`
+        """Add a chunk to the job's output, which `JobHandle.output` reads.
+
+        The worker sends chunks in the background, and stores them before the next step, checkpoint or end of the
+        attempt. This only waits if its buffer is full. If the code that has emitted a chunk runs again, readers are
+        told to discard it. Chunks that the server cannot store leave a gap, and do not fail the job.
+
+        Args:
+            value: Anything that a task can take as an argument, up to 64 KiB.
+            type: 1 to 64 letters, digits and `. _ -`. `log`, `reset`, `gap`, `idle`, `open` and `error` are reserved.
+
+        Raises:
+            InvalidOptionError: The type is invalid, or the value cannot be serialized.
+            PayloadTooLargeError: The value is too large.
+        """
+        self._backend.emit(self._job, check_chunk_type(type), value)
+
+    async def aemit(self, value: object, *, type: str = "message") -> None:  # noqa: A002
+        """Asynchronous version of `emit`."""
+        await self._backend.aemit(self._job, check_chunk_type(type), value)
 
     @blocking
     def log(self, line: str) -> None:
-        """Append a line to the job's log on the server. Only the most recent lines are kept.
-
-        If the server is unreachable or out of memory, the line is dropped.
+        """Add a line to the job's output, as a chunk of type `log`. Unlike other chunks, it is never superseded.
 
         Raises:
             InvalidOptionError: `line` is not a string.
+            PayloadTooLargeError: It exceeds 64 KiB.
         """
-        self._backend.update(self._job, "log", _encode_log_line(line))
+        self._backend.emit(self._job, LOG, _check_log_line(line))
 
     async def alog(self, line: str) -> None:
         """Asynchronous version of `log`."""
-        await self._backend.aupdate(self._job, "log", _encode_log_line(line))
+        await self._backend.aemit(self._job, LOG, _check_log_line(line))
 
     @blocking
     def checkpoint(self, value: object) -> None:
@@ -713,10 +740,10 @@ def _signal_names(step: str, signals: Sequence[str]) -> tuple[str, ...]:
     return tuple(map(check_signal_name, names))
 
 
-def _encode_log_line(line: str) -> bytes:
+def _check_log_line(line: str) -> str:
     if not isinstance(line, str):
         raise InvalidOptionError("line", line, "a string")
-    return line.encode("utf-8", "replace")
+    return line.encode("utf-8", "replace").decode()
 
 
 def _encode_checkpoint(value: object) -> bytes:

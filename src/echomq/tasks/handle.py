@@ -7,11 +7,13 @@ import msgspec
 
 from echomq._utils.blocking import blocking, blocking_wait
 from echomq._utils.text import AttributeHint
-from echomq._utils.validation import Duration, to_timeout_ms
+from echomq._utils.validation import Duration, to_ms, to_timeout_ms
 from echomq.errors import JobFailedError, ResultNotFoundError
 from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Deferred, Failed, Finished, Gone, Locked, Removed
 from echomq.protocol.ids import JobId
+from echomq.protocol.output.calls import check_cursor
 from echomq.tasks.definition import TaskDefinition
+from echomq.tasks.output import Chunk
 from echomq.tasks.transactions import OnCommit
 
 if TYPE_CHECKING:
@@ -150,9 +152,9 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         )
 
     def events(self) -> Generator["JobEvent", None, None]:
-        """Stream the job's state changes, progress and log lines until it finishes.
+        """Stream the job's state changes and progress until it finishes.
 
-        The first event is the current status and the last is the final status. Progress and log events use pub/sub, so
+        The first event is the current status and the last is the final status. Progress events use pub/sub, so
         they are missed while disconnected, over RESP2, or without ACL access to the queue's channels. Use
         `contextlib.closing` if you might stop iterating early, because each stream has its own connection.
         """
@@ -161,6 +163,28 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
     def aevents(self) -> AsyncGenerator["JobEvent", None]:
         """Asynchronous version of `events`. The streams of an event loop share one connection."""
         return self._require_backend().aevents(self)
+
+    def output(self, *, after: str | None = None, keepalive: Duration | None = None) -> Generator[Chunk, None, None]:
+        """Yield the chunks from `Context.emit` and `Context.log`, and wait for more until the job has ended.
+
+        It reconnects automatically, and also works after the job has ended. Use `contextlib.closing` if you might stop
+        iterating early, because each waiting reader has its own connection.
+
+        Args:
+            after: The `cursor` of the last chunk that you have, such as a `Last-Event-ID` header. None or an empty
+                string starts at the beginning.
+            keepalive: Yield a chunk of type `idle` whenever nothing has happened for this long, in seconds or as a
+                timedelta.
+
+        Raises:
+            InvalidOptionError: `after` is not a cursor. This is raised by the call, not by the iteration.
+            MissingKeyError: A chunk is encrypted with a key that the application lacks.
+        """
+        return self._require_backend().output(self, check_cursor(after), _keepalive_ms(keepalive))
+
+    def aoutput(self, *, after: str | None = None, keepalive: Duration | None = None) -> AsyncGenerator[Chunk, None]:
+        """Asynchronous version of `output`. The readers of an event loop share their connections."""
+        return self._require_backend().aoutput(self, check_cursor(after), _keepalive_ms(keepalive))
 
     def decode(self, result: bytes) -> R:
         """Deserialize a stored result. Raises `DecodeError` if it does not match the task's return type."""
@@ -242,6 +266,18 @@ class HandleBackend(Protocol):
     def aevents(self, handle: JobHandle[Any]) -> AsyncGenerator["JobEvent", None]:
         """Asynchronous version of `events`."""
         ...
+
+    def output(self, handle: JobHandle[Any], cursor: str, keepalive_ms: int | None) -> Generator[Chunk, None, None]:
+        """Follow the job's output."""
+        ...
+
+    def aoutput(self, handle: JobHandle[Any], cursor: str, keepalive_ms: int | None) -> AsyncGenerator[Chunk, None]:
+        """Asynchronous version of `output`."""
+        ...
+
+
+def _keepalive_ms(keepalive: Duration | None) -> int | None:
+    return None if keepalive is None else to_ms("keepalive", keepalive, minimum=1)
 
 
 def unwrap_result(handle: JobHandle[R], state: Finished | Failed | Gone | Removed) -> R:

@@ -20,7 +20,6 @@ __all__ = [
     "TEST_SERVER",
     "JobChanged",
     "JobEvent",
-    "JobLogged",
     "JobProgressed",
     "JobStatus",
     "Progress",
@@ -229,14 +228,7 @@ class JobProgressed:
         return parse_progress(self.progress).value
 
 
-@dataclass(frozen=True, slots=True)
-class JobLogged:
-    """The task wrote a log line. `line` is None if it was too long to publish; read it with `app.ajobs(queue).logs`."""
-
-    line: str | None
-
-
-JobEvent = JobChanged | JobProgressed | JobLogged
+JobEvent = JobChanged | JobProgressed
 """An item yielded by `JobHandle.events`."""
 
 

@@ -13,8 +13,9 @@ from echomq.client.records.iteration import check_iterable
 from echomq.client.waits import AsyncWaits
 from echomq.errors import InvalidOptionError, StepFailedError
 from echomq.protocol.ids import JobId
+from echomq.protocol.output.records import LOG
 from echomq.protocol.validation import check_step_name
-from echomq.tasks.context import Context, Signal, StepRunner, UpdateKind
+from echomq.tasks.context import Context, Signal, StepRunner
 from echomq.tasks.retry import Fail, Retry
 from echomq.tasks.workflows.builder import Workflow, build_graph
 
@@ -54,6 +55,7 @@ class FakeJob:
         resources: The objects that `Context.get` can return.
         progress_updates: The `(fraction, message)` pairs that the task reported.
         logs: The lines that the task logged.
+        output: The `(type, value)` pairs that the task emitted. Values are not serialized.
         steps: The results of durable steps by name. A step that is listed here is not run, and others are added.
             List the result of each `Context.wait_for`. An exception is raised instead.
         signals: The signals that `Context.wait_for_signal` can receive. A wait that finds none times out at once.
@@ -79,6 +81,7 @@ class FakeJob:
     resources: tuple[object, ...] = ()
     progress_updates: list[tuple[float | None, str | None]] = field(default_factory=list)
     logs: list[str] = field(default_factory=list)
+    output: list[tuple[str, object]] = field(default_factory=list)
     steps: dict[str, object] = field(default_factory=dict)
     signals: list[Signal[object]] = field(default_factory=list)
     sleeps: list[str] = field(default_factory=list)
@@ -132,15 +135,21 @@ class _RecordingBackend:
     def asteps(self, _job: FakeJob) -> StepRunner:
         return cast("StepRunner", _AsyncSteps(self._steps))
 
-    async def aupdate(self, job: FakeJob, kind: UpdateKind, data: bytes) -> None:
-        self.update(job, kind, data)
+    async def aupdate(self, job: FakeJob, data: bytes) -> None:
+        self.update(job, data)
 
-    def update(self, job: FakeJob, kind: UpdateKind, data: bytes) -> None:
-        if kind == "progress":
-            progress = msgspec.json.decode(data)
-            job.progress_updates.append((progress.get("fraction"), progress.get("message")))
+    def update(self, job: FakeJob, data: bytes) -> None:
+        progress = msgspec.json.decode(data)
+        job.progress_updates.append((progress.get("fraction"), progress.get("message")))
+
+    async def aemit(self, job: FakeJob, type_name: str, value: object) -> None:
+        self.emit(job, type_name, value)
+
+    def emit(self, job: FakeJob, type_name: str, value: object) -> None:
+        if type_name == LOG:
+            job.logs.append(str(value))
         else:
-            job.logs.append(data.decode())
+            job.output.append((type_name, value))
 
 
 class _FakeSteps:

@@ -229,6 +229,7 @@ class Drain:
             finally:
                 for queue in self._queues:
                     queue.executor.close()
+                    await queue.resources.output.close(_PUBLISH_TIMEOUT_MS / 1000)
                     if queue.events is not None:
                         await queue.events.close(timeout_ms=_PUBLISH_TIMEOUT_MS)
         return DrainReport(tuple(self._attempts))
@@ -325,6 +326,8 @@ class Drain:
     async def _ack(self, queue: "_DrainedQueue", job: ActiveJob, action: AckAction) -> None:
         queue.resources.active.discard([job])
         verdict = None
+        if job.output is not None:
+            await job.output.finish()
         if job.lease.lost_reason is None:
             verdict = await send_ack(queue.jobs.consumer, PendingAck(job, action), self._history)
             if queue.events is not None:

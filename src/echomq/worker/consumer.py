@@ -132,6 +132,7 @@ class QueueConsumer:
         self._report = ShutdownReportBuilder()
         self.final_report = ShutdownReport()
         self.queue = queue
+        queue.output.retention = retention
 
         events = self._events = EventPublisher.for_app(app, jobs.keys)
         recorder = AckRecorder(name, queue.active, stats, self, report=self._report, events=events, metrics=metrics)
@@ -357,6 +358,7 @@ class QueueConsumer:
         if self._events is not None:
             await self._events.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS)
         await self._wait_for_hooks(deadline_ms)
+        await self.queue.output.close(SERVICE_STOP_TIMEOUT_MS / 1000)
         self.run_queue.close()
         self.final_report = self._report.snapshot(_job_ids(still_running))
 

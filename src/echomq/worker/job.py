@@ -38,6 +38,7 @@ from echomq.worker.attempt.outcome import AckAction, BuryAction, RetryAction
 from echomq.worker.attempt.state import AttemptState, Effect, Event, StopReason
 from echomq.worker.gates import GateKeeper, JobGates
 from echomq.worker.job_table import JobTable, RecordState
+from echomq.worker.output import OutputChannel, OutputWriter
 from echomq.worker.stats import FetchStatus
 
 __all__ = [
@@ -76,6 +77,7 @@ class EarlierAttempts(NamedTuple):
         is_unbatched: Whether the job must run in a batch of its own, because one that it shared has failed.
         has_steps: Whether the job has begun any durable step.
         cancellation: The error to end with, if the job was cancelled. This attempt then only cleans up.
+        output_parts: The parts of the job's output that may still be superseded, if it has emitted any.
     """
 
     unstarted_claims: int = 0
@@ -85,6 +87,7 @@ class EarlierAttempts(NamedTuple):
     is_unbatched: bool = False
     has_steps: bool = False
     cancellation: str | None = None
+    output_parts: bytes | None = None
 
 
 _FIRST_ATTEMPT: Final = EarlierAttempts()
@@ -122,6 +125,8 @@ class ActiveJob(AttemptState):
     """Set once the handler has used a durable step or a checkpoint."""
     records: dict[tuple[bool, str], Record] | None = None
     """The steps and signals that the handler has read or written, even in a task process. None without steps."""
+    output: OutputWriter | None = None
+    """Set in the worker process once the job has output to send or to supersede."""
     is_suspect: bool = False
     """Whether the job runs alone, because it may have crashed a worker."""
     gates: JobGates | None = None
@@ -499,6 +504,7 @@ class QueueResources:
     """Returns the client for a queue and a shard."""
     workflow_backend: WorkflowBackend
     gates: GateKeeper
+    output: OutputChannel
     active: ActiveJobSet = field(default_factory=ActiveJobSet)
     fetch: FetchStatus = field(default_factory=FetchStatus)
     keyring: Keyring = NO_KEYS
@@ -519,7 +525,8 @@ class QueueResources:
         sync_jobs = cache(lambda: app.jobs(queue).shard(shard))
         jobs, fetch = app.ajobs(queue).shard(shard), FetchStatus()
         gates = GateKeeper(jobs.consumer, fetch, app.registry)
-        return cls(jobs, sync_jobs, workflows, app.workflow_backend, gates, active, fetch, app.registry.keyring)
+        output = OutputChannel(jobs.keys, lambda: app.async_clients.runner, lambda: app.sync_clients.runner)
+        return cls(jobs, sync_jobs, workflows, app.workflow_backend, gates, output, active, fetch, app.registry.keyring)
 
 
 CURRENT_JOB: Final[ContextVar[ActiveJob | None]] = ContextVar("echomq_job", default=None)

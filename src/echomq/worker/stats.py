@@ -34,7 +34,7 @@ class WorkerStats:
         woken: Idle waits that ended with a wake-up or a job.
         spurious_wakeups: Wake-ups after which there was no job to claim.
         corrupt: Corrupt jobs and schedules encountered.
-        dropped_updates: Progress reports and job log lines that the server could not store.
+        dropped_updates: Progress reports and chunks of output that the server could not store.
         errors: Failed server calls, failed maintenance steps and fetches blocked by corrupt lanes.
     """
 

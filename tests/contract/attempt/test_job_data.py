@@ -78,24 +78,6 @@ def test_log_keeps_last_lines_in_order(case: Case) -> None:
     case.assert_step(add_log(case.keys, J1, b"c", keep=2), Logged(J1, 2), seed.copy().list_items(lines, b"b", b"c"))
 
 
-def test_log_line_is_published(case: Case) -> None:
-    case.given(case.seed().active(J1, 1, expires=1))
-    case.body.subscribe()
-    long = b"x" * 4096
-    for line in (b'half "way" \\ done', b"a\xc3b", b"", long, long + b"x"):
-        assert isinstance(case.body.run(add_log(case.keys, J1, line, keep=2)), Logged)
-    messages = case.body.published()
-    assert {channel for channel, _ in messages} == {case.keys.events}
-    event = {"event": "log", "job": str(J1)}
-    assert [json.loads(message) for _, message in messages] == [
-        {**event, "line": 'half "way" \\ done'},
-        {**event, "line": "a\ufffdb"},
-        {**event, "line": ""},
-        {**event, "line": long.decode()},
-        event,  # The line is too long to publish.
-    ]
-
-
 def test_log_keeps_1000_lines_by_default(case: Case) -> None:
     lines = [b"%d" % n for n in range(1000)]
     seed = case.seed().pending(J1).list_items(case.keys.job_logs(J1), *lines)

@@ -52,7 +52,7 @@ async def coroutine(ctx: Context, directory: str) -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["coroutine", "thread", "process"])
 @pytest.mark.parametrize("outage", ["out of memory", pytest.param("stopped", marks=pytest.mark.extended)])
-async def test_log_lines_and_progress_are_dropped(kind: str, outage: str, tmp_path: Path) -> None:
+async def test_progress_is_dropped_and_output_is_kept_or_missed(kind: str, outage: str, tmp_path: Path) -> None:
     with valkey_server(persistent=True, exclusive=True) as server:
         async with EchoMQ(server.url) as app:
             app.registry.add(task := tasks.registry.get(kind))
@@ -71,6 +71,7 @@ async def test_log_lines_and_progress_are_dropped(kind: str, outage: str, tmp_pa
                 (tmp_path / "reported").unlink()
                 await poll_until(lambda: worker.stats.completed + worker.stats.dead > 0)
                 result = await wait_for_result(app, "q", job_id)
+                output = [chunk.type async for chunk in app.task_by_name(kind, queue="q").handle(job_id).aoutput()]
     assert isinstance(result, Finished)
     assert json.loads(result.result) == "done"
-    assert worker.stats.dropped_updates == 2
+    assert (worker.stats.dropped_updates, output) == ((1, ["log"]) if outage == "stopped" else (2, ["gap"]))

@@ -16,7 +16,7 @@ from echomq.protocol.call import ErrorReply
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
 from echomq.protocol.moves.calls import begin_move
 from echomq.protocol.states import CountName, JobState
-from echomq.tasks import JobLogged, LaneLimitOptions
+from echomq.tasks import LaneLimitOptions
 from tests.faults.runtime.helpers import start_worker
 from tests.integration.acl.tasks import create_app
 from tests.support.acl import SERVER_NAME
@@ -96,10 +96,8 @@ async def produce(app: EchoMQ) -> str:
     await holder.acancel()
     await later.acancel()
     running = await hang.aenqueue()
-    async with aclosing(running.aevents()) as events:
-        async for event in events:  # Cancelling a job that is still pending would delete it.
-            if isinstance(event, JobLogged):
-                break
+    async with aclosing(running.aoutput()) as output:
+        await anext(output)  # Cancelling a job that is still pending would delete it.
     await running.acancel()
     failed = await fail.aenqueue()
     for job in (running, failed):

@@ -10,7 +10,7 @@ from echomq import EchoMQ
 from echomq.errors import ClosedError, JobFailedError, ResultTimeoutError, TaskMismatchError
 from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Gone, Token
 from echomq.protocol.states import JobState
-from echomq.tasks import JobChanged, JobHandle, JobLogged, JobProgressed
+from echomq.tasks import JobChanged, JobHandle, JobProgressed
 from tests.integration.client.helpers import claim_one, define_double, define_no_result
 from tests.support.servers import RealServer
 
@@ -69,15 +69,11 @@ async def test_events_stream_until_completion(server: RealServer, queue: str) ->
                             other_claimed.job_id, b"of another", token=other_claimed.token
                         )
                         await jobs.consumer.update_progress(claimed.job_id, b"half", token=claimed.token)
-                        await jobs.consumer.add_log(claimed.job_id, b"page 3", token=claimed.token)
-                        await jobs.consumer.add_log(claimed.job_id, b"x" * 5_000, token=claimed.token)
                 case JobProgressed(progress):
                     updates.append(progress)
-                case JobLogged(line):
-                    updates.append(line)
-            if len(updates) == 3 and states[-1] == (JobState.ACTIVE, 1):
+            if updates and states[-1] == (JobState.ACTIVE, 1):
                 await jobs.consumer.complete(handle.job_id, Token(1), result=b"42")
-        assert updates == ["half", "page 3", None]
+        assert updates == ["half"]
         assert states == [(JobState.PENDING, 0), (JobState.ACTIVE, 1), (JobState.COMPLETED, 1)]
 
 
@@ -181,11 +177,11 @@ def test_sync_events_stream_until_completion(server: RealServer, queue: str, dis
         jobs.consumer.update_progress(other.job_id, b"of another")
         jobs.consumer.update_progress(handle.job_id, b"half")
         assert next(events) == JobProgressed("half")
-        jobs.consumer.add_log(handle.job_id, b"page 3")
+        jobs.consumer.update_progress(handle.job_id, b"page 3")
         jobs.consumer.complete(handle.job_id, claimed.token, result=b"42", result_ttl_ms=60_000)
         *updates, last = events
 
-        assert updates == [JobLogged("page 3")]
+        assert updates == [JobProgressed("page 3")]
         states = [event.status.state for event in (*seen, last) if isinstance(event, JobChanged)]
         assert states == [JobState.PENDING, JobState.ACTIVE, JobState.COMPLETED]
         jobs.remove(other.job_id)

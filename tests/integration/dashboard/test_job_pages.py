@@ -18,6 +18,7 @@ from echomq.dashboard.bulk import BulkRun, BulkRuns
 from echomq.protocol import NewSchedule, StoredJob, Taken, Token, UniqueKey
 from echomq.protocol.moves.calls import begin_move
 from tests.support.connection import execute
+from tests.support.output import store_log_lines
 from tests.support.servers import RealServer, free_port
 from tests.support.topologies import cluster_deployment
 from tests.support.web import Document, asgi_client
@@ -336,7 +337,7 @@ async def test_truncates_oversized_job_data(app: EchoMQ, client: httpx.AsyncClie
     nested = json.loads("[" * 200 + "]" * 200)
     data = payload(text="x" * 300_000, nested=nested, rows=list(range(20_000)))
     (job_id,) = await add_dead(app, f"ValueError: {'y' * 100_000}\n{'z' * 100_000}", data=data)
-    await app.ajobs("mail").consumer.add_log(job_id, b"\xff" * 500_000)
+    store_log_lines(app.jobs("mail"), job_id, "é" * 30_000)
     await app.ajobs("mail").consumer.update_progress(job_id, b'{"fraction": 1e300, "value": %b}' % (b"9" * 4000))
     for path in (f"/jobs/{job_id}", "/queues/mail?state=dead", "/errors"):
         assert len((await visit(client, path)).response.text) < 80_000
@@ -344,7 +345,7 @@ async def test_truncates_oversized_job_data(app: EchoMQ, client: httpx.AsyncClie
 
 async def test_pages_through_logs_from_the_end(app: EchoMQ, client: httpx.AsyncClient) -> None:
     (job_id,) = await add(app)
-    await asyncio.gather(*(app.ajobs("mail").consumer.add_log(job_id, b"line-%d" % number) for number in range(250)))
+    store_log_lines(app.jobs("mail"), job_id, *(f"line-{number}" for number in range(250)))
     pages = [await visit(client, f"/jobs/{job_id}")]
     for label in ("Older lines", "Older lines", "Newer lines", "Newer lines"):
         pages.append(await pages[-1].click(label))

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from echomq import EchoMQ, JobHandle, Worker
+from echomq import Context, EchoMQ, JobHandle, Worker
 from echomq.client.results import async_waiter, sync_waiter
 from echomq.protocol import Claimed
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.states import JobState
-from echomq.tasks import JobChanged, JobLogged
+from echomq.tasks import JobChanged, JobProgressed
 from tests.support.topologies import (
     ClusterDeployment,
     Deployment,
@@ -38,7 +38,7 @@ async def complete(app: EchoMQ, queue: str) -> None:
     jobs = app.ajobs(queue)
     job = await jobs.consumer.claim(lease_ms=3_600_000)
     assert isinstance(job, Claimed)
-    await jobs.consumer.add_log(job.job_id, b"line")
+    await jobs.consumer.update_progress(job.job_id, b"line")
     await jobs.consumer.complete(job.job_id, job.token, result=b"42", result_ttl_ms=3_600_000)
 
 
@@ -74,7 +74,7 @@ async def test_frozen_node_does_not_delay_other_queues(cluster: ClusterDeploymen
                 assert (await asyncio.to_thread(handle.status)).state is JobState.PENDING
                 await complete(app, queue)
                 assert await waits == [42, 42]
-                assert JobLogged("line") in [event async for event in events]
+                assert JobProgressed("line") in [event async for event in events]
         finally:
             frozen.thaw()
             await asyncio.to_thread(cluster.wait_until_ready)
@@ -161,6 +161,23 @@ async def test_waits_resume_after_a_failover_that_loses_their_registration(
             await complete(app, "mail")
             assert await waits == [42, 42]
             *others, last = [event async for event in events]
-            assert others.count(JobLogged("line")) == 1
+            assert others.count(JobProgressed("line")) == 1
             assert isinstance(last, JobChanged)
             assert last.status.state is JobState.COMPLETED
+
+
+async def test_output_of_a_sharded_queue_is_followed_on_every_node(cluster: ClusterDeployment) -> None:
+    async def count(ctx: Context, last: int) -> None:
+        for number in range(last):
+            await ctx.aemit(number)
+
+    async def read(job: JobHandle[None]) -> list[object]:
+        return [chunk.value async for chunk in job.aoutput()]
+
+    async with EchoMQ(cluster.url, shards={"default": 3}) as app:
+        task = app.task(name="count")(count)
+        jobs = [task.handle(job.job_id) for job in [await task.aenqueue(last) for last in range(12)]]
+        readers = asyncio.gather(*map(read, jobs))
+        async with running_worker(Worker(app, options=fast_options())):
+            assert await asyncio.wait_for(readers, WAIT_TIMEOUT_S) == [list(range(last)) for last in range(12)]
+        assert [chunk.value for chunk in await asyncio.to_thread(list, jobs[2].output())] == [0, 1]

@@ -99,7 +99,7 @@ async def test_event_stream(test: AppUnderTest) -> None:
     await collector
     event_types = [type(event).__name__ for event in events]
     assert event_types[0] == event_types[-1] == "JobChanged"
-    assert {"JobProgressed", "JobLogged"} <= set(event_types)
+    assert "JobProgressed" in event_types
 
 
 def test_status_of_missing_job(test: AppUnderTest) -> None:

@@ -229,7 +229,7 @@ async def test_middleware_wraps_a_batch_once_and_sees_only_what_its_jobs_share(
         threads.add(threading.get_ident())
         ctx.log("for all")
         for item in items:
-            assert "for all" in repr(app.jobs(queue).logs(item.context.job_id))
+            item.context.emit(item.context.lane)
             item.complete(item.context.lane)
 
     jobs = [
@@ -238,6 +238,7 @@ async def test_middleware_wraps_a_batch_once_and_sees_only_what_its_jobs_share(
     ]
     async with running_worker(Worker(app, options=fast_options(max_attempts=1))):
         assert await results_of(jobs) == list("abab")
+    assert [[chunk.value async for chunk in job.aoutput()] for job in jobs] == [["for all", lane] for lane in "abab"]
     assert sorted((lane for lane, _, _ in seen), key=str) == expected
     assert all(headers == {"shared": "x"} and thread in threads for _, headers, thread in seen)
 

@@ -97,6 +97,7 @@ async def use_every_feature(shop: Shop) -> bytes:  # noqa: C901 - one task per f
         values = [ctx.checkpoint_value, ctx.step("fetch", lambda: mark("step"))]
         ctx.checkpoint(mark("checkpoint"))
         ctx.log(mark("log"))
+        ctx.emit(mark("chunk"))
         try:
             ctx.step("decline", decline)
         except KeyError as error:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from echomq import Backoff, Context, EchoMQ, Worker
-from echomq.protocol import Failed, Finished, Logs, StoredJob
+from echomq.protocol import Failed, Finished, StoredJob
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 
 
@@ -165,8 +165,8 @@ async def test_progress_and_logs_are_stored_on_job(app: EchoMQ, queue: str, kind
             stored = await jobs.get_job(job_id)
             assert isinstance(stored, StoredJob)
             assert stored.progress == b'{"fraction":0.5}'
-            assert await jobs.logs(job_id) == Logs((b"half",), 1)
             proceed.set()
+        assert await app.async_clients.log_lines(queue, job_id) == ["half"]
     finally:
         proceed.set()
 

@@ -50,10 +50,10 @@ async def discard(text: str, fails: bool = False) -> None:
 @pytest.mark.parametrize(
     ("shards", "caps"),
     [
-        ([(90, 0, 0, 0, 10)], {}),
-        ([(80, 0, 0, 0, 0), (10, 0, 0, 0, 30)], {"history": 60}),
-        ([(50, 20, 0, 200, 20)], {"history": 10, "charts": 5, "results": 65}),
-        ([(0, 0, 0, 25, 100), (0, 0, 0, 0, 5)], {"dead": 70}),
+        ([(90, 0, 0, 0, 0, 10)], {}),
+        ([(80, 0, 0, 0, 0, 0), (10, 0, 0, 0, 0, 30)], {"history": 60}),
+        ([(50, 20, 0, 30, 200, 20)], {"history": 10, "charts": 5, "output": 10, "results": 55}),
+        ([(0, 0, 0, 0, 20, 100), (0, 0, 0, 0, 0, 5)], {"dead": 75}),
     ],
 )
 def test_least_valuable_records_of_the_largest_queue_go_first(shards: list[tuple[int, ...]], caps: object) -> None:
@@ -168,6 +168,7 @@ def test_freeing_keeps_what_unfinished_jobs_depend_on() -> None:
     @app.task
     def parent(ctx: Context) -> str:
         result = ctx.wait_for("child", plain.step("a"))
+        ctx.log("asleep")
         ctx.sleep("nap", 60)
         return result
 

@@ -37,7 +37,7 @@ REVIVALS = ("jobs.reprocess", "bulk.retry", "workflows.retry")
 RESCHEDULES = ("jobs.promote_now", "jobs.reschedule", "bulk.run_now", *REVIVALS)
 MOVES = ("bulk.move", "lanes.reassign")
 
-UNRECORDED_STEPS = ("checkpoint", "progress", "log")
+UNRECORDED_STEPS = ("checkpoint", "progress", "log", "emit")
 
 _NO_EFFECT = ("refused", "NotDead", "NotScheduled", "AlreadyDead", "Locked", "Gone", "NotInLane")
 
@@ -333,7 +333,7 @@ class Facts:
         """Return the job's earlier attempts that still count at the end of a run. Progress makes that 0."""
         job, steps = (
             self.jobs[run.job_id],
-            [step for step in self.steps[run.serial] if step.kind not in ("progress", "log")],
+            [step for step in self.steps[run.serial] if step.kind not in ("progress", "log", "emit")],
         )
         if run.outcome == "interrupted" and steps and steps[-1].end == inf:
             return None

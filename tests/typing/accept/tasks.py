@@ -16,7 +16,6 @@ from echomq.tasks import (
     Fail,
     JobChanged,
     JobHandle,
-    JobLogged,
     JobProgressed,
     JobStatus,
     Message,
@@ -125,8 +124,6 @@ async def use_handles(text: JobHandle[str], number: JobHandle[int]) -> None:
                 case JobProgressed():
                     assert_type(event.fraction, float | None)
                     assert_type(event.message, str | None)
-                case JobLogged(line):
-                    assert_type(line, str | None)
                 case never:
                     assert_never(never)
 

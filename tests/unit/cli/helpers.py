@@ -11,6 +11,7 @@ from echomq.client._sync.audit import AuditLog
 from echomq.client._sync.inspection.history import History
 from echomq.client._sync.inspection.inspector import Inspector
 from echomq.client._sync.inspection.status import SyncStatusReader
+from echomq.client._sync.output import read_log_lines
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
 from echomq.client._sync.queue.schedules import Schedules
@@ -19,9 +20,11 @@ from echomq.client.node_lease import NodeIdLease
 from echomq.errors import EchoMQError, NoPermissionError, OutcomeUnknownError
 from echomq.protocol import Claimed, Taken, Token
 from echomq.protocol.call import Call
+from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import register_queues
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
+from echomq.tasks.serialization.tags import TypeRegistry
 from tests.support.memory_body import MemoryBody
 
 T = TypeVar("T")
@@ -42,7 +45,12 @@ class FakeApp:
         self.round_trips: list[str] = []  # The transition or command name of each request.
         self.lose_replies_to: set[str] = set()
         self.denied: set[str] = set()
-        self.sync_clients = SimpleNamespace(references=SyncReferenceChecker(self, None, dict))
+        self.sync_clients = SimpleNamespace(
+            references=SyncReferenceChecker(self, None, dict), log_lines=self._log_lines
+        )
+
+    def _log_lines(self, queue: str, job_id: JobId) -> list[str]:
+        return read_log_lines(self, self.jobs(queue), job_id, TypeRegistry())
 
     def open(self) -> Self:
         return self
@@ -96,6 +104,10 @@ class FakeApp:
         if call.transition.name in self.lose_replies_to:
             raise OutcomeUnknownError(call.description, idempotent=True, reason="the connection was lost")
         return verdict
+
+    def command(self, *parts: bytes | str) -> object:
+        words = [part if isinstance(part, str) else part.decode() for part in parts]
+        return self.database.eval("return redis.call(unpack(ARGV))", *words)
 
     def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         self.round_trips.append("pipeline")

@@ -13,6 +13,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.moves.calls import begin_move
 from echomq.protocol.states import JobState
 from tests.support.cli import cli
+from tests.support.output import store_log_lines
 from tests.unit.cli.helpers import (
     SERVER_NAME,
     UNKNOWN_ID,
@@ -135,21 +136,19 @@ def test_state(jobs: Jobs) -> None:
 
 def test_logs_prints_most_recent_lines(jobs: Jobs) -> None:
     job_id = pending_job(jobs)
-    for number in range(5):
-        jobs.consumer.add_log(job_id, b"line %d\x07" % number)
+    store_log_lines(jobs, job_id, *(f"line {number}\x07" for number in range(5)))
     assert cli(f"job logs mail {job_id} --limit 2").stdout == "line 3\\x07\nline 4\\x07\n"
 
 
-def test_logs_explains_empty_output(jobs: Jobs) -> None:
+def test_logs_explains_empty_output_and_outlive_the_job(jobs: Jobs) -> None:
     job_id = active_job(jobs)
     result = cli(f"job logs mail {job_id}")
-    assert (result.stdout, result.notices) == ("", [f"job {job_id} has no log lines"])
+    assert (result.stdout, result.notices) == ("", [f"job {job_id} has no stored log lines"])
 
-    jobs.consumer.add_log(job_id, b"a line")
+    store_log_lines(jobs, job_id, "a line")
     jobs.consumer.complete(job_id, Token(1), result=b"1", result_ttl_ms=60_000)
     result = cli(f"job logs mail {job_id} --json")
-    assert result.data == {"queue": "mail", "job_id": job_id, "total": 0, "lines": []}
-    assert "deleted when it completed" in result.stderr
+    assert result.data == {"queue": "mail", "job_id": job_id, "total": 1, "lines": ["a line"]}
 
 
 @pytest.mark.parametrize(("reply", "code", "remaining"), [("y", ExitCode.OK, 0), ("n", ExitCode.NOT_CONFIRMED, 1)])

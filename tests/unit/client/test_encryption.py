@@ -10,8 +10,10 @@ from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
 from echomq import Context, EchoMQ
 from echomq.client.encryption import ENCRYPTED_ARGS
+from echomq.client.records.output import OutputPosition
 from echomq.errors import InvalidOptionError, MissingKeyError
 from echomq.protocol.catalog import TRANSITIONS
+from echomq.protocol.output.calls import read_output
 from echomq.tasks.serialization.encryption import Keyring
 from echomq.tasks.serialization.envelope import (
     EnvelopeWriter,
@@ -89,10 +91,27 @@ def test_any_payload_survives_and_names_its_missing_key(payload: bytes) -> None:
 def test_every_argument_that_can_hold_data_is_encrypted() -> None:
     """A new transition fails this test until it is in the table, or is listed here."""
     names = {"payload", "template", "result", "reason", "failure", "failures", "last_error", "data", "line", "records"}
+    names |= {"chunk", "parts"}
     found = {(each.name, name) for each in TRANSITIONS for name in (*each.args, *each.more_args) if name in names}
     encrypted = {(transition, name) for transition, args in ENCRYPTED_ARGS.items() for name in args}
     assert found - encrypted == {("suspend", "reason")}  # That is the kind of wait.
     assert encrypted <= {(each.name, name) for each in TRANSITIONS for name in (*each.args, *each.more_args)}
+
+
+def test_output_needs_the_key() -> None:
+    app = EchoMQ(encryption_keys=[KEY, HASH])
+    with memory_app(app) as testing:
+
+        @app.task(name="large")
+        def large(ctx: Context) -> None:
+            ctx.emit("x" * 65_000)
+
+        job = large.enqueue()
+        testing.drain()
+        assert [chunk.value for chunk in job.output()] == ["x" * 65_000]
+        stored = app.session.sync.run(read_output(app.jobs("default").keys, job.job_id))
+        with pytest.raises(MissingKeyError):
+            OutputPosition("0-0", app.registry.types).advance(stored)
 
 
 def test_size_limits_apply_to_plain_data_in_memory() -> None:

@@ -142,10 +142,14 @@ def test_jobs_of_schedules_are_published(memory: MemoryApp, events: Subscription
 
 
 async def test_types_select_events(memory: MemoryApp) -> None:
-    async with app.aevents("mail", types=[EventType.PROGRESS, "log"]) as events:
+    async with app.aevents("mail", types=[EventType.PROGRESS, "started"]) as events:
         await send.aenqueue("report")
         await memory.adrain()
-        assert [event and event.type for event in [await events.get(0) for _ in range(3)]] == ["progress", "log", None]
+        assert [event and event.type for event in [await events.get(0) for _ in range(3)]] == [
+            "started",
+            "progress",
+            None,
+        ]
 
 
 async def test_full_buffer_drops_the_oldest_events_and_reports_how_many(memory: MemoryApp) -> None:

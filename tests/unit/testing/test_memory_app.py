@@ -11,7 +11,7 @@ import pytest
 
 from echomq import Context, EchoMQ, Every, JobFailedError, ResultTimeoutError
 from echomq.errors import InvalidOptionError
-from echomq.protocol import Cancelled, Duplicate, Enqueued, Logs
+from echomq.protocol import Cancelled, Duplicate, Enqueued
 from echomq.protocol.call import Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
@@ -206,9 +206,7 @@ def test_stores_progress_logs_and_checkpoints(test: MemoryApp) -> None:
     handle = report.enqueue()
     test.drain()
     assert handle.status().progress == b'{"fraction":0.5,"message":"half"}'
-    logs = test.app.jobs("progress").logs(handle.job_id)
-    assert isinstance(logs, Logs)
-    assert logs.lines == (b"started",)
+    assert next(handle.output()).value == "started"
 
     test.clock.advance(60)
     test.drain()

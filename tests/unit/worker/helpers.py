@@ -156,7 +156,9 @@ def make_resources(jobs: object = None) -> QueueResources:
     jobs = SimpleNamespace(queue="q") if jobs is None else jobs
     unused, fetch = cast("Any", None), FetchStatus()
     gates = GateKeeper(unused, fetch, TaskRegistry())
-    return QueueResources(cast("AsyncJobs", jobs), lambda: cast("Jobs", jobs), unused, unused, gates, fetch=fetch)
+    return QueueResources(
+        cast("AsyncJobs", jobs), lambda: cast("Jobs", jobs), unused, unused, gates, unused, fetch=fetch
+    )
 
 
 async def wait_until(condition: Callable[[], bool]) -> None:

@@ -100,4 +100,4 @@ def _redact_field(event: QueueEvent, name: str, redactor: Redactor) -> str:
         return value
     if name == "progress":
         return str(value_fields(name, value.encode(errors="replace"), event.task, redactor)[name])
-    return redactor.text(event.task, "log" if name == "line" else name, value)
+    return redactor.text(event.task, name, value)

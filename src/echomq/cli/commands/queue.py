@@ -75,7 +75,8 @@ def memory(
     queue: Annotated[str | None, typer.Argument(metavar="QUEUE", help="Queue name. Defaults to all queues.")] = None,
     *,
     free: Annotated[
-        str | None, typer.Option(metavar="KIND", help="First delete the history, charts, workflows, results or dead.")
+        str | None,
+        typer.Option(metavar="KIND", help="First delete the history, charts, workflows, output, results or dead."),
     ] = None,
     yes: YesOption = False,
     url: UrlOption = None,

@@ -251,6 +251,7 @@ def sample_keys(keys: QueueKeys) -> dict[str, bytes]:
     parameterized = {
         "job:<id>": keys.job(job_id),
         "job:<id>:logs": keys.job_logs(job_id),
+        "job:<id>:output": keys.job_output(job_id),
         "job:<id>:lock": keys.job_lock(job_id),
         "job:<id>:result": keys.job_result(job_id),
         "de:<dedup id>": keys.dedup("x"),

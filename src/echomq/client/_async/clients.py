@@ -13,6 +13,7 @@ from echomq.client._async.inspection.history import AsyncHistory, find_completed
 from echomq.client._async.inspection.inspector import AsyncInspector
 from echomq.client._async.inspection.status import AsyncStatusReader
 from echomq.client._async.outbox import AsyncChangeDeferrer
+from echomq.client._async.output import AsyncOutputReader, read_log_lines
 from echomq.client._async.queue.enqueue import AsyncEnqueuer
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.lanes import AsyncLanes
@@ -268,6 +269,14 @@ class AsyncClients:
             if await self.read_phase(handle) is None:
                 return await self.follow_move(handle) or await self._search_queues(handle) or handle
         return handle
+
+    def output_reader(self, handle: JobHandle[Any], cursor: str) -> AsyncOutputReader:
+        """Return a reader of the job's output."""
+        return AsyncOutputReader(self, self._find_missing, handle, cursor)
+
+    async def log_lines(self, queue: str, job_id: JobId) -> list[str]:
+        """Return the stored lines from `Context.log`, oldest first."""
+        return await read_log_lines(self.runner, self._jobs(queue), job_id, self._settings.registry.types)
 
     async def read_phase(self, handle: JobHandle[Any]) -> object:
         """Return a value that changes with the job's state and attempts, or None if it is missing."""

@@ -235,7 +235,9 @@ class AsyncRetrier:
         with suppress(EchoMQError):  # The caller gets the first error.
             keys = QueueKeys.from_key(call.keys[0])
             if await AsyncRetention(self._connections, keys.namespace).make_room(keys.base):
-                _log.warning("The server is full, so history, charts or results were dropped to make room for jobs")
+                _log.warning(
+                    "The server is full, so history, charts, output or results were dropped to make room for jobs"
+                )
                 return True
         self._session.make_room_at = SYSTEM_CLOCK.monotonic() + _ROOM_INTERVAL_S
         return False

@@ -14,6 +14,7 @@ from echomq.client._sync.inspection.history import History, find_completed
 from echomq.client._sync.inspection.inspector import Inspector
 from echomq.client._sync.inspection.status import SyncStatusReader
 from echomq.client._sync.outbox import SyncChangeDeferrer
+from echomq.client._sync.output import SyncOutputReader, read_log_lines
 from echomq.client._sync.queue.enqueue import SyncEnqueuer
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
@@ -267,6 +268,14 @@ class SyncClients:
             if self.read_phase(handle) is None:
                 return self.follow_move(handle) or self._search_queues(handle) or handle
         return handle
+
+    def output_reader(self, handle: JobHandle[Any], cursor: str) -> SyncOutputReader:
+        """Return a reader of the job's output."""
+        return SyncOutputReader(self, self._find_missing, handle, cursor)
+
+    def log_lines(self, queue: str, job_id: JobId) -> list[str]:
+        """Return the stored lines from `Context.log`, oldest first."""
+        return read_log_lines(self.runner, self._jobs(queue), job_id, self._settings.registry.types)
 
     def read_phase(self, handle: JobHandle[Any]) -> object:
         """Return a value that changes with the job's state and attempts, or None if it is missing."""

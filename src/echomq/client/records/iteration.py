@@ -20,7 +20,7 @@ from echomq.client.records.replay import Replay
 from echomq.errors import InvalidOptionError
 from echomq.protocol.steps.records import NewRecord, Record, RecordKind
 
-__all__ = ["Iteration", "check_iterable", "create_iteration"]
+__all__ = ["Iteration", "check_iterable", "create_iteration", "identify_item"]
 
 _KeyFunction = Callable[[Any], object]
 _Selection = Iterator[tuple[Any, NewRecord]]
@@ -168,6 +168,11 @@ def create_iteration(name: str, items: Any, key: _KeyFunction | None, replay: Re
     else:
         is_in_key_order = items.query.standard_ordering and items.query.order_by in ((), ("pk",), ("id",))
     return _ByPosition(name, items, replay) if is_in_key_order else _ByKey(name, items, key, replay)
+
+
+def identify_item(finished: NewRecord) -> str:
+    """Return a name for the item that a record finishes. It is the same in every attempt."""
+    return (finished.value[-_HASH_BYTES:] if finished.kind is RecordKind.KEYS else finished.value).hex()
 
 
 def check_iterable(items: Any, key: _KeyFunction | None) -> None:

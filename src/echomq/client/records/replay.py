@@ -8,7 +8,7 @@ import asyncio
 import inspect
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Literal, Protocol
 
 from msgspec.structs import replace
@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.text import pluralize
 from echomq.client.records.branches import Branches, Handler
+from echomq.client.records.output import OutputChange, OutputOwners
 from echomq.errors import (
     CANCELLED,
     TIMED_OUT,
@@ -117,6 +118,7 @@ class Replay:
 
     Attributes:
         policy: The retry policy of steps that have no options, with `max_attempts` and `backoff` set.
+        output: Knows which step or item is emitting chunks.
         steps: The stored steps by name.
         signals: The stored signals by the names of their records, oldest first.
         journal: The journal as it was last loaded, or None if it has yet to be.
@@ -129,12 +131,18 @@ class Replay:
     """
 
     def __init__(
-        self, attempt: RunningAttempt, types: TypeRegistry, policy: RetryPolicy, transactions: Transactions
+        self,
+        attempt: RunningAttempt,
+        types: TypeRegistry,
+        policy: RetryPolicy,
+        transactions: Transactions,
+        change_output: Callable[[OutputChange], None],
     ) -> None:
         self.attempt = attempt
         self.types = types
         self.policy = policy
         self.branches = Branches(attempt)
+        self.output = OutputOwners(self.branches, change_output)
         self.steps: dict[str, Record] = {}
         self.signals: dict[str, Record] = {}
         self.journal = Journal() if attempt.token == 1 else None

@@ -18,8 +18,9 @@ _MIN_WORTH_FREEING: Final = 64 * 1024
 _RESERVED_SHARES: Final[Mapping[RetainedKind, float]] = {
     "history": 0.1,
     "charts": 0.05,
-    "workflows": 0.1,
-    "results": 0.25,
+    "workflows": 0.05,
+    "output": 0.1,
+    "results": 0.2,
     "dead": 0.5,
 }
 """What each kind may keep in any case. Otherwise a year of dead jobs would leave no room for a single result."""

@@ -1,5 +1,6 @@
 """The page of one job, and the actions on it."""
 
+from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Final, NamedTuple
 
@@ -26,7 +27,6 @@ from echomq.protocol import (
     Gone,
     JournalFull,
     Locked,
-    Logs,
     NotDead,
     NotScheduled,
     Promoted,
@@ -62,7 +62,7 @@ _NO_EFFECT: Final[dict[type, str]] = {
 
 
 class _LogPage(NamedTuple):
-    lines: tuple[bytes, ...] = ()
+    lines: Sequence[str] = ()
     start: int = 0
     total: int = 0
     size: int = _LOG_PAGE_SIZE
@@ -73,7 +73,7 @@ async def _job_page(request: Request) -> Response:
     app, params = get_app(request), request.query_params
     log_start = int_param(params, "log", minimum=0, maximum=_MAX_LOG_START)
     details = await _find(request, request.path_params["job_id"], text_param(params, "queue"))
-    log = await _read_log(app.ajobs(details.record.queue), details.record.job_id, log_start)
+    log = _select_log_page(await app.async_clients.log_lines(details.record.queue, details.record.job_id), log_start)
     now = from_unix_ms(await app.session_manager.anow_ms())
     # Decoding and redacting a large job takes too long for the event loop.
     return await run_in_threadpool(_render_job, request, details, log, now=now)
@@ -106,7 +106,7 @@ def _render_job(request: Request, details: JobDetails, log: _LogPage, **context:
         progress_message=redact.text(job.task, "progress", progress.message),
         progress_value=progress.value is not None and format_value(redact.value(job.task, "progress", progress.value)),
         log=log,
-        log_lines=[redact.text(job.task, "log", line.decode(errors="replace")) for line in log.lines],
+        log_lines=[redact.text(job.task, "log", line) for line in log.lines],
         **context,
     )
 
@@ -174,15 +174,11 @@ async def _find(request: Request, job_id: str, queue: str | None) -> JobDetails:
     return details
 
 
-async def _read_log(jobs: AsyncJobs, job_id: JobId, start: int | None) -> _LogPage:
-    """Read the page that begins at `start`, or else the most recent lines."""
-    first = await jobs.logs(job_id, count=1)
-    if not (isinstance(first, Logs) and first.total):
-        return _LogPage()
-    if start is None or start >= first.total:
-        start = max(first.total - _LOG_PAGE_SIZE, 0)
-    page = await jobs.logs(job_id, start=start, count=_LOG_PAGE_SIZE)
-    return _LogPage(page.lines, start, page.total) if isinstance(page, Logs) else _LogPage()
+def _select_log_page(lines: Sequence[str], start: int | None) -> _LogPage:
+    """Return the page that begins at `start`, or else the most recent lines."""
+    if start is None or start >= len(lines):
+        start = max(len(lines) - _LOG_PAGE_SIZE, 0)
+    return _LogPage(lines[start : start + _LOG_PAGE_SIZE], start, len(lines))
 
 
 def _target(request: Request, form: FormData) -> tuple[AsyncJobs, JobId]:

@@ -17,6 +17,7 @@ _LABELS: Final = {
     "history": "History",
     "charts": "Charts",
     "workflows": "Finished workflows",
+    "output": "Job output",
     "results": "Results",
     "dead": "Dead jobs",
 }

@@ -1,4 +1,4 @@
--- add_log: Append a line to a job's log and publish a `log` event.
+-- add_log: Append a line to a job's log list. echomq's own workers write to the [output](output.md) instead.
 --
 -- Keys:
 --   job      job row (hash)
@@ -12,11 +12,8 @@
 --   `-1`: the job does not exist
 --   `EMQSTALE`: the caller does not hold the job
 --   `WRONGTYPE`: the row is not a hash
---
--- The event omits lines longer than 4096 bytes. A failed publish is ignored.
 --@use check_optional_token
 --@use parse_int
---@use to_utf8
 
 local rejection = check_optional_token(job_key, token)
 if rejection then
@@ -26,13 +23,9 @@ local max_count
 if keep ~= '' then
   max_count = parse_int('keep', keep, 1)
 end
-local base, id = string.match(job_key, '^(.*)job:(.*)$')
-local event = { event = 'log', job = to_utf8(id), line = #line <= 4096 and to_utf8(line) or nil }
-local message = cjson.encode(event)
 local lines = redis.call('RPUSH', logs_key, line)
 if max_count and max_count < lines then
   redis.call('LTRIM', logs_key, -max_count, -1)
   lines = max_count
 end
-redis.pcall('PUBLISH', base .. 'events', message)
 return lines

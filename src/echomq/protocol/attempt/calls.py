@@ -140,7 +140,7 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
         case b"broken":
             return Corrupt(job_id)
         case [uncounted, checkpoint, cancel, unknown, started, unstarted_claims, crashes, failures, *optional]:
-            limit, unbatched, steps, *_ = *optional, None, None, None
+            limit, unbatched, steps, output, *_ = *optional, None, None, None, None
             reason = None if cancel is None else decode_bytes(cancel).decode("utf-8", "replace")
             checkpoint_data = None if checkpoint is None else decode_bytes(checkpoint)
             return AttemptInfo(
@@ -156,6 +156,7 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
                 None if limit is None else decode_int(limit),
                 unbatched is not None,
                 steps is not None,
+                None if output is None else decode_bytes(output),
             )
         case _:
             raise MalformedReplyError
@@ -195,7 +196,7 @@ ADD_LOG = Transition(
 def add_log(
     keys: QueueKeys, job_id: JobId, line: bytes, *, keep: int | None = 1000, token: Token | None = None
 ) -> Call[Logged | Gone | Stale]:
-    """Append a line to a job's log and publish it as an event.
+    """Append a line to a job's log list, which `Context.log` does not use.
 
     The log keeps the last `keep` lines, or all of them if None. Workers should pass `token`; without it the write is
     not fenced. Not safe to retry: the line would be appended twice.

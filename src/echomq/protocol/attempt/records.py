@@ -34,6 +34,7 @@ class AttemptInfo(Struct, frozen=True):
         max_attempts: The job's own attempt limit, if it has one.
         is_unbatched: Whether the job must run in a batch of its own.
         has_steps: Whether it has begun any durable step.
+        output_parts: The parts of its output that may still be superseded.
     """
 
     job_id: JobId
@@ -48,6 +49,7 @@ class AttemptInfo(Struct, frozen=True):
     max_attempts: int | None = None
     is_unbatched: bool = False
     has_steps: bool = False
+    output_parts: bytes | None = None
 
 
 class Logged(Struct, frozen=True):

@@ -3,7 +3,7 @@
 -- Keys:
 --   base  the queue's key prefix
 -- Reply:
---   `[name, ...]`: any of "dead", "expiries", "gates", "lanes", "moves", "schedules", "tags", "unique" and "workflows", which includes the flow outbox
+--   `[name, ...]`: any of "dead", "expiries", "gates", "lanes", "moves", "output", "schedules", "tags", "unique" and "workflows", which includes the flow outbox
 --
 -- For a queue that uses none of them, this replaces the checks with one command.
 
@@ -14,6 +14,7 @@ local FEATURES = {
   gates = { base .. 'gates', base .. 'gate_rules' },
   lanes = { base .. 'gactive', base .. 'lanes', base .. 'ring', base .. 'glimit', base .. 'paused' },
   moves = { base .. 'moves' },
+  output = { base .. 'outputs', base .. 'outputs:done' },
   schedules = { base .. 'schedules', base .. 'repeat' },
   tags = { base .. 'tags:due', base .. 'tags:done' },
   unique = { base .. 'unique' },
@@ -26,7 +27,8 @@ for _, keys in pairs(FEATURES) do
   end
 end
 local unread_keys = redis.call('EXISTS', unpack(all_keys))
-for _, name in ipairs({ 'dead', 'expiries', 'lanes', 'schedules', 'unique', 'gates', 'workflows', 'tags', 'moves' }) do
+local ORDER = { 'dead', 'expiries', 'lanes', 'schedules', 'unique', 'output', 'gates', 'workflows', 'tags', 'moves' }
+for _, name in ipairs(ORDER) do
   local count = unread_keys > 0 and redis.call('EXISTS', unpack(FEATURES[name])) or 0
   unread_keys, names[#names + 1] = unread_keys - count, count > 0 and name or nil
 end

@@ -4,7 +4,7 @@
 --   receipt  the ids that were stored; kept for 30 days (string)
 --   base     the queue's key prefix
 -- Args:
---   {value}  per job: id, state, due time, options, the row's fields and values, and its log; each list follows its length
+--   {value}  per job: id, state, due time, options, the row's fields and values, its log and its output; each list follows its length
 -- Reply:
 --   `[id, ...]`: the jobs that were stored, which are all except those whose id is taken or whose lane is corrupt
 --
@@ -47,6 +47,8 @@ while at <= #ARGV do
   at, count = at + 4, count + 1
   job.fields = read_list()
   job.lines = read_list()
+  job.output = read_list()
+  job.keep_ms = job.output[1] and parse_int('keep_ms', job.output[1], 0)
   local is_state = job.state == 'pending' or job.state == 'scheduled' or job.state == 'dead'
   local is_score = string.find(job.due, '^[%d.e+-]+$') and tonumber(job.due) or string.find(job.due, '^%-?inf$')
   if not (is_state and is_score) or #job.fields % 2 == 1 or count > 100 then
@@ -66,6 +68,16 @@ delete_at(receipt_key, now_ms() + 2592000000)
 for _, job in ipairs(jobs) do
   call_in_chunks('HSET', job.key, job.fields)
   call_in_chunks('RPUSH', job.key .. ':logs', job.lines)
+  if #job.output > 2 then
+    --@use delete_output
+    --@use trim_output
+    delete_output(base, job.id)
+    for i = 2, #job.output - 1, 2 do
+      call('XADD', job.key .. ':output', job.output[i], 'c', job.output[i + 1])
+    end
+    trim_output(base, job.id, math.huge, job.keep_ms)
+    redis.pcall('ZADD', base .. 'outputs', now_ms(), job.id)
+  end
   place_job(base, job)
   apply_options(job.key, job.options)
 end

@@ -83,8 +83,8 @@ def _decode_entry(_job_id: JobId, entry: Reply) -> JobCopy | str:
 
 def _decode_copy(entry: Reply) -> JobCopy:
     match entry:
-        case [job_id, bytes(state), bytes(due), fields, logs]:
-            lists = (tuple(decode_list(decode_bytes, values)) for values in (fields, logs))
+        case [job_id, bytes(state), bytes(due), fields, logs, output]:
+            lists = (tuple(decode_list(decode_bytes, values)) for values in (fields, logs, output))
             return JobCopy(decode_job_id(job_id), state, due, *lists)
         case _:
             raise MalformedReplyError
@@ -109,6 +109,7 @@ def accept_move(keys: QueueKeys, move_id: str, jobs: Sequence[JobCopy]) -> Call[
         row = dict(zip(job.fields[::2], job.fields[1::2], strict=False))
         options = encode_options(row.get(b"payload", b""))
         args += (job.job_id, job.state, job.due, options, len(job.fields), *job.fields, len(job.logs), *job.logs)
+        args += (len(job.output), *job.output)
     return ACCEPT_MOVE.for_queue(keys, args, decode_job_ids, receipt=keys.move_receipt(move_id))
 
 

@@ -16,6 +16,7 @@ class JobCopy(Struct, frozen=True):
     due: bytes
     fields: tuple[bytes, ...]
     logs: tuple[bytes, ...]
+    output: tuple[bytes, ...] = ()
 
 
 class Move(Struct, frozen=True):

@@ -3,7 +3,7 @@
 -- Keys:
 --   base        the queue's key prefix
 -- Args:
---   kind        `history`, `charts`, `workflows`, `results` or `dead`
+--   kind        `history`, `charts`, `workflows`, `output`, `results` or `dead`
 --   keep_bytes  the size to keep; unlike an amount to free, several callers can ask for it at once
 --   skip        0, or the value from the previous reply
 -- Reply:
@@ -45,6 +45,9 @@ elseif kind == 'charts' then
   --@use chart_records
   redis.call('HDEL', base .. 'retention', 'charts')
   return drop_excess(chart_records(base))
+elseif kind == 'output' then
+  --@use drop_output
+  return drop_output(base, keep, skipped)
 elseif kind == 'results' then
   --@use result_records
   return drop_excess(result_records(base))
@@ -64,7 +67,7 @@ elseif kind == 'workflows' then
   save_workflows()
   return { #ids, skipped }
 elseif kind ~= 'dead' then
-  return redis.error_reply('ERR kind must be history, charts, workflows, results or dead')
+  return redis.error_reply('ERR kind must be history, charts, workflows, output, results or dead')
 end
 
 --@use dead_records

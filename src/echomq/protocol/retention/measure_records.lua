@@ -5,7 +5,7 @@
 -- Args:
 --   [budget]  the caller's [retention budget](history.md#retention-budget) in bytes, to store for monitoring
 -- Reply:
---   `[history, charts, workflows, results, dead, budget, dropped, [task, bytes, ...]]`: five sizes, the stored budget or 0, the number of dead jobs dropped so far, and the results by task
+--   `[history, charts, workflows, output, results, dead, budget, dropped, [task, bytes, ...]]`: six sizes, the stored budget or 0, the number of dead jobs dropped so far, and the results by task
 --
 -- With a budget, the estimates that need samples are stored too, and reused while they cannot have changed much.
 --@use parse_int
@@ -18,6 +18,7 @@
 --@use workflow_records
 --@use result_records
 --@use dead_records
+--@use read_output_size
 
 local base, state_key = base_key, base_key .. 'retention'
 local given = budget and parse_int('budget', budget, 1)
@@ -39,7 +40,8 @@ if given and (budget ~= stored or new_charts ~= last_charts or new_dead ~= last_
   redis.call('HDEL', state_key, 'budget')
   redis.call('HSET', state_key, 'budget', budget, 'charts', new_charts, 'dead', new_dead)
 end
+local _, _, output = read_output_size(base, 'total')
 return {
-  history, charts, workflows, results, dead, given or parse_counter(stored or '0') or 0,
+  history, charts, workflows, output, results, dead, given or parse_counter(stored or '0') or 0,
   parse_counter(dropped or '0') or 0, by_task,
 }

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 __all__ = ["RETAINED_KINDS", "Dropped", "QueueMemory", "RetainedKind"]
 
-RetainedKind = Literal["history", "charts", "workflows", "results", "dead"]
+RetainedKind = Literal["history", "charts", "workflows", "output", "results", "dead"]
 
 RETAINED_KINDS: Final[tuple[RetainedKind, ...]] = get_args(RetainedKind)
 """From the least valuable to the most."""
@@ -18,7 +18,7 @@ class QueueMemory(Struct, frozen=True):
     """An estimate of the server's memory that a queue's finished work takes.
 
     Attributes:
-        sizes: Bytes by kind: `history`, `charts`, `workflows`, `results` and `dead`.
+        sizes: Bytes by kind: `history`, `charts`, `workflows`, `output`, `results` and `dead`.
         results: The bytes of results by task. Each worker reports them in portions of about 128 KiB.
         budget: The bytes that all queues on this one's server may take. None until that is used to a third.
         dropped_dead: How many dead jobs have been dropped to free memory.

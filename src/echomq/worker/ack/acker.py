@@ -249,8 +249,10 @@ class Acker(Service):
             self._flush_due.set()
         self._in_flight = len(batch)
         self._flush_started.set()
-        self._listener.acks_sending(batch)
         try:
+            if outputs := [ack.job.output.finish() for ack in batch if ack.job.output is not None]:
+                await asyncio.gather(*outputs)  # Readers stop at the end of the job.
+            self._listener.acks_sending(batch)
             failed = await self._send_batch(batch)
         except BaseException:
             # Cancelled during shutdown. Requeue the unconfirmed acks so that they show up in `unacknowledged`.

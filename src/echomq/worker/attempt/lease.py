@@ -64,6 +64,11 @@ class Lease(Struct, eq=False, gc=False):
         if (table := self.table) is not None:
             table.set_lease_deadline(self.position, deadline_ms)
 
+    def reject_update(self) -> None:
+        """Record that the server has rejected the fencing token."""
+        if self.lost_reason is None:
+            self.lost_reason = "the server rejected an update because the job was removed or claimed again"
+
     def record_state(self, state: RecordState) -> None:
         """Record what the job is doing, in case the process crashes."""
         if (table := self.table) is not None:

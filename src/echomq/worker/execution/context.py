@@ -1,4 +1,4 @@
-"""The `Context` backends, which deliver a job's progress, log lines and steps to the server."""
+"""The `Context` backends, which deliver a job's progress, output and steps to the server."""
 
 import asyncio
 import logging
@@ -18,12 +18,16 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.redaction import REDACTED
 from echomq.client._async.tasks import steps as async_steps
 from echomq.client._sync.tasks import steps as sync_steps
+from echomq.client.records.output import OutputChange
 from echomq.client.records.replay import JournalReply, Replay
 from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ServerError
 from echomq.protocol import Gone, Stale
+from echomq.protocol.output.records import LOG
 from echomq.protocol.steps.records import NewRecord
 from echomq.protocol.validation import MAX_PROGRESS_BYTES
-from echomq.tasks.context import UpdateKind, encode_progress
+from echomq.tasks.context import encode_progress
+from echomq.tasks.definition import DEFAULT_RESULT_TTL_MS
+from echomq.tasks.output import encode_chunk_value
 from echomq.tasks.retry import Backoff, RetryPolicy
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.workflows.handle import WorkflowBackend
@@ -31,6 +35,7 @@ from echomq.worker.attempt.state import Event
 from echomq.worker.execution.ipc import SharedFlag, UpdateReply, UpdateRequest
 from echomq.worker.job import ActiveJob, QueueResources
 from echomq.worker.log import log_job_event
+from echomq.worker.output import OutputWriter
 from echomq.worker.stats import WorkerStats
 
 __all__ = ["IpcContextBackend", "LocalContextBackend"]
@@ -80,9 +85,19 @@ class _StepBackend(ABC):
                 if job.request is not None:
                     types, policy = job.request.definition.schema.types, job.request.definition.policy
                 policy = replace(policy, max_attempts=job.max_attempts, backoff=policy.backoff or self._backoff)
-                backend = self._workflow_backend
-                job.replay = Replay(job, backend.with_handles(types), policy, backend.transactions)
+                backend, change_output = self._workflow_backend, partial(self._change_output, job)
+                job.replay = Replay(job, backend.with_handles(types), policy, backend.transactions, change_output)
             return job.replay
+
+    def _chunk(self, job: ActiveJob, type_name: str, value: object) -> OutputChange:
+        if type_name == LOG:
+            value = job.secrets.hide(value)
+        data = encode_chunk_value(value, _NO_TYPES if job.request is None else job.request.definition.schema.types)
+        replay = job.replay
+        return OutputChange("emit", "", data, type_name) if replay is None else replay.output.chunk(type_name, data)
+
+    @abstractmethod
+    def _change_output(self, job: ActiveJob, change: OutputChange) -> None: ...
 
     @abstractmethod
     def _request_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply: ...
@@ -103,33 +118,74 @@ class LocalContextBackend(_StepBackend):
         self._stats = stats
         self._log_throttle = LogThrottle(initial=10, maximum=60)
         self._retry_at = 0.0
+        self._loop = asyncio.get_running_loop()
 
     @property
     def stopping(self) -> bool:
         """Whether the worker is shutting down."""
         return self._queue.is_stopping
 
-    def update(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
-        """Send an update for a job, or for each job of a batch. A rejected fencing token marks a job as lost."""
-        data = _hide_secrets(job, kind, data)
+    def update(self, job: ActiveJob, data: bytes) -> None:
+        """Send progress for a job, or for each job of a batch. A rejected fencing token marks a job as lost."""
+        data = _hide_secrets(job, data)
         for member in job.members:
             if not self._is_backing_off():
                 jobs = self._queue.sync_jobs().consumer
-                send = jobs.update_progress if kind == "progress" else jobs.add_log
                 with self._drop_on_outage(member):
-                    _check_lease(member, send(member.job_id, data, token=member.token))
+                    _check_lease(member, jobs.update_progress(member.job_id, data, token=member.token))
 
-    async def aupdate(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
+    async def aupdate(self, job: ActiveJob, data: bytes) -> None:
         """Asynchronous version of `update`."""
-        data = _hide_secrets(job, kind, data)
-        await asyncio.gather(*(self._aupdate_one(member, kind, data) for member in job.members))
+        data = _hide_secrets(job, data)
+        await asyncio.gather(*(self._aupdate_one(member, data) for member in job.members))
 
-    async def _aupdate_one(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
+    async def _aupdate_one(self, job: ActiveJob, data: bytes) -> None:
         if not self._is_backing_off():
             jobs = self._queue.jobs.consumer
-            send = jobs.update_progress if kind == "progress" else jobs.add_log
             with self._drop_on_outage(job):
-                _check_lease(job, await send(job.job_id, data, token=job.token))
+                _check_lease(job, await jobs.update_progress(job.job_id, data, token=job.token))
+
+    def emit(self, job: ActiveJob, type_name: str, value: object) -> None:
+        """Buffer a chunk for a job, or for each job of a batch, and wait while a buffer is full."""
+        self._change_output(job, self._chunk(job, type_name, value))
+        for member in job.members:
+            if member.output is not None:
+                member.output.make_room()
+
+    async def aemit(self, job: ActiveJob, type_name: str, value: object) -> None:
+        """Asynchronous version of `emit`."""
+        await self._aapply(job, self._chunk(job, type_name, value))
+
+    def resume_output(self, job: ActiveJob) -> None:
+        """Supersede what earlier attempts have emitted outside of steps, even if this one emits nothing."""
+        for member in job.members:
+            if (parts := member.earlier.output_parts) is not None:
+                self._writer(member).resume(parts, member.checkpoint_data)
+
+    async def _aapply(self, job: ActiveJob, change: OutputChange) -> None:
+        self._change_output(job, change)
+        for member in job.members:
+            if member.output is not None and member.output.is_full:
+                await member.output.amake_room()
+
+    def _change_output(self, job: ActiveJob, change: OutputChange) -> None:
+        for member in job.members:
+            if member.output is not None or change.action == "emit":
+                # The hook of an attempt that this process has not run does not know its parts.
+                writer = member.output or self._writer(member)
+                writer.apply(change, is_final=member.started_at is None)
+
+    def _writer(self, job: ActiveJob) -> OutputWriter:
+        with self._lock:
+            if job.output is None:
+                keep_ms = (job.request and job.request.definition.result_ttl_ms) or DEFAULT_RESULT_TTL_MS
+                # A copy, because a reference cycle would leave every job that logs to the garbage collector.
+                logged = ActiveJob(
+                    job.job_id, job.token, None, job.lane, job.queue, task_name=job.task_name, earlier=job.earlier
+                )
+                on_dropped = partial(self._record_dropped, logged)
+                job.output = OutputWriter(job, self._queue.output, self._loop, keep_ms=keep_ms, on_dropped=on_dropped)
+            return job.output
 
     async def forward_update(self, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
         """Send an update on behalf of a task process."""
@@ -137,8 +193,10 @@ class LocalContextBackend(_StepBackend):
         try:
             if request.kind == "journal":
                 journal = await self._arequest_journal(job, request.record)
+            elif request.change is not None:
+                await self._aapply(job, request.change)
             else:
-                await self.aupdate(job, request.kind, request.data)
+                await self.aupdate(job, request.data)
         except EchoMQError as error:
             return UpdateReply(error=str(error))
         return UpdateReply(stop_message=job.stop_message, journal=journal)
@@ -147,6 +205,8 @@ class LocalContextBackend(_StepBackend):
         jobs = self._queue.sync_jobs().consumer
         reply: JournalReply = "lost"
         for member in job.members:  # The checkpoint of a batch is that of each of its jobs.
+            if member.output is not None and record is not None:  # The code that has emitted it will not run again.
+                member.output.flush(partial(_is_stopped, member))
             _check_lease(member, reply := sync_steps.request_journal(jobs, member, record))
             member.record_journal(record, reply)
         return reply
@@ -155,6 +215,8 @@ class LocalContextBackend(_StepBackend):
         jobs = self._queue.jobs.consumer
         reply: JournalReply = "lost"
         for member in job.members:
+            if member.output is not None and record is not None:
+                await member.output.aflush(partial(_is_stopped, member))
             _check_lease(member, reply := await async_steps.request_journal(jobs, member, record))
             member.record_journal(record, reply)
         return reply
@@ -169,7 +231,7 @@ class LocalContextBackend(_StepBackend):
 
     @contextmanager
     def _drop_on_outage(self, job: ActiveJob) -> Iterator[None]:
-        """Progress and log lines are not worth failing a job for."""
+        """Progress is not worth failing a job for."""
         started_at = SYSTEM_CLOCK.monotonic()
         try:
             yield
@@ -177,13 +239,16 @@ class LocalContextBackend(_StepBackend):
             now = SYSTEM_CLOCK.monotonic()
             if now - started_at > _SLOW_FAILURE_S:  # Otherwise a task would wait out a timeout for every line.
                 self._retry_at = now + (now - started_at)
-            with self._lock:
-                self._stats.errors += 1
-                self._stats.dropped_updates += 1
-                should_log = self._log_throttle.should_log(now=int(now))
-            if should_log:
-                message = "Dropping job progress and log lines (%d so far): %s"
-                log_job_event(logging.WARNING, "update_dropped", job, message, self._stats.dropped_updates, error)
+            self._record_dropped(job, 1, error)
+
+    def _record_dropped(self, job: ActiveJob, count: int, error: EchoMQError) -> None:
+        with self._lock:
+            self._stats.errors += 1
+            self._stats.dropped_updates += count
+            should_log = self._log_throttle.should_log(now=int(SYSTEM_CLOCK.monotonic()))
+        if should_log:
+            message = "Dropping job progress and output (%d so far): %s"
+            log_job_event(logging.WARNING, "update_dropped", job, message, self._stats.dropped_updates, error)
 
 
 class IpcContextBackend(_StepBackend):
@@ -207,19 +272,33 @@ class IpcContextBackend(_StepBackend):
         self._run_id = run_id
         self._send = send
         self._flags = flags
+        self._has_emitted = False
 
     @property
     def stopping(self) -> bool:
         """Whether the worker is shutting down."""
         return bool(self._flags[SharedFlag.IS_STOPPING])
 
-    def update(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
+    def update(self, job: ActiveJob, data: bytes) -> None:
         """Send an update and wait for the worker's reply."""
-        self._exchange(job, UpdateRequest(self._run_id, kind, data))
+        self._exchange(job, UpdateRequest(self._run_id, "progress", data))
 
-    async def aupdate(self, job: ActiveJob, kind: UpdateKind, data: bytes) -> None:
+    async def aupdate(self, job: ActiveJob, data: bytes) -> None:
         """Asynchronous version of `update`."""
-        self.update(job, kind, data)
+        self.update(job, data)
+
+    def emit(self, job: ActiveJob, type_name: str, value: object) -> None:
+        """Pass a chunk to the worker, which replies as soon as it has buffered it."""
+        self._change_output(job, self._chunk(job, type_name, value))
+
+    async def aemit(self, job: ActiveJob, type_name: str, value: object) -> None:
+        """Asynchronous version of `emit`."""
+        self.emit(job, type_name, value)
+
+    def _change_output(self, job: ActiveJob, change: OutputChange) -> None:
+        self._has_emitted |= change.action == "emit"
+        if self._has_emitted or job.earlier.output_parts is not None:
+            self._exchange(job, UpdateRequest(self._run_id, "output", change=change))
 
     def _request_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
         reply = self._exchange(job, UpdateRequest(self._run_id, "journal", record=record)).journal
@@ -238,12 +317,10 @@ class IpcContextBackend(_StepBackend):
         return reply
 
 
-def _hide_secrets(job: ActiveJob, kind: UpdateKind, data: bytes) -> bytes:
-    """Hide declared secrets before an update is sent, because its event is shown without the job's arguments."""
+def _hide_secrets(job: ActiveJob, data: bytes) -> bytes:
+    """Hide declared secrets before progress is sent, because its event is shown without the job's arguments."""
     if not (secrets := job.secrets):
         return data
-    if kind != "progress":
-        return secrets.hide(data.decode()).encode()
     report = msgspec.json.decode(data)
     hidden = msgspec.json.encode(report | {name: secrets.hide(report[name]) for name in report.keys() - {"fraction"}})
     return (
@@ -253,6 +330,10 @@ def _hide_secrets(job: ActiveJob, kind: UpdateKind, data: bytes) -> bytes:
     )
 
 
+def _is_stopped(job: ActiveJob) -> bool:
+    return job.stop_message is not None
+
+
 def _check_lease(job: ActiveJob, verdict: object) -> None:
-    if (isinstance(verdict, Gone | Stale) or verdict == "lost") and job.lease.lost_reason is None:
-        job.lease.lost_reason = "the server rejected an update because the job was removed or claimed again"
+    if isinstance(verdict, Gone | Stale) or verdict == "lost":
+        job.lease.reject_update()

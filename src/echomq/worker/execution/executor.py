@@ -383,6 +383,8 @@ class Executor:
             self._timeouts.add(job, job.timeout_ms)
             deadline_ms = int(job.started_at * 1000) + job.timeout_ms + self._grace_ms(job)
             job.set_hard_deadline(deadline_ms, needs_loop=needs_loop)
+        if job.token > 1 or type(job) is ActiveBatch:
+            self._backend.resume_output(job)
         if self._events is not None:
             for member in job.members:
                 self._events.record_started(member)

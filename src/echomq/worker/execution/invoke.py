@@ -382,7 +382,7 @@ def _reject_awaitable(name: str, value: object) -> object:
 async def _stream_progress(job: ActiveJob, values: AsyncIterator[object], backend: LocalContextBackend) -> None:
     try:
         async for value in values:
-            await backend.aupdate(job, "progress", _encode_yielded(job.task_name, value))
+            await backend.aupdate(job, _encode_yielded(job.task_name, value))
     finally:
         if (aclose := getattr(values, "aclose", None)) is not None:
             await aclose()

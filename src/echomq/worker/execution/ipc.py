@@ -4,7 +4,7 @@
     RunRequest  ------------->                  with `preload`, before the process's first job of each task
                 <-------------  RunResult       the task is imported
     RunRequest  ------------->                  the attempt and its timeout start
-                <-------------  UpdateRequest   progress, log or step; any number of times
+                <-------------  UpdateRequest   progress, output or step; any number of times
     UpdateReply ------------->
                 <-------------  WaitReport      the task is waiting for a result; any number of times
     UpdateReply ------------->
@@ -21,9 +21,9 @@ from typing import Final, Literal, Self
 import msgspec
 
 from echomq._utils.remote_errors import ExceptionInfo
+from echomq.client.records.output import OutputChange
 from echomq.client.records.replay import JournalReply
 from echomq.protocol.steps.records import NewRecord
-from echomq.tasks.context import UpdateKind
 from echomq.worker.attempt.outcome import BuryAction, DeferAction, RetryAction, RetryDefaults
 from echomq.worker.attempt.state import Event
 from echomq.worker.job import ActiveJob, EarlierAttempts
@@ -107,12 +107,13 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class UpdateRequest(msgspec.Struct, frozen=True, tag=True):
-    """Asks the worker to send progress or a log line, to store a step, or to load the journal."""
+    """Asks the worker to send progress or output, to store a step, or to load the journal."""
 
     run_id: int
-    kind: Literal[UpdateKind, "journal"]
+    kind: Literal["progress", "output", "journal"]
     data: bytes = b""
     record: NewRecord | None = None
+    change: OutputChange | None = None
 
 
 class WaitReport(msgspec.Struct, frozen=True, tag=True):

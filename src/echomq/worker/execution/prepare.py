@@ -265,6 +265,7 @@ class JobPreparer:
             if job.request is None and (undecrypted := find_undecrypted(job.payload)):
                 raise undecrypted
             check_decrypted(job.task_name or None, job.checkpoint_data or b"", "checkpoint")
+            check_decrypted(job.task_name or None, job.earlier.output_parts or b"", "output")
             invoker = self._resolver.resolve(job.request)
             job.gates = None if job.request is None else self._gates.find_gates(job.request, job.lane)
         except (UnknownTaskError, DecodeError) as error:
@@ -289,6 +290,7 @@ class JobPreparer:
                 info.is_unbatched,
                 info.has_steps,
                 None if ending is None else ending.error,
+                info.output_parts,
             )
             job.max_attempts = info.max_attempts
             job.checkpoint_data = info.checkpoint

@@ -186,7 +186,7 @@ class ProcessPool:
             request: The attempt to run.
             on_started: Awaited once a process has imported the task, just before the request to call it. Receives
                 the process.
-            on_update: Handles the task's progress, log lines and checkpoints.
+            on_update: Handles the task's progress, output and checkpoints.
             start_deadline: The event loop time at which the job expires if it is still waiting for a process.
             on_acquired: Called when the job no longer has to wait for other jobs.
 

@@ -1,4 +1,4 @@
-"""Deletes and repairs what jobs leave behind: dead jobs, unique keys, tags, lane data and interrupted moves."""
+"""Deletes and repairs what jobs leave behind: dead jobs, unique keys, tags, output, lane data and interrupted moves."""
 
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
@@ -11,6 +11,7 @@ from echomq.protocol.enqueue.calls import MAX_HOLD_MS
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import index_lanes, recount_lanes, sweep_expired
+from echomq.protocol.output.calls import sweep_output
 from echomq.protocol.search.calls import sweep_tags
 from echomq.worker.feature import Feature
 from echomq.worker.log import LOG
@@ -98,6 +99,7 @@ class Cleanup(Feature):
             "lanes": context.periodic("lane recount", lanes.recount),
             "moves": context.periodic("moves", self._finish_moves),
             "tags": context.periodic("tag sweep", self._sweep_tags),
+            "output": context.periodic("output expiry", self._sweep_output),
             "expiries": context.periodic("key expiry", self._sweep_expired),
         }
         unique = slowly("unique key sweep", self._sweep_unique, "unique", options.purge_interval_ms)
@@ -137,6 +139,10 @@ class Cleanup(Feature):
 
     async def _sweep_tags(self) -> BatchResult:
         call = sweep_tags(self._jobs.keys, recheck_ms=_TAG_RECHECK_MS, limit=self._batch_size)
+        return BatchResult(moved=False, more=await self._session.aio.run(call) == self._batch_size)
+
+    async def _sweep_output(self) -> BatchResult:
+        call = sweep_output(self._jobs.keys, limit=self._batch_size)
         return BatchResult(moved=False, more=await self._session.aio.run(call) == self._batch_size)
 
     async def _sweep_expired(self) -> BatchResult:

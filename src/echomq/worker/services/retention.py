@@ -63,7 +63,11 @@ class _Results:
 
 
 class RetentionKeeper:
-    """Indexes the results that one worker stores, and drops the oldest records when they exceed the budget."""
+    """Indexes the results that one worker stores, and drops the oldest records when they exceed the budget.
+
+    Attributes:
+        budget: That of the server which was checked last, or 0 before the first check.
+    """
 
     def __init__(
         self,
@@ -75,6 +79,7 @@ class RetentionKeeper:
         rng: RandomSource,
         outage: OutageLogger,
     ) -> None:
+        self.budget = 0
         self._connections = session.aio
         self._retention = AsyncRetention(session.aio, namespace)
         self._options = options
@@ -142,6 +147,12 @@ class RetentionKeeper:
         """Count a job that has been dead-lettered."""
         self._count_written(len(job.payload or b"") + _DEAD_BYTES)
 
+    def record_output(self, size: int) -> None:
+        """Count output that a job is storing. Writers need to know the budget, because they can outrun the checks."""
+        if not self.budget and self._written_bytes < _INDEX_AFTER_BYTES:
+            size = _INDEX_AFTER_BYTES
+        self._count_written(size)
+
     def _count_written(self, size: int) -> None:
         self._written_bytes += size
         if self._written_bytes >= self._check_at_bytes:
@@ -183,7 +194,7 @@ class RetentionKeeper:
     async def _check_server(self, node: Address) -> int:
         """Apply the budget of one server, and return it."""
         server = await self._retention.read_server(node)
-        budget = self._options.retention_bytes or server.default_budget
+        self.budget = budget = self._options.retention_bytes or server.default_budget
         if 0 < server.used < budget * WARNING_SHARE:
             return budget
         shards = await self._retention.measure(node, budget)
@@ -196,7 +207,7 @@ class RetentionKeeper:
             if kind == "dead":
                 message = "Queue %s: dropped the oldest %s to stay within the retention budget of %s"
                 LOG.warning(message, queue, pluralize(count, "dead job"), format_bytes(budget))
-            elif kind in ("results", "workflows") and self._may_warn(kind):
+            elif kind in ("output", "results", "workflows") and self._may_warn(kind):
                 message = (
                     "Queue %s: dropping %s early to stay within the retention budget of %s. See `echomq queue memory`"
                 )

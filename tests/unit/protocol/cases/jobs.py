@@ -21,6 +21,8 @@ from echomq.protocol import (
 )
 from echomq.protocol.attempt.calls import add_log, update_progress
 from echomq.protocol.jobs.calls import update_data
+from echomq.protocol.output.calls import append_output, read_output, sweep_output
+from echomq.protocol.output.records import OutputPage, StoredChunk
 from echomq.protocol.queries.calls import (
     browse,
     counts,
@@ -62,6 +64,30 @@ CASES: tuple[CallCase, ...] = (
         (STALE, Stale(JOB)),
     ),
     call_case(add_log(KEYS, JOB, b"l", keep=None, token=TOKEN), "$ $:logs", (b"l", b"", 3)),
+    call_case(
+        append_output(KEYS, JOB, TOKEN, [b"a", b""], writer="w", first=2, keep_ms=9),
+        "$ $:output .",
+        (JOB, 3, b"w", 2, 9, 0, b"", 0, b"a", b""),
+        ([b"appended"], Updated(JOB)),
+        ([b"gone"], Gone(JOB)),
+        ([b"stale"], Stale(JOB)),
+    ),
+    call_case(
+        read_output(KEYS, JOB, after="5-40"),
+        "$ $:output .",
+        (JOB, b"5-40"),
+        (
+            [b"waiting", 1, 0, 1, [b"5-80", b"token 2 [1, 2]", b"5-120", b"\xff"]],
+            OutputPage(
+                "waiting",
+                is_watched=True,
+                is_restarted=False,
+                is_missing=True,
+                chunks=(StoredChunk("5-80", "token", 2, b"[1, 2]"), StoredChunk("5-120", "gap", 0, b"")),
+            ),
+        ),
+    ),
+    call_case(sweep_output(KEYS), ".", (100,), (4, 4)),
     call_case(
         browse(KEYS, SetName.ACTIVE, limit=2),
         "active",

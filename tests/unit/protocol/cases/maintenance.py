@@ -114,8 +114,10 @@ CASES: tuple[CallCase, ...] = (
         ".",
         (6,),
         (
-            [1, 2, 3, 4, 5, 6, 7, [b"t", 4]],
-            QueueMemory({"history": 1, "charts": 2, "workflows": 3, "results": 4, "dead": 5}, {"t": 4}, 6, 7),
+            [1, 2, 3, 8, 4, 5, 6, 7, [b"t", 4]],
+            QueueMemory(
+                {"history": 1, "charts": 2, "workflows": 3, "output": 8, "results": 4, "dead": 5}, {"t": 4}, 6, 7
+            ),
         ),
     ),
     call_case(drop_records(KEYS, "dead", keep_bytes=5), ".", (b"dead", 5, 0), ([1, 2], Dropped(1, 2))),

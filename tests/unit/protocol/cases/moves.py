@@ -11,8 +11,8 @@ from tests.unit.protocol.cases.base import JOB, KEYS, OTHER_JOB, CallCase, call_
 
 __all__ = ["CASES"]
 
-_ENTRY = [JOB.encode(), b"dead", b"0", [b"attempts", b"1"], [b"line"]]
-_COPY = JobCopy(JOB, b"dead", b"0", (b"attempts", b"1"), (b"line",))
+_ENTRY = [JOB.encode(), b"dead", b"0", [b"attempts", b"1"], [b"line"], [b"9", b"1-33", b"x"]]
+_COPY = JobCopy(JOB, b"dead", b"0", (b"attempts", b"1"), (b"line",), (b"9", b"1-33", b"x"))
 
 CASES: tuple[CallCase, ...] = (
     call_case(
@@ -24,7 +24,7 @@ CASES: tuple[CallCase, ...] = (
     call_case(
         accept_move(KEYS, "t", [_COPY]),
         "moved_in:t .",
-        (JOB, b"dead", b"0", b"", 2, b"attempts", b"1", 1, b"line"),
+        (JOB, b"dead", b"0", b"", 2, b"attempts", b"1", 1, b"line", 3, b"9", b"1-33", b"x"),
         ([JOB.encode()], (JOB,)),
     ),
     call_case(finish_move(KEYS, "t", [JOB]), "moves .", (b"t", JOB), (1, 1)),

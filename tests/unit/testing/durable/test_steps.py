@@ -519,7 +519,7 @@ def test_task_that_has_seen_a_lost_lease_starts_no_step(jobs: MemoryApp) -> None
 
     def body(ctx: Context) -> None:
         jobs.app.jobs("default").remove(ctx.job_id)
-        ctx.log("rejected")
+        ctx.progress(0.5, "rejected")
         assert ctx.cancelled
         with pytest.raises(asyncio.CancelledError):
             ctx.step("a", calls.append, "a")

@@ -22,6 +22,7 @@ from echomq.worker.attempt.outcome import (
     RetryAction,
 )
 from echomq.worker.execution import process_pool
+from echomq.worker.execution.context import LocalContextBackend
 from echomq.worker.execution.ipc import UpdateReply, UpdateRequest
 from echomq.worker.execution.process_pool import ProcessPool, TaskProcess
 from tests.support.executor import saturated_executor
@@ -130,7 +131,7 @@ class TestOutcomes:
         events: list[bytes] = []
 
         async def on_update(update: UpdateRequest) -> UpdateReply:
-            events.append(update.data)
+            events.append((update.change or update).data)
             return UpdateReply()
 
         async with open_pool() as pool:
@@ -138,7 +139,7 @@ class TestOutcomes:
             on_started = mock.AsyncMock(side_effect=lambda _: events.append(b"started"))
             result = await pool.run(request, on_started=on_started, on_update=on_update)
             assert result.value == b"%d" % pool.pids[0]
-        assert events == [b"started", b"provider called"]
+        assert events == [b"started", b'"provider called"']
 
 
 class TestUpdates:
@@ -148,10 +149,13 @@ class TestUpdates:
         async with open_pool() as pool:
             result = await run(pool, request_for(cpu_tasks.report, checkpoint=b"[1]", token=4, lane="acme"), updates)
         assert result == [[1], {"row": 7}, JOB_ID, 4, "acme", "q", "report"]
-        assert [(update.kind, update.record.value if update.record else update.data) for update in updates] == [
+        sent = [(each.kind, each.record.value if each.record else (each.change or each).data) for each in updates]
+        assert sent == [
             ("progress", b'{"fraction":0.5,"message":"half"}'),
-            ("log", b"a line"),
+            ("output", b'"a line"'),
+            ("output", b'{"row":7}'),
             ("journal", b'{"row":7}'),
+            ("output", b""),
         ]
 
     @pytest.mark.slow
@@ -162,6 +166,7 @@ class TestUpdates:
             raise ServerError("ERR rejected", operation="save_step")
 
         monkeypatch.setattr(AsyncConsumerClient, "save_step", save_step)
+        monkeypatch.setattr(LocalContextBackend, "_change_output", lambda *_: None)  # It would wait for a server.
         action = await harness.run(harness.register(cpu_tasks.report))
         assert isinstance(action, RetryAction)
         assert "ERR rejected" in action.error

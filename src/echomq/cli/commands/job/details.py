@@ -24,8 +24,7 @@ from echomq.cli.output import (
     print_record,
 )
 from echomq.client.records.timeline import TimelineEntry, describe_journal
-from echomq.protocol import Logs, StoredJob
-from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol import Gone, StoredJob
 from echomq.protocol.states import JobState
 from echomq.tasks import Attempt, JobRecord
 from echomq.tasks.serialization.secrets import redactor_for
@@ -206,23 +205,18 @@ def logs(
     with open_app(url, namespace) as app:
         queue, job_id = resolve_target(app, target)
         queue = queue or find_job(app, None, job_id).record.queue
-        jobs = app.jobs(queue)
-        page = jobs.logs(job_id, count=1)
-        if isinstance(page, Logs):
-            page = jobs.logs(job_id, start=max(page.total - limit, 0), count=min(limit, MAX_BATCH_SIZE))
-        if isinstance(page, Logs):
-            total, lines = page.total, [line.decode("utf-8", "backslashreplace") for line in page.lines]
-            if not reveal:
-                job = find_job(app, queue, job_id).record
-                redactor, task = redactor_for(job.payload, Redactor()), job.task
-                lines = [redactor.text(task, "log", line) for line in lines]
-            if not total:
-                notice(f"job {job_id} has no log lines")
-        elif has_completed(jobs, job_id):
-            total, lines = 0, []
-            notice(f"the logs of job {job_id} were deleted when it completed")
-        else:
-            raise job_not_found(app, queue, job_id)
+        lines = app.sync_clients.log_lines(queue, job_id)
+        total, lines = len(lines), lines[-limit:]
+        if not total:
+            jobs = app.jobs(queue)
+            if isinstance(jobs.get_result(job_id), Gone) and not has_completed(jobs, job_id):
+                raise job_not_found(app, queue, job_id)
+            notice(f"job {job_id} has no stored log lines")
+        elif not reveal:
+            details = app.inspector().job(job_id, queue=queue)
+            task, payload = (None, None) if details is None else (details.record.task, details.record.payload)
+            redactor = redactor_for(payload, Redactor())
+            lines = [redactor.text(task, "log", line) for line in lines]
     if json:
         print_json({"queue": queue, "job_id": str(job_id), "total": total, "lines": lines})
     else:

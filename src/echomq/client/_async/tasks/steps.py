@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client._async.tasks.graphs import AsyncChildWorkflows
-from echomq.client.records.iteration import create_iteration
+from echomq.client.records.iteration import create_iteration, identify_item
 from echomq.client.records.replay import JournalReply, Replay, RunningAttempt
 from echomq.client.waits import AsyncWaits
 from echomq.errors import EchoMQError, MissingKeyError, OutOfMemoryError, WorkflowFailedError
@@ -150,6 +150,7 @@ class AsyncStepRunner:
         if not replay.is_calling and replay.attempt.cancellation is None:
             await self._announce_calls(name)
         started_at_ms, is_first = SYSTEM_CLOCK.monotonic_ms(), not replay.has_saved_call
+        outer_owner = replay.output.enter(name)
         replay.branches.calling.add(name)
         replay.unsaved.add(step.name)
         try:
@@ -167,6 +168,9 @@ class AsyncStepRunner:
             record = await self._save(replace(outcome, duration_ms=SYSTEM_CLOCK.monotonic_ms() - started_at_ms))
         finally:
             replay.branches.calling.discard(name)
+            replay.output.switch(outer_owner)
+        if record.kind is RecordKind.RESULT:
+            replay.output.finish(name)
         replay.unsaved.discard(name)
         replay.has_saved_call = True
         return record
@@ -278,9 +282,13 @@ class AsyncStepRunner:
                 await self._begin_item(name, is_first=is_first)
                 is_first = False
                 replay.advance(name, f"\t{finished.value[-_POSITION_BYTES:].hex()}")
+                owner = f"{name}\t{identify_item(finished)}"
+                outer_owner = replay.output.enter(owner)  # After a `break`, the item is unfinished and stays the owner.
                 yield item
+                replay.output.switch(outer_owner)
                 replay.check_committed(name)
                 await self._save(finished)
+                replay.output.finish(owner)
         replay.advance(name)
         for record in iteration.finish():
             await self._save(record)
@@ -307,8 +315,11 @@ class AsyncStepRunner:
         self._replay.check_committed("checkpoint")
         attempt = self._replay.attempt
         is_new = data != attempt.checkpoint_data and attempt.token <= _MAX_CHECKPOINT_RESETS
+        output = self._replay.output
+        output.announce_checkpoint(data)
         await self._request(NewRecord("checkpoint", RecordKind.CHECKPOINT, check_checkpoint(data), is_progress=is_new))
         attempt.checkpoint_data = data
+        output.keep(output.current)
 
     async def conclude(self, error: BaseException) -> BaseException:
         """Let the other branches finish after the task has raised, and return the exception to act on."""
@@ -367,6 +378,7 @@ class AsyncStepRunner:
             raise
         finally:
             replay.branches.finish(name)
+            replay.output.pass_step()
 
     async def _begin(self, name: str, *, is_pause: bool = False, may_have_begun: bool = False) -> bool:
         """Return once a step that has not finished may run, or raise the exception that takes its place.

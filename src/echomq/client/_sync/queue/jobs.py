@@ -150,7 +150,7 @@ class Jobs(SyncFlowEnqueuer):
         return SignalSent(verdict.job_id) if key is None and isinstance(verdict, Duplicate) else verdict
 
     def logs(self, job_id: JobId | str, *, start: int = 0, count: int = MAX_BATCH_SIZE) -> Logs | Gone:
-        """Return up to `count` log lines from index `start`, where 0 is the oldest line."""
+        """Return up to `count` lines from `add_log`, from index `start`. `Context.log` writes to the output instead."""
         return self._run_for_job(logs, job_id, start=start, count=count)
 
     # Results
@@ -286,7 +286,7 @@ class Jobs(SyncFlowEnqueuer):
         """Delete all records of one kind that `Inspector.memory` counts, apart from those that a guarantee needs.
 
         Args:
-            kind: `history`, `charts`, `workflows`, `results` or `dead`.
+            kind: `history`, `charts`, `workflows`, `output`, `results` or `dead`.
 
         Raises:
             InvalidOptionError: The kind is something else.

@@ -4,8 +4,12 @@
 --@use notify_watchers
 local function erase_job(base, id)
   local job_key = base .. 'job:' .. id
-  local job = read_fields(job_key, 'attempts', 'watchers')
+  local job = read_fields(job_key, 'attempts', 'watchers', 'output_end')
   delete_job(job_key)
+  if job.output_end then
+    --@use delete_output
+    delete_output(base, id)
+  end
   if job.attempts and job.watchers then
     notify_watchers(base, job.watchers, 'removed', id)
   end

@@ -1,6 +1,6 @@
--- Read what a move copies. Returns `[id, state, due, [field, value, ...], [line, ...]]` and its size in bytes.
+-- Read what a move copies. Returns `[id, state, due, [field, value, ...], [line, ...], output]` and its size in bytes.
 --
--- A log of the wrong type counts as empty.
+-- `output` is empty, or `[keep_ms, chunk id, chunk, ...]`. A log or an output of the wrong type counts as empty.
 --@use try_read
 --@use wait_gate
 local NOT_COPIED = { state = true, moving = true, watchers = true, lock = true, gate = true }
@@ -18,5 +18,14 @@ local function export_job(job_key, id, state, due)
   for i = 1, #lines do
     size = size + #lines[i]
   end
-  return { id, state, due, fields, lines }, size
+  local entries, output = try_read('XRANGE', job_key .. ':output', '-', '+') or {}, {}
+  for i, entry in ipairs(entries) do
+    output[2 * i], output[2 * i + 1], size = entry[1], entry[2][2], size + 32 + #entry[2][2]
+  end
+  if #entries > 0 then
+    --@use read_output_size
+    --@use format_int
+    output[1] = format_int((select(2, read_output_size(string.match(job_key, '^(.-}:)'), id))))
+  end
+  return { id, state, due, fields, lines, output }, size
 end

@@ -1,0 +1,128 @@
+"""Read the output of a job, wherever the job is."""
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Protocol
+
+from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._async.runner import AsyncCallRunner, AsyncSessionRunner
+from echomq.client.deferred import RowOutcome
+from echomq.client.records.output import OutputPosition
+from echomq.errors import DecodeError, EchoMQError
+from echomq.protocol import Waiting
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.output.calls import read_output
+from echomq.protocol.output.records import LOG, START, OutputPage
+from echomq.protocol.results.calls import watch_many
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.tasks import JobHandle, JobStatus
+from echomq.tasks.output import Chunk, decode_chunk_value
+from echomq.tasks.serialization.tags import TypeRegistry
+
+__all__ = ["AsyncOutputReader", "read_log_lines"]
+
+
+class _Clients(Protocol):
+    """The parts of the application's clients that find a job."""
+
+    runner: AsyncSessionRunner
+
+    def jobs_for(self, handle: JobHandle[Any]) -> AsyncJobs: ...
+    def unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None: ...
+    async def check_task(self, handle: JobHandle[Any]) -> None: ...
+    async def follow_move(self, handle: JobHandle[Any]) -> JobHandle[Any] | None: ...
+
+
+class AsyncOutputReader:
+    """Makes the requests of one reader. The caller waits between them.
+
+    Args:
+        clients: The application's clients.
+        find_missing: Looks for a job in the outbox and in other queues.
+        handle: The job.
+        cursor: Where to start.
+
+    Attributes:
+        position: How far the reader has come.
+        keys: The shard that has the job, once that is known.
+        is_watching: Whether the last read has succeeded, and the server will announce the job's end.
+        has_ended: Whether the last chunk has been read.
+    """
+
+    def __init__(
+        self,
+        clients: _Clients,
+        find_missing: Callable[[JobHandle[Any]], Awaitable[JobHandle[Any] | RowOutcome | None]],
+        handle: JobHandle[Any],
+        cursor: str,
+    ) -> None:
+        self.position = OutputPosition(cursor, handle.definition.schema.types)
+        self.keys: QueueKeys | None = None
+        self.is_watching = self.has_ended = False
+        self._clients = clients
+        self._find_missing = find_missing
+        self._handle = handle
+        self._may_be_unsent = True
+
+    @property
+    def job_id(self) -> JobId:
+        """The id of the job."""
+        return self._handle.job_id
+
+    async def read(self) -> list[Chunk]:
+        """Return the next chunks. There are none during an outage, or while the job has yet to reach the server."""
+        self.is_watching = self.position.has_more = False
+        try:
+            page = await self._read_page()
+        except EchoMQError as error:
+            if not error.is_transient:
+                raise
+            return []
+        if page is None:
+            return []
+        chunks = self.position.advance(page)
+        self.has_ended = page.state != "waiting" and not self.position.has_more
+        self.is_watching = page.is_watched
+        if page.state == "waiting" and not page.is_watched and self.keys is not None:
+            with suppress(EchoMQError):  # Polling finds the end too.
+                (verdict,) = await self._clients.runner.run(watch_many(self.keys, str(self.job_id), [self.job_id]))
+                self.is_watching = isinstance(verdict, Waiting)
+        return chunks
+
+    async def _read_page(self) -> OutputPage | None:
+        clients = self._clients
+        if clients.unsent_status(self._handle) is not None:
+            return None
+        while True:
+            if self.keys is None:
+                await clients.check_task(self._handle)
+                self.keys = (await clients.jobs_for(self._handle).locate(self.job_id)).keys
+            page = await clients.runner.run(read_output(self.keys, self.job_id, after=self.position.cursor))
+            if page.state != "gone":
+                return page
+            self.keys = None
+            found = await (self._find_missing if self._may_be_unsent else clients.follow_move)(self._handle)
+            if not isinstance(found, JobHandle):
+                return page if found is None else None
+            self._handle, self._may_be_unsent = found, False
+
+
+async def read_log_lines(runner: AsyncCallRunner, jobs: AsyncJobs, job_id: JobId, types: TypeRegistry) -> list[str]:
+    """Return the log lines among the output that a job has now. The size of a stream bounds them."""
+    keys, cursor, lines = (await jobs.locate(job_id)).keys, START, list[str]()
+    while True:
+        page = await runner.run(read_output(keys, job_id, after=cursor))
+        if page.is_restarted:  # A job that writes faster than this reads has no end.
+            return lines
+        lines += [_decode_line(chunk.data, types) for chunk in page.chunks if chunk.type == LOG]
+        if len(page.chunks) < MAX_BATCH_SIZE:
+            return lines
+        cursor = page.chunks[-1].cursor
+
+
+def _decode_line(data: bytes, types: TypeRegistry) -> str:
+    try:
+        return str(decode_chunk_value(data, types))
+    except DecodeError:  # The tools recognize one that is encrypted.
+        return data.decode(errors="backslashreplace")

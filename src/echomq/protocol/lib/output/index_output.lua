@@ -1,0 +1,14 @@
+-- Record the size and lifetime of a job's output, or its removal if `bytes` is nil. It cannot fail after a first write.
+--@use read_output_size
+--@use format_int
+local function index_output(base, id, bytes, keep_ms)
+  local sizes_key, before, _, total = base .. 'outputs:sizes', read_output_size(base, id)
+  total = format_int(math.max(total - before, 0) + (bytes or 0))
+  if bytes then
+    redis.pcall('HSET', sizes_key, id, format_int(bytes) .. ' ' .. format_int(keep_ms), 'total', total)
+  elseif redis.pcall('HDEL', sizes_key, id) == 1 and redis.pcall('HLEN', sizes_key) == 1 then
+    redis.call('DEL', sizes_key)
+  elseif before > 0 then
+    redis.call('HSET', sizes_key, 'total', total)
+  end
+end

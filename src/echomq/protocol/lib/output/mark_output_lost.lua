@@ -1,0 +1,9 @@
+-- Record that the output of a job is missing. A marker per job would take the memory that is lacking, so only the
+-- highest id is kept, and every finished job up to it that has no output counts as having lost it.
+--@use read_fields
+--@use byte_less
+local function mark_output_lost(base, id)
+  if byte_less(read_fields(base .. 'retention', 'lost_output').lost_output or '', id) then
+    redis.pcall('HSET', base .. 'retention', 'lost_output', id)
+  end
+end

@@ -1,0 +1,94 @@
+-- append_output: Append up to 1000 chunks to a job's [output](output.md), and wake its readers.
+--
+-- Keys:
+--   job      job row (hash)
+--   output   the job's output (stream)
+--   base     the queue's key prefix
+-- Args:
+--   id       job id
+--   token    fencing token from the claim
+--   writer   a random name for the attempt, in letters and digits
+--   first    the number of the first chunk; a writer counts from 1
+--   keep_ms  how long the output outlives the job
+--   budget   the [retention budget](history.md#retention-budget) in bytes, or 0 if it is not known
+--   parts    the new value of the row's `output` field, or empty to keep it
+--   force    1 to write even at maxmemory, but not to start a stream
+--   {chunk}  a chunk of up to 128 KiB; an empty one only takes a number
+-- Reply:
+--   `["appended"]`: the chunks are stored, now or by an earlier call
+--   `["stale"]`: the job was claimed again
+--   `["gone"]`: the job does not exist
+--   `WRONGTYPE`: the row is not a hash
+--
+-- If numbers were skipped, because the writer has dropped chunks or a failover has lost them, a `gap` chunk comes first.
+-- The oldest chunks beyond 1 MiB are trimmed. So are those beyond an active job's share of the budget, if the queue's
+-- output has outrun that by a quarter. A failed publish is ignored.
+--@use load_attempt
+--@use parse_int
+--@use format_int
+--@use now_ms
+--@use trim_output
+
+local call, base, count = redis.call, base_key, #ARGV - more_args_at + 1
+local number, lifetime = parse_int('first', first, 1), parse_int('keep_ms', keep_ms, 0)
+if count > 1000 or not string.find(writer, '^%w+$') then
+  return redis.error_reply('ERR append_output takes an alphanumeric writer and at most 1000 chunks')
+end
+local max_total = parse_int('budget', budget, 0)
+local job, status, rejection = load_attempt(job_key, token, 'output_end')
+if not job then
+  return status == 'broken' and rejection or { status }
+end
+local last_writer, last_number, time, offset = string.match(job.output_end or '', '^(%w+) (%d+) (%d+)%-(%d+)$')
+local stored = last_writer == writer and tonumber(last_number) or 0
+if number + count - 1 <= stored then
+  return { 'appended' }
+end
+local chunks = { number > stored + 1 and 'gap 0 ' or nil }
+for at = more_args_at + math.max(stored + 1 - number, 0), #ARGV do
+  if #ARGV[at] > 131072 then
+    return redis.error_reply('ERR a chunk has ' .. #ARGV[at] .. ' bytes and the limit is 131072')
+  end
+  chunks[#chunks + 1] = ARGV[at] ~= '' and ARGV[at] or nil
+end
+local has_stream, now = call('XLEN', output_key) > 0, now_ms()
+local max_bytes, _, _, total = 1048576, read_output_size(base, id)
+if max_total > 0 and total > 1.25 * max_total then
+  max_bytes = math.min(max_bytes, max_total / math.max(call('ZCARD', base .. 'active'), 1))
+end
+call('ZCARD', base .. 'outputs') -- type check
+call('HLEN', base .. 'outputs:sizes') -- type check
+
+if has_stream and not offset then -- It belongs to an earlier job with this id.
+  --@use delete_output
+  delete_output(base, id)
+  has_stream = false
+end
+if force == '1' then -- HDEL is allowed at maxmemory, and so is every write after the first.
+  call('HDEL', job_key, 'output_end')
+end
+local is_stored = has_stream or force ~= '1'
+time, offset = time or '0', tonumber(offset or 0)
+time = #chunks > 0 and format_int(math.max(now, tonumber(time))) or time
+for _, chunk in ipairs(chunks) do
+  offset = offset + output_cost(chunk)
+  if is_stored then
+    call('XADD', output_key, time .. '-' .. format_int(offset), 'c', chunk)
+  end
+end
+local position = format_int(number + count - 1) .. ' ' .. time .. '-' .. format_int(offset)
+call('HSET', job_key, 'output_end', writer .. ' ' .. position)
+if parts ~= '' then
+  call('HSET', job_key, 'output', parts)
+end
+if #chunks > 0 then
+  if is_stored then
+    trim_output(base, id, max_bytes, lifetime)
+    call('ZADD', base .. 'outputs', now + 30000, id)
+  else
+    --@use mark_output_lost
+    mark_output_lost(base, id)
+  end
+  redis.pcall('PUBLISH', base .. 'done:' .. id, '{"event":"output"}')
+end
+return { 'appended' }

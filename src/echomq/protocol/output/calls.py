@@ -1,0 +1,117 @@
+"""Transitions that write, read and expire the output of jobs. See docs/protocol/output.md."""
+
+import re
+from collections.abc import Sequence
+from functools import partial
+from typing import Final, Literal
+
+from echomq._utils.validation import check_number
+from echomq.errors import InvalidOptionError
+from echomq.protocol.call import Arg, Call, MalformedReplyError, Reply, Transition
+from echomq.protocol.decoding import decode_bytes, decode_count_reply, decode_text
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.output.records import GAP, START, OutputPage, StoredChunk
+from echomq.protocol.records import Gone, Stale, Token, Updated
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.validation import check_batch, check_token
+
+__all__ = [
+    "APPEND_OUTPUT",
+    "READ_OUTPUT",
+    "SWEEP_OUTPUT",
+    "append_output",
+    "check_cursor",
+    "read_output",
+    "sweep_output",
+]
+
+_CURSOR: Final = re.compile(r"0-0|[1-9][0-9]{0,14}-[1-9][0-9]{0,14}")
+_HEADER: Final = re.compile(rb"([\w.-]{1,64}) (\d{1,15}) ")
+_STATES: Final[dict[bytes, Literal["waiting", "ended", "gone"]]] = {
+    b"waiting": "waiting",
+    b"ended": "ended",
+    b"gone": "gone",
+}
+
+APPEND_OUTPUT = Transition(
+    name="append_output",
+    keys=("job", "output", "base"),
+    args=("id", "token", "writer", "first", "keep_ms", "budget", "parts", "force"),
+    more_args=("chunk",),
+    idempotent=True,
+)
+
+
+def append_output(
+    keys: QueueKeys,
+    job_id: JobId,
+    token: Token,
+    chunks: Sequence[bytes],
+    *,
+    writer: str,
+    first: int,
+    keep_ms: int,
+    budget: int = 0,
+    parts: bytes = b"",
+    force: bool = False,
+) -> Call[Updated | Gone | Stale]:
+    """Append chunks from `pack_chunk`, which `writer` has numbered from `first`. Safe to retry."""
+    check_batch("chunks", chunks)
+    numbers = check_number("first", first, minimum=1), check_number("keep_ms", keep_ms), check_number("budget", budget)
+    args: tuple[Arg, ...] = (job_id, check_token(token), writer.encode(), *numbers, parts, int(force), *chunks)
+    return APPEND_OUTPUT.for_job(keys, job_id, args, partial(_decode_append, job_id), output=keys.job_output(job_id))
+
+
+def _decode_append(job_id: JobId, reply: Reply) -> Updated | Gone | Stale:
+    match reply:
+        case [b"appended"]:
+            return Updated(job_id)
+        case [b"gone"]:
+            return Gone(job_id)
+        case [b"stale"]:
+            return Stale(job_id)
+    raise MalformedReplyError
+
+
+READ_OUTPUT = Transition(name="read_output", keys=("job", "output", "base"), args=("id", "after"), idempotent=True)
+
+
+def check_cursor(cursor: str | None) -> str:
+    """Return a valid cursor, or raise `InvalidOptionError`. None and the empty string stand for the start."""
+    if cursor is None or cursor == "":
+        return START
+    if not isinstance(cursor, str) or _CURSOR.fullmatch(cursor) is None:
+        raise InvalidOptionError("after", cursor, "the `cursor` of a chunk, or None")
+    return cursor
+
+
+def read_output(keys: QueueKeys, job_id: JobId, *, after: str | None = None) -> Call[OutputPage]:
+    """Read the chunks that follow a cursor. Read-only."""
+    args = (job_id, check_cursor(after).encode())
+    return READ_OUTPUT.for_job(keys, job_id, args, _decode_page, output=keys.job_output(job_id))
+
+
+def _decode_page(reply: Reply) -> OutputPage:
+    match reply:
+        case [bytes(state), int(watched), int(restarted), int(missing), list(items)] if (
+            state in _STATES and not len(items) % 2
+        ):
+            chunks = tuple(map(_decode_chunk, items[::2], items[1::2]))
+            return OutputPage(_STATES[state], bool(watched), bool(restarted), bool(missing), chunks)
+    raise MalformedReplyError
+
+
+def _decode_chunk(cursor: Reply, packed: Reply) -> StoredChunk:
+    if (header := _HEADER.match(stored := decode_bytes(packed))) is None:
+        return StoredChunk(decode_text(cursor), GAP, 0, b"")
+    return StoredChunk(decode_text(cursor), header[1].decode(), int(header[2]), stored[header.end() :])
+
+
+SWEEP_OUTPUT = Transition(name="sweep_output", keys=("base",), args=("limit",), idempotent=True)
+
+
+def sweep_output(keys: QueueKeys, *, limit: int = 100) -> Call[int]:
+    """Handle up to `limit` streams that have expired or are due for a check, and return their number. Safe to retry."""
+    args = (check_number("limit", limit, minimum=1, maximum=MAX_BATCH_SIZE),)
+    return SWEEP_OUTPUT.for_queue(keys, args, decode_count_reply)

@@ -1,0 +1,58 @@
+-- read_output: Read up to 1000 chunks of a job's [output](output.md), and whether more can follow.
+--
+-- Keys:
+--   job     job row (hash)
+--   output  the job's output (stream)
+--   base    the queue's key prefix
+-- Args:
+--   id      job id
+--   after   the id of the last chunk that the caller has, or `0-0`
+-- Reply:
+--   `[state, watched, restarted, missing, [chunk id, chunk, ...]]`: the state is "waiting", "ended" or "gone"
+--   `WRONGTYPE`: the row is not a hash
+--
+-- `watched` is 1 if the job's own id is among its watchers. `restarted` is 1 if the stream does not continue from
+-- `after`, so that the chunks are its first ones. `missing` is 1 if chunks that came before those have been lost.
+--@use read_row
+--@use read_fields
+--@use output_span
+
+local call, base = redis.call, base_key
+local after_offset = #after <= 31 and tonumber(string.match(after, '^%d+%-(%d+)$') or '')
+if not after_offset then
+  return redis.error_reply('ERR after must be the id of a chunk')
+end
+local job, rejection = read_row(job_key, 'attempts', 'state', 'watchers', 'output_end')
+if rejection then
+  return rejection
+end
+local entries = call('XRANGE', output_key, after, '+', 'COUNT', 1001)
+local is_continued = entries[1] and entries[1][1] == after
+if is_continued then
+  table.remove(entries, 1)
+elseif after_offset > 0 then
+  entries = call('XRANGE', output_key, '-', '+', 'COUNT', 1000)
+end
+
+local state, start = 'ended', entries[1] and output_span(entries[1])
+if job.attempts then
+  state = job.state == 'dead' and 'ended' or 'waiting'
+  start = start or tonumber(string.match(job.output_end or '', '%d+$') or 0)
+elseif not (is_continued or start) then
+  --@use find_receipt
+  --@use byte_less
+  local has_completed = call('EXISTS', job_key .. ':result') == 1 or find_receipt(base, id)[1] == 'completed'
+  local may_be_lost = not byte_less(read_fields(base .. 'retention', 'lost_output').lost_output or '', id)
+  state, start = has_completed and 'ended' or 'gone', has_completed and not may_be_lost and after_offset == 0 and 0 or -1
+end
+is_continued = is_continued or start == after_offset
+
+local chunks = {}
+for i = 1, math.min(#entries, 1000) do
+  chunks[2 * i - 1], chunks[2 * i] = entries[i][1], entries[i][2][2]
+end
+local is_watched = string.find(' ' .. (job.watchers or '') .. ' ', ' ' .. id .. ' ', 1, true)
+return {
+  state, is_watched and 1 or 0, not is_continued and after_offset > 0 and 1 or 0,
+  not is_continued and start ~= 0 and 1 or 0, chunks,
+}

@@ -1,0 +1,75 @@
+"""Records for the output of jobs."""
+
+import re
+from typing import Final, Literal
+
+from msgspec import Struct
+
+from echomq.errors import InvalidOptionError
+
+__all__ = [
+    "GAP",
+    "IDLE",
+    "LOG",
+    "MAX_CHUNK_BYTES",
+    "RESET",
+    "START",
+    "OutputPage",
+    "StoredChunk",
+    "check_chunk_type",
+    "pack_chunk",
+]
+
+MAX_CHUNK_BYTES: Final = 64 * 1024
+"""The size limit of a chunk's serialized value."""
+
+START: Final = "0-0"
+"""The cursor before the first chunk."""
+
+LOG: Final = "log"
+RESET: Final = "reset"
+GAP: Final = "gap"
+IDLE: Final = "idle"
+
+_TYPE: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
+_RESERVED_TYPES: Final = (LOG, RESET, GAP, IDLE, "open", "error")  # An `EventSource` fires the last two itself.
+
+
+def check_chunk_type(name: str) -> str:
+    """Return a type that a task may emit, or raise `InvalidOptionError`."""
+    if not isinstance(name, str) or _TYPE.fullmatch(name) is None or name in _RESERVED_TYPES:
+        expected = f"1 to 64 characters from A-Z a-z 0-9 . _ -, and none of {', '.join(_RESERVED_TYPES)}"
+        raise InvalidOptionError("type", name, expected)
+    return name
+
+
+def pack_chunk(type_name: str, part: int, data: bytes = b"") -> bytes:
+    """Return a chunk as it is stored."""
+    return b"%b %d %b" % (type_name.encode(), part, data)
+
+
+class StoredChunk(Struct, frozen=True, gc=False):
+    """A chunk with its undecoded value."""
+
+    cursor: str
+    type: str
+    part: int
+    data: bytes
+
+
+class OutputPage(Struct, frozen=True):
+    """The reply of `read_output`.
+
+    Attributes:
+        state: Whether the job can still add chunks. If it is gone, neither it nor its output is in this queue.
+        is_watched: Whether the job's end will be published on its output channel.
+        is_restarted: Whether the stream does not continue from the cursor, so that the chunks are its first ones.
+        is_missing: Whether chunks that came before these have been lost.
+        chunks: Up to `MAX_BATCH_SIZE` chunks.
+    """
+
+    state: Literal["waiting", "ended", "gone"]
+    is_watched: bool
+    is_restarted: bool
+    is_missing: bool
+    chunks: tuple[StoredChunk, ...]

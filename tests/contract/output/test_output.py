@@ -1,0 +1,114 @@
+"""Appending to, reading, expiring and dropping the output of jobs."""
+
+import pytest
+
+from echomq.errors import ServerError
+from echomq.protocol import Gone, Removed, Stale, Token, Updated
+from echomq.protocol.call import Call
+from echomq.protocol.jobs.calls import remove
+from echomq.protocol.output.calls import append_output, read_output, sweep_output
+from echomq.protocol.retention.calls import drop_records, measure_records
+from echomq.protocol.retention.records import Dropped
+from tests.support.case import Case
+from tests.support.jobs import J1, J2, J3
+from tests.support.state import HOUR, Seed
+
+A, B, C = (b"t 1 %d" % number for number in range(3))  # Each takes 37 bytes of offsets.
+
+
+def append(case: Case, first: int, *chunks: bytes, token: int = 1, parts: bytes = b"") -> Call[object]:
+    return append_output(case.keys, J1, Token(token), chunks, writer="w", first=first, keep_ms=HOUR, parts=parts)
+
+
+def running(case: Case) -> Seed:
+    return case.seed().active(J1, 1, expires=1)
+
+
+def test_append_stores_each_number_once(case: Case) -> None:
+    case.given(running(case))
+    case.assert_step(append(case, 1, A, B), Updated(J1), running(case).output(J1, A, B))
+    case.assert_no_change(append(case, 1, A, parts=b"late"), Updated(J1))
+    after = running(case).output(J1, A, B, C).fields(case.keys.job(J1), output=b"p")
+    case.assert_step(append(case, 2, B, C, parts=b"p"), Updated(J1), after)
+
+
+def test_skipped_numbers_leave_a_gap(case: Case) -> None:
+    case.given(running(case).output(J1, A))
+    case.assert_step(append(case, 3, C), Updated(J1), running(case).output(J1, A, b"gap 0 ", C))
+
+
+def test_append_is_fenced_and_validates_first(case: Case) -> None:
+    case.given(running(case))
+    case.assert_no_change(append(case, 1, A, token=2), Stale(J1))
+    case.assert_raises(append(case, 1, A, b"x" * 140_000), ServerError)
+    case.given(case.seed())
+    case.assert_no_change(append(case, 1, A), Gone(J1))
+
+
+def test_append_replaces_the_output_of_an_earlier_job_with_the_same_id(case: Case) -> None:
+    case.given(case.seed().output(J1, A, B, is_done=True).active(J1, 1, expires=1))
+    case.assert_step(append(case, 1, C), Updated(J1), running(case).output(J1, C))
+
+
+def test_append_trims_the_oldest_chunks(case: Case) -> None:
+    large = [b"%d" % number * (2**17 - 32) for number in range(8)]
+    case.given(running(case).output(J1, A, B))
+    after = running(case).output(J1, *large, start=74).fields(case.keys.job(J1), output_end=b"w 10 1-%d" % (2**20 + 74))
+    case.assert_step(append(case, 3, *large), Updated(J1), after)
+
+
+def test_append_trims_to_a_share_of_a_budget_that_is_far_exceeded(case: Case) -> None:
+    both = running(case).active(J2, 1, expires=1)
+    case.given(both.copy().output(J1, A, B))
+    call = append_output(case.keys, J1, Token(1), [C], writer="w", first=3, keep_ms=HOUR, budget=150)
+    both.output(J1, B, C, start=37).fields(case.keys.job(J1), output_end=b"w 3 1-111")
+    case.assert_step(call, Updated(J1), both)
+
+
+@pytest.mark.parametrize(
+    ("start", "after", "expected"),
+    [
+        (0, None, (False, False, [b"0", b"1"])),
+        (0, "1-37", (False, False, [b"1"])),
+        (0, "1-74", (False, False, [])),
+        pytest.param(0, "2-37", (True, False, [b"0", b"1"]), id="rolled back"),
+        pytest.param(0, "9-999", (True, False, [b"0", b"1"]), id="ahead"),
+        pytest.param(100, None, (False, True, [b"0", b"1"]), id="trimmed"),
+        pytest.param(100, "1-50", (True, True, [b"0", b"1"]), id="fell behind"),
+        pytest.param(100, "1-100", (False, False, [b"0", b"1"]), id="just kept up"),
+    ],
+)
+def test_read_tells_whether_it_continues(case: Case, start: int, after: str | None, expected: object) -> None:
+    case.given(running(case).output(J1, A, B, start=start))
+    page = case.body.run(read_output(case.keys, J1, after=after))
+    assert (page.is_restarted, page.is_missing, [chunk.data for chunk in page.chunks]) == expected
+
+
+def test_read_tells_whether_more_can_follow(case: Case) -> None:
+    case.given(case.seed().pending(J1, 0).dead(J2, 1))
+    pages = [case.body.run(read_output(case.keys, job)) for job in (J1, J2, J3)]
+    assert [(page.state, page.is_missing) for page in pages] == [("waiting", False), ("ended", False), ("gone", True)]
+
+
+def test_sweep_expires_only_the_output_of_missing_jobs(case: Case) -> None:
+    dead = case.seed().dead(J1)
+    case.given(dead.copy().output(J1, A, due=-1).output(J2, B, due=-1).output(J3, C, due=-1, is_done=True))
+    case.assert_step(sweep_output(case.keys), 3, dead.output(J1, A).output(J2, B, due=1, is_done=True))
+
+
+def test_removing_a_job_deletes_its_output(case: Case) -> None:
+    case.given(case.seed().dead(J1).output(J1, A).output(J2, B))
+    case.assert_step(remove(case.keys, J1), Removed(J1), case.seed().output(J2, B))
+
+
+def test_finished_output_is_dropped_before_other_output_is_trimmed(case: Case) -> None:
+    case.given(running(case).output(J1, A, B, C).output(J2, A, due=1).output(J3, A, is_done=True))
+    assert case.body.run(measure_records(case.keys)).sizes["output"] == 15_185
+    lost = running(case).fields(case.keys.base + b"retention", lost_output=J3)
+    case.assert_step(
+        drop_records(case.keys, "output", keep_bytes=6_000), Dropped(2, 1), lost.copy().output(J1, A, B, C)
+    )
+    lost.output(J1, C, start=74).fields(case.keys.job(J1), output_end=b"w 3 1-111")
+    case.assert_step(drop_records(case.keys, "output", keep_bytes=5_040), Dropped(1, 2), lost)
+    assert case.body.run(drop_records(case.keys, "output", keep_bytes=0)).count == 1
+    assert case.body.run(read_output(case.keys, J1)).is_missing

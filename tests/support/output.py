@@ -1,0 +1,31 @@
+"""Helpers for the output of jobs."""
+
+from collections.abc import Iterable
+from typing import Any, cast
+
+from echomq import JobId
+from echomq.client import Jobs
+from echomq.protocol.output.records import LOG, pack_chunk
+from echomq.tasks import Chunk
+from echomq.tasks.output import encode_chunk_value
+from echomq.tasks.serialization.tags import TypeRegistry
+
+
+def shown(chunks: Iterable[Chunk]) -> list[Any]:
+    """Return the values that a reader ends up with if it applies the resets. A gap shows as `...`."""
+    parts: dict[int | None, list[Any]] = {}
+    for chunk in chunks:
+        if chunk.type == "reset":
+            parts = {} if chunk.part is None else parts | {chunk.part: []}
+        elif chunk.type not in ("log", "idle"):
+            parts.setdefault(chunk.part, []).append(... if chunk.type == "gap" else chunk.value)
+    return [value for part in parts.values() for value in part]
+
+
+def store_log_lines(jobs: Jobs, job_id: str, *lines: str) -> None:
+    """Give a job in any state these log lines as its first output."""
+    key, end = jobs.keys.job_output(JobId.parse(job_id)), 0
+    for line in lines:
+        chunk = pack_chunk(LOG, 0, encode_chunk_value(line, TypeRegistry()))
+        end += len(chunk) + 32
+        cast("Any", jobs._runner).command("XADD", key, f"1-{end}", "c", chunk)

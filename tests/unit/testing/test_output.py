@@ -1,0 +1,209 @@
+"""What readers see of a job's output when its code runs again, against the in-memory server."""
+
+import asyncio
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
+from typing import Any
+
+import pytest
+
+from echomq import Context, EchoMQ, JobHandle, JobId, Middleware
+from echomq.client._sync.tasks.steps import SyncStepRunner
+from echomq.client.records.output import OutputOwners
+from echomq.errors import InvalidOptionError, PayloadTooLargeError
+from echomq.protocol.output.calls import sweep_output
+from echomq.testing import FakeJob, MemoryApp, memory_app
+from tests.support.output import shown
+
+
+@pytest.fixture
+def test() -> Iterator[MemoryApp]:
+    with memory_app(EchoMQ()) as test:
+        yield test
+
+
+def silent() -> None: ...
+
+
+def start(test: MemoryApp, function: Any, **options: Any) -> JobHandle[Any]:
+    job: JobHandle[Any] = test.app.task(name="task", backoff=1, **options)(function).enqueue()
+    return job
+
+
+def run(test: MemoryApp, function: Any) -> list[Any]:
+    """Return what every reader ends up with, wherever it has resumed."""
+    job = start(test, function)
+    test.run_for(60, raise_errors=False)
+    assert job.status().state == "completed"
+    chunks = list(job.output())
+    for index, chunk in enumerate(chunks):
+        assert list(job.output(after=chunk.cursor)) == chunks[index + 1 :]
+    return shown(chunks)
+
+
+@pytest.mark.parametrize("last", [[], [Decimal(1), {"a": b"b"}]])
+def test_retry_supersedes_everything_but_log_lines(test: MemoryApp, last: list[object]) -> None:
+    def task(ctx: Context) -> None:
+        if ctx.attempt == 1:
+            ctx.log("first")
+            ctx.emit("stale")
+            ctx.retry()
+        for value in last:
+            ctx.emit(value)
+
+    job = start(test, task)
+    test.run_for(60)
+    assert shown(job.output()) == last
+    assert [chunk.value for chunk in job.output() if chunk.type == "log"] == ["first"]
+
+
+def test_replay_keeps_finished_steps_and_the_order_around_them(test: MemoryApp) -> None:
+    def task(ctx: Context) -> None:
+        def inner() -> None:
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(ctx.emit, "inner").result()
+
+        def outer() -> None:
+            ctx.emit(f"before {ctx.retries}")
+            ctx.step("inner", inner)
+            ctx.emit(f"after {ctx.retries}")
+            if not ctx.retries:
+                raise OSError
+
+        ctx.emit("a")
+        ctx.step("outer", outer)
+        ctx.emit("b")
+        ctx.sleep("nap", 1)
+        ctx.emit("c")
+
+    assert run(test, task) == ["a", "before 1", "inner", "after 1", "b", "c"]
+
+
+def test_step_that_is_retried_beside_another_branch_is_reset_alone(test: MemoryApp) -> None:
+    async def task(ctx: Context) -> None:
+        has_retried = asyncio.Event()
+
+        async def slow() -> None:
+            await ctx.aemit("slow 1")
+            await has_retried.wait()
+            await ctx.aemit("slow 2")
+
+        async def flaky() -> None:
+            await ctx.aemit(f"flaky {ctx.retries}")
+            if not ctx.retries:
+                raise OSError
+            has_retried.set()
+
+        await ctx.aemit("head")
+        await asyncio.gather(ctx.astep("slow", slow), ctx.options(backoff=0).astep("flaky", flaky))
+        await ctx.aemit(f"tail {ctx.attempt}")
+        await ctx.asleep("nap", 1)
+
+    assert run(test, task) == ["head", "slow 1", "slow 2", "flaky 1", "tail 2"]
+
+
+@pytest.mark.parametrize("items", [range(3), [0, 1, 1, 2]])
+def test_only_the_unfinished_item_is_reset(test: MemoryApp, items: list[int]) -> None:
+    def task(ctx: Context) -> None:
+        ctx.emit("head")
+        for item in ctx.iterate("items", items):
+            ctx.emit(item)
+            if ctx.attempt == item:
+                ctx.retry()
+        ctx.emit("tail")
+
+    assert run(test, task) == ["head", *items, "tail"]
+
+
+@pytest.mark.parametrize("crash", ["between checkpoints", "before the save", "after the save"])
+def test_chunks_are_final_exactly_if_their_checkpoint_was_saved(
+    test: MemoryApp, monkeypatch: pytest.MonkeyPatch, crash: str
+) -> None:
+    def announce_only(runner: SyncStepRunner, data: bytes) -> None:
+        runner._replay.output.announce_checkpoint(data)
+
+    def task(ctx: Context) -> None:
+        for row in range(int(str(ctx.checkpoint_value or 0)), 4):
+            ctx.emit(row)
+            if (ctx.attempt, row) == (1, 2):
+                with monkeypatch.context() as patch:
+                    patch.setattr(OutputOwners, "keep", lambda *_: None)
+                    if crash == "before the save":
+                        patch.setattr(SyncStepRunner, "checkpoint", announce_only)
+                    if crash != "between checkpoints":
+                        ctx.checkpoint(row + 1)
+                ctx.retry()
+            ctx.checkpoint(row + 1)
+
+    assert run(test, task) == [0, 1, 2, 3]
+
+
+def test_dead_job_keeps_its_output_and_takes_it_to_another_queue(test: MemoryApp) -> None:
+    class Report(Middleware):
+        def on_failure(self, ctx: Context, error: BaseException) -> None:
+            ctx.log("from the hook")
+
+    def task(ctx: Context) -> None:
+        ctx.emit("a")
+        ctx.emit("b")
+        ctx.fail("no")
+
+    test.app.add_middleware(Report())
+    job = start(test, task)
+    test.drain()
+    first, *others = job.output()
+    assert [chunk.value for chunk in others] == ["b", "from the hook"]
+    test.app.bulk().move("queue:default state:dead", to="other")
+    assert list(job.output(after=first.cursor)) == others
+    assert [test.app.inspector().memory(queue).sizes["output"] > 0 for queue in ("default", "other")] == [False, True]
+
+
+@pytest.mark.parametrize("loss", ["expired", "dropped"])
+def test_reader_is_told_of_lost_output(test: MemoryApp, loss: str) -> None:
+    def task(ctx: Context) -> None:
+        ctx.emit("a")
+
+    job, jobs = start(test, task), test.app.jobs("default")
+    test.drain()
+    [chunk] = job.output()
+    for seconds in (30, 599, 1):
+        assert shown(job.output()) == ["a"]
+        if loss == "expired":
+            test.clock.advance(seconds)
+            test.app.session.sync.run(sweep_output(jobs.keys))
+    if loss == "dropped":
+        jobs.free_memory("output")
+    assert shown(job.output()) == shown([chunk, *job.output(after=chunk.cursor)]) == [...]
+    assert test.app.inspector().memory("default").sizes["output"] == 0
+
+
+def test_job_without_output_differs_from_a_missing_one(test: MemoryApp) -> None:
+    task = test.app.task(name="task")(silent)
+    job = task.enqueue()
+    test.drain()
+    assert (list(job.output()), shown(task.handle(JobId.from_snowflake(1)).output())) == ([], [...])
+
+
+@pytest.mark.parametrize("cursor", ["1", "1-2\n", "+", "(1-2", "5-0", "9" * 30 + "-1", "\N{FULLWIDTH DIGIT ONE}-1"])
+def test_invalid_cursor_is_rejected_before_iterating(test: MemoryApp, cursor: str) -> None:
+    with pytest.raises(InvalidOptionError):
+        start(test, silent).aoutput(after=cursor)
+
+
+def test_invalid_chunks_are_rejected(test: MemoryApp) -> None:
+    def task(ctx: Context) -> None:
+        with pytest.raises(PayloadTooLargeError):
+            ctx.emit("x" * 70_000)
+        for value, name in [(object(), "a"), (1, "reset"), (1, "a\nb"), (1, "")]:
+            with pytest.raises(InvalidOptionError):
+                ctx.emit(value, type=name)
+
+    assert run(test, task) == []
+
+
+async def test_fake_job_records_chunks() -> None:
+    job = FakeJob()
+    job.context.emit(1)
+    await job.context.aemit("a", type="token")
+    assert job.output == [("message", 1), ("token", "a")]
