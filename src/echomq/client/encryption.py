@@ -29,6 +29,7 @@ _CAUSE: Final = re.compile(f"(?:(?:{CANCELLED}|{COMPENSATED}|{EXPIRED}|refused)(
 _STEP_KINDS: Final = (RecordKind.STAGE, RecordKind.WAIT, RecordKind.RECEIVED, RecordKind.WORKFLOW)
 _READABLE_KINDS: Final = frozenset(kind.encode() for kind in _STEP_KINDS)  # Their values are names and ids.
 _READABLE_TARGETS: Final = frozenset({"queue", "lane", "task", "name", "job_id", "workflow_id"})
+_MAX_CHUNK_GROWTH: Final = 4  # The shortest chunk grows the most: from 37 to 119 bytes of its stream's limit.
 
 
 def _encrypt_error(keyring: Keyring, error: bytes) -> bytes:
@@ -132,6 +133,8 @@ def encrypt_call(keyring: Keyring, call: Call[T]) -> Call[T]:
     args: list[Any] = [*call.args]
     if transition.name == "save_step" and args[transition.args.index("kind")] in _READABLE_KINDS:
         return call
+    if transition.name == "append_output":
+        args[transition.args.index("limit")] *= _MAX_CHUNK_GROWTH
     for name, encrypt in ENCRYPTED_ARGS[transition.name].items():
         for position in transition.positions(name, len(args)):
             args[position] = args[position] and encrypt(keyring, args[position])

@@ -114,6 +114,21 @@ def test_output_needs_the_key() -> None:
             OutputPosition("0-0", app.registry.types).advance(stored)
 
 
+@pytest.mark.slow
+def test_output_that_fits_in_plain_text_is_not_trimmed() -> None:
+    app, tokens = EchoMQ(encryption_keys=[KEY, HASH]), ["x" * 900] * 1100
+    with memory_app(app) as testing:
+
+        @app.task(name="answer")
+        def answer(ctx: Context) -> None:
+            for token in tokens:
+                ctx.emit(token)
+
+        job = answer.enqueue()
+        testing.drain()
+        assert [chunk.value for chunk in job.output()] == tokens
+
+
 def test_size_limits_apply_to_plain_data_in_memory() -> None:
     app = EchoMQ(encryption_keys=[KEY, HASH], max_payload_bytes=70_000)
     with memory_app(app) as testing:

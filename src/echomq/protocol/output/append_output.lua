@@ -10,6 +10,7 @@
 --   writer   a random name for the attempt, in letters and digits
 --   first    the number of the first chunk; a writer counts from 1
 --   keep_ms  how long the output outlives the job
+--   limit    the bytes to which the stream is trimmed
 --   budget   the [retention budget](history.md#retention-budget) in bytes, or 0 if it is not known
 --   parts    the new value of the row's `output` field, or empty to keep it
 --   force    1 to write even at maxmemory, but not to start a stream
@@ -21,7 +22,7 @@
 --   `WRONGTYPE`: the row is not a hash
 --
 -- If numbers were skipped, because the writer has dropped chunks or a failover has lost them, a `gap` chunk comes first.
--- The oldest chunks beyond 1 MiB are trimmed. So are those beyond an active job's share of the budget, if the queue's
+-- The oldest chunks beyond `limit` are trimmed. So are those beyond an active job's share of the budget, if the queue's
 -- output has outrun that by a quarter. A failed publish is ignored.
 --@use load_attempt
 --@use parse_int
@@ -34,7 +35,7 @@ local number, lifetime = parse_int('first', first, 1), parse_int('keep_ms', keep
 if count > 1000 or not string.find(writer, '^%w+$') then
   return redis.error_reply('ERR append_output takes an alphanumeric writer and at most 1000 chunks')
 end
-local max_total = parse_int('budget', budget, 0)
+local max_bytes, max_total = parse_int('limit', limit, 1), parse_int('budget', budget, 0)
 local job, status, rejection = load_attempt(job_key, token, 'output_end')
 if not job then
   return status == 'broken' and rejection or { status }
@@ -52,7 +53,7 @@ for at = more_args_at + math.max(stored + 1 - number, 0), #ARGV do
   chunks[#chunks + 1] = ARGV[at] ~= '' and ARGV[at] or nil
 end
 local has_stream, now = call('XLEN', output_key) > 0, now_ms()
-local max_bytes, _, _, total = 1048576, read_output_size(base, id)
+local _, _, total = read_output_size(base, id)
 if max_total > 0 and total > 1.25 * max_total then
   max_bytes = math.min(max_bytes, max_total / math.max(call('ZCARD', base .. 'active'), 1))
 end

@@ -27,6 +27,7 @@ __all__ = [
 ]
 
 _CURSOR: Final = re.compile(r"0-0|[1-9][0-9]{0,14}-[1-9][0-9]{0,14}")
+_MAX_STREAM_BYTES: Final = 1024 * 1024
 _HEADER: Final = re.compile(rb"([\w.-]{1,64}) (\d{1,15}) ")
 _STATES: Final[dict[bytes, Literal["waiting", "ended", "gone"]]] = {
     b"waiting": "waiting",
@@ -37,7 +38,7 @@ _STATES: Final[dict[bytes, Literal["waiting", "ended", "gone"]]] = {
 APPEND_OUTPUT = Transition(
     name="append_output",
     keys=("job", "output", "base"),
-    args=("id", "token", "writer", "first", "keep_ms", "budget", "parts", "force"),
+    args=("id", "token", "writer", "first", "keep_ms", "limit", "budget", "parts", "force"),
     more_args=("chunk",),
     idempotent=True,
 )
@@ -58,7 +59,8 @@ def append_output(
 ) -> Call[Updated | Gone | Stale]:
     """Append chunks from `pack_chunk`, which `writer` has numbered from `first`. Safe to retry."""
     check_batch("chunks", chunks)
-    numbers = check_number("first", first, minimum=1), check_number("keep_ms", keep_ms), check_number("budget", budget)
+    first, keep_ms = check_number("first", first, minimum=1), check_number("keep_ms", keep_ms)
+    numbers = first, keep_ms, _MAX_STREAM_BYTES, check_number("budget", budget)
     args: tuple[Arg, ...] = (job_id, check_token(token), writer.encode(), *numbers, parts, int(force), *chunks)
     return APPEND_OUTPUT.for_job(keys, job_id, args, partial(_decode_append, job_id), output=keys.job_output(job_id))
 
