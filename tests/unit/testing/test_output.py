@@ -1,8 +1,10 @@
 """What readers see of a job's output when its code runs again, against the in-memory server."""
 
 import asyncio
+import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import date
 from decimal import Decimal
 from typing import Any
 
@@ -13,6 +15,7 @@ from echomq.client._sync.tasks.steps import SyncStepRunner
 from echomq.client.records.output import OutputOwners
 from echomq.errors import InvalidOptionError, PayloadTooLargeError
 from echomq.protocol.output.calls import sweep_output
+from echomq.tasks import Chunk
 from echomq.testing import FakeJob, MemoryApp, memory_app
 from tests.support.output import shown
 
@@ -207,3 +210,17 @@ async def test_fake_job_records_chunks() -> None:
     job.context.emit(1)
     await job.context.aemit("a", type="token")
     assert job.output == [("message", 1), ("token", "a")]
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        ("a\r\n\nid: 1\u2028\ud800", "a\r\n\nid: 1\u2028\ud800"),
+        ({(1, 2): {date(2030, 1, 2)}, 3: b"a"}, {"[1, 2]": ["2030-01-02"], "3": "YQ=="}),
+        ([Decimal("1.50"), float("nan"), 1j, None], ["1.50", "nan", "1j", None]),
+    ],
+)
+def test_any_value_becomes_one_server_sent_event(value: object, expected: object) -> None:
+    event_id, data, end = Chunk("token", value, 2, "5-40").to_sse().encode().splitlines()
+    assert (event_id, end) == (b"id: 5-40", b"")
+    assert json.loads(data.removeprefix(b"data: ")) == {"type": "token", "part": 2, "value": expected}

@@ -32,7 +32,7 @@ GAP: Final = "gap"
 IDLE: Final = "idle"
 
 _TYPE: Final = re.compile(r"[A-Za-z0-9_.-]{1,64}")
-_RESERVED_TYPES: Final = (LOG, RESET, GAP, IDLE, "open", "error")  # An `EventSource` fires the last two itself.
+_RESERVED_TYPES: Final = (LOG, RESET, GAP, IDLE)
 
 
 def check_chunk_type(name: str) -> str:
