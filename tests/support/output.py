@@ -24,8 +24,13 @@ def shown(chunks: Iterable[Chunk]) -> list[Any]:
 
 def store_log_lines(jobs: Jobs, job_id: str, *lines: str) -> None:
     """Give a job in any state these log lines as its first output."""
+    store_chunks(jobs, job_id, *((LOG, 0, line) for line in lines))
+
+
+def store_chunks(jobs: Jobs, job_id: str, *chunks: tuple[str, int, object]) -> None:
+    """Give a job in any state its first output: the type, part and value of each chunk."""
     key, end = jobs.keys.job_output(JobId.parse(job_id)), 0
-    for line in lines:
-        chunk = pack_chunk(LOG, 0, encode_chunk_value(line, TypeRegistry()))
+    for type_name, part, value in chunks:
+        chunk = pack_chunk(type_name, part, encode_chunk_value(value, TypeRegistry()))
         end += len(chunk) + 32
         cast("Any", jobs._runner).command("XADD", key, f"1-{end}", "c", chunk)

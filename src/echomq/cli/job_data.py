@@ -20,7 +20,7 @@ from echomq.tasks.serialization.results import decode_stored_result
 from echomq.tasks.serialization.secrets import redactor_for
 from echomq.tasks.serialization.values import decode_stored_arguments, decode_stored_value
 
-__all__ = ["json_value", "payload_fields", "value_fields"]
+__all__ = ["json_value", "payload_fields", "to_json", "value_fields"]
 
 _MAX_DEPTH: Final = 100
 
@@ -47,7 +47,7 @@ def payload_fields(payload: bytes | None, redactor: Redactor | None) -> Record:
     # The link to a workflow can contain the result of the previous step.
     if shown == {"args": arguments, "headers": headers} and not (envelope.workflow and envelope.workflow.previous):
         return bytes_fields("payload", redact(decompress_payload(payload)))
-    return {"payload": _to_json({"task": envelope.task} | {name: part for name, part in shown.items() if part})}
+    return {"payload": to_json({"task": envelope.task} | {name: part for name, part in shown.items() if part})}
 
 
 def value_fields(name: str, data: bytes | None, task: str | None, redactor: Redactor | None) -> Record:
@@ -69,7 +69,7 @@ def value_fields(name: str, data: bytes | None, task: str | None, redactor: Reda
             return {name: REDACTED}
     if (shown := redactor.value(task, name, value)) == value:
         return bytes_fields(name, data)
-    return bytes_fields(name, shown.encode(errors="replace")) if isinstance(shown, str) else {name: _to_json(shown)}
+    return bytes_fields(name, shown.encode(errors="replace")) if isinstance(shown, str) else {name: to_json(shown)}
 
 
 def json_value(value: object, depth: int = 0) -> JsonValue:
@@ -87,5 +87,6 @@ def json_value(value: object, depth: int = 0) -> JsonValue:
     return str(value).encode(errors="replace").decode()
 
 
-def _to_json(value: object) -> str:
+def to_json(value: object) -> str:
+    """Format decoded data as one line of JSON."""
     return msgspec.json.encode(json_value(value)).decode()

@@ -2,19 +2,22 @@
 
 import json
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Final, NamedTuple
 
 from echomq._utils.redaction import ENCRYPTED, Redactor
+from echomq.client.records.stored_output import StoredOutput
 from echomq.dashboard.formatting import clip, size
 from echomq.errors import DecodeError
 from echomq.tasks import JobRecord
 from echomq.tasks.serialization.envelope import decode_envelope, find_undecrypted
 from echomq.tasks.serialization.results import decode_stored_result
 
-__all__ = ["JobData", "format_value", "job_data", "summarize_arguments"]
+__all__ = ["JobData", "format_value", "job_data", "output_data", "summarize_arguments"]
 
 _MAX_LENGTH: Final = 20_000
 _MAX_STRING_LENGTH: Final = 2_000
+_MAX_OUTPUT_TYPES: Final = 8
 _MAX_SUMMARY_LENGTH: Final = 120
 _MAX_SUMMARIZED_BYTES: Final = 8 * 1024  # Redacting takes time, and a listing has many jobs.
 
@@ -51,6 +54,15 @@ def job_data(job: JobRecord, redact: Redactor) -> list[JobData]:
             parts.append(_undecodable("Result", job.result, job))
         else:
             parts.append(JobData("Result", format_value(redact.value(job.task, "result", result))))
+    return parts
+
+
+def output_data(job: JobRecord, output: StoredOutput, redact: Redactor) -> list[JobData]:
+    """Return the end of what a job has emitted, by type."""
+    types, format_line = output.types[:_MAX_OUTPUT_TYPES], partial(format_value, limit=_MAX_STRING_LENGTH, indent=False)
+    parts = [JobData(name, output.text(name, format_line, job.task, redact, _MAX_LENGTH)) for name in types]
+    if len(output.types) > len(types):
+        parts.append(JobData("Other types", None, f"Read them with `echomq job logs {job.job_id}`."))
     return parts
 
 

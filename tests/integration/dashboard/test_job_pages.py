@@ -18,7 +18,7 @@ from echomq.dashboard.bulk import BulkRun, BulkRuns
 from echomq.protocol import NewSchedule, StoredJob, Taken, Token, UniqueKey
 from echomq.protocol.moves.calls import begin_move
 from tests.support.connection import execute
-from tests.support.output import store_log_lines
+from tests.support.output import store_chunks, store_log_lines
 from tests.support.servers import RealServer, free_port
 from tests.support.topologies import cluster_deployment
 from tests.support.web import Document, asgi_client
@@ -351,6 +351,33 @@ async def test_pages_through_logs_from_the_end(app: EchoMQ, client: httpx.AsyncC
         pages.append(await pages[-1].click(label))
     lines = [[int(number) for number in re.findall(r"line-(\d+)", page.text)] for page in pages]
     assert lines == [list(range(start, start + 100)) for start in (150, 50, 0, 100, 150)]
+
+
+async def test_shows_output_without_superseded_parts(app: EchoMQ, client: httpx.AsyncClient) -> None:
+    (job_id,) = await add(app)
+    assert "Output None." in (await visit(client, f"/jobs/{job_id}")).text
+    first = [("token", 1, "stale "), ("token", 2, "two "), ("usage", 2, {"n": 1}), ("reset", 1, None)]
+    second = [("token", 1, "one "), ("gap", 0, None), ("token", 3, "four")]
+    store_chunks(app.jobs("mail"), job_id, *first, *second)
+    text = (await visit(client, f"/jobs/{job_id}")).text
+    assert 'token one two [gap]four usage {"n": 1}' in text
+    assert "Some output is missing" in text
+
+
+async def test_shows_the_end_of_large_output_without_cutting_a_secret(app: EchoMQ, client: httpx.AsyncClient) -> None:
+    (job_id,) = await add(app)
+    tokens = [("token", 1, f"password={'s3cret' * 1000} ")] * 20
+    others = [(f"type{number}", 1, "word " * 6000) for number in range(20)]
+    store_chunks(app.jobs("mail"), job_id, *tokens, ("token", 1, "word " * 3000 + "the end"), *others)
+    html = (await visit(client, f"/jobs/{job_id}")).response.text
+    assert ("the end" in html, "s3cret" in html, len(html) < 180_000) == (True, False, True)
+
+
+async def test_shows_a_job_whose_output_cannot_be_read(app: EchoMQ, client: httpx.AsyncClient) -> None:
+    (job_id,) = await add(app)
+    key = app.jobs("mail").keys.job_output(JobId.parse(job_id))
+    app.sync_clients.runner.command("SET", key, "not a stream")
+    assert "could not be read" in (await visit(client, f"/jobs/{job_id}")).text
 
 
 async def test_counts_the_duplicates_of_a_unique_job(app: EchoMQ, client: httpx.AsyncClient) -> None:

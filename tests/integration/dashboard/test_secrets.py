@@ -99,6 +99,8 @@ async def test_no_view_shows_a_declared_secret(app: EchoMQ, caplog: pytest.LogCa
     async def call(ctx: Context, code: Secret[str], fails: bool) -> str:
         await ctx.astep("fetch", lambda: f"got {code}")
         await ctx.alog(f"using {code}")
+        for letter in code:
+            await ctx.aemit(letter)
         if fails:
             raise ValueError(f"rejected {code}")
         return f"accepted {code}"
@@ -120,6 +122,7 @@ async def test_no_view_shows_a_declared_secret(app: EchoMQ, caplog: pytest.LogCa
     for command in [*commands, f"workflow show {flow.workflow_id}", "schedule show default daily"]:
         shown[command] = cli(f"{command} --json").stdout
     assert [cli(f"job count {term}").stdout for term in (f"code={SECRET}", "fails=true")] == ["0\n", "2\n"]
+    assert cli(f"job logs {done.job_id} --json").data["emitted"] == {"message": [REDACTED]}
     waiting = await call.aenqueue(f"{SECRET}2", fails=False)
     assert cli(f"job show {waiting.job_id} --json").data["dedup_id"] == REDACTED
 

@@ -32,7 +32,7 @@ async def test_jobs_in_a_paused_lane_are_reported_as_paused(app: EchoMQ) -> None
     assert "Pending 15 15 jobs in paused lanes" in overview.text
     assert "mail Lanes paused" in overview.text
     assert "Oldest wait – 15 jobs in paused lanes" in queue.text
-    assert "Paused Logs" in job.text  # The end of the timeline.
+    assert "Paused Output" in job.text  # The end of the timeline.
     assert cli("queue counts mail --json").data["pending_in_paused_lanes"] == 15
     assert next(line for line in cli("top").words if line[:1] == ["mail"])[-2:] == ["lanes", "paused"]
 

@@ -11,12 +11,13 @@ from echomq.client._sync.audit import AuditLog
 from echomq.client._sync.inspection.history import History
 from echomq.client._sync.inspection.inspector import Inspector
 from echomq.client._sync.inspection.status import SyncStatusReader
-from echomq.client._sync.output import read_log_lines
+from echomq.client._sync.output import read_stored_output
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.client._sync.tasks.references import SyncReferenceChecker
 from echomq.client.node_lease import NodeIdLease
+from echomq.client.records.stored_output import StoredOutput
 from echomq.errors import EchoMQError, NoPermissionError, OutcomeUnknownError
 from echomq.protocol import Claimed, Taken, Token
 from echomq.protocol.call import Call
@@ -24,7 +25,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import register_queues
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
-from echomq.tasks.serialization.tags import TypeRegistry
 from tests.support.memory_body import MemoryBody
 
 T = TypeVar("T")
@@ -46,11 +46,11 @@ class FakeApp:
         self.lose_replies_to: set[str] = set()
         self.denied: set[str] = set()
         self.sync_clients = SimpleNamespace(
-            references=SyncReferenceChecker(self, None, dict), log_lines=self._log_lines
+            references=SyncReferenceChecker(self, None, dict), stored_output=self._stored_output
         )
 
-    def _log_lines(self, queue: str, job_id: JobId) -> list[str]:
-        return read_log_lines(self, self.jobs(queue), job_id, TypeRegistry())
+    def _stored_output(self, queue: str, job_id: JobId) -> StoredOutput:
+        return read_stored_output(self, self.jobs(queue), job_id)
 
     def open(self) -> Self:
         return self

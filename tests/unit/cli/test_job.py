@@ -13,7 +13,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.moves.calls import begin_move
 from echomq.protocol.states import JobState
 from tests.support.cli import cli
-from tests.support.output import store_log_lines
+from tests.support.output import store_chunks, store_log_lines
 from tests.unit.cli.helpers import (
     SERVER_NAME,
     UNKNOWN_ID,
@@ -140,6 +140,15 @@ def test_logs_prints_most_recent_lines(jobs: Jobs) -> None:
     assert cli(f"job logs mail {job_id} --limit 2").stdout == "line 3\\x07\nline 4\\x07\n"
 
 
+def test_logs_prints_emitted_chunks_by_type(jobs: Jobs) -> None:
+    job_id = pending_job(jobs)
+    tokens = [("token", 1, text) for text in ("old\nuse pass", "word=hun", "ter2\nbye")]
+    store_chunks(jobs, job_id, *tokens[:2], ("usage", 1, {"n": 3}), ("log", 0, "a line"), tokens[2])
+    expected = ["a line", "token: use password=[redacted]", "token: bye", 'usage: {"n":3}']
+    assert cli(f"job logs mail {job_id} --limit 2").stdout.splitlines() == expected
+    assert cli(f"job logs mail {job_id} --reveal --json").data["emitted"]["token"][1] == "use password=hunter2"
+
+
 def test_logs_explains_empty_output_and_outlive_the_job(jobs: Jobs) -> None:
     job_id = active_job(jobs)
     result = cli(f"job logs mail {job_id}")
@@ -148,7 +157,7 @@ def test_logs_explains_empty_output_and_outlive_the_job(jobs: Jobs) -> None:
     store_log_lines(jobs, job_id, "a line")
     jobs.consumer.complete(job_id, Token(1), result=b"1", result_ttl_ms=60_000)
     result = cli(f"job logs mail {job_id} --json")
-    assert result.data == {"queue": "mail", "job_id": job_id, "total": 1, "lines": ["a line"]}
+    assert result.data == {"queue": "mail", "job_id": job_id, "total": 1, "lines": ["a line"], "emitted": {}}
 
 
 @pytest.mark.parametrize(("reply", "code", "remaining"), [("y", ExitCode.OK, 0), ("n", ExitCode.NOT_CONFIRMED, 1)])

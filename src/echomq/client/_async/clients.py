@@ -13,7 +13,7 @@ from echomq.client._async.inspection.history import AsyncHistory, find_completed
 from echomq.client._async.inspection.inspector import AsyncInspector
 from echomq.client._async.inspection.status import AsyncStatusReader
 from echomq.client._async.outbox import AsyncChangeDeferrer
-from echomq.client._async.output import AsyncOutputReader, read_log_lines
+from echomq.client._async.output import AsyncOutputReader, read_stored_output
 from echomq.client._async.queue.enqueue import AsyncEnqueuer
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.lanes import AsyncLanes
@@ -35,6 +35,7 @@ from echomq.client.encryption import decrypt_verdict
 from echomq.client.records.audit import Actor, acting_as, within_action
 from echomq.client.records.outbox import Action, Change, decode_schedule, encode_schedule
 from echomq.client.records.retention import ServerMemory
+from echomq.client.records.stored_output import StoredOutput
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.client.waits import AsyncWaits
@@ -274,9 +275,9 @@ class AsyncClients:
         """Return a reader of the job's output."""
         return AsyncOutputReader(self, self._find_missing, handle, cursor)
 
-    async def log_lines(self, queue: str, job_id: JobId) -> list[str]:
-        """Return the stored lines from `Context.log`, oldest first."""
-        return await read_log_lines(self.runner, self._jobs(queue), job_id, self._settings.registry.types)
+    async def stored_output(self, queue: str, job_id: JobId) -> StoredOutput:
+        """Return the output that a job has now, without waiting for more."""
+        return await read_stored_output(self.runner, self._jobs(queue), job_id)
 
     async def read_phase(self, handle: JobHandle[Any]) -> object:
         """Return a value that changes with the job's state and attempts, or None if it is missing."""

@@ -14,7 +14,7 @@ from echomq.client._sync.inspection.history import History, find_completed
 from echomq.client._sync.inspection.inspector import Inspector
 from echomq.client._sync.inspection.status import SyncStatusReader
 from echomq.client._sync.outbox import SyncChangeDeferrer
-from echomq.client._sync.output import SyncOutputReader, read_log_lines
+from echomq.client._sync.output import SyncOutputReader, read_stored_output
 from echomq.client._sync.queue.enqueue import SyncEnqueuer
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
@@ -36,6 +36,7 @@ from echomq.client.encryption import decrypt_verdict
 from echomq.client.records.audit import Actor, acting_as, within_action
 from echomq.client.records.outbox import Action, Change, decode_schedule, encode_schedule
 from echomq.client.records.retention import ServerMemory
+from echomq.client.records.stored_output import StoredOutput
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.client.waits import SyncWaits
@@ -273,9 +274,9 @@ class SyncClients:
         """Return a reader of the job's output."""
         return SyncOutputReader(self, self._find_missing, handle, cursor)
 
-    def log_lines(self, queue: str, job_id: JobId) -> list[str]:
-        """Return the stored lines from `Context.log`, oldest first."""
-        return read_log_lines(self.runner, self._jobs(queue), job_id, self._settings.registry.types)
+    def stored_output(self, queue: str, job_id: JobId) -> StoredOutput:
+        """Return the output that a job has now, without waiting for more."""
+        return read_stored_output(self.runner, self._jobs(queue), job_id)
 
     def read_phase(self, handle: JobHandle[Any]) -> object:
         """Return a value that changes with the job's state and attempts, or None if it is missing."""

@@ -9,19 +9,19 @@ from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.runner import SyncCallRunner, SyncSessionRunner
 from echomq.client.deferred import RowOutcome
 from echomq.client.records.output import OutputPosition
-from echomq.errors import DecodeError, EchoMQError
+from echomq.client.records.stored_output import StoredOutput
+from echomq.errors import EchoMQError
 from echomq.protocol import Waiting
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.output.calls import read_output
-from echomq.protocol.output.records import LOG, START, OutputPage
+from echomq.protocol.output.records import GAP, START, OutputPage, StoredChunk
 from echomq.protocol.results.calls import watch_many
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks import JobHandle, JobStatus
-from echomq.tasks.output import Chunk, decode_chunk_value
-from echomq.tasks.serialization.tags import TypeRegistry
+from echomq.tasks.output import Chunk
 
-__all__ = ["SyncOutputReader", "read_log_lines"]
+__all__ = ["SyncOutputReader", "read_stored_output"]
 
 
 class _Clients(Protocol):
@@ -109,21 +109,16 @@ class SyncOutputReader:
             self._handle, self._may_be_unsent = found, False
 
 
-def read_log_lines(runner: SyncCallRunner, jobs: Jobs, job_id: JobId, types: TypeRegistry) -> list[str]:
-    """Return the log lines among the output that a job has now. The size of a stream bounds them."""
-    keys, cursor, lines = (jobs.locate(job_id)).keys, START, list[str]()
+def read_stored_output(runner: SyncCallRunner, jobs: Jobs, job_id: JobId) -> StoredOutput:
+    """Return the output that a job has now, which the size of a stream bounds."""
+    keys, cursor, chunks = (jobs.locate(job_id)).keys, START, list[StoredChunk]()
     while True:
         page = runner.run(read_output(keys, job_id, after=cursor))
+        if page.is_missing:
+            chunks.append(StoredChunk(cursor, GAP, 0, b""))
         if page.is_restarted:  # A job that writes faster than this reads has no end.
-            return lines
-        lines += [_decode_line(chunk.data, types) for chunk in page.chunks if chunk.type == LOG]
+            return StoredOutput(chunks)
+        chunks += page.chunks
         if len(page.chunks) < MAX_BATCH_SIZE:
-            return lines
+            return StoredOutput(chunks)
         cursor = page.chunks[-1].cursor
-
-
-def _decode_line(data: bytes, types: TypeRegistry) -> str:
-    try:
-        return str(decode_chunk_value(data, types))
-    except DecodeError:  # The tools recognize one that is encrypted.
-        return data.decode(errors="backslashreplace")

@@ -13,11 +13,12 @@ from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
 from echomq.client import AsyncJobs, JobDetails
+from echomq.client.records.stored_output import StoredOutput
 from echomq.client.records.timeline import describe_journal
 from echomq.dashboard.formatting import split_error
-from echomq.dashboard.job_data import format_value, job_data
+from echomq.dashboard.job_data import format_value, job_data, output_data
 from echomq.dashboard.web import ActionResult, action, get_app, int_param, render, text_param, url
-from echomq.errors import COMPENSATED, EXPIRED, parse_dead_reason
+from echomq.errors import COMPENSATED, EXPIRED, ServerError, parse_dead_reason
 from echomq.protocol import (
     AlreadyDead,
     Cancelled,
@@ -73,13 +74,19 @@ async def _job_page(request: Request) -> Response:
     app, params = get_app(request), request.query_params
     log_start = int_param(params, "log", minimum=0, maximum=_MAX_LOG_START)
     details = await _find(request, request.path_params["job_id"], text_param(params, "queue"))
-    log = _select_log_page(await app.async_clients.log_lines(details.record.queue, details.record.job_id), log_start)
+    try:
+        output, output_error = await app.async_clients.stored_output(details.record.queue, details.record.job_id), None
+    except ServerError as error:
+        output, output_error = StoredOutput(), str(error)
     now = from_unix_ms(await app.session_manager.anow_ms())
     # Decoding and redacting a large job takes too long for the event loop.
-    return await run_in_threadpool(_render_job, request, details, log, now=now)
+    return await run_in_threadpool(_render_job, request, details, output, log_start, now=now, output_error=output_error)
 
 
-def _render_job(request: Request, details: JobDetails, log: _LogPage, **context: object) -> Response:
+def _render_job(
+    request: Request, details: JobDetails, output: StoredOutput, log_start: int | None, **context: object
+) -> Response:
+    log = _select_log_page(output.log_lines(), log_start)
     redact = redactor_for(details.record.payload, request.state.redact)
     group = error_group(details.record.task, summarize_error(details.record, redact))
     reason = parse_dead_reason(details.record.error or "")
@@ -105,6 +112,8 @@ def _render_job(request: Request, details: JobDetails, log: _LogPage, **context:
         fraction=None if progress.fraction is None else min(max(progress.fraction, 0), 1),
         progress_message=redact.text(job.task, "progress", progress.message),
         progress_value=progress.value is not None and format_value(redact.value(job.task, "progress", progress.value)),
+        emitted=output_data(job, output, redact),
+        has_gap=output.has_gap,
         log=log,
         log_lines=[redact.text(job.task, "log", line) for line in log.lines],
         **context,

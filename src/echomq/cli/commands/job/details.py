@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
+from typing import Final
 
 from msgspec import structs
 
@@ -9,7 +10,7 @@ from echomq._utils.redaction import REDACTED, Redactor
 from echomq.cli.base import command
 from echomq.cli.commands.job.common import duration_s, find_job, get_state, group, has_completed, resolve_target
 from echomq.cli.exit_codes import ExitCode
-from echomq.cli.job_data import json_value, payload_fields, value_fields
+from echomq.cli.job_data import json_value, payload_fields, to_json, value_fields
 from echomq.cli.lookup import job_not_found, open_app
 from echomq.cli.options import JobArgument, JsonOption, LimitOption, NamespaceOption, RevealOption, UrlOption
 from echomq.cli.output import (
@@ -30,6 +31,8 @@ from echomq.tasks import Attempt, JobRecord
 from echomq.tasks.serialization.secrets import redactor_for
 
 __all__ = ["logs", "show", "state", "why"]
+
+_MAX_OUTPUT_LENGTH: Final = 4 * 1024 * 1024
 
 
 @command(group, examples=["echomq job show JOB0NgWefAEJfs", "echomq job show mail JOB0NgWefAEJfs --json"])
@@ -201,13 +204,14 @@ def logs(
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Print a job's most recent log lines, oldest first."""
+    """Print a job's most recent log lines, oldest first, and then those of each type that it has emitted."""
     with open_app(url, namespace) as app:
         queue, job_id = resolve_target(app, target)
         queue = queue or find_job(app, None, job_id).record.queue
-        lines = app.sync_clients.log_lines(queue, job_id)
+        output = app.sync_clients.stored_output(queue, job_id)
+        lines, task, redactor = output.log_lines(), None, None
         total, lines = len(lines), lines[-limit:]
-        if not total:
+        if not (total or output.types):
             jobs = app.jobs(queue)
             if isinstance(jobs.get_result(job_id), Gone) and not has_completed(jobs, job_id):
                 raise job_not_found(app, queue, job_id)
@@ -217,7 +221,9 @@ def logs(
             task, payload = (None, None) if details is None else (details.record.task, details.record.payload)
             redactor = redactor_for(payload, Redactor())
             lines = [redactor.text(task, "log", line) for line in lines]
+    texts = {name: output.text(name, to_json, task, redactor, _MAX_OUTPUT_LENGTH) for name in output.types}
+    emitted = {name: text.splitlines()[-limit:] for name, text in texts.items()}
     if json:
-        print_json({"queue": queue, "job_id": str(job_id), "total": total, "lines": lines})
+        print_json({"queue": queue, "job_id": str(job_id), "total": total, "lines": lines, "emitted": emitted})
     else:
-        print_lines(lines)
+        print_lines([*lines, *(f"{name}: {line}" for name, each in emitted.items() for line in each)])
