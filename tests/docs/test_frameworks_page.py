@@ -24,8 +24,9 @@ CLIENTS = {
 from fastapi.testclient import TestClient
 from api import api
 with TestClient(api) as client:
-    def send(method, path, customer="acme"):
-        response = client.request(method, path, headers={"Customer": customer} if customer else {})
+    def send(method, path, customer="acme", after=""):
+        headers = {"Customer": customer, "Cookie": f"customer={customer}", "Last-Event-ID": after} if customer else {}
+        response = client.request(method, path, headers=headers)
         return response.status_code, response.text
 """,
     "flask": """
@@ -63,8 +64,10 @@ EXTRA_REQUESTS = {
 def more(send, job):
     return {
         "without a customer": send("POST", "/shout/hello", None),
-        "events": send("GET", f"/events/{job}"),
-        "malformed ticket, async view": send("GET", "/events/abc"),
+        "output": send("GET", f"/output/{job}"),
+        "output of another customer": send("GET", f"/output/{job}", "corner-shop"),
+        "bad cursor": send("GET", f"/output/{job}", after="x"),
+        "malformed ticket, async view": send("GET", "/output/abc"),
         "wait=-1": send("GET", f"/result/{job}?wait=-1"),
         "wait=nan": send("GET", f"/result/{job}?wait=nan"),
         "wait=text": send("GET", f"/result/{job}?wait=long"),
@@ -80,7 +83,9 @@ def more(send, job):
 }
 STATUS = {
     "result": 200,
-    "events": 200,
+    "output": 200,
+    "output of another customer": 404,
+    "bad cursor": 400,
     "another customer": 404,
     "unsigned id": 404,
     "malformed ticket": 404,
@@ -136,7 +141,7 @@ def test_views_enqueue_jobs_and_return_results(framework: str, project: Path) ->
     assert json.loads(responses["result"][1]) == {"result": "HELLO"}
     assert "Acme Corp" in responses["invalid lane"][1]
     if framework == "fastapi":
-        assert "event: completed\n" in responses["events"][1]
+        assert responses["output"][1].endswith('"HELLO "}\n\nevent: end\ndata:\n\n')
 
 
 def test_connection_error_maps_to_503(project: Path) -> None:

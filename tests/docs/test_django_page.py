@@ -1,0 +1,79 @@
+"""Serve the Django guide's view for server-sent events under ASGI and WSGI."""
+
+import json
+import re
+import threading
+from pathlib import Path
+
+import httpx
+import pytest
+
+from echomq import Context, EchoMQ, Worker
+from tests.docs.pages import page
+from tests.support.servers import valkey_server
+from tests.support.subprocesses import WAIT_TIMEOUT_S
+from tests.support.web import web_process
+
+FILES = {
+    "views.py": next(
+        block
+        for block in re.findall(r"^```py\n(.*?)^```", page("docs/how-to/django.md"), re.DOTALL | re.MULTILINE)
+        if "to_sse" in block
+    ),
+    "settings.py": """
+SECRET_KEY, ALLOWED_HOSTS, ROOT_URLCONF = "test", ["127.0.0.1"], "chat.urls"
+INSTALLED_APPS = ["echomq.contrib.django"]
+MIDDLEWARE = ["django.contrib.sessions.middleware.SessionMiddleware"]
+SESSION_ENGINE = "django.contrib.sessions.backends.signed_cookies"
+""",
+    "tasks.py": """
+from echomq.contrib.django import task
+@task(name="answer")
+def answer() -> None: ...
+""",
+    "urls.py": """
+from django.http import HttpResponse
+from django.urls import path
+from . import tasks, views
+def ask(request):
+    request.session["jobs"] = [str(tasks.answer.enqueue().job_id)]
+    return HttpResponse(request.session["jobs"][0])
+urlpatterns = [path("ask", ask), path("output/<job_id>", views.output)]
+""",
+}
+SERVERS = {
+    "asgi": "uvicorn --factory django.core.asgi:get_asgi_application --port {port}",
+    "wsgi": "gunicorn --threads 4 --bind 127.0.0.1:{port} django.core.wsgi:get_wsgi_application()",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("interface", SERVERS)
+def test_view_streams_output_and_resumes_from_the_last_event_id(interface: str, tmp_path: Path) -> None:
+    (tmp_path / "chat").mkdir()
+    for name, source in FILES.items():
+        (tmp_path / "chat" / name).write_text(source, encoding="utf-8")
+    environ, has_read = {"DJANGO_SETTINGS_MODULE": "chat.settings", "PYTHONPATH": str(tmp_path)}, threading.Event()
+    with (
+        valkey_server() as server,
+        EchoMQ(server.url) as app,
+        web_process(SERVERS[interface], ECHOMQ_URL=server.url, **environ) as url,
+        httpx.Client(base_url=url, timeout=WAIT_TIMEOUT_S) as client,
+    ):
+
+        @app.task(name="answer")
+        def answer(ctx: Context) -> None:
+            ctx.emit("one")
+            has_read.wait(2 * WAIT_TIMEOUT_S)  # A buffered response times out first.
+            ctx.emit("two\n")
+
+        with Worker(app):
+            path = f"/output/{client.get('/ask').text}"
+            with client.stream("GET", path) as response:
+                cursor = next(line for line in response.iter_lines() if line.startswith("id: ")).removeprefix("id: ")
+            has_read.set()
+            rest = client.get(path, headers={"Last-Event-ID": cursor}).text
+        assert [json.loads(data)["value"] for data in re.findall("data: (.*)", rest)] == ["two\n"]
+        assert rest.endswith("event: end\ndata:\n\n")
+        assert client.get(path, headers={"Last-Event-ID": "x"}).status_code == 400
+        assert httpx.get(url + path).status_code == 404
