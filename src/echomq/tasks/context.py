@@ -418,7 +418,7 @@ class Context:
 
         Args:
             value: Anything that a task can take as an argument, up to 64 KiB.
-            type: 1 to 64 letters, digits and `. _ -`. `log`, `reset`, `gap`, `idle`, `open` and `error` are reserved.
+            type: 1 to 64 letters, digits and `. _ -`. `log`, `reset`, `gap` and `idle` are reserved.
 
         Raises:
             InvalidOptionError: The type is invalid, or the value cannot be serialized.
