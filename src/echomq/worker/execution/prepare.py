@@ -63,10 +63,10 @@ T = TypeVar("T")
 _RUNNING, _WAITING = RecordState.RUNNING, RecordState.WAITING  # Looking up an enum member is slow in Python 3.11.
 _RETRY_DELAY_S: Final = 0.2
 _MAX_START_DELAY_S: Final = 0.05
-_HASH_CHECK_INTERVAL_S: Final = 10
 """How long the rate limit token of a claim is valid. Prefetched jobs normally start well within this time."""
 _UNLIMITED_TTL_S: Final = 10
 """How long to rely on a reply that the queue has no rate limit. Asking for each late job would delay the next ones."""
+_HASH_CHECK_INTERVAL_S: Final = 10
 _SUSPECT_BACKOFF: Final = Backoff(initial=0.5, maximum=120)
 _MAX_DRAIN_DOUBLINGS: Final = 12
 """A suspect waits for the running jobs twice as long with each claim, up to about an hour."""
