@@ -135,11 +135,11 @@ class Bulk:
         return self._start(BulkAction.CANCEL, jobs, options, reason=reason)
 
     def remove(self, jobs: JobSelection, **options: Unpack[BulkOptions]) -> BulkProgress:
-        """Delete jobs with their logs. A filter that names no state only selects dead jobs."""
+        """Delete jobs with their output. A filter that names no state only selects dead jobs."""
         return self._start(BulkAction.REMOVE, jobs, options)
 
     def move(self, jobs: JobSelection, *, to: str, **options: Unpack[BulkOptions]) -> BulkProgress:
-        """Move waiting and dead jobs to the queue `to`, with their id, state, lane, priority, attempts and logs.
+        """Move waiting and dead jobs to the queue `to`, with their id, state, lane, priority, attempts and output.
 
         Active jobs are skipped, and so are those that a workflow, a schedule or a key binds to their queue. Earlier
         moves out of the same queues are completed if they were interrupted.

@@ -153,7 +153,7 @@ def remove(
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Delete jobs with their logs.
+    """Delete jobs with their output.
 
     A filter that names no state only selects dead jobs. To stop an active job promptly, use `echomq job cancel`
     instead. A completed job stays in the history.

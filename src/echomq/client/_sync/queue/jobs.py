@@ -226,7 +226,7 @@ class Jobs(SyncFlowEnqueuer):
 
     @audited("delete_job", routine=True)
     def remove(self, job_id: JobId | str, *, dedup_id: str | None = None) -> Removed | Gone | Locked:
-        """Delete a job in any state, with its logs, its result and the deduplication key `dedup_id`.
+        """Delete a job in any state, with its output, its result and the deduplication key `dedup_id`.
 
         A running job is `Locked` if the next would start beside it: one with a concurrency limit, a unique key or
         `overlaps=False`, or a step of a workflow. Use `cancel`.
