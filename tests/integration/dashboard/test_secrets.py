@@ -12,6 +12,7 @@ from echomq import Context, EchoMQ, Secret, Worker
 from echomq.client.events import Subscription
 from echomq.dashboard import REDACTED, Dashboard
 from echomq.errors import JobFailedError, WorkflowFailedError
+from echomq.protocol import Claimed
 from echomq.protocol.events import QueueEvent
 from echomq.testing import server_app
 from echomq.workflows import chain
@@ -128,10 +129,16 @@ async def test_no_view_shows_a_declared_secret(app: EchoMQ, caplog: pytest.LogCa
 
     # Only the dashboard has the definition that says what this job's producer did not.
     unlisted = app.jobs("default").enqueue(b'{"task": "call", "args": {"code": "%b"}}' % SECRET.encode())
+    # Only echomq's own worker hides the secret before it stores an error.
+    consumer = app.jobs("default").consumer
+    claimed = consumer.claim(lease_ms=30_000)
+    assert isinstance(claimed, Claimed)
+    consumer.retry(claimed.job_id, claimed.token, delay_ms=0, max_attempts=1, error=f"rejected {SECRET}2")
     dashboard = Dashboard(app, auth="none")
     async with asgi_client(dashboard) as client:
-        for path in (*(f"/jobs/{job.job_id}" for job in (failed, done, unlisted)), "/jobs"):
-            shown[path] = (await client.get(path)).text
+        pages = ("/jobs", "/bulk/preview?action=remove&q=state:dead")
+        for path in (*(f"/jobs/{job.job_id}" for job in (failed, done, unlisted)), *pages):
+            shown[path] = (await client.get(path, follow_redirects=True)).text
     await dashboard.aclose()
     assert not [view for view, text in shown.items() if SECRET in text or REDACTED not in text]
 

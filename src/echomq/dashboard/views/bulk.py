@@ -1,6 +1,7 @@
 """The preview and the progress of bulk actions."""
 
 from collections.abc import AsyncIterator, Mapping
+from functools import partial
 from http import HTTPStatus
 from typing import Any, NamedTuple
 
@@ -16,6 +17,7 @@ from echomq.client.records.bulk import BulkAction, BulkPhase, BulkProgress, Bulk
 from echomq.dashboard.web import ActionResult, action, choice_param, get_app, int_param, render, text_param, url
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import MAX_TIMESTAMP_MS
+from echomq.tasks.history import summarize_error
 
 __all__ = ["routes"]
 
@@ -47,7 +49,10 @@ async def _preview_page(request: Request) -> Response:
     key = ("bulk", bulk.action, str(bulk.jobs), bulk.to, bulk.cancelled, bulk.before)
     preview = None if is_move and bulk.to is None else await request.state.scans.latest(key, scan)
     queues = await request.state.registry.queues(request) if is_move else []
-    return render(request, "bulk_preview.html", bulk=bulk, preview=preview, run=run, queues=queues)
+    summarize = partial(summarize_error, redactor=request.state.redact)
+    return render(
+        request, "bulk_preview.html", bulk=bulk, preview=preview, run=run, queues=queues, summarize_error=summarize
+    )
 
 
 async def _run_page(request: Request) -> Response:
