@@ -23,6 +23,7 @@ from echomq.tasks.serialization.envelope import (
     encrypt_payload,
     find_undecrypted,
 )
+from echomq.tasks.serialization.steps import signal_from_json
 from echomq.testing import memory_app
 
 KEY, OTHER, HASH = "k" * 32, "o" * 32, "hash:" + "h" * 32
@@ -144,3 +145,25 @@ def test_size_limits_apply_to_plain_data_in_memory() -> None:
         job = large.enqueue("x" * 69_000)
         testing.drain()
         assert job.result() == "x" * 69_000
+
+
+@pytest.mark.parametrize("keys", [[], [KEY, HASH]])
+def test_checkpoint_cannot_imitate_a_ciphertext(keys: list[str]) -> None:
+    app, imitation = EchoMQ(encryption_keys=keys), {"$echomq": "encrypted", "value": "00000000:Ada"}
+    with memory_app(app) as testing:
+
+        @app.task(name="resume")
+        def resume(ctx: Context) -> object:
+            if ctx.attempt == 1:
+                ctx.checkpoint(imitation)
+                ctx.retry(0)
+            return ctx.checkpoint_value
+
+        job = resume.enqueue()
+        testing.drain()
+        assert job.result(timeout=5) == imitation
+
+
+def test_typed_signal_cannot_imitate_a_ciphertext() -> None:
+    encoded = signal_from_json('{"$echomq": "encrypted", "value": "00000000:Ada"}')
+    assert b":Ada" not in KEYRING.encrypt(encoded)

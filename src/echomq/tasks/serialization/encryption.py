@@ -18,7 +18,16 @@ from echomq.errors import DecodeError, InvalidOptionError, MissingKeyError
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
-__all__ = ["ALTERED", "MARKER", "NO_KEYS", "Keyring", "check_decrypted", "is_encrypted", "undecrypted_error"]
+__all__ = [
+    "ALTERED",
+    "MARKER",
+    "NO_KEYS",
+    "Keyring",
+    "check_decrypted",
+    "escape_marker",
+    "is_encrypted",
+    "undecrypted_error",
+]
 
 ALTERED: Final = "altered"
 """Replaces a ciphertext that has failed authentication."""
@@ -139,6 +148,11 @@ class Keyring:
 def is_encrypted(stored: bytes) -> bool:
     """Return whether a value consists of nothing but a ciphertext."""
     return stored.startswith(MARKER) and _VALUE.fullmatch(stored) is not None
+
+
+def escape_marker(json: bytes) -> bytes:
+    """Return equal JSON in which nothing looks like an encrypted value. JSON with type tags does not need this."""
+    return json.replace(MARKER, b"{ " + MARKER[1:])
 
 
 def check_decrypted(task: str | None, value: bytes, kind: str) -> bytes:

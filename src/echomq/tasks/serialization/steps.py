@@ -15,6 +15,7 @@ import msgspec
 
 from echomq.errors import InvalidOptionError
 from echomq.tasks.serialization.codecs import InvalidValueError
+from echomq.tasks.serialization.encryption import escape_marker
 from echomq.tasks.serialization.hints import (
     UnregisteredTypeError,
     UnresolvedHintError,
@@ -71,7 +72,7 @@ def encode_signal(value: object, types: TypeRegistry) -> bytes:
 def signal_from_json(text: str) -> bytes:
     """Serialize the value that an operator has typed, as `encode_signal` would. Raises `InvalidOptionError`."""
     try:
-        return msgspec.json.encode(msgspec.json.decode(text.strip() or "null"))
+        return escape_marker(msgspec.json.encode(msgspec.json.decode(text.strip() or "null")))
     except (msgspec.MsgspecError, ValueError, RecursionError):
         # The text is not repeated, because it may hold a secret.
         raise InvalidOptionError("the signal's value", "…", """JSON, such as {"by": "ada"}, "text" or 5""") from None

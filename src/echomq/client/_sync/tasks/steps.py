@@ -32,6 +32,7 @@ from echomq.protocol.validation import check_checkpoint
 from echomq.protocol.workflows.records import WorkflowState
 from echomq.tasks.context import CURRENT_STEP, RunningStep, Signal
 from echomq.tasks.retry import RetryPolicy, Snooze
+from echomq.tasks.serialization.encryption import escape_marker
 from echomq.tasks.serialization.exceptions import FailedCalls
 from echomq.tasks.serialization.steps import describe_shape, return_hint
 from echomq.tasks.serialization.values import ValueCodec
@@ -314,7 +315,7 @@ class SyncStepRunner:
     def checkpoint(self, data: bytes) -> None:
         """Replace the checkpoint. A lost lease only shows in `Context.cancelled`."""
         self._replay.check_committed("checkpoint")
-        attempt = self._replay.attempt
+        attempt, data = self._replay.attempt, escape_marker(data)
         is_new = data != attempt.checkpoint_data and attempt.token <= _MAX_CHECKPOINT_RESETS
         output = self._replay.output
         output.announce_checkpoint(data)
