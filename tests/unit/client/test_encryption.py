@@ -80,9 +80,12 @@ def test_envelope_keeps_what_the_server_reads(encoding: Any) -> None:
     assert encrypt_payload(KEYRING, encrypted) == encrypted
 
 
-@pytest.mark.parametrize("payload", [b"\xff raw", b'{"not": "an envelope"}', b'{"task":"greet"}'])
+@pytest.mark.parametrize(
+    "payload", [b"\xff raw", b'{"not": "an envelope"}', b'{"task":"greet"}', b'{"task":"greet","to":"Ada L."}']
+)
 def test_any_payload_survives_and_names_its_missing_key(payload: bytes) -> None:
     encrypted = encrypt_payload(KEYRING, payload)
+    assert b"Ada L." not in encrypted
     assert decrypt_payload(KEYRING, encrypted) == payload
     error = find_undecrypted(decrypt_payload(Keyring.from_setting([OTHER, HASH], {}), encrypted))
     assert isinstance(error, MissingKeyError)

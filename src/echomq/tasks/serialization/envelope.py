@@ -68,7 +68,6 @@ _ZLIB_LEVEL: Final = 1  # Producers may compress on an event loop.
 
 _StepIndex = Annotated[int, Meta(ge=0, le=MAX_STEPS)]
 _MISSING: Final = Raw()
-_PRIVATE_FIELDS: Final = ("args", "headers")
 _READABLE_HEADERS: Final = (EARLIER_ATTEMPTS_HEADER, RERUN_HEADER)
 _EMPTY_MAP: Final[dict[Encoding, bytes]] = {"json": b"{}", "msgpack": b"\x80"}
 
@@ -224,8 +223,11 @@ def decompress_payload(payload: bytes | None) -> bytes | None:
         return payload
 
 
+_READABLE_FIELDS: Final = frozenset(Envelope.__struct_encode_fields__) - {"args", "headers"}
+
+
 def encrypt_payload(keyring: Keyring, payload: bytes, *, is_repeatable: bool = False) -> bytes:
-    """Encrypt the arguments and headers of an envelope, or the whole of any other payload. See `Keyring.seal`."""
+    """Encrypt the arguments, headers and unknown keys of an envelope, or all of another payload. See `Keyring.seal`."""
     try:
         envelope, encoding = decode_envelope(payload)
         fields: dict[str, object] = {**split_map(encoding, payload)}
@@ -233,11 +235,11 @@ def encrypt_payload(keyring: Keyring, payload: bytes, *, is_repeatable: bool = F
         return keyring.encrypt(payload, is_repeatable=is_repeatable)
     if envelope.encrypted is not None:
         return payload
-    private = {name: fields[name] for name in _PRIVATE_FIELDS if name in fields}
+    private = {name: value for name, value in fields.items() if name not in _READABLE_FIELDS}
     ciphertext = keyring.seal(encode(encoding, private), envelope.task.encode(), is_repeatable=is_repeatable)
     # The fields keep their order, because the server looks for tags at the start and for a workflow at the end.
     own = {name: text for name, text in (envelope.headers or {}).items() if name in _READABLE_HEADERS}
-    readable = {"args": None, "headers": own or None}
+    readable = {**dict.fromkeys(private), "headers": own or None}
     items = [(name, readable.get(name, value)) for name, value in fields.items()]
     items.insert(1 if items[0][0] == TAGS_FIELD else 0, ("encrypted", ciphertext))
     return encode(encoding, dict(items))
