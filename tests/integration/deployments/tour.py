@@ -55,7 +55,7 @@ class _Recorded:
 
         async def call(*args: Any, **kwargs: Any) -> Any:
             await asyncio.to_thread(self._tour.before_call)
-            if name in ("events", "list_all", "scan", "scan_backlog", "scan_errors", "scan_workflow"):
+            if name in ("events", "list_all", "output", "scan", "scan_backlog", "scan_errors", "scan_workflow"):
                 result = await _collect(method(*args, **kwargs))
             elif self._tour.is_sync:
                 result = await asyncio.to_thread(method, *args, **kwargs)
@@ -299,6 +299,7 @@ class Tour:
             assert await kept.result() == 4
             assert await _Recorded(self, await task.enqueue(3)).result() == 6
         await kept.events()
+        assert [chunk.value for chunk in await kept.output()] == ["line"]
         await self.jobs.read_history(limit=1)
 
     async def _events(self) -> None:
