@@ -28,8 +28,8 @@ __all__ = [
     "ENCRYPTED",
     "NO_SECRETS",
     "REDACTED",
+    "HeuristicLogFilter",
     "RedactHook",
-    "RedactLogFilter",
     "Redactor",
     "SecretValues",
     "import_hook",
@@ -286,7 +286,7 @@ class Redactor:
         return text and str(self.value(task, name, text))
 
 
-class RedactLogFilter(logging.Filter):
+class HeuristicLogFilter(logging.Filter):
     """Hides secrets in the message and the traceback of log records, by the same rules as the dashboard.
 
     The worker's subclass, which is the public one, also hides the declared secrets of the running job.

@@ -18,7 +18,7 @@ from echomq.protocol import HistoryBatch
 from echomq.protocol.call import Call
 from echomq.protocol.steps.records import RecordKind
 from echomq.tasks.history import convert_batch
-from echomq.tasks.serialization.encryption import Keyring
+from echomq.tasks.serialization.encryption import Keyring, escape_marker
 from echomq.tasks.serialization.envelope import decrypt_payload, encrypt_payload
 
 __all__ = ["ENCRYPTED_ARGS", "decrypt_verdict", "encrypt_call", "with_encryption"]
@@ -32,10 +32,15 @@ _READABLE_TARGETS: Final = frozenset({"queue", "lane", "task", "name", "job_id",
 _MAX_CHUNK_GROWTH: Final = 4  # The shortest chunk grows the most: from 37 to 119 bytes of its stream's limit.
 
 
+def _encrypt_text(keyring: Keyring, text: bytes) -> bytes:
+    """Text can come from outside. A ciphertext that was copied into it must never be decrypted for its sender."""
+    return keyring.encrypt(escape_marker(text))
+
+
 def _encrypt_error(keyring: Keyring, error: bytes) -> bytes:
     """Keep the cause, on which a retry of the job depends."""
     cause = _CAUSE.match(error)[0]  # type: ignore[index]
-    return cause + keyring.encrypt(error[len(cause) :])
+    return cause + _encrypt_text(keyring, error[len(cause) :])
 
 
 def _encrypt_template(keyring: Keyring, payload: bytes) -> bytes:
@@ -71,7 +76,7 @@ def _encrypt_audit_entry(keyring: Keyring, encoded: bytes) -> bytes:
 
 
 _PAYLOAD: Final = {"payload": encrypt_payload}
-_REASON: Final = {"reason": Keyring.encrypt}
+_REASON: Final = {"reason": _encrypt_text}
 _RESULT: Final = {"result": Keyring.encrypt}
 
 ENCRYPTED_ARGS: Final[Mapping[str, Mapping[str, Callable[[Keyring, bytes], bytes]]]] = {

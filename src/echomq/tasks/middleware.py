@@ -11,7 +11,7 @@ import msgspec
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.declaration import Declaration
 from echomq._utils.introspection import get_signature
-from echomq._utils.redaction import RedactLogFilter
+from echomq._utils.redaction import HeuristicLogFilter
 from echomq.errors import EchoMQError, InvalidOptionError, PartialEnqueueError
 from echomq.protocol.ids import JobId
 from echomq.protocol.notices.records import DiscardReason, Subscription
@@ -42,7 +42,7 @@ _CALLER_HOOKS: Final = ("on_enqueue", "around_send", "on_discard")
 _MAY_BE_ASYNC: Final = frozenset({"on_success", "on_retry", "on_failure"})
 
 _log: Final = logging.getLogger("echomq.middleware")
-_log.addFilter(RedactLogFilter())
+_log.addFilter(HeuristicLogFilter())
 
 
 class DiscardedJob(msgspec.Struct, frozen=True):

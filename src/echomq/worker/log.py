@@ -75,7 +75,7 @@ def current_secrets() -> SecretValues:
     return NO_SECRETS if (job := CURRENT_JOB.get()) is None else job.secrets
 
 
-class RedactLogFilter(redaction.RedactLogFilter):
+class RedactLogFilter(redaction.HeuristicLogFilter):
     """Hides secrets in the message and the traceback of log records, by the same rules as the dashboard.
 
     The worker's own handler and its job events do this already. Add the filter to your handlers to cover the records

@@ -393,3 +393,17 @@ async def test_process_task_runs(server: RealServer, queue: str) -> None:
         async with running_worker(Worker(app, queue, options=fast_options())):
             job = await app.task_by_name("measure", queue=queue).aenqueue("echo " * 1000)
             assert await job.aresult(timeout=WAIT_TIMEOUT_S) == 5000
+
+
+async def test_copied_ciphertext_is_not_decrypted_for_its_sender(services: Services) -> None:
+    keyed = await services.open(KEYS)
+    stolen = keyed.app.registry.keyring.encrypt(mark("result").encode()).decode()
+    job, consumer = await keyed.greet.aenqueue("Ada"), keyed.app.ajobs(keyed.queue).consumer
+    claimed: Any = await consumer.claim(lease_ms=60_000)
+    await job.acancel(stolen)
+    reason = (await job.astatus()).cancel_reason
+    await consumer.bury(job.job_id, claimed.token, error=stolen)
+    with pytest.raises(JobFailedError) as raised:
+        await job.aresult(timeout=0)
+    assert reason is not None
+    assert not find_marks(f"{reason} {raised.value}".encode(), depth=0)

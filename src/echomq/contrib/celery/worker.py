@@ -17,7 +17,7 @@ from celery.exceptions import ImproperlyConfigured, WorkerShutdown
 from kombu.utils.url import maybe_sanitize_url, parse_url
 
 from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
-from echomq._utils.redaction import RedactLogFilter
+from echomq._utils.redaction import HeuristicLogFilter
 from echomq._utils.validation import MAX_CONCURRENCY
 from echomq.contrib.celery import exit_guard, internals
 from echomq.contrib.celery.beat import BackgroundBeat
@@ -45,7 +45,7 @@ from echomq.contrib.celery.transport import Transport
 __all__ = ["ConsumerStep", "WorkerStep"]
 
 _LOG: Final = logging.getLogger("echomq.celery")
-_REDACT_FILTER: Final = RedactLogFilter()
+_REDACT_FILTER: Final = HeuristicLogFilter()
 _SIDECAR_CODE: Final = (
     "import sys; sys.path[:] = sys.argv[5:]; from echomq.contrib.celery.sidecar import main;"
     " main(*map(int, sys.argv[2:5]))"

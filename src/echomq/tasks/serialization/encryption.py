@@ -109,8 +109,8 @@ class Keyring:
         return not (self.lists_plaintext or name.startswith(self._hash_id)) and _DIGEST.fullmatch(name) is not None
 
     def encrypt(self, data: bytes, *, is_repeatable: bool = False) -> bytes:
-        """Return the stored form of a value. One that is empty or encrypted already stays as it is."""
-        if not (self.encrypts and data) or is_encrypted(data):
+        """Return the stored form of a value. An empty one stays empty."""
+        if not (self.encrypts and data):
             return data
         return b'%b%b"}' % (MARKER, self.seal(data, is_repeatable=is_repeatable).encode())
 
