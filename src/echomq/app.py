@@ -156,7 +156,8 @@ class EchoMQ:
             "replicated". Pass a `Durability` to set the number of replicas or the timeout.
         encryption_keys: Encrypts job data on the server. Lists random keys of at least 32 characters, of which the
             first encrypts and all decrypt, and a secret that starts with `hash:` and never changes. One string with
-            commas also works. Defaults to `ECHOMQ_ENCRYPTION_KEYS`. Requires the `encryption` extra.
+            commas also works, and "none" turns it off. Defaults to `ECHOMQ_ENCRYPTION_KEYS`.
+            Requires the `encryption` extra.
         enqueue_retry_timeout: How long an enqueue is retried while the server is unavailable, in seconds or as a
             timedelta. 0 disables retries. Nothing is retried until the application has reached its server once.
         node_id: A fixed node id (0 to 1023) for minting job ids. By default one is leased from the server. Processes

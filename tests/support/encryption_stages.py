@@ -5,7 +5,7 @@ import pytest
 _OLD, _NEW, _SECRET = "o" * 32, "n" * 32, "hash:" + "s" * 32
 
 STAGES = {
-    "off": [],
+    "off": ["none"],
     "reading": ["none", _OLD, _SECRET],
     "writing": [_OLD, "none", _SECRET],
     "on": [_OLD, _SECRET],

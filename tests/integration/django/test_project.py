@@ -155,9 +155,15 @@ for settings.ECHOMQ in (
         from echomq.contrib.django import app
     except ImproperlyConfigured as error:
         print(error)
+settings.ECHOMQ, settings.ECHOMQ_ENCRYPTION_KEYS = {}, "ignored"
+try:
+    from echomq.contrib.django import app
+except ImproperlyConfigured as error:
+    print(error)
 """
     lines = project.python("-c", source).splitlines()
-    for line, expected in zip(lines, ("URL", "IMPORTS", "a b", "spin", "dictionary", "replicas must"), strict=True):
+    words = ("URL", "IMPORTS", "a b", "spin", "dictionary", "replicas must", "ENCRYPTION_KEYS")
+    for line, expected in zip(lines, words, strict=True):
         assert expected in line
 
 

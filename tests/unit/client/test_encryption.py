@@ -32,7 +32,17 @@ KEYRING = Keyring.from_setting([KEY, HASH], {})
 
 @pytest.mark.parametrize(
     "setting",
-    ["", KEY, HASH, f"none,{HASH}", f"short,{HASH}", f"{KEY},hash:short", f"{KEY},,{HASH}", f"{KEY},{HASH},{HASH}x"],
+    [
+        "",
+        f'"{KEY},{HASH}"',
+        KEY,
+        HASH,
+        f"none,{HASH}",
+        f"short,{HASH}",
+        f"{KEY},hash:short",
+        f"{KEY},,{HASH}",
+        f"{KEY},{HASH},{HASH}x",
+    ],
 )
 def test_incomplete_setting_is_refused_without_repeating_it(setting: str) -> None:
     with pytest.raises(InvalidOptionError) as raised:
@@ -40,16 +50,21 @@ def test_incomplete_setting_is_refused_without_repeating_it(setting: str) -> Non
     assert not [secret for secret in (KEY, HASH, "short") if secret in f"{raised.value} {vars(raised.value)}"]
 
 
-@pytest.mark.parametrize("setting", [[KEY.encode(), HASH], [None, HASH], {KEY: HASH}, 5])
-def test_keys_must_be_strings(setting: Any) -> None:
+@pytest.mark.parametrize("setting", [[KEY.encode(), HASH], [None, HASH], {KEY: HASH}, 5, []])
+def test_list_must_have_strings(setting: Any) -> None:
     with pytest.raises(InvalidOptionError):
         EchoMQ(encryption_keys=setting)
+
+
+def test_misspelled_variable_does_not_leave_encryption_off() -> None:
+    with pytest.raises(InvalidOptionError):
+        EchoMQ(environ={"ECHOMQ_ENCRYPTION_KEY": f"{KEY},{HASH}"})
 
 
 def test_argument_takes_precedence_over_the_environment() -> None:
     environ = {"ECHOMQ_ENCRYPTION_KEYS": f"{KEY}, {HASH}"}
     assert EchoMQ(environ=environ).registry.keyring.key_ids == KEYRING.key_ids
-    assert not EchoMQ(encryption_keys=[], environ=environ).registry.keyring.key_ids
+    assert not EchoMQ(encryption_keys="none", environ=environ).registry.keyring.key_ids
 
 
 def test_stored_form_is_the_documented_one() -> None:
@@ -150,7 +165,7 @@ def test_size_limits_apply_to_plain_data_in_memory() -> None:
         assert job.result() == "x" * 69_000
 
 
-@pytest.mark.parametrize("keys", [[], [KEY, HASH]])
+@pytest.mark.parametrize("keys", [["none"], [KEY, HASH]])
 def test_checkpoint_cannot_imitate_a_ciphertext(keys: list[str]) -> None:
     app, imitation = EchoMQ(encryption_keys=keys), {"$echomq": "encrypted", "value": "00000000:Ada"}
     with memory_app(app) as testing:

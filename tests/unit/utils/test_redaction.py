@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from echomq._utils import redaction
-from echomq._utils.redaction import REDACTED, RedactLogFilter, Redactor, redact
+from echomq._utils.redaction import REDACTED, HeuristicLogFilter, Redactor, redact
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Token
 from echomq.worker.job import ActiveJob
@@ -169,7 +169,7 @@ def _hide_errors(_task: str | None, values: dict[str, Any]) -> dict[str, Any]:
 def test_only_the_start_of_a_huge_exception_is_redacted_and_logged() -> None:
     cut_secret = " " * (64 * 1024 - 30) + "postgres://ada:hunter2hunter2hunter2@host"
     record = logging.makeLogRecord({"msg": "password=hunter2", "exc_text": cut_secret + '{"a": 1}' * 1_000_000})
-    RedactLogFilter().filter(record)
+    HeuristicLogFilter().filter(record)
     shown = logging.Formatter().format(record)
     assert ("hunter2" in shown, len(shown) < 70_000) == (False, True)
 

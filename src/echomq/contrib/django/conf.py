@@ -47,6 +47,8 @@ def get_settings() -> dict[str, Any]:
     configured = getattr(settings, "ECHOMQ", {})
     if not isinstance(configured, Mapping):
         raise ImproperlyConfigured(f"ECHOMQ must be a dictionary, got {type(configured).__name__}.")
+    if "ENCRYPTION_KEYS" not in configured and hasattr(settings, "ECHOMQ_ENCRYPTION_KEYS"):  # The style of Celery.
+        raise ImproperlyConfigured("The setting ECHOMQ_ENCRYPTION_KEYS has no effect. Use ECHOMQ['ENCRYPTION_KEYS'].")
     valid = (*_APP_KEYS, *_DEFAULTS)
     for key, value in configured.items():
         if key not in valid:

@@ -39,6 +39,7 @@ _VALUE: Final = re.compile(re.escape(MARKER) + rb'([^"]*)"\}')
 _KEY_ID: Final = re.compile("[0-9a-f]{8}(?=:)")
 _DIGEST: Final = re.compile("[0-9a-f]{32}")
 _VARIABLE: Final = "ECHOMQ_ENCRYPTION_KEYS"
+_SINGULAR_VARIABLE: Final = "ECHOMQ_ENCRYPTION_KEY"
 _PLAINTEXT: Final = "none"
 _HASH_PREFIX: Final = "hash:"
 _MIN_SECRET_LENGTH: Final = 32
@@ -75,21 +76,27 @@ class Keyring:
     def from_setting(cls, setting: str | Sequence[str] | None, environ: Mapping[str, str]) -> Self:
         """Parse `encryption_keys`, or else the environment variable. Raises `InvalidOptionError`."""
         name = _VARIABLE if setting is None else "encryption_keys"
-        setting = environ.get(_VARIABLE, ()) if setting is None else setting
-        entries = setting.split(",") if isinstance(setting, str) else setting
-        if not isinstance(entries, Sequence) or not all(isinstance(entry, str) for entry in entries):
+        if setting is None and _VARIABLE not in environ and _SINGULAR_VARIABLE in environ:
+            raise _invalid(_SINGULAR_VARIABLE, f"named {_VARIABLE}")
+        setting = environ.get(_VARIABLE, _PLAINTEXT) if setting is None else setting
+        parts = [setting] if isinstance(setting, str) else setting
+        if not isinstance(parts, Sequence) or not all(isinstance(part, str) for part in parts):
             raise _invalid(name, "a list of strings, or one string with commas")
-        entries = [entry.strip() for entry in entries]
-        if entries in ([], [_PLAINTEXT]):
+        entries = [entry.strip() for entry in ",".join(parts).split(",")]
+        if entries == [_PLAINTEXT]:
             return cls()
         keys = [entry for entry in entries if not entry.startswith(_HASH_PREFIX)]
-        hash_secrets = [entry.removeprefix(_HASH_PREFIX) for entry in entries if entry.startswith(_HASH_PREFIX)]
-        # An empty setting is refused as well, because a secret that failed to load must not turn encryption off.
-        if any(len(secret) < _MIN_SECRET_LENGTH for secret in (*keys, *hash_secrets) if secret != _PLAINTEXT):
+        hash_secrets = {entry.removeprefix(_HASH_PREFIX) for entry in entries if entry.startswith(_HASH_PREFIX)}
+        if not all(entries):  # A secret that has failed to load must not turn encryption off.
+            raise _invalid(name, f"free of empty entries, or {_PLAINTEXT!r} to turn encryption off")
+        if any(quote in entry for entry in entries for quote in "\"'"):  # Some tools keep the quotes of a file.
+            raise _invalid(name, "free of quotation marks")
+        if any(len(secret) < _MIN_SECRET_LENGTH for secret in (*{*keys} - {_PLAINTEXT}, *hash_secrets)):
             raise _invalid(name, f"made of random keys with at least {_MIN_SECRET_LENGTH} characters each")
-        if len(hash_secrets) != 1 or hash_secrets == [_PLAINTEXT] or {*keys} <= {_PLAINTEXT}:
-            raise _invalid(name, f"at least one key, and one secret that starts with {_HASH_PREFIX!r}")
-        return cls(keys, hash_secrets[0])
+        if len(hash_secrets) != 1 or {*keys} <= {_PLAINTEXT}:
+            expected = f"at least one key and exactly one {_HASH_PREFIX!r} secret, which a rotation does not change"
+            raise _invalid(name, expected)
+        return cls(keys, hash_secrets.pop())
 
     def hash(self, digest: str) -> str:
         """Return what to send in place of the unkeyed digest of a key, against which anyone could test a guess.
