@@ -423,6 +423,7 @@ class Context:
         Raises:
             InvalidOptionError: The type is invalid, or the value cannot be serialized.
             PayloadTooLargeError: The value is too large.
+            ValidationError: Several steps are running, and the calling thread or asyncio task has the context of none.
         """
         self._backend.emit(self._job, check_chunk_type(type), value)
 

@@ -13,7 +13,7 @@ import pytest
 from echomq import Context, EchoMQ, JobHandle, JobId, Middleware
 from echomq.client._sync.tasks.steps import SyncStepRunner
 from echomq.client.records.output import OutputOwners
-from echomq.errors import InvalidOptionError, PayloadTooLargeError
+from echomq.errors import InvalidOptionError, PayloadTooLargeError, ValidationError
 from echomq.protocol.output.calls import sweep_output
 from echomq.tasks import Chunk
 from echomq.testing import FakeJob, MemoryApp, memory_app
@@ -104,6 +104,77 @@ def test_step_that_is_retried_beside_another_branch_is_reset_alone(test: MemoryA
         await ctx.asleep("nap", 1)
 
     assert run(test, task) == ["head", "slow 1", "slow 2", "flaky 1", "tail 2"]
+
+
+@pytest.mark.parametrize("helper", ["thread", "forwarder"])
+@pytest.mark.parametrize("in_branch", [False, True])
+def test_chunks_of_a_helper_stay_with_the_running_step(test: MemoryApp, helper: str, in_branch: bool) -> None:
+    async def task(ctx: Context) -> None:
+        queue = asyncio.Queue[str]()
+
+        async def forward() -> None:
+            while True:
+                await ctx.aemit(await queue.get())
+                queue.task_done()
+
+        async def draft() -> None:
+            if helper == "thread":
+                await asyncio.get_running_loop().run_in_executor(None, ctx.emit, "draft")
+            else:
+                queue.put_nowait("draft")
+                await queue.join()
+
+        await ctx.astep("first", silent)
+        forwarder = asyncio.create_task(forward())
+        step = ctx.astep("draft", draft)
+        await (asyncio.gather(step) if in_branch else step)
+        forwarder.cancel()
+        await ctx.asleep("nap", 1)
+        ctx.emit("end")
+
+    assert run(test, task) == ["draft", "end"]
+
+
+def test_branches_emit_for_the_task_beside_a_running_step(test: MemoryApp) -> None:
+    async def task(ctx: Context) -> None:
+        started, emitted = asyncio.Event(), asyncio.Event()
+
+        async def slow() -> None:
+            started.set()
+            await emitted.wait()
+
+        background = asyncio.create_task(ctx.astep("slow", slow))
+        if ctx.attempt == 1:
+            await started.wait()
+        ctx.emit("main")
+        await asyncio.to_thread(ctx.emit, "thread")
+        await asyncio.gather(ctx.aemit("gathered"))
+        await asyncio.create_task(ctx.aemit("awaited"))
+        async with asyncio.TaskGroup() as members:
+            members.create_task(ctx.aemit("member"))
+        emitted.set()
+        await background
+        if ctx.attempt == 1:
+            ctx.retry()
+
+    assert run(test, task) == ["main", "thread", "gathered", "awaited", "member"]
+
+
+def test_thread_without_context_cannot_emit_beside_several_steps(test: MemoryApp) -> None:
+    async def task(ctx: Context) -> None:
+        loop, barrier = asyncio.get_running_loop(), asyncio.Barrier(2)
+
+        async def draft() -> None:
+            await barrier.wait()
+            (error,) = await asyncio.gather(loop.run_in_executor(None, ctx.emit, "lost"), return_exceptions=True)
+            await loop.run_in_executor(None, ctx.log, "line")
+            await asyncio.to_thread(ctx.emit, isinstance(error, ValidationError))
+            await barrier.wait()
+
+        await asyncio.gather(ctx.astep("a", draft), ctx.astep("b", draft))
+        await ctx.asleep("nap", 1)
+
+    assert run(test, task) == [True, True]
 
 
 @pytest.mark.parametrize("items", [range(3), [0, 1, 1, 2]])

@@ -13,7 +13,7 @@ import threading
 import traceback
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from contextvars import Context
+from contextvars import Context, copy_context
 from functools import lru_cache
 from itertools import takewhile
 from types import FrameType
@@ -71,6 +71,23 @@ class Branches:
     def is_coroutine(self) -> bool:
         """Whether the caller is an asyncio task, and not a thread."""
         return running_task() is not None
+
+    @property
+    def has_context(self) -> bool:
+        """Whether the caller has inherited the context variables of the attempt."""
+        return any(value is self._handler for value in copy_context().values())
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a coroutine or a task group waits for the calling asyncio task. A thread is assumed to be awaited."""
+        if (task := running_task()) is None:
+            return True
+        callbacks = [getattr(each, "func", each) for each, _ in getattr(task, "_callbacks", None) or ()]
+        return any(
+            isinstance(getattr(each, "__self__", None), asyncio.Task)
+            or str(getattr(each, "__module__", "")).startswith(("asyncio.", "anyio."))
+            for each in callbacks
+        )
 
     @property
     def position(self) -> str:

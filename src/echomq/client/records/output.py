@@ -5,17 +5,19 @@ The steps that an owner calls divide its chunks into *parts*, so that each keeps
 emitted again. `worker/output.py` numbers the parts and resets them.
 """
 
+import threading
 from collections import Counter
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
+from weakref import WeakSet
 
 from msgspec import Struct
 
 from echomq._utils.aio import running_task
 from echomq.client.records.branches import Branches
-from echomq.errors import DecodeError, MissingKeyError
-from echomq.protocol.output.records import GAP, IDLE, RESET, START, OutputPage, StoredChunk
+from echomq.errors import DecodeError, MissingKeyError, ValidationError
+from echomq.protocol.output.records import GAP, IDLE, LOG, RESET, START, OutputPage, StoredChunk
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks.output import Chunk, decode_chunk_value
 from echomq.tasks.serialization.tags import TypeRegistry
@@ -44,6 +46,14 @@ class OutputChange(Struct, frozen=True, array_like=True, gc=False):
     position: int = 0
 
 
+class _Running(NamedTuple):
+    """A step or an item in progress. `outer` lists the owners around it, and `is_main` is that of its branch."""
+
+    outer: tuple[str, ...]
+    is_step: bool
+    is_main: bool
+
+
 class OutputOwners:
     """Tracks the owner in each branch of an attempt, and passes the changes to `apply`."""
 
@@ -52,37 +62,44 @@ class OutputOwners:
         self._apply = apply
         self._positions = Counter[str]()
         self._main = ""
-
-    @property
-    def current(self) -> str:
-        """The caller's owner. A thread inherits no context, so it works for that of the task's own function."""
-        owners, owner = _OWNER.get()
-        return owner if owners is self._positions else self._main if running_task() is None else ""
+        self._running: dict[str, _Running] = {}
+        self._step_callers = WeakSet[object]()
 
     def chunk(self, type_name: str, data: bytes) -> OutputChange:
-        """Return the change that emits a chunk for the caller."""
-        return OutputChange("emit", owner := self.current, data, type_name, self._positions[owner])
+        """Return the change that emits a chunk for the caller. Raises `ValidationError` if its owner is ambiguous."""
+        owner, *others = [""] if type_name == LOG else self._find_owners()
+        if others:
+            raise ValidationError(
+                f"Cannot tell which of the running steps {sorted([owner, *others])!r:.200} this chunk belongs to. Start"
+                " the thread or asyncio task that emits it inside its step, and give a thread the step's context with"
+                " `asyncio.to_thread` or `contextvars.copy_context().run`."
+            )
+        return OutputChange("emit", owner, data, type_name, self._positions[owner])
 
-    def enter(self, owner: str) -> str:
-        """Begin to run a step or an item, and return the owner to pass to `switch` afterwards."""
-        outer = self.current
+    def enter(self, owner: str, *, is_step: bool) -> str:
+        """Begin to run a step or an item, and return the owner to pass to `leave` afterwards."""
+        outer = self._current
         self._apply(OutputChange("restart", owner))
-        self.switch(owner)
+        around = running.outer if (running := self._running.get(outer)) else ()
+        self._running[owner] = _Running((*around, outer), is_step, self._branches.is_main)
+        self._switch(owner)
         return outer
 
-    def switch(self, owner: str) -> None:
-        """Set the caller's owner."""
-        _OWNER.set((self._positions, owner))  # Unlike this object, the counter does not keep the job alive.
-        if self._branches.is_main:
-            self._main = owner
+    def leave(self, owner: str, outer: str) -> None:
+        """Stop running a step or an item."""
+        self._running.pop(owner, None)
+        self._switch(outer)
 
     def pass_step(self) -> None:
         """Begin the next part of the caller's owner."""
-        self._positions[self.current] += 1
+        self._step_callers.add(_caller())
+        self._positions[self._current] += 1
 
-    def announce_checkpoint(self, data: bytes) -> None:
-        """Call this before storing a checkpoint, and `keep` afterwards."""
-        self._apply(OutputChange("checkpoint", self.current, data))
+    def announce_checkpoint(self, data: bytes) -> str:
+        """Call this before storing a checkpoint, and `keep` with the returned owner afterwards."""
+        owners = self._find_owners()
+        self._apply(OutputChange("checkpoint", owner := owners[0] if len(owners) == 1 else self._current, data))
+        return owner
 
     def keep(self, owner: str) -> None:
         """Record that the work of an owner so far is stored, and will not be repeated."""
@@ -92,6 +109,44 @@ class OutputOwners:
         """Like `keep`, for a step or an item that has ended."""
         self._positions.pop(owner, None)
         self.keep(owner)
+
+    @property
+    def _current(self) -> str:
+        """The owner in the caller's context. A thread inherits none, so it gets that of the task's own function."""
+        owners, owner = _OWNER.get()
+        if owners is self._positions:
+            return owner
+        return "" if running_task() is not None and self._branches.has_context else self._main
+
+    def _switch(self, owner: str) -> None:
+        _OWNER.set((self._positions, owner))  # Unlike this object, the counter does not keep the job alive.
+        if self._branches.is_main:
+            self._main = owner
+
+    def _find_owners(self) -> list[str]:
+        """Return the owners that the caller may be working for.
+
+        A branch, which runs again in the next attempt, works for the owner in its context. Any other caller is a
+        helper, such as a pool's thread or a task that forwards a queue, and works for the innermost running steps.
+        """
+        branches, current = self._branches, self._current
+        if branches.is_main or _caller() in self._step_callers:
+            return [current]
+        running = self._running.copy()
+        has_context = _OWNER.get()[0] is self._positions or branches.has_context
+        scope = current if has_context and current in running else ""
+        steps = {name: each for name, each in running.items() if each.is_step and (not scope or scope in each.outer)}
+        # While the task's own function is in a step, it is not waiting for a branch.
+        if has_context and branches.is_awaited and not any(each.is_main for each in steps.values()):
+            return [current]
+        enclosing = {name for each in steps.values() for name in each.outer}
+        innermost = [name for name in steps if name not in enclosing]
+        is_inside = current in running and set(innermost) <= set(running[current].outer)  # An item of the step.
+        return [current] if is_inside or not innermost else innermost
+
+
+def _caller() -> object:
+    return running_task() or threading.current_thread()
 
 
 class OutputPosition:

@@ -151,7 +151,7 @@ class AsyncStepRunner:
         if not replay.is_calling and replay.attempt.cancellation is None:
             await self._announce_calls(name)
         started_at_ms, is_first = SYSTEM_CLOCK.monotonic_ms(), not replay.has_saved_call
-        outer_owner = replay.output.enter(name)
+        outer_owner = replay.output.enter(name, is_step=True)
         replay.branches.calling.add(name)
         replay.unsaved.add(step.name)
         try:
@@ -169,7 +169,7 @@ class AsyncStepRunner:
             record = await self._save(replace(outcome, duration_ms=SYSTEM_CLOCK.monotonic_ms() - started_at_ms))
         finally:
             replay.branches.calling.discard(name)
-            replay.output.switch(outer_owner)
+            replay.output.leave(name, outer_owner)
         if record.kind is RecordKind.RESULT:
             replay.output.finish(name)
         replay.unsaved.discard(name)
@@ -284,9 +284,10 @@ class AsyncStepRunner:
                 is_first = False
                 replay.advance(name, f"\t{finished.value[-_POSITION_BYTES:].hex()}")
                 owner = f"{name}\t{identify_item(finished)}"
-                outer_owner = replay.output.enter(owner)  # After a `break`, the item is unfinished and stays the owner.
+                # After a `break`, the item is unfinished and stays the owner.
+                outer_owner = replay.output.enter(owner, is_step=False)
                 yield item
-                replay.output.switch(outer_owner)
+                replay.output.leave(owner, outer_owner)
                 replay.check_committed(name)
                 await self._save(finished)
                 replay.output.finish(owner)
@@ -317,10 +318,10 @@ class AsyncStepRunner:
         attempt, data = self._replay.attempt, escape_marker(data)
         is_new = data != attempt.checkpoint_data and attempt.token <= _MAX_CHECKPOINT_RESETS
         output = self._replay.output
-        output.announce_checkpoint(data)
+        owner = output.announce_checkpoint(data)
         await self._request(NewRecord("checkpoint", RecordKind.CHECKPOINT, check_checkpoint(data), is_progress=is_new))
         attempt.checkpoint_data = data
-        output.keep(output.current)
+        output.keep(owner)
 
     async def conclude(self, error: BaseException) -> BaseException:
         """Let the other branches finish after the task has raised, and return the exception to act on."""
