@@ -9,6 +9,7 @@ from typing import Any, Final, cast
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.app import EchoMQ
 from echomq.client.records.iteration import check_iterable
 from echomq.client.waits import AsyncWaits
 from echomq.errors import InvalidOptionError, StepFailedError
@@ -16,7 +17,9 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.output.records import LOG
 from echomq.protocol.validation import check_step_name
 from echomq.tasks.context import Context, Signal, StepRunner
+from echomq.tasks.output import decode_chunk_value, encode_chunk_value
 from echomq.tasks.retry import Fail, Retry
+from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.workflows.builder import Workflow, build_graph
 
 __all__ = ["FakeJob"]
@@ -55,7 +58,8 @@ class FakeJob:
         resources: The objects that `Context.get` can return.
         progress_updates: The `(fraction, message)` pairs that the task reported.
         logs: The lines that the task logged.
-        output: The `(type, value)` pairs that the task emitted. Values are not serialized.
+        output: The `(type, value)` pairs that the task emitted, with each value as a reader would get it.
+        app: The application whose registered types the task emits, if it does.
         steps: The results of durable steps by name. A step that is listed here is not run, and others are added.
             List the result of each `Context.wait_for`. An exception is raised instead.
         signals: The signals that `Context.wait_for_signal` can receive. A wait that finds none times out at once.
@@ -82,6 +86,7 @@ class FakeJob:
     progress_updates: list[tuple[float | None, str | None]] = field(default_factory=list)
     logs: list[str] = field(default_factory=list)
     output: list[tuple[str, object]] = field(default_factory=list)
+    app: EchoMQ | None = field(default=None, repr=False, compare=False)
     steps: dict[str, object] = field(default_factory=dict)
     signals: list[Signal[object]] = field(default_factory=list)
     sleeps: list[str] = field(default_factory=list)
@@ -146,6 +151,8 @@ class _RecordingBackend:
         self.emit(job, type_name, value)
 
     def emit(self, job: FakeJob, type_name: str, value: object) -> None:
+        types = TypeRegistry() if job.app is None else job.app.registry.types
+        value = decode_chunk_value(encode_chunk_value(value, types), types)
         if type_name == LOG:
             job.logs.append(str(value))
         else:

@@ -4,8 +4,10 @@ import asyncio
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
+from fractions import Fraction
 from typing import Any
 
 import pytest
@@ -281,6 +283,26 @@ async def test_fake_job_records_chunks() -> None:
     job.context.emit(1)
     await job.context.aemit("a", type="token")
     assert job.output == [("message", 1), ("token", "a")]
+
+
+def test_fake_job_serializes_chunks_like_a_worker(test: MemoryApp) -> None:
+    @dataclass
+    class Usage:
+        tokens: int
+
+    def task(ctx: Context) -> None:
+        totals = {"words": 1}
+        ctx.emit(totals)
+        totals["words"] = 2
+        ctx.emit(Usage(3))
+        ctx.emit(Fraction(1, 3))
+        with pytest.raises(InvalidOptionError):
+            ctx.emit(object())
+
+    test.app.register_type(Fraction, encode=str, decode=Fraction)
+    job = FakeJob(app=test.app)
+    task(job.context)
+    assert [value for _, value in job.output] == run(test, task) == [{"words": 1}, {"tokens": 3}, Fraction(1, 3)]
 
 
 @pytest.mark.parametrize(
