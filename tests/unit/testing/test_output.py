@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
 from fractions import Fraction
+from itertools import takewhile
 from typing import Any
 
 import pytest
@@ -252,6 +253,17 @@ def test_reader_is_told_of_lost_output(test: MemoryApp, loss: str) -> None:
         jobs.free_memory("output")
     assert shown(job.output()) == shown([chunk, *job.output(after=chunk.cursor)]) == [...]
     assert test.app.inspector().memory("default").sizes["output"] == 0
+
+
+def test_keepalive_ends_the_read_of_a_waiting_job(test: MemoryApp) -> None:
+    def task(ctx: Context) -> None:
+        ctx.emit("draft")
+        ctx.wait_for_signal("approved", timeout=60)
+
+    job = start(test, task)
+    for expected in ([], ["draft"]):
+        assert shown(takewhile(lambda chunk: chunk.type != "idle", job.output(keepalive=0.01))) == expected
+        test.drain()
 
 
 def test_job_without_output_differs_from_a_missing_one(test: MemoryApp) -> None:
