@@ -636,7 +636,10 @@ class InvalidArgumentsError(ValidationError):
 
 
 class InvalidWorkflowError(ValidationError):
-    """A workflow has a cycle, too many steps, or a result that does not fit its parameter. Nothing was submitted."""
+    """A workflow has a cycle, too many steps, or a result that does not fit its parameter. Nothing was submitted.
+
+    `WorkflowHandle.output` also raises it, for a workflow that ends in a group.
+    """
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"Invalid workflow: {reason}")

@@ -33,7 +33,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.tasks import JobChanged, JobEvent, JobHandle, JobStatus, Message, ResolvedOptions, TaskDefinition
 from echomq.tasks.output import Chunk
-from echomq.tasks.workflows.handle import WorkflowStatus
+from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
 
 __all__ = ["ClientBackend"]
 
@@ -65,7 +65,12 @@ class ClientBackend:
         self.sync = SyncClients(sessions, settings, self)
         self.aio = AsyncClients(sessions, settings, self)
         self.workflow_backend = ClientWorkflowBackend(
-            self.sync.graphs, self.aio.graphs, self.middleware, settings.registry
+            self.sync.graphs,
+            self.aio.graphs,
+            self.middleware,
+            settings.registry,
+            output=self.output,
+            aoutput=self.aoutput,
         )
         self._row_sender = RowSender(self.sync, sessions, publishes_events=settings.publishes_events)
         self._outbox = OutboxProducer(self._row_sender, sessions, self.sync, self.middleware)
@@ -209,11 +214,15 @@ class ClientBackend:
             async for event in events:
                 yield event
 
-    def output(self, handle: JobHandle[Any], cursor: str, keepalive_ms: int | None) -> Generator[Chunk, None, None]:
-        """Follow the job's output until it has ended."""
+    def output(
+        self, handle: JobHandle[Any] | WorkflowHandle[Any], cursor: str, keepalive_ms: int | None
+    ) -> Generator[Chunk, None, None]:
+        """Follow the output of a job, or of a workflow's last step, until it has ended."""
         return follow_output(self.sessions, self.sync.output_reader(handle, cursor), keepalive_ms)
 
-    def aoutput(self, handle: JobHandle[Any], cursor: str, keepalive_ms: int | None) -> AsyncGenerator[Chunk, None]:
+    def aoutput(
+        self, handle: JobHandle[Any] | WorkflowHandle[Any], cursor: str, keepalive_ms: int | None
+    ) -> AsyncGenerator[Chunk, None]:
         """Asynchronous version of `output`."""
         return afollow_output(self.sessions, self.aio.output_reader(handle, cursor), keepalive_ms)
 

@@ -1,5 +1,6 @@
 """Connect workflows and their handles, which do no I/O themselves, to the current session."""
 
+from collections.abc import AsyncGenerator, Callable, Generator
 from functools import cache, partial
 from typing import Any
 
@@ -12,6 +13,7 @@ from echomq.protocol.ids import JobId
 from echomq.tasks import JobHandle, TaskRegistry
 from echomq.tasks.handle import DeferredHandle
 from echomq.tasks.middleware import MiddlewareStack
+from echomq.tasks.output import Chunk
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.transactions import Transactions
 from echomq.tasks.workflows.empty import EMPTY_WORKFLOW_ID, empty_handle
@@ -24,8 +26,17 @@ class ClientWorkflowBackend:
     """Implements `WorkflowBackend` and `WorkflowHandleBackend`."""
 
     def __init__(
-        self, sync: SyncGraphClient, aio: AsyncGraphClient, middleware: MiddlewareStack, registry: TaskRegistry
+        self,
+        sync: SyncGraphClient,
+        aio: AsyncGraphClient,
+        middleware: MiddlewareStack,
+        registry: TaskRegistry,
+        *,
+        output: Callable[..., Generator[Chunk, None, None]],
+        aoutput: Callable[..., AsyncGenerator[Chunk, None]],
     ) -> None:
+        self.output = output
+        self.aoutput = aoutput
         self.with_handles = cache(self._with_handles)
         self._registry = registry
         self._middleware = middleware

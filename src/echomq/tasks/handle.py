@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from echomq.protocol.steps.calls import SignalResult
     from echomq.tasks.status import JobEvent, JobStatus
 
-__all__ = ["CancelResult", "DeferredHandle", "HandleBackend", "JobHandle", "unwrap_result"]
+__all__ = ["CancelResult", "DeferredHandle", "HandleBackend", "JobHandle", "to_keepalive_ms", "unwrap_result"]
 
 R = TypeVar("R")
 _Status_co = TypeVar("_Status_co", covariant=True)
@@ -180,11 +180,11 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             InvalidOptionError: `after` is not a cursor. This is raised by the call, not by the iteration.
             MissingKeyError: A chunk is encrypted with a key that the application lacks.
         """
-        return self._require_backend().output(self, check_cursor(after), _keepalive_ms(keepalive))
+        return self._require_backend().output(self, check_cursor(after), to_keepalive_ms(keepalive))
 
     def aoutput(self, *, after: str | None = None, keepalive: Duration | None = None) -> AsyncGenerator[Chunk, None]:
         """Asynchronous version of `output`. The readers of an event loop share their connections."""
-        return self._require_backend().aoutput(self, check_cursor(after), _keepalive_ms(keepalive))
+        return self._require_backend().aoutput(self, check_cursor(after), to_keepalive_ms(keepalive))
 
     def decode(self, result: bytes) -> R:
         """Deserialize a stored result. Raises `DecodeError` if it does not match the task's return type."""
@@ -276,7 +276,8 @@ class HandleBackend(Protocol):
         ...
 
 
-def _keepalive_ms(keepalive: Duration | None) -> int | None:
+def to_keepalive_ms(keepalive: Duration | None) -> int | None:
+    """Validate the `keepalive` of a reader of output."""
     return None if keepalive is None else to_ms("keepalive", keepalive, minimum=1)
 
 

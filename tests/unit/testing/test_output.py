@@ -20,6 +20,7 @@ from echomq.errors import InvalidOptionError, PayloadTooLargeError, ValidationEr
 from echomq.protocol.output.calls import sweep_output
 from echomq.tasks import Chunk
 from echomq.testing import FakeJob, MemoryApp, memory_app
+from echomq.workflows import InvalidWorkflowError, chain, group
 from tests.support.output import shown
 
 
@@ -264,6 +265,44 @@ def test_keepalive_ends_the_read_of_a_waiting_job(test: MemoryApp) -> None:
     for expected in ([], ["draft"]):
         assert shown(takewhile(lambda chunk: chunk.type != "idle", job.output(keepalive=0.01))) == expected
         test.drain()
+
+
+@pytest.mark.parametrize(("ending", "expected"), [("completed", ["a", "b"]), ("failed", []), ("cancelled", [])])
+def test_workflow_output_waits_for_the_last_step(test: MemoryApp, ending: str, expected: list[str]) -> None:
+    @test.app.task(name="ocr")
+    def ocr(ctx: Context) -> str:
+        ctx.emit("not the last step")
+        if ending == "failed":
+            ctx.fail("unreadable")
+        return "a b"
+
+    @test.app.task(name="summarize", queue="other")
+    def summarize(ctx: Context, text: str) -> None:
+        for word in text.split():
+            ctx.emit(word)
+
+    clean_up = test.app.task(name="clean_up")(silent)
+    handle = chain(ocr.step(), summarize.step()).always(clean_up.step()).enqueue()
+    reader = handle.output(keepalive=0.001)
+    assert next(reader).type == "idle"
+    if ending == "cancelled":
+        handle.cancel()
+    test.drain(raise_errors=False)
+    chunks = list(reader)
+    assert shown(chunks) == expected
+
+    async def resume() -> list[Chunk]:
+        after = chunks[0].cursor if chunks else None
+        return [chunk async for chunk in test.app.workflow_handle(handle.workflow_id).aoutput(after=after)]
+
+    assert asyncio.run(resume()) == chunks[1:]
+
+
+@pytest.mark.parametrize("size", [0, 2])
+def test_workflow_that_ends_in_a_group_has_no_output(test: MemoryApp, size: int) -> None:
+    task = test.app.task(name="task")(silent)
+    with pytest.raises(InvalidWorkflowError):
+        next(group(task.step() for _ in range(size)).enqueue().output())
 
 
 def test_job_without_output_differs_from_a_missing_one(test: MemoryApp) -> None:

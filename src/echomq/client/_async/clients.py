@@ -13,7 +13,7 @@ from echomq.client._async.inspection.history import AsyncHistory, find_completed
 from echomq.client._async.inspection.inspector import AsyncInspector
 from echomq.client._async.inspection.status import AsyncStatusReader
 from echomq.client._async.outbox import AsyncChangeDeferrer
-from echomq.client._async.output import AsyncOutputReader, read_stored_output
+from echomq.client._async.output import AsyncOutputReader, AsyncWorkflowOutputReader, read_stored_output
 from echomq.client._async.queue.enqueue import AsyncEnqueuer
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.lanes import AsyncLanes
@@ -58,7 +58,7 @@ from echomq.tasks.middleware import DiscardedJob
 from echomq.tasks.serialization.envelope import check_task
 from echomq.tasks.serialization.steps import encode_signal
 from echomq.tasks.transactions import OnCommit
-from echomq.tasks.workflows.handle import WorkflowStatus
+from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
 
 __all__ = ["AsyncClients"]
 
@@ -271,9 +271,13 @@ class AsyncClients:
                 return await self.follow_move(handle) or await self._search_queues(handle) or handle
         return handle
 
-    def output_reader(self, handle: JobHandle[Any], cursor: str) -> AsyncOutputReader:
-        """Return a reader of the job's output."""
-        return AsyncOutputReader(self, self._find_missing, handle, cursor)
+    def output_reader(self, handle: JobHandle[Any] | WorkflowHandle[Any], cursor: str) -> AsyncOutputReader:
+        """Return a reader of the output of a job, or of a workflow's last step."""
+        if isinstance(handle, JobHandle):
+            return AsyncOutputReader(self, self._find_missing, handle, cursor)
+        row = JobHandle[Any](handle.workflow_id, self._workflow_row(handle.queue or "default"))
+        find_step = partial(self.graphs.find_last_step, handle)
+        return AsyncWorkflowOutputReader(self, self._find_missing, find_step, row, cursor)
 
     async def stored_output(self, queue: str, job_id: JobId) -> StoredOutput:
         """Return the output that a job has now, without waiting for more."""

@@ -14,7 +14,7 @@ from echomq.client._sync.inspection.history import History, find_completed
 from echomq.client._sync.inspection.inspector import Inspector
 from echomq.client._sync.inspection.status import SyncStatusReader
 from echomq.client._sync.outbox import SyncChangeDeferrer
-from echomq.client._sync.output import SyncOutputReader, read_stored_output
+from echomq.client._sync.output import SyncOutputReader, SyncWorkflowOutputReader, read_stored_output
 from echomq.client._sync.queue.enqueue import SyncEnqueuer
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
@@ -59,7 +59,7 @@ from echomq.tasks.middleware import DiscardedJob
 from echomq.tasks.serialization.envelope import check_task
 from echomq.tasks.serialization.steps import encode_signal
 from echomq.tasks.transactions import OnCommit
-from echomq.tasks.workflows.handle import WorkflowStatus
+from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
 
 __all__ = ["SyncClients"]
 
@@ -270,9 +270,13 @@ class SyncClients:
                 return self.follow_move(handle) or self._search_queues(handle) or handle
         return handle
 
-    def output_reader(self, handle: JobHandle[Any], cursor: str) -> SyncOutputReader:
-        """Return a reader of the job's output."""
-        return SyncOutputReader(self, self._find_missing, handle, cursor)
+    def output_reader(self, handle: JobHandle[Any] | WorkflowHandle[Any], cursor: str) -> SyncOutputReader:
+        """Return a reader of the output of a job, or of a workflow's last step."""
+        if isinstance(handle, JobHandle):
+            return SyncOutputReader(self, self._find_missing, handle, cursor)
+        row = JobHandle[Any](handle.workflow_id, self._workflow_row(handle.queue or "default"))
+        find_step = partial(self.graphs.find_last_step, handle)
+        return SyncWorkflowOutputReader(self, self._find_missing, find_step, row, cursor)
 
     def stored_output(self, queue: str, job_id: JobId) -> StoredOutput:
         """Return the output that a job has now, without waiting for more."""

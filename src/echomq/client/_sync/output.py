@@ -3,7 +3,7 @@
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.runner import SyncCallRunner, SyncSessionRunner
@@ -18,10 +18,13 @@ from echomq.protocol.output.calls import read_output
 from echomq.protocol.output.records import GAP, START, OutputPage, StoredChunk
 from echomq.protocol.results.calls import watch_many
 from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.workflows.records import StepInfo, StepState
 from echomq.tasks import JobHandle, JobStatus
 from echomq.tasks.output import Chunk
 
-__all__ = ["SyncOutputReader", "read_stored_output"]
+__all__ = ["SyncOutputReader", "SyncWorkflowOutputReader", "read_stored_output"]
+
+_NO_OUTPUT: Final = OutputPage("ended", is_watched=False, is_restarted=False, is_missing=False, chunks=())
 
 
 class _Clients(Protocol):
@@ -107,6 +110,46 @@ class SyncOutputReader:
             if not isinstance(found, JobHandle):
                 return page if found is None else None
             self._handle, self._may_be_unsent = found, False
+
+
+class SyncWorkflowOutputReader(SyncOutputReader):
+    """Reads the output of a workflow's step, whose job may not exist yet.
+
+    Args:
+        clients: The application's clients.
+        find_missing: Looks for a job in the outbox and in other queues.
+        find_step: Returns the step, or None if it will not run. Its job id is None until the server has it.
+        row: The workflow's own row, which stands in for the job until then.
+        cursor: Where to start.
+    """
+
+    def __init__(
+        self,
+        clients: _Clients,
+        find_missing: Callable[[JobHandle[Any]], JobHandle[Any] | RowOutcome | None],
+        find_step: Callable[[], StepInfo | None],
+        row: JobHandle[Any],
+        cursor: str,
+    ) -> None:
+        super().__init__(clients, find_missing, row, cursor)
+        self._find_step = find_step
+        self._has_found_job = False
+
+    def _read_page(self) -> OutputPage | None:
+        if self._has_found_job:
+            return super()._read_page()
+        if (step := self._find_step()) is None:
+            return _NO_OUTPUT
+        if step.state is StepState.WAITING or step.job_id is None or step.queue is None:
+            return None
+        if step.job_id != self.job_id:
+            self._handle = JobHandle(step.job_id, self._handle.definition.on_queue(step.queue), is_new=True)
+        page = super()._read_page()
+        self._has_found_job = page is not None and page.state != "gone"
+        if not self._has_found_job and step.state is StepState.ENQUEUED:  # It is on its way to another shard.
+            return None
+        has_never_run = step.state in (StepState.SKIPPED, StepState.CANCELLED) and self.position.cursor == START
+        return _NO_OUTPUT if has_never_run and not self._has_found_job else page
 
 
 def read_stored_output(runner: SyncCallRunner, jobs: Jobs, job_id: JobId) -> StoredOutput:

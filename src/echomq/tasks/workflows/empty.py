@@ -2,8 +2,9 @@
 
 from typing import Any, Final, NoReturn
 
+from echomq.errors import InvalidWorkflowError
 from echomq.protocol.ids import JobId
-from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
+from echomq.tasks.workflows.handle import NO_LAST_STEP, WorkflowHandle, WorkflowStatus
 from echomq.tasks.workflows.inputs import assemble, decode_output
 
 __all__ = ["EMPTY_WORKFLOW_ID", "empty_handle"]
@@ -36,6 +37,11 @@ class _EmptyBackend:
         return False
 
     retry = cancel
+
+    def output(self, *_: object) -> NoReturn:
+        raise InvalidWorkflowError(NO_LAST_STEP)
+
+    aoutput = output
 
 
 class _AsyncEmptyClient:

@@ -1,6 +1,6 @@
 """`WorkflowHandle`: wait for, inspect, cancel or retry a submitted workflow."""
 
-from collections.abc import Awaitable, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar
@@ -11,16 +11,28 @@ from echomq._utils.text import AttributeHint, pluralize
 from echomq._utils.validation import Duration, to_ms, to_timeout_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
+from echomq.protocol.output.calls import check_cursor
 from echomq.protocol.workflows.records import StepState, WorkflowInfo, WorkflowState
+from echomq.tasks.handle import to_keepalive_ms
+from echomq.tasks.output import Chunk
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.transactions import OnCommit, Transactions
 from echomq.tasks.workflows.graph import Graph
 
-__all__ = ["WorkflowBackend", "WorkflowHandle", "WorkflowHandleBackend", "WorkflowRequest", "WorkflowStatus"]
+__all__ = [
+    "NO_LAST_STEP",
+    "WorkflowBackend",
+    "WorkflowHandle",
+    "WorkflowHandleBackend",
+    "WorkflowRequest",
+    "WorkflowStatus",
+]
 
 R_co = TypeVar("R_co", covariant=True)
 _Status_co = TypeVar("_Status_co", covariant=True)
 _Bool_co = TypeVar("_Bool_co", covariant=True)
+
+NO_LAST_STEP: Final = "it ends in a group, so `output` has no last step to follow. Add a step after the group."
 
 _RETENTION_MS: Final = 86_400_000  # Time for an operator to retry.
 _SUCCESS_RETENTION_MS: Final = 3_600_000
@@ -191,6 +203,20 @@ class WorkflowHandle(Generic[R_co]):
         """Asynchronous version of `status`."""
         return await self.backend.aio.status(self)
 
+    def output(self, *, after: str | None = None, keepalive: Duration | None = None) -> Generator[Chunk, None, None]:
+        """Yield the chunks of the last step, whose result is the workflow's. See `JobHandle.output` for the arguments.
+
+        It waits for the step to start, and ends without chunks if the step is skipped or cancelled before that.
+
+        Raises:
+            InvalidWorkflowError: The workflow ends in a group. Expect this and `WorkflowNotFoundError` while iterating.
+        """
+        return self.backend.output(self, check_cursor(after), to_keepalive_ms(keepalive))
+
+    def aoutput(self, *, after: str | None = None, keepalive: Duration | None = None) -> AsyncGenerator[Chunk, None]:
+        """Asynchronous version of `output`."""
+        return self.backend.aoutput(self, check_cursor(after), to_keepalive_ms(keepalive))
+
     @blocking
     def cancel(self, reason: str = "", *, on_commit: OnCommit = None) -> bool:
         """Cancel every unfinished step, like `JobHandle.cancel`, except for those added with `Workflow.always`.
@@ -245,6 +271,16 @@ class WorkflowHandleBackend(Protocol):
     @property
     def aio(self) -> _HandleClient[Awaitable[WorkflowStatus], Awaitable[bool]]:
         """The asyncio client."""
+        ...
+
+    @property
+    def output(self) -> Callable[[WorkflowHandle[Any], str, int | None], Generator[Chunk, None, None]]:
+        """Follows the last step's output, given a cursor and the keepalive in milliseconds."""
+        ...
+
+    @property
+    def aoutput(self) -> Callable[[WorkflowHandle[Any], str, int | None], AsyncGenerator[Chunk, None]]:
+        """Asynchronous version of `output`."""
         ...
 
 

@@ -42,7 +42,7 @@ from echomq.tasks.serialization.results import decode_stored_result
 from echomq.tasks.transactions import Deferral, OnCommit
 from echomq.tasks.workflows.builder import Workflow, build_graph
 from echomq.tasks.workflows.graph import Graph
-from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowRequest, WorkflowStatus
+from echomq.tasks.workflows.handle import NO_LAST_STEP, WorkflowHandle, WorkflowRequest, WorkflowStatus
 from echomq.tasks.workflows.inputs import (
     StepFailure,
     assemble,
@@ -236,6 +236,17 @@ class SyncGraphClient:
                     reason = f"the workflow is {status}. `echomq workflow show {workflow_id}` lists its steps"
                     raise ResultTimeoutError(str(workflow_id), info.name, timeout_ms, reason)
             SyncWaits.sleep(_MIN_WAIT_INTERVAL_S)  # It was retried, or its row is missing until the next sweep.
+
+    def find_last_step(self, handle: WorkflowHandle[Any]) -> StepInfo | None:
+        """Return the step whose result is the workflow's, or None if the workflow has ended before it."""
+        if (entry := self._deferred.find(handle.workflow_id)) is not None:
+            return StepInfo(0, "", StepState.WAITING, Trigger.SUCCESS, ()) if entry.cancel_reason is None else None
+        info = self.get(handle.queue, handle.workflow_id)
+        if (index := decode_output(info.output).step) is None:
+            raise InvalidWorkflowError(NO_LAST_STEP)
+        if (step := _get_step(self._get_workflows(info.queue), str(info.workflow_id), index)) is None:
+            raise WorkflowNotFoundError(str(info.workflow_id), info.queue)
+        return None if step.state is StepState.WAITING and info.state is not WorkflowState.RUNNING else step
 
     def cancel(self, handle: WorkflowHandle[Any], reason: str, on_commit: OnCommit) -> bool:
         """Implement `WorkflowHandle.cancel`."""
