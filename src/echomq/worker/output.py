@@ -217,7 +217,11 @@ class OutputWriter:
 
     def _find_part(self, owner: str, position: int, number: int) -> int:
         parts = self._parts
-        if (part := parts.open.get(owner, {}).get(position)) is None:
+        known = parts.open.get(owner, {})
+        if (part := known.get(position)) is None:
+            # An earlier attempt has emitted further on, but not here. A new part would be shown behind that one.
+            if later := [each for each in known if each > position]:
+                return known[min(later)]
             if len(parts.open) >= _MAX_OPEN_PARTS:
                 del parts.open[next(filter(None, parts.open))]
             parts.count = part = parts.open.setdefault(owner, {})[position] = parts.count + 1
@@ -254,21 +258,23 @@ class OutputWriter:
     # Each of these makes one request, and returns its error if it has to be repeated.
 
     def _send(self) -> EchoMQError | None:
+        end = None
         try:
             call, end = self._next_call()
             if call is not None:
                 self._confirm(end, self._channel.get_sync_runner().run(call))
         except EchoMQError as error:
-            return self._handle_error(error)
+            return self._handle_error(end, error)
         return None
 
     async def _asend(self) -> EchoMQError | None:
+        end = None
         try:
             call, end = self._next_call()
             if call is not None:
                 self._confirm(end, await self._channel.get_runner().run(call))
         except EchoMQError as error:
-            return self._handle_error(error)
+            return self._handle_error(end, error)
         return None
 
     def _next_call(self) -> tuple[Call[object] | None, int]:
@@ -302,12 +308,14 @@ class OutputWriter:
             self._bytes -= size
             self._failing_since = None
 
-    def _handle_error(self, error: EchoMQError) -> EchoMQError | None:
+    def _handle_error(self, end: int | None, error: EchoMQError) -> EchoMQError | None:
         """Drop the values unless the error is likely to pass. Only finishing jobs makes room on a full server."""
         now, lease = SYSTEM_CLOCK.monotonic(), self._lease
         is_held = lease.lost_reason is None and lease.is_valid(SYSTEM_CLOCK.monotonic_ms())
         is_outage = is_held and error.is_transient and not isinstance(error, OutOfMemoryError)
         with self._lock:
+            if end is not None and end <= self._first:
+                return None  # Another sender has stored or dropped these chunks, and may have left a gap to send.
             self._failing_since = since = now if self._failing_since is None else self._failing_since
             count = sum(map(_has_value, self._chunks))
             if is_outage and not (count and self.is_full and now - since >= _MAX_OUTAGE_S):
