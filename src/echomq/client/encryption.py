@@ -1,7 +1,8 @@
 """Encrypts the application's data in calls, and decrypts it in verdicts.
 
-These two tables are all that decides what is encrypted. The clients above them only see plain data, so their size
-limits and comparisons do not depend on encryption, and the scripts below them treat the data as opaque.
+These two tables decide what is encrypted. The clients above them only see plain data, so their size limits and
+comparisons do not depend on encryption, and the scripts below them treat the data as opaque. A worker's `HistoryWriter`
+encrypts its own records, because taking them apart again here would slow down every job.
 """
 
 import re
@@ -63,10 +64,6 @@ def _encrypt_chunk(keyring: Keyring, chunk: bytes) -> bytes:
     return b" ".join([type_name, part, keyring.encrypt(value)])
 
 
-def _encrypt_history(keyring: Keyring, records: bytes) -> bytes:
-    return convert_batch(records, lambda payload: encrypt_payload(keyring, payload), keyring.encrypt)
-
-
 def _encrypt_audit_entry(keyring: Keyring, encoded: bytes) -> bytes:
     """A reason or a filter can repeat the data of a job. `AuditLog.read` decrypts them."""
     entry = msgspec.json.decode(encoded)
@@ -88,7 +85,7 @@ ENCRYPTED_ARGS: Final[Mapping[str, Mapping[str, Callable[[Keyring, bytes], bytes
     "commit_workflow": _REASON,
     "complete": _RESULT,
     "complete_many": _RESULT,
-    "complete_recorded": {**_RESULT, "records": _encrypt_history},
+    "complete_recorded": _RESULT,
     "draft_workflow": {"job": _encrypt_step_job},
     "enqueue": _PAYLOAD,
     "enqueue_flow": _PAYLOAD,

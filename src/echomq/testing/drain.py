@@ -197,7 +197,7 @@ class Drain:
         self._limit = limit
         self._clock = clock
         self._rng = rng
-        self._history = HistoryWriter(app.history_options, clock)
+        self._history = HistoryWriter(app.history_options, clock, app.registry.keyring)
         self._queues: list[_DrainedQueue] = []
         self._started = 0
         self._job_finished = asyncio.Event()

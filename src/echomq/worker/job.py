@@ -112,6 +112,8 @@ class ActiveJob(AttemptState):
 
     # Set while the job is prepared.
     task_name: str = ""
+    ciphertext: tuple[bytes, bytes] | None = None
+    """The payload as it was decrypted, and as it had arrived."""
     request: TaskRequest | None = None
     """The decoded payload. None for raw handlers."""
     earlier: EarlierAttempts = _FIRST_ATTEMPT

@@ -270,6 +270,17 @@ async def test_adjacent_deploys_read_each_other(services: Services, producer_key
         assert await (await producer.greet.aenqueue("Ada")).aresult(timeout=WAIT_TIMEOUT_S) == "Hello, Ada"
 
 
+@pytest.mark.parametrize(("producer_key", "worker_keys"), [(NEW, NEW), (OLD, f"{NEW},{OLD}")], ids=["same", "rotated"])
+async def test_history_has_the_current_key(services: Services, producer_key: str, worker_keys: str) -> None:
+    producer, worker = await services.open(f"{producer_key},{HASH}"), await services.open(f"{worker_keys},{HASH}")
+    job, reader = await producer.greet.aenqueue("Ada"), await services.open(f"{NEW},{HASH}")
+    async with worker.working():
+        await reader.greet.handle(job.job_id).aresult(timeout=WAIT_TIMEOUT_S)
+    record = await reader.app.ahistory().get(job.job_id)
+    assert record is not None
+    assert record.arguments == {"name": "Ada"}
+
+
 @pytest.mark.parametrize("worker_keys", ["none", f"{NEW},{HASH}"], ids=["no keys", "another key"])
 @pytest.mark.parametrize("part", ["payload", "signal", "input"])
 async def test_worker_without_the_key_defers_the_job(

@@ -113,7 +113,8 @@ def test_every_argument_that_can_hold_data_is_encrypted() -> None:
     names |= {"chunk", "parts"}
     found = {(each.name, name) for each in TRANSITIONS for name in (*each.args, *each.more_args) if name in names}
     encrypted = {(transition, name) for transition, args in ENCRYPTED_ARGS.items() for name in args}
-    assert found - encrypted == {("suspend", "reason")}  # That is the kind of wait.
+    # The first is the kind of wait, and `HistoryWriter` encrypts the second.
+    assert found - encrypted == {("suspend", "reason"), ("complete_recorded", "records")}
     assert encrypted <= {(each.name, name) for each in TRANSITIONS for name in (*each.args, *each.more_args)}
 
 

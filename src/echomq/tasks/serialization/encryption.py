@@ -72,6 +72,11 @@ class Keyring:
     def __repr__(self) -> str:
         return f"Keyring({', '.join(self.key_ids)})"
 
+    @property
+    def has_one_key(self) -> bool:
+        """Whether whatever this can decrypt was encrypted as it would be now."""
+        return self.encrypts and len(self.key_ids) == 1
+
     @classmethod
     def from_setting(cls, setting: str | Sequence[str] | None, environ: Mapping[str, str]) -> Self:
         """Parse `encryption_keys`, or else the environment variable. Raises `InvalidOptionError`."""

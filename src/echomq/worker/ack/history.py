@@ -17,7 +17,8 @@ from echomq.tasks.history import (
     encode_batch,
     encode_journal,
 )
-from echomq.tasks.serialization.envelope import replace_secrets
+from echomq.tasks.serialization.encryption import Keyring
+from echomq.tasks.serialization.envelope import encrypt_payload, replace_secrets
 from echomq.worker.job import ActiveJob
 
 __all__ = ["HistoryWriter"]
@@ -44,15 +45,19 @@ class HistoryWriter:
     Args:
         options: The limits of the history, or None if it is disabled. Receipts are written either way.
         clock: Source of wall-clock time.
+        keyring: Encrypts the data of completed jobs.
         release: The worker's release label.
 
     Attributes:
         retention: The limits to send with each batch.
     """
 
-    def __init__(self, options: HistoryOptions | None, clock: Clock, release: str | None = None) -> None:
+    def __init__(
+        self, options: HistoryOptions | None, clock: Clock, keyring: Keyring, release: str | None = None
+    ) -> None:
         self._is_enabled = options is not None
         self._clock = clock
+        self._keyring = keyring
         self._worker = f"{socket.gethostname()}:{os.getpid()} {release or ''}".rstrip()
         options = options or HistoryOptions()
         self._max_batch_jobs = max(1, options.max_jobs // _MIN_BATCHES)
@@ -92,6 +97,11 @@ class HistoryWriter:
             if job.records:
                 has_values = mode is True and _stores_result(job)  # The result is often that of a step.
                 steps = encode_journal(list(job.records.values()), max_bytes=max_bytes, has_values=has_values)
+            failures = job.earlier.failures
+            if (keyring := self._keyring).encrypts:
+                plain, stored = job.ciphertext or (None, None)
+                payload = payload and (stored if payload is plain else encrypt_payload(keyring, payload))
+                result, failures, steps = (value and keyring.encrypt(value) for value in (result, failures, steps))
             recorded.append(ack)
             rows.append(
                 (
@@ -103,7 +113,7 @@ class HistoryWriter:
                     result,
                     job.started_at,
                     job.finished_at or now,
-                    job.earlier.failures,
+                    failures,
                     job.attempt,
                     steps,
                 )

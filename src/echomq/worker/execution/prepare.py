@@ -102,8 +102,10 @@ class JobPreparer:
 
     def try_prepare(self, job: ActiveJob) -> Invoker | None:
         """Like `prepare`, but return None if the job needs a request to the server. Most first attempts need none."""
-        if self._keyring.key_ids and job.payload:
-            job.payload = decrypt_payload(self._keyring, job.payload)
+        if self._keyring.key_ids and (stored := job.payload):
+            job.payload = decrypt_payload(self._keyring, stored)
+            if job.payload is not stored and self._keyring.has_one_key:
+                job.ciphertext = job.payload, stored
         job.step = step = job.step or peek_step(job.payload)
         if job.token != 1 or (step is not None and step.inputs):
             return None

@@ -21,6 +21,7 @@ from echomq.errors import (
 )
 from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Released, Scheduled, Stale, Token
 from echomq.protocol.ids import JobId
+from echomq.tasks.serialization.encryption import NO_KEYS
 from echomq.worker.ack.acker import MAX_ACK_BATCH_BYTES, Acker, AckRecorder, AckVerdict, PendingAck
 from echomq.worker.ack.delay import AckDelay
 from echomq.worker.ack.history import HistoryWriter
@@ -101,7 +102,7 @@ class AckerHarness:
             recorder,
             WorkerOptions(batch_window=batch_window_ms / 1000),
             listener,
-            history=HistoryWriter(None, self.clock),
+            history=HistoryWriter(None, self.clock, NO_KEYS),
             clock=self.clock,
             rng=FixedRandom(0.0),
             delay=None if delay is None else delay(self.clock),
