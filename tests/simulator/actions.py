@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from echomq import EchoMQ, JobFilter
 from echomq.client import AsyncJobs, AsyncLanes
-from tests.simulator.plan import DELAYED, MAIN, OTHER, SIGNAL, Event
+from tests.simulator.plan import DELAYED, MAIN, OTHER, SIGNAL, Event, mark
 
 
 class Request(NamedTuple):
@@ -49,7 +49,7 @@ async def _purge(request: Request) -> None:
 
 async def _signal(request: Request) -> object:
     options = request.event.options
-    value = str(options.get("value", 1))
+    value = str(mark(options.get("value", 1)))
     key = None if "repeats" in options else value
     return await request.jobs.signal(request.target, options.get("name", SIGNAL), value.encode(), key=key)
 

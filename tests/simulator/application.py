@@ -34,17 +34,32 @@ from echomq.errors import (
 from echomq.protocol import Claimed
 from tests.simulator.copies import Copies
 from tests.simulator.history import History, Hook, Listed, Run, Step
-from tests.simulator.plan import ITEMS, MAIN, PAUSE, SIGNAL, SIGNAL_TIMEOUT, Call, Event, Options
+from tests.simulator.output import Emitter
+from tests.simulator.plan import (
+    CHECKPOINTED,
+    ITEMS,
+    MAIN,
+    MARKER,
+    PAUSE,
+    SIGNAL,
+    SIGNAL_TIMEOUT,
+    TASK,
+    Call,
+    Event,
+    Options,
+    mark,
+    unmark,
+)
 from tests.simulator.programs import Interpreter
 from tests.simulator.world.kernel import Kernel, current_thread
 
 _CONNECTION = ConnectionOptions(spin_us=0)  # Virtual time does not pass during a busy wait.
 
 OUTCOMES: dict[str, Callable[[], BaseException]] = {
-    "error": ConnectionError,
-    "lookup_error": LookupError,
+    "error": lambda: ConnectionError(MARKER),
+    "lookup_error": lambda: LookupError(MARKER),
     "retry": lambda: Retry(PAUSE),
-    "fail": lambda: Fail("planned"),
+    "fail": lambda: Fail(f"planned {MARKER}"),
     "snooze": lambda: Snooze(PAUSE),
     "rate_limited": lambda: RateLimited(PAUSE),
 }
@@ -71,7 +86,7 @@ def to_arguments(options: Options, *, is_batch: bool) -> Options:
 
 
 def task_arguments(call: Call, declared: Options) -> tuple[Any, ...]:
-    arguments = {"key": call.key, "number": call.number, "padding": "x" * call.padding}
+    arguments = {"key": call.key, "number": call.number, "padding": MARKER + "x" * call.padding}
     return (arguments,) if "max_size" in declared else tuple(arguments.values())
 
 
@@ -80,11 +95,21 @@ def schedule_options(event: Event) -> Options:
     return options | {"misfire": getattr(MisfirePolicy, options.get("misfire", "once"))()}
 
 
-class Release:
-    """One process's copy of the application. A task whose options are refused is missing from `tasks`."""
+def _to_setting(keys: str) -> list[str]:
+    return [*(name if name == "none" else name.ljust(32, "-") for name in keys.split(",")), "hash:" + 32 * "-"]
 
-    def __init__(self, behavior: "Behavior", declared: dict[str, Options], limits: Options | None = None) -> None:
+
+class Release:
+    """One process's copy of the application. A task whose options are refused is missing from `tasks`.
+
+    By default it has the plan's second setting of the keys, which works together with both others.
+    """
+
+    def __init__(
+        self, behavior: "Behavior", declared: dict[str, Options], limits: Options | None = None, keys: str | None = None
+    ) -> None:
         plan = behavior.history.plan
+        keys = keys or ["none", *plan.keys[:2]][-1]
         self.declared = declared
         self.app = EchoMQ(
             "unix:///simulated",
@@ -93,6 +118,7 @@ class Release:
             history=HistoryOptions(max_jobs=plan.max_history) if plan.history and plan.max_history else plan.history,
             events=plan.hooks,
             connection=_CONNECTION,
+            encryption_keys=None if keys == "none" else _to_setting(keys),
             environ={},
         )
         self.tasks: dict[str, Task[..., Any]] = {}
@@ -152,30 +178,39 @@ class Behavior:
 
     async def run(self, ctx: Context, number: int, declared: Options, child: Task[..., int]) -> int:
         run = self._start(ctx, number, declared)
+        call, output = self._calls[number], self._create_emitter(ctx, run)
         with self._recording_end([run]):
-            if program := self._calls[number].program:
-                await Interpreter(ctx, run, child, self.history, self.kernel).run(program)
-                return run.serial
-            for index, kind in enumerate(self._calls[number].steps):
+            if call.program:
+                await Interpreter(ctx, run, child, self.history, self.kernel, output).run(call.program)
+                return mark(run.serial)
+            for index, kind in enumerate(call.steps):
+                if "checkpoint" not in call.steps[index:]:
+                    await output.emit(TASK, f"before {index}")
+                elif ctx.checkpoint_value is None:
+                    await output.emit(CHECKPOINTED, f"before {index}")
                 step = self.history.add(
                     Step(start=self.kernel.now, serial=run.serial, name=f"{kind}{index}", kind=kind)
                 )
-                await self._take_step(ctx, step, child)
+                await self._take_step(ctx, step, child, output)
                 step.end = self.kernel.now
+            await output.emit(TASK, "before the work")
             await self._work([run])
+            await output.emit(TASK, "after the work")
         if (error := self._choose_outcome(run)) is not None:
             raise error
-        return run.serial
+        return mark(run.serial)
 
     async def run_batch(self, items: list[BatchItem[dict[str, Any], int]], declared: Options) -> None:
         runs = [self._start(item.context, item.value["number"], declared) for item in items]
         for run in runs:
             run.batch = [member.serial for member in runs]
         with self._recording_end(runs):
+            for item, run in zip(items, runs, strict=True):
+                await self._create_emitter(item.context, run).emit(TASK, "before the work")
             await self._work(runs)
         for item, run in zip(items, runs, strict=True):
             if (error := self._choose_outcome(run)) is None:
-                item.complete(run.serial)
+                item.complete(mark(run.serial))
             else:
                 item.set_exception(error)
 
@@ -199,6 +234,9 @@ class Behavior:
         )
         self.history.add(run)
         await consumer.complete(claimed.job_id, claimed.token, result=b"%d" % run.serial, result_ttl_ms=600_000)
+
+    def _create_emitter(self, ctx: Context, run: Run) -> Emitter:
+        return Emitter(ctx, run, self.history, self.kernel, is_enabled=self._calls[run.number].emits)
 
     def _start(self, ctx: Context, number: int, declared: Options) -> Run:
         self.run_count += 1
@@ -253,35 +291,39 @@ class Behavior:
         run.outcome = remaining[0]
         return OUTCOMES[run.outcome]()
 
-    async def _take_step(self, ctx: Context, step: Step, child: Task[..., int]) -> None:
+    async def _take_step(self, ctx: Context, step: Step, child: Task[..., int], output: Emitter) -> None:
         async def execute() -> int:
             step.is_executed = True
+            await output.emit(step.name, f"start of {step.name}")
             await asyncio.sleep(0.4)
-            return step.serial
+            await output.emit(step.name, f"end of {step.name}")
+            return mark(step.serial)
 
         match step.kind:
             case "step":
-                step.value = await ctx.astep(step.name, execute)
+                step.value = unmark(await ctx.astep(step.name, execute))
             case "sleep":
                 await ctx.asleep(step.name, PAUSE)
             case "wait_for_signal":
                 names = [SIGNAL, "unsent"] if step.name.endswith("1") else [SIGNAL]
                 signal = await ctx.await_for_signal(step.name, names, timeout=SIGNAL_TIMEOUT, value_type=int)
-                step.value = signal and signal.value
+                step.value = signal and unmark(signal.value)
             case "wait_for":
-                step.value = await ctx.await_for(step.name, child.step(step.serial))
+                step.value = unmark(await ctx.await_for(step.name, child.step(mark(step.serial))))
             case "iterate":
                 step.value = []
                 async for item in ctx.aiterate(step.name, range(ITEMS)):
                     step.value.append(item)
-                    await ctx.astep(f"{step.name}-{item}", _child, item)
+                    await output.emit(name := f"{step.name}-{item}", f"start of {name}")
+                    await ctx.astep(name, _child, item)
+                    await output.emit(name, f"end of {name}")
             case "checkpoint":
-                step.value = ctx.checkpoint_value
-                await ctx.acheckpoint(step.serial)
+                step.value = unmark(ctx.checkpoint_value)
+                await ctx.acheckpoint(mark(step.serial))
             case "emit":
-                await ctx.aemit(step.serial)
+                pass  # Like every step, it follows a chunk.
             case _:
-                await (ctx.aprogress(0.5) if step.kind == "progress" else ctx.alog("line"))
+                await (ctx.aprogress(0.5) if step.kind == "progress" else ctx.alog(MARKER))
 
 
 def _name_outcome(error: BaseException) -> str:
@@ -306,7 +348,7 @@ class _Hooks(Middleware):
         """Overriding this is enough to make workers hold the jobs of schedules until they have called it."""
 
     async def on_success(self, ctx: Context, result: object) -> None:
-        self._record("success", ctx.job_id, str(result))
+        self._record("success", ctx.job_id, str(unmark(result)))
 
     async def on_failure(self, ctx: Context, error: BaseException) -> None:
         self._record("failure", ctx.job_id, type(error).__name__)

@@ -3,13 +3,13 @@
 import inspect
 from collections.abc import Callable, Iterator
 
-from tests.simulator.checks import details, jobs, limits, programs, progress, reports, reruns, steps, unique
+from tests.simulator.checks import details, jobs, limits, output, programs, progress, reports, reruns, steps, unique
 from tests.simulator.checks.facts import Facts
 from tests.simulator.history import History
 
 CHECKS: dict[str, Callable[[Facts], Iterator[str]]] = {
     name: function
-    for module in (jobs, limits, unique, steps, reports, details, progress, programs, reruns)
+    for module in (jobs, limits, unique, steps, reports, details, progress, programs, reruns, output)
     for name, function in vars(module).items()
     if inspect.isfunction(function) and function.__module__ == module.__name__ and not name.startswith("_")
 }
@@ -23,6 +23,12 @@ _FOR_PROGRAMS = (
     limits.concurrency_limits_hold,
     reports.counts_equal_listings,
     reports.nothing_outlives_its_retention,
+    output.output_shows_the_work_that_counted,
+    output.gaps_are_real,
+    output.readers_agree,
+    output.stale_attempts_add_no_chunks,
+    output.readers_end_with_the_job,
+    output.encrypted_data_stays_hidden,
 )
 """The other checks assume that a run is in one step at a time, and that no step fails."""
 

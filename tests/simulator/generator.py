@@ -20,6 +20,15 @@ T = TypeVar("T")
 
 _MAX_WORK = 9
 """After this many seconds of work, calls are short: a long wait for the last jobs costs time and shows little."""
+_MAX_EMITTING_CALLS = 10
+_KEY_SETTINGS = (
+    ("old",),
+    ("new,old",),
+    ("old", "old,new", "new,old"),
+    ("none", "none,old", "old,none"),
+    ("none,old", "old,none"),
+    ("old,none", "old"),
+)
 _LANES = ("red", "blue")
 _RATES = ("2/s", "5/s", "2/s burst 3")
 _WAITING = ("delayed", "retrying", "blocked", "pending")
@@ -153,7 +162,37 @@ _ROUTE_OPTIONS = {
 
 
 def generate(seed: int, *, only_programs: bool = False) -> Plan:
-    return _plan_programs(seed) if only_programs or seed % 8 == 0 else _Generator(seed).plan()
+    plan = _plan_programs(seed) if only_programs or seed % 8 == 0 else _Generator(seed).plan()
+    random = Random(f"data {seed}")  # These two features combine with every other.
+    _add_output(plan, random)
+    if random.random() < 0.35:
+        _add_encryption(plan, random)
+    return plan
+
+
+def _add_output(plan: Plan, random: Random) -> None:
+    is_durable = any(call.steps or call.program for call in plan.calls.values())
+    share = 0.7 if random.random() < (0.8 if is_durable else 0.3) else 0
+    for call in plan.calls.values():
+        is_chosen = "emit" in call.steps or (call.number <= _MAX_EMITTING_CALLS and random.random() < share)
+        if is_chosen and call.steps.count("checkpoint") < 2:
+            call.emits, call.reader = True, random.choice((None, "live", "resuming"))
+
+
+def _add_encryption(plan: Plan, random: Random) -> None:
+    plan.keys = list(random.choice(_KEY_SETTINGS))
+    names, end = {event.do for event in plan.events}, plan.events[-1].at
+    if "none" in plan.keys and names & {*SHAPES, "outbox", "schedule"}:  # The guide says to wait for these.
+        del plan.keys[random.choice((0, -1))]
+    if any("declared" in event.options or (event.do == "deploy" and not event.task) for event in plan.events):
+        return
+    if len(plan.keys) == 3:
+        added = [Event(round(0.5 + share * end, 4), "deploy", seconds=0.1) for share in (0.1, 0.7)]
+    elif plan.keys == ["new,old"] and "consume" not in names:
+        added = [Event(round(0.3 + 0.5 * end * random.random(), 4), "missing_key", seconds=random.choice((1, 3)))]
+    else:
+        return
+    plan.events = sorted([*plan.events, *added], key=lambda event: event.at)
 
 
 def _plan_programs(seed: int) -> Plan:

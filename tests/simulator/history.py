@@ -75,6 +75,45 @@ class Effect(Record, kw_only=True):
     succeeds: bool
 
 
+class Emit(Record, kw_only=True):
+    """A run has emitted a chunk.
+
+    Attributes:
+        owner: The code that runs again as a whole: a step, an item, `plan.TASK` or `plan.CHECKPOINTED`.
+        place: Where in the task it was emitted, which is the same in every run.
+        branch: The concurrent branches that it is in, from the outermost.
+    """
+
+    serial: int
+    owner: str
+    place: str
+    value: str
+    branch: str = ""
+
+
+class Seen(Struct):
+    """A chunk as a reader got it."""
+
+    type: str
+    value: Any
+    part: int | None
+    cursor: str
+
+
+class Read(Record, kw_only=True):
+    """A reader of a job's output. `kind` is a `Call.reader`, or "fresh" for one that starts after all work is done."""
+
+    job_id: str
+    kind: str
+    chunks: list[Seen] = []
+
+
+class Exposure(Record, kw_only=True):
+    """The server has received `plan.MARKER` in this kind of command for the first time."""
+
+    command: str
+
+
 class Wait(Record, kw_only=True):
     """A caller has waited for the result of a job, or of the workflow whose first call has this number."""
 

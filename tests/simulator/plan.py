@@ -29,6 +29,10 @@ RERUN, RERUN_TAG, RERUN_HEADER = "bulk.rerun", "rerun", "rerun-of"
 ITEMS = 3
 """The length of an iteration."""
 LOOP_ITEMS = "xy"
+TASK, CHECKPOINTED = "the task", "the task before its checkpoint"
+"""The owners of the chunks that are emitted outside steps and items."""
+MARKER = "731908264557"
+"""Is part of all data that encryption has to hide."""
 DELAYED = ("delayed", "sleeping", "awaiting_signal", "awaiting_children")
 """The states that plans and listings call "delayed"."""
 
@@ -70,6 +74,8 @@ class Call(Struct, omit_defaults=True, repr_omit_defaults=True):
         cleanup: How long it takes to stop when it is interrupted.
         padding: The size of an additional argument.
         waits: Whether the caller waits for the result.
+        emits: Whether the task has output, in and around each of its steps. It may then have only one checkpoint.
+        reader: How the caller follows that output: "live", or "resuming" from cursors.
     """
 
     number: int
@@ -83,6 +89,8 @@ class Call(Struct, omit_defaults=True, repr_omit_defaults=True):
     cleanup: float = 0
     padding: int = 0
     waits: bool = False
+    emits: bool = False
+    reader: str | None = None
 
 
 class Event(Struct, omit_defaults=True, repr_omit_defaults=True):
@@ -90,7 +98,8 @@ class Event(Struct, omit_defaults=True, repr_omit_defaults=True):
 
     Attributes:
         at: When it starts. It does not wait for earlier events.
-        do: A name from `producer.ROUTES`, `actions.ACTIONS` or `runner.FAULTS`, or "inspect" or "consume".
+        do: A name from `producer.ROUTES`, `actions.ACTIONS` or `runner.FAULTS`, or "inspect", "consume" or
+            "missing_key", which adds a worker that only has the key "old".
         job: Selects the job, workflow or schedule of the call with this number.
         state: Selects the newest job in this state, or all of them for a bulk action.
         worker: Selects a worker. A fault without one affects the producer.
@@ -133,6 +142,8 @@ class Plan(Struct, omit_defaults=True):
         stale_writes: Whether the writes of a job's earlier attempts arrive again at the start of each later one.
         obliterates: Whether the queues are obliterated in the end, instead of outlasting their retention periods.
         latency: The longest time that data takes to or from the server.
+        keys: Up to three consecutive settings of the encryption keys, such as "new,old". Processes start with the
+            first two, and a deploy moves on once all of them have the same.
     """
 
     seed: int
@@ -149,6 +160,7 @@ class Plan(Struct, omit_defaults=True):
     stale_writes: bool = False
     obliterates: bool = False
     latency: float = 0.001
+    keys: list[str] = []
 
     @property
     def calls(self) -> dict[int, Call]:
@@ -166,6 +178,18 @@ class Plan(Struct, omit_defaults=True):
         events = ",\n".join(f"  {_line(event)}" for event in fields.pop("events"))
         events = events.replace(', {"number"', ',\n      {"number"')
         return f'{_line(fields)[:-1]},\n "tasks": {{\n{tasks}}},\n "events": [\n{events}]}}'
+
+
+def mark(number: int) -> int:
+    """Return a number that begins with `MARKER`, for use as a result or a signal."""
+    return int(f"{MARKER}{number:04}")
+
+
+def unmark(value: Any) -> Any:
+    """Reverse `mark`, also in the results of a workflow."""
+    if isinstance(value, list | tuple):
+        return type(value)(map(unmark, value))
+    return int(str(value).removeprefix(MARKER)) if isinstance(value, int) else value
 
 
 def _line(value: object) -> str:

@@ -17,8 +17,9 @@ from echomq._utils.aio import run_in_thread
 from echomq.contrib.sqlalchemy import outbox_table
 from echomq.workflows import Workflow, WorkflowHandle, chain, group
 from tests.simulator.application import Behavior, Release, schedule_options, task_arguments, to_arguments
-from tests.simulator.history import Enqueue, Wait
-from tests.simulator.plan import MAIN, SIGNAL, Call, Event
+from tests.simulator.history import Enqueue, Read, Wait
+from tests.simulator.output import follow
+from tests.simulator.plan import MAIN, SIGNAL, Call, Event, mark, unmark
 from tests.simulator.world.kernel import EPOCH
 
 _Fetch = Callable[[], Awaitable[object]]
@@ -140,7 +141,7 @@ class Producer:
             if event.do == "jobs.cancel":
                 job.cancel(on_commit=session)
             else:
-                job.signal(SIGNAL, event.options.get("value", 1), on_commit=session)
+                job.signal(SIGNAL, mark(event.options.get("value", 1)), on_commit=session)
             getattr(session, event.options["transaction"])()
 
     async def _submit(self, event: Event, steps: list[Workflow[Any]], records: list[Enqueue]) -> None:
@@ -157,6 +158,9 @@ class Producer:
         record.outcome = "accepted" if handle.is_new else "duplicate"
         if record.call.waits:
             self._start_waiting(record, handle)
+        if record.call.reader:
+            read = self._history.add(Read(start=self._kernel.now, job_id=record.job_id, kind=record.call.reader))
+            self.waiters.append(asyncio.create_task(follow(handle, read, self._kernel)))
 
     def _record_error(self, record: Enqueue, error: errors.EchoMQError) -> None:
         record.error = f"{type(error).__name__}: {error}"
@@ -176,7 +180,7 @@ class Producer:
 
     async def _wait(self, wait: Wait, fetch: _Fetch, *, is_late: bool = False) -> None:
         try:
-            wait.value, wait.answer = await _result(fetch), "result"
+            wait.value, wait.answer = unmark(await _result(fetch)), "result"
         except (errors.JobFailedError, errors.WorkflowFailedError):
             wait.answer = "failed"
         except (errors.ResultNotFoundError, errors.WorkflowNotFoundError):

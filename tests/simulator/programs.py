@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+from contextvars import ContextVar
 from functools import partial
 from itertools import count
 from random import Random
@@ -10,7 +11,19 @@ from typing import Any
 from echomq import Context, Task
 from echomq.tasks.retry import Suspend
 from tests.simulator.history import Effect, History, Run, Step
-from tests.simulator.plan import LOOP_ITEMS, MAX_ATTEMPTS, PAUSE, SIGNAL, SIGNAL_TIMEOUT, Statement
+from tests.simulator.output import Emitter
+from tests.simulator.plan import (
+    LOOP_ITEMS,
+    MARKER,
+    MAX_ATTEMPTS,
+    PAUSE,
+    SIGNAL,
+    SIGNAL_TIMEOUT,
+    TASK,
+    Statement,
+    mark,
+    unmark,
+)
 from tests.simulator.world.kernel import Kernel
 
 STEP_OPTIONS: dict[str, Any] = {"max_attempts": 2, "backoff": 1.5, "retry_on": KeyError, "never_retry": ConnectionError}
@@ -18,6 +31,7 @@ STEP_OPTIONS: dict[str, Any] = {"max_attempts": 2, "backoff": 1.5, "retry_on": K
 
 _WAITS = ("sleep", "sleep", "wait_for_signal", "wait_for")
 _BLOCKS = ("if", "loop", "gather", "task_group", "catch", "compensate", "compensate", "finally", "finally", "flaky")
+_BRANCH = ContextVar("branch", default="")
 
 
 class PlannedError(ConnectionError):
@@ -61,7 +75,10 @@ def generate_program(random: Random) -> list[Statement]:
 class Interpreter:
     """Runs a program for one attempt. `suffix` has the items of the enclosing loops, which make names unique."""
 
-    def __init__(self, ctx: Context, run: Run, child: Task[..., int], history: History, kernel: Kernel) -> None:
+    def __init__(
+        self, ctx: Context, run: Run, child: Task[..., int], history: History, kernel: Kernel, output: Emitter
+    ) -> None:
+        self._output = output
         self._ctx = ctx
         self._run = run
         self._child = child
@@ -75,24 +92,35 @@ class Interpreter:
             else:
                 await self._execute(statement, suffix)
 
+    async def _branch(self, block: list[Statement], suffix: str) -> None:
+        _BRANCH.set(_BRANCH.get() + "".join(f"{statement.name}{suffix}/" for statement in block))
+        await self.run(block, suffix)
+
+    async def _emit(self, owner: str, place: str) -> None:
+        await self._output.emit(owner, place, _BRANCH.get())
+
     async def _execute(self, statement: Statement, suffix: str) -> None:
         name = statement.name + suffix
+        if not suffix and sys.exception() is None:
+            await self._emit(TASK, f"before {name}")
         match statement.do:
             case "if":
                 await self.run(statement.body if await self._call(statement, name) % 2 else statement.other, suffix)
             case "loop":
                 async for item in self._ctx.aiterate(name, LOOP_ITEMS, key=str.upper):
+                    await self._emit(f"item {name}{item}", f"start of item {name}{item}")
                     await self._call(statement, name + item)
                     await self.run(statement.body, suffix + item)
+                    await self._emit(f"item {name}{item}", f"end of item {name}{item}")
             case "flaky":
                 await self._call(statement, name)
                 await self._fail_outside_steps(statement, suffix)
             case "gather":
-                await asyncio.gather(self.run(statement.body, suffix), self.run(statement.other, suffix))
+                await asyncio.gather(self._branch(statement.body, suffix), self._branch(statement.other, suffix))
             case "task_group":
                 async with asyncio.TaskGroup() as group:
                     for branch in (statement.body, statement.other):
-                        group.create_task(self.run(branch, suffix))
+                        group.create_task(self._branch(branch, suffix))
             case _:
                 await self._call(statement, name)
 
@@ -134,7 +162,7 @@ class Interpreter:
             return await self._request(statement, name)
         visit = self._history.add(Step(start=self._kernel.now, serial=self._run.serial, name=name, kind=statement.do))
         try:
-            visit.value = await self._request(statement, name)
+            visit.value = unmark(await self._request(statement, name))
         except PlannedError:
             visit.value, visit.end = "failed", self._kernel.now
             raise
@@ -147,10 +175,12 @@ class Interpreter:
         async def act() -> int:
             succeeds = ctx.retries >= statement.failures
             self._history.add(Effect(start=self._kernel.now, serial=self._run.serial, name=name, succeeds=succeeds))
+            await self._emit(name, f"start of {name}")
             await asyncio.sleep(3 if statement.is_slow else 0.2)
+            await self._emit(name, f"end of {name}")
             if not succeeds:
-                raise PlannedError(name)
-            return self._run.serial
+                raise PlannedError(f"{name} {MARKER}")
+            return mark(self._run.serial)
 
         match statement.do:
             case "sleep":
@@ -160,5 +190,5 @@ class Interpreter:
                 signal = await ctx.await_for_signal(name, [SIGNAL], timeout=SIGNAL_TIMEOUT, value_type=int)
                 return signal and signal.value
             case "wait_for":
-                return await ctx.await_for(name, self._child.step(self._run.serial))
+                return await ctx.await_for(name, self._child.step(mark(self._run.serial)))
         return await ctx.options(**{option: STEP_OPTIONS[option] for option in statement.options}).astep(name, act)

@@ -19,14 +19,28 @@ from echomq.protocol import MoreToObliterate
 from echomq.workflows import WorkflowState
 from tests.simulator import actions
 from tests.simulator.application import Behavior, Release
-from tests.simulator.history import Action, Enqueue, Fault, History, Leftovers, Listed, Note, Problem, Run
+from tests.simulator.history import (
+    Action,
+    Emit,
+    Enqueue,
+    Exposure,
+    Fault,
+    History,
+    Leftovers,
+    Listed,
+    Note,
+    Problem,
+    Read,
+    Run,
+)
 from tests.simulator.observer import Observer
-from tests.simulator.plan import BACKOFF, LEASE, MAIN, MAX_ATTEMPTS, SHUTDOWN_TIMEOUT, Event, Plan
+from tests.simulator.output import follow
+from tests.simulator.plan import BACKOFF, LEASE, MAIN, MARKER, MAX_ATTEMPTS, SHUTDOWN_TIMEOUT, Event, Plan
 from tests.simulator.producer import ROUTES, Database, Producer
 from tests.simulator.world.kernel import Kernel, Process, current_thread
 from tests.simulator.world.network import Network
 from tests.simulator.world.runtime import deferred_collection, virtual_runtime
-from tests.simulator.world.server import Server
+from tests.simulator.world.server import Server, name_command
 
 T = TypeVar("T")
 
@@ -87,6 +101,10 @@ class _Simulation:
         self._operations: list[asyncio.Future[None]] = []
         self._outage_ends = self._faults_end = 0.0
         self._run_ended = asyncio.Event()
+        self._stage = min(1, len(plan.keys) - 1)
+        self._stages: dict[Process, int] = {}
+        self._exposing: set[str] = set()
+        self._server.on_command = self._look_for_marker
 
     def run(self) -> None:
         operator = Process("operator")
@@ -102,7 +120,7 @@ class _Simulation:
         self._app = Release(self._behavior, self._declared, self._limits).app
         self._observer = Observer(self._app, self._behavior)
         self._app_without_tasks = Release(self._behavior, {}).app
-        self._producer = Producer(self._behavior, self._create_release(), self._database)
+        self._producer = Producer(self._behavior, self._release_for(self._producer_process), self._database)
         self._spawn(self._producer_process, self._serve_producer())
         for slot in range(self._plan.workers):
             self._start_worker(slot)
@@ -117,6 +135,7 @@ class _Simulation:
             await self._dispatch(event)
         await asyncio.sleep(0.5)
         if await self._settle():
+            await self._read_all_output()
             self._record_leftovers(is_after_retention=False)
             for process in (self._producer_process, *self._workers):
                 self._end_process(process)
@@ -130,6 +149,8 @@ class _Simulation:
             self._operations.append(self._in_producer(self._producer.enqueue(event)))
         elif event.do in FAULTS:
             self._inject(event)
+        elif event.do == "missing_key":
+            self._add_worker_without_key(event.seconds)
         elif event.do == "inspect":
             await self._observer.take_snapshot(self._kernel.now)
         elif event.do == "consume":
@@ -144,8 +165,16 @@ class _Simulation:
     def _spawn(self, process: Process, main: Coroutine[Any, Any, None]) -> Any:
         return self._kernel.spawn(process, lambda: asyncio.run(main))
 
-    def _create_release(self) -> Release:
-        release = Release(self._behavior, self._declared, self._limits)
+    def _release_for(self, process: Process) -> Release:
+        """Give a process the current keys. At the start, every other one still has the previous keys."""
+        if not self._plan.keys:
+            return self._create_release()
+        lags = self._kernel.now < self._plan.events[0].at and (self._plan.seed + len(self._stages)) % 2
+        self._stages[process] = 0 if lags else self._stage
+        return self._create_release(self._plan.keys[self._stages[process]])
+
+    def _create_release(self, keys: str | None = None) -> Release:
+        release = Release(self._behavior, self._declared, self._limits, keys)
         for event in self._schedules:
             release.declare_schedule(event)
         if self._database is not None:
@@ -164,13 +193,16 @@ class _Simulation:
     def _start_worker(self, slot: int, delay: float = 0) -> None:
         self._slots[slot] = process = Process(f"worker{next(self._worker_numbers)}")
         process.frozen_until = self._kernel.now + delay
+        self._run_worker(process, self._release_for(process), slot)
+
+    def _run_worker(self, process: Process, release: Release, slot: int) -> None:
         options = replace(
             _WORKER_OPTIONS,
             concurrency=self._plan.concurrency,
             failover_grace=self._plan.failover_grace,
             name=process.name,
         )
-        self._workers[process] = Worker(self._create_release().app, self._plan.queues, options=options)
+        self._workers[process] = Worker(release.app, self._plan.queues, options=options)
         if self._kernel.now < self._outage_ends:
             self._cut_off(process)
         self._spawn(process, self._serve_worker(slot, process))
@@ -226,6 +258,13 @@ class _Simulation:
             case "deploy":
                 self._deploy(event)
 
+    def _add_worker_without_key(self, seconds: float) -> None:
+        process = Process(f"worker{next(self._worker_numbers)}")
+        self._record_fault("missing_key", process, inf)
+        self._faults_end = max(self._faults_end, self._kernel.now + seconds)
+        self._run_worker(process, self._create_release("old"), slot=-1)
+        self._loop.call_later(seconds, self._workers[process].stop)
+
     def _exhaust_memory(self, kind: str, end: float) -> None:
         self._record_fault(kind, Process("server"), end if kind == "full" else self._kernel.now)
         if kind == "full":
@@ -264,7 +303,11 @@ class _Simulation:
             change = Event(0, "jobs.set_limits", options=dict.fromkeys(self._limits) | event.options)
             self._history.add(Action(start=self._kernel.now, end=self._kernel.now, event=change, verdict="deployed"))
             self._limits = event.options
-        self._producer.release = self._create_release()
+        stages = {self._stages.get(process) for process in (self._producer_process, *self._workers)}
+        calls = [*self._operations, *(self._producer.waiters if self._plan.seed % 2 else ())]  # With the first keys.
+        if stages == {self._stage} and all(call.done() for call in calls):
+            self._stage = min(self._stage + 1, len(self._plan.keys) - 1)
+        self._producer.release = self._release_for(self._producer_process)
         for slot, process in list(self._slots.items()):
             self._record_fault("shutdown", process, inf)
             self._loop.call_later(event.seconds, self._workers[process].stop)
@@ -375,6 +418,16 @@ class _Simulation:
                 return True
         return any(run.end == inf for run in self._history.all(Run))
 
+    async def _read_all_output(self) -> None:
+        runs = self._history.all(Run)
+        emitting = {emit.serial for emit in self._history.all(Emit)}
+        release = self._create_release()
+        for job_id, run in {run.job_id: run for run in runs if run.serial in emitting}.items():
+            task = release.tasks[self._behavior.copies.calls[run.number].task]
+            read = self._history.add(Read(start=self._kernel.now, job_id=job_id, kind="fresh"))
+            await follow(task.handle(job_id, queue=run.queue), read, self._kernel)
+        await release.app.aclose()
+
     async def _outlast_retention(self) -> None:
         """Wait for over a week, and then let one worker clean up."""
         current_thread().block(8 * _DAY)
@@ -402,6 +455,11 @@ class _Simulation:
     def _on_run(self, run: Run) -> None:
         if self._plan.stale_writes:
             self._kernel.call_at(run.start, self._server.repeat_stale_writes, run.job_id, run.token)
+
+    def _look_for_marker(self, command: list[bytes]) -> None:
+        if MARKER.encode() in b" ".join(command) and (name := name_command(command)) not in self._exposing:
+            self._exposing.add(name)
+            self._history.add(Exposure(start=self._kernel.now, command=name))
 
     def _on_run_end(self) -> None:
         self._loop.call_soon_threadsafe(self._run_ended.set)

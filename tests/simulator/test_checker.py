@@ -10,7 +10,7 @@ import pytest
 
 from tests.simulator.checker import CHECKS, check
 from tests.simulator.checks.facts import Facts
-from tests.simulator.history import Details, Effect, History, Hook, Leftovers, Run, Step, Wait
+from tests.simulator.history import Details, Effect, Exposure, History, Hook, Leftovers, Read, Run, Seen, Step, Wait
 from tests.simulator.plan import MAIN, Call, Event, Plan, Statement
 from tests.simulator.runner import simulate
 
@@ -28,7 +28,9 @@ PLAN = Plan(
         "batch": {"max_size": 2, "max_wait": 0.2},
     },
     events=[
-        Event(0.5, "enqueue", [Call(1, "plain", work=0.1, outcomes=["retry"], waits=True)]),
+        Event(
+            0.5, "enqueue", [Call(1, "plain", work=0.1, outcomes=["retry"], waits=True, emits=True, reader="resuming")]
+        ),
         Event(0.5, "enqueue", [Call(2, "plain", outcomes=["fail"])]),
         Event(0.5, "enqueue_many", [Call(3, "ordered", work=1), Call(4, "ordered", work=1)]),
         Event(0.5, "enqueue_many", [Call(5, "rated"), Call(6, "rated")]),
@@ -69,6 +71,10 @@ def last_step(facts: Facts, kind: str) -> Step:
 
 def wait(facts: Facts, number: int) -> Wait:
     return next(wait for wait in facts.history.all(Wait) if wait.number == number)
+
+
+def read(facts: Facts, kind: str) -> Read:
+    return next(read for read in facts.history.all(Read) if read.kind == kind)
 
 
 def details(facts: Facts, number: int) -> Details:
@@ -139,6 +145,14 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
     "reruns_copy_a_job_once": lambda f: change(f.enqueues[1002].call, options=f.enqueues[1001].call.options),
     "reruns_bypass_no_limit": lambda f: change(run(f, 1001), declared={"limit": {"ordered": True}}),
     "ready_jobs_start_promptly": lambda f: change(run(f, 4), start=4, end=5),
+    "output_shows_the_work_that_counted": lambda f: change(
+        read(f, "fresh"), chunks=[chunk for chunk in read(f, "fresh").chunks if chunk.type != "reset"]
+    ),
+    "gaps_are_real": lambda f: read(f, "fresh").chunks.append(Seen("gap", None, 0, "0-0")),
+    "readers_agree": lambda f: read(f, "resuming").chunks.pop(),
+    "stale_attempts_add_no_chunks": lambda f: read(f, "fresh").chunks.append(read(f, "fresh").chunks[0]),
+    "readers_end_with_the_job": lambda f: change(read(f, "resuming"), end=1),
+    "encrypted_data_stays_hidden": lambda f: change(f.plan, keys=["old"]),
 }
 
 
@@ -151,6 +165,11 @@ def test_a_check_fails_when_its_promise_is_broken(name: str) -> None:
     history = deepcopy(real_history(of_program=name.startswith("programs")))
     BREAKS[name](Facts(history))
     assert name in check(history)
+
+
+def test_the_marker_is_in_every_kind_of_data() -> None:
+    commands = {exposure.command for exposure in real_history().all(Exposure)}
+    assert commands >= {"enqueue", "complete_recorded", "retry", "save_step", "send_signal", "append_output"}
 
 
 def test_the_checker_shares_no_code_with_the_product() -> None:

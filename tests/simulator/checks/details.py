@@ -22,6 +22,8 @@ from tests.simulator.checks.facts import (
 from tests.simulator.history import Blocker, Details, Listed, Snapshot
 from tests.simulator.plan import SIGNAL, Options
 
+_CIPHERTEXT_BYTES = 84
+"""What encryption adds to a value at most, besides a third of its size. The bounds of a journal count that too."""
 _ERRORS = {"error": "ConnectionError", "fail": "planned"}
 _WAITS = {"sleep": "sleep", "wait_for_signal": "signal"}
 
@@ -91,7 +93,9 @@ def journals_list_what_happened(facts: Facts) -> Iterator[str]:
         for entries, usage in ((details.steps, details.step_usage), (details.signals, details.signal_usage)):
             if [entry.number for entry in entries] != list(range(1, len(entries) + 1)):
                 yield f"the journal of {job} is misnumbered at {time:.3f}: {entries}"
-            if usage != [len(entries), sum(entry.size for entry in entries)]:
+            size = sum(entry.size for entry in entries)
+            max_size = 4 * size / 3 + _CIPHERTEXT_BYTES * len(entries) if facts.plan.keys else size
+            if usage[0] != len(entries) or not size <= usage[1] <= max_size:
                 yield f"the journal of {job} counts {usage} for {entries}"
             if not all(job.origin.start - TICK <= entry.saved_at <= time + TICK for entry in entries):
                 yield f"the journal of {job} has impossible times at {time:.3f}: {entries}"

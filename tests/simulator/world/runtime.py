@@ -7,6 +7,7 @@ import logging
 import os
 import pkgutil
 import queue
+import secrets
 import socket
 import sys
 import threading
@@ -190,6 +191,7 @@ def _replacements(network: Network) -> list[tuple[object, str, Callable[..., obj
         (threading, "RLock", _RLock),
         (queue, "SimpleQueue", queue.Queue),
         (asyncio, "run", run),
+        (secrets, "token_bytes", Random(0).randbytes),  # The nonces of encrypted values.
         (os, "getpid", lambda: 1),
         (socket, "gethostname", lambda: current_thread().process.name),
         (sync_connection, "_connect_socket", lambda *_: Socket(network)),

@@ -21,8 +21,8 @@ from tests.simulator.world.kernel import EPOCH, Kernel
 
 _HELLO = {b"server": b"valkey", b"version": b"8.1.0", b"proto": 3, b"mode": b"standalone", b"role": b"master"}
 _OOM = "OOM command not allowed when used memory > 'maxmemory'."
-_ALLOCATING = set(b"SET APPEND DECR HSET HSETNX HINCRBY LPUSH RPUSH SADD ZADD".split())
-_OTHER_WRITES = set(b"DEL UNLINK PEXPIRE HDEL LPOP LREM LTRIM SREM ZREM".split())
+_ALLOCATING = set(b"XADD SET APPEND DECR HSET HSETNX HINCRBY LPUSH RPUSH SADD ZADD".split())
+_OTHER_WRITES = set(b"DEL UNLINK PEXPIRE HDEL LPOP LREM LTRIM SREM ZREM XTRIM".split())
 """With `_ALLOCATING`, the commands that a real server flags as `write`. Only those have `denyoom` too."""
 
 
@@ -53,6 +53,7 @@ class Server:
         self._awaited = Counter[bytes]()
         self._runnable = deque[Client]()
         self.full_until = 0.0
+        self.on_command: Callable[[list[bytes]], None] = lambda _: None
 
     def connect(self, name: str, send: Callable[[bytes], None]) -> Client:
         self._clients.append(client := Client(name, send))
@@ -119,6 +120,7 @@ class Server:
                     self._unblock(client, popped)
 
     def _respond(self, client: Client, command: list[bytes]) -> bytes:
+        self.on_command(command)
         match command:
             case [b"BLPOP", *keys, timeout]:
                 if popped := self._pop(keys):
@@ -223,6 +225,11 @@ class Server:
         return len(subscribers)
 
 
+def name_command(command: list[bytes]) -> str:
+    """Return the name of the transition, or else of the command."""
+    return _script_names().get(command[1], "script") if command[0] == b"EVALSHA" else command[0].decode()
+
+
 @cache
 def _to_script(text: bytes) -> Script:
     return Script(text, hashlib.sha1(text).hexdigest().encode(), ())
@@ -271,7 +278,7 @@ class CountingServer(Server):
         self.calls, self.commands = Counter[str](), Counter[str]()
 
     def _respond(self, client: Client, command: list[bytes]) -> bytes:
-        name = _script_names().get(command[1], "script") if command[0] == b"EVALSHA" else command[0].decode()
+        name = name_command(command)
         self.calls[name] += 1
         self.commands[name] += 1
 
