@@ -92,7 +92,7 @@ def _compare_output(server: RealServer, count: int, rounds: int) -> list[tuple[f
 def _compare_encryption(count: int, rounds: int) -> list[tuple[Cost, Cost]]:
     keys = [secrets.token_hex(32), "hash:" + secrets.token_hex(32)]
     costs = []
-    with _deployment([]) as plain, _deployment(keys) as encrypted:
+    with _deployment(["none"]) as plain, _deployment(keys) as encrypted:
         for number in range(rounds + 1):
             order = (plain, encrypted) if number % 2 else (encrypted, plain)
             measured = {deployment: deployment.measure(count, seed=number) for deployment in order}
