@@ -94,7 +94,7 @@ def is_time_scored(key: bytes) -> bool:
                 b"}:unique",
                 b"}:expiries",
                 b"}:outputs",
-                b"}:outputs:done",
+                b"}:outputs:written",
                 b"}:tags:due",
                 b"}:moved_to",
                 b"}:workflows:due",
@@ -338,18 +338,20 @@ class Seed:
         self.lists[key] = list(lines)
         return self
 
-    def output(self, job: JobId, *chunks: bytes, start: int = 0, due: int = 0, is_done: bool = False) -> Self:
+    def output(
+        self, job: JobId, *chunks: bytes, start: int = 0, due: int = 0, written: int = 0, is_done: bool = False
+    ) -> Self:
         """Store a job's output as the writer `w` would, with a lifetime of an hour."""
         items, end, base = list[bytes](), start, self.keys.base
         for chunk in chunks:
             items += (b"%d" % (end := end + len(chunk) + 32), chunk)
         self.streams[self.keys.job_output(job)] = tuple(items)
         sizes = self.hashes.setdefault(base + b"outputs:sizes", {})
-        sizes[job.encode()] = b"%d %d" % (end - start + 5000, HOUR)
+        sizes[job.encode()] = b"%d %d" % (end - start + (600 if end < 3200 else 5000), 0 if is_done else HOUR)
         sizes[b"total"] = b"%d" % sum(int(size.split()[0]) for name, size in sizes.items() if name != b"total")
         if self.keys.job(job) in self.hashes:
             self.fields(self.keys.job(job), output_end=b"w %d 1-%d" % (len(chunks), end))
-        return self.member(base + (b"outputs:done" if is_done else b"outputs"), job, due)
+        return self.member(base + b"outputs", job, due).member(base + b"outputs:written", job, written)
 
     def wake_tokens(self, *counts: int) -> Self:
         """Set the `wake` list, in pop order."""

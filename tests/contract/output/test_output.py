@@ -2,13 +2,17 @@
 
 import pytest
 
+from echomq import JobId
+from echomq.client.records.output import OutputPosition
 from echomq.errors import ServerError
 from echomq.protocol import Gone, Removed, Stale, Token, Updated
 from echomq.protocol.call import Call
 from echomq.protocol.jobs.calls import remove
 from echomq.protocol.output.calls import append_output, read_output, sweep_output
+from echomq.protocol.output.records import START, OutputPage, StoredChunk
 from echomq.protocol.retention.calls import drop_records, measure_records
 from echomq.protocol.retention.records import Dropped
+from echomq.tasks.serialization.tags import TypeRegistry
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3
 from tests.support.state import HOUR, Seed
@@ -101,14 +105,47 @@ def test_removing_a_job_deletes_its_output(case: Case) -> None:
     case.assert_step(remove(case.keys, J1), Removed(J1), case.seed().output(J2, B))
 
 
-def test_finished_output_is_dropped_before_other_output_is_trimmed(case: Case) -> None:
-    case.given(running(case).output(J1, A, B, C).output(J2, A, due=1).output(J3, A, is_done=True))
-    assert case.body.run(measure_records(case.keys)).sizes["output"] == 15_185
+@pytest.mark.parametrize(
+    ("chunks", "after", "is_missing"), [((), None, False), ((A, B), "1-74", False), ((A, B), "1-37", True)]
+)
+def test_reader_of_a_removed_job_keeps_what_it_has(
+    case: Case, chunks: tuple[bytes, ...], after: str | None, is_missing: bool
+) -> None:
+    watched = case.seed().pending(J1, 0).fields(case.keys.job(J1), watchers=J1)
+    case.given(watched.output(J1, *chunks) if chunks else watched)
+    case.body.run(remove(case.keys, J1))
+    page = case.body.run(read_output(case.keys, J1, after=after))
+    assert (page.state, page.is_restarted, page.is_missing) == ("gone", False, is_missing)
+
+
+def test_reader_of_a_lost_job_gets_a_gap_without_a_reset(case: Case) -> None:
+    case.given(case.seed())
+    position = OutputPosition(START, TypeRegistry())
+    position.advance(OutputPage("waiting", True, False, True, (StoredChunk("1-74", "t", 1, b"1"),)))
+    chunks = position.advance(case.body.run(read_output(case.keys, J1, after=position.cursor)))
+    assert [(chunk.type, chunk.cursor) for chunk in chunks] == [("gap", "1-74")]
+
+
+@pytest.mark.parametrize(("stalest", "freshest"), [(J2, J3), (J3, J2)])
+def test_stalest_output_is_dropped_first_whether_dead_or_completed(case: Case, stalest: JobId, freshest: JobId) -> None:
+    jobs = running(case).output(J1, A, B, C, written=-3).dead(J2)
+    case.given(jobs.output(stalest, A, written=-2).output(freshest, A, written=-1))
+    assert case.body.run(drop_records(case.keys, "output", keep_bytes=1_400)) == Dropped(1, 1)
+    counts = [len(case.body.run(read_output(case.keys, job)).chunks) for job in (J1, stalest, freshest)]
+    assert counts == [3, 0, 1]
+    assert case.body.run(measure_records(case.keys)).sizes["output"] == 1_348
+
+
+def test_end_of_an_attempt_makes_its_output_fresh(case: Case) -> None:
+    case.given(running(case).output(J1, A, written=-1))
+    after = running(case).output(J1, A).fields(case.keys.job(J1), output_end=b"w 2 1-37")
+    case.assert_step(append(case, 2, b""), Updated(J1), after)
+
+
+def test_output_of_active_jobs_is_trimmed_last(case: Case) -> None:
+    case.given(running(case).output(J1, A, B, C, written=-1).output(J2, A, due=1).output(J3, A, is_done=True))
     lost = running(case).fields(case.keys.base + b"retention", lost_output=J3)
-    case.assert_step(
-        drop_records(case.keys, "output", keep_bytes=6_000), Dropped(2, 1), lost.copy().output(J1, A, B, C)
-    )
-    lost.output(J1, C, start=74).fields(case.keys.job(J1), output_end=b"w 3 1-111")
-    case.assert_step(drop_records(case.keys, "output", keep_bytes=5_040), Dropped(1, 2), lost)
+    lost.output(J1, C, start=74, written=-1).fields(case.keys.job(J1), output_end=b"w 3 1-111")
+    case.assert_step(drop_records(case.keys, "output", keep_bytes=640), Dropped(3, 2), lost)
     assert case.body.run(drop_records(case.keys, "output", keep_bytes=0)).count == 1
     assert case.body.run(read_output(case.keys, J1)).is_missing

@@ -15,6 +15,7 @@ from echomq.client import job_output
 from echomq.errors import OutcomeUnknownError
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.retention.calls import measure_records
 from echomq.tasks import Chunk
 from echomq.worker.output import OutputWriter
 from tests.faults.worker import output_tasks
@@ -185,6 +186,25 @@ async def test_jobs_that_emit_nothing_send_nothing(own: RealServer, monkeypatch:
         async with running_worker(Worker(app, options=fast_options())):
             await job.aresult(WAIT_TIMEOUT_S)
     assert not sent
+
+
+@pytest.mark.parametrize(("rule", "counted"), [("+copy", 600), ("-copy", 5_000)])
+async def test_log_lines_take_about_the_memory_that_is_counted(own: RealServer, rule: str, counted: int) -> None:
+    async def task(ctx: Context) -> None:
+        ctx.log("first")
+        await ctx.astep("flush", int)
+        ctx.log("second")
+
+    own.execute("ACL", "SETUSER", "default", rule)
+    async with EchoMQ(own.url) as app:
+        job = await app.task(name="task")(task).aenqueue()
+        async with running_worker(Worker(app, options=fast_options())):
+            await job.aresult(WAIT_TIMEOUT_S)
+        assert [chunk.value for chunk in await read(job.aoutput())] == ["first", "second"]
+        size = (await app.session.aio.run(measure_records(KEYS))).sizes["output"]
+        usage = await app.session.aio.command("MEMORY", "USAGE", KEYS.job_output(job.job_id))
+    assert int(str(usage)) < 2 * size  # Redis 7.0 overstates it.
+    assert counted < size < counted + 100
 
 
 @pytest.mark.slow

@@ -171,9 +171,9 @@ class OutputPosition:
             chunks.append(Chunk(RESET, None, None, START))
         if page.is_missing and not self._is_in_gap:
             self._is_in_gap = True
-            chunks.append(Chunk(GAP, None, 0, START))
+            chunks.append(Chunk(GAP, None, 0, self.cursor))
         if page.chunks:
-            self.cursor = page.chunks[-1].cursor
+            self.cursor, self._is_in_gap = page.chunks[-1].cursor, False
         self.has_more = len(page.chunks) == MAX_BATCH_SIZE
         return [*chunks, *map(self._decode, page.chunks)]
 

@@ -77,6 +77,7 @@ for _, job in ipairs(jobs) do
     end
     trim_output(base, job.id, math.huge, job.keep_ms)
     redis.pcall('ZADD', base .. 'outputs', now_ms(), job.id)
+    redis.pcall('ZADD', base .. 'outputs:written', now_ms(), job.id)
   end
   place_job(base, job)
   apply_options(job.key, job.options)

@@ -58,6 +58,7 @@ if max_total > 0 and total > 1.25 * max_total then
   max_bytes = math.min(max_bytes, max_total / math.max(call('ZCARD', base .. 'active'), 1))
 end
 call('ZCARD', base .. 'outputs') -- type check
+call('ZCARD', base .. 'outputs:written') -- type check
 call('HLEN', base .. 'outputs:sizes') -- type check
 
 if has_stream and not offset then -- It belongs to an earlier job with this id.
@@ -81,6 +82,9 @@ local position = format_int(number + count - 1) .. ' ' .. time .. '-' .. format_
 call('HSET', job_key, 'output_end', writer .. ' ' .. position)
 if parts ~= '' then
   call('HSET', job_key, 'output', parts)
+end
+if has_stream or (is_stored and #chunks > 0) then -- The last call of an attempt may have no chunks.
+  call('ZADD', base .. 'outputs:written', now, id)
 end
 if #chunks > 0 then
   if is_stored then

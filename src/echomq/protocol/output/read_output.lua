@@ -13,6 +13,7 @@
 --
 -- `watched` is 1 if the job's own id is among its watchers. `restarted` is 1 if the stream does not continue from
 -- `after`, so that the chunks are its first ones. `missing` is 1 if chunks that came before those have been lost.
+-- If neither the job nor its stream is left, nothing is restarted, and `missing` is 0 only if `after` is known to be the end.
 --@use read_row
 --@use read_fields
 --@use output_span
@@ -41,9 +42,11 @@ if job.attempts then
 elseif not (is_continued or start) then
   --@use find_receipt
   --@use byte_less
+  --@use try_read
   local has_completed = call('EXISTS', job_key .. ':result') == 1 or find_receipt(base, id)[1] == 'completed'
   local may_be_lost = not byte_less(read_fields(base .. 'retention', 'lost_output').lost_output or '', id)
-  state, start = has_completed and 'ended' or 'gone', has_completed and not may_be_lost and after_offset == 0 and 0 or -1
+  local last = has_completed and not may_be_lost and '0-0' or try_read('GET', output_key .. ':end')
+  return { has_completed and 'ended' or 'gone', 0, 0, last == after and 0 or 1, {} }
 end
 is_continued = is_continued or start == after_offset
 

@@ -14,20 +14,19 @@
 --@use delete_output
 
 local call, base, max_count, now = redis.call, base_key, parse_limit('limit', limit, 100), now_ms()
-local open_key, done_key = base .. 'outputs', base .. 'outputs:done'
-local expired = call('ZRANGE', done_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, max_count)
-local due = call('ZRANGE', open_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, max_count - #expired)
-for _, id in ipairs(expired) do
-  delete_output(base, id)
-end
+local due_key = base .. 'outputs'
+local due = call('ZRANGE', due_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, max_count)
 for _, id in ipairs(due) do
-  call('ZREM', open_key, id)
-  local job = read_fields(base .. 'job:' .. id, 'attempts', 'state')
-  if job.attempts then
-    call('ZADD', open_key, now + (job.state == 'active' and 30000 or 600000), id)
+  call('ZREM', due_key, id)
+  local job = read_fields(base .. 'job:' .. id, 'output_end', 'state')
+  local bytes, keep_ms = read_output_size(base, id)
+  if job.output_end then
+    call('ZADD', due_key, now + (job.state == 'active' and 30000 or 600000), id)
+  elseif keep_ms > 0 then
+    call('ZADD', due_key, now + keep_ms, id)
+    index_output(base, id, bytes, 0)
   else
-    local _, keep_ms = read_output_size(base, id)
-    call('ZADD', done_key, now + keep_ms, id)
+    delete_output(base, id)
   end
 end
-return #expired + #due
+return #due

@@ -7,6 +7,7 @@ be mistaken for an error reply that a script handles.
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 from itertools import chain, islice
 from operator import itemgetter
 from typing import Final, TypeVar
@@ -145,6 +146,17 @@ def _exists(store: Store, *keys: bytes) -> Reply:
 @_command(-2, b"UNLINK")
 def _del(store: Store, *keys: bytes) -> Reply:
     return sum(map(store.delete, keys))
+
+
+@_command(-3)
+def _copy(store: Store, source: bytes, target: bytes, *args: bytes) -> Reply:
+    may_replace = "replace" in _parse_options(b"COPY", args, replace=0)
+    if source == target:
+        raise ErrorReply("ERR source and destination objects are the same")
+    if (entry := store.find(source)) is None or (store.find(target) and not may_replace):
+        return 0
+    store.put(target, deepcopy(entry.value), entry.expires_at_ms).fields_expire_at_ms = dict(entry.fields_expire_at_ms)
+    return 1
 
 
 @_command(2)

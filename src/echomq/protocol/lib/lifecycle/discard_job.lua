@@ -15,7 +15,7 @@
 --@use add_discard
 local function discard_job(base, id, ending)
   local job_key = base .. 'job:' .. id
-  local job, corruption = read_fields(job_key, 'attempts', 'state', 'parent', 'wait', 'awaited')
+  local job, corruption = read_fields(job_key, 'attempts', 'state', 'parent', 'wait', 'awaited', 'watchers', 'output_end')
   local cause = ending.detail and ending.reason .. ': ' .. ending.detail or ending.reason
   if ending.notify_parent then
     ending.notify_parent(cause)
@@ -25,6 +25,9 @@ local function discard_job(base, id, ending)
   release_key_and_gates(base, id)
   abandon_workflow(base, job)
   erase_job(base, id)
+  if job.watchers and string.find(' ' .. job.watchers .. ' ', ' ' .. id .. ' ', 1, true) then -- Its output has a reader.
+    redis.call('SET', job_key .. ':output:end', string.match(job.output_end or '', '%S+$') or '0-0', 'PX', 60000)
+  end
   if corruption or (job.attempts and job.state ~= 'dead') then
     add_discard(base, id, ending.reason, ending.detail, ending.payload)
   end

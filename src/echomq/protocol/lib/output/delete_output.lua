@@ -3,6 +3,6 @@
 local function delete_output(base, id)
   redis.call('DEL', base .. 'job:' .. id .. ':output')
   redis.pcall('ZREM', base .. 'outputs', id)
-  redis.pcall('ZREM', base .. 'outputs:done', id)
+  redis.pcall('ZREM', base .. 'outputs:written', id)
   index_output(base, id)
 end

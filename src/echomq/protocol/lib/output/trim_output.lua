@@ -1,8 +1,22 @@
 -- Trim the oldest entries of an output stream until it fits `max_bytes` or has one left, and update its size.
+-- A small stream that has no size yet is compacted.
 --
 -- It reads each entry that it removes, which the size of a stream bounds. The first write is allowed at maxmemory.
 --@use output_span
 --@use index_output
+local STREAM_BYTES, COMPACT_STREAM_BYTES = 5000, 600 -- What a stream and its index entries take besides the chunks.
+local FIRST_NODE_BYTES = 3200 -- Fewer offsets than this are under the server's 100 entries and 4 kB per node.
+
+-- The server allocates 4 kB for each new node of a stream. A copy has the size of its contents, and grows with them.
+local function compact_stream(key)
+  if redis.pcall('COPY', key, key .. ':copy', 'REPLACE') ~= 1 then
+    return false
+  end
+  redis.call('COPY', key .. ':copy', key, 'REPLACE')
+  redis.call('DEL', key .. ':copy')
+  return true
+end
+
 local function trim_output(base, id, max_bytes, keep_ms)
   local key = base .. 'job:' .. id .. ':output'
   local _, last = output_span(redis.call('XREVRANGE', key, '+', '-', 'COUNT', 1)[1])
@@ -19,5 +33,7 @@ local function trim_output(base, id, max_bytes, keep_ms)
     end
     count = math.min(2 * count, 256)
   end
-  index_output(base, id, last - start + 5000, keep_ms) -- The server allocates that much for any stream.
+  local before = read_output_size(base, id)
+  local is_compact = last < FIRST_NODE_BYTES and before < STREAM_BYTES and (before > 0 or compact_stream(key))
+  index_output(base, id, last - start + (is_compact and COMPACT_STREAM_BYTES or STREAM_BYTES), keep_ms)
 end
