@@ -252,7 +252,8 @@ def test_reader_is_told_of_lost_output(test: MemoryApp, loss: str) -> None:
             test.app.session.sync.run(sweep_output(jobs.keys))
     if loss == "dropped":
         jobs.free_memory("output")
-    assert shown(job.output()) == shown([chunk, *job.output(after=chunk.cursor)]) == [...]
+    assert shown(job.output()) == [...]
+    assert shown([chunk, *job.output(after=chunk.cursor)]) == ["a", ...]
     assert test.app.inspector().memory("default").sizes["output"] == 0
 
 
