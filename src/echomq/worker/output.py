@@ -12,7 +12,7 @@ import hashlib
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -49,6 +49,12 @@ class _Attempt(Protocol):
     job_id: JobId
     token: Token
     lease: Lease
+
+
+class _Backend(Protocol):
+    """The part of `LocalContextBackend` that writers use."""
+
+    def record_dropped(self, job: Any, count: int, error: EchoMQError) -> None: ...
 
 
 class _Retention(Protocol):
@@ -106,7 +112,7 @@ class OutputWriter:
         channel: Reaches the server.
         loop: The worker's event loop.
         keep_ms: How long the output outlives the job.
-        on_dropped: Receives the number of chunks that are given up, and the reason.
+        backend: Counts and logs the chunks that are given up.
     """
 
     def __init__(
@@ -116,13 +122,13 @@ class OutputWriter:
         loop: asyncio.AbstractEventLoop,
         *,
         keep_ms: int,
-        on_dropped: Callable[[int, EchoMQError], None],
+        backend: _Backend,
     ) -> None:
         self._job_id, self._token, self._lease = job.job_id, job.token, job.lease
         self._channel = channel
         self._loop = loop
         self._keep_ms = keep_ms
-        self._on_dropped = on_dropped
+        self._job, self._backend = job, backend
         self._name = SYSTEM_RANDOM.token_hex(6)  # A failover can give two attempts the same token.
         self._lock = threading.Lock()
         self._chunks: list[bytes] = []
@@ -328,7 +334,7 @@ class OutputWriter:
             if self._parts.count:
                 self._parts_changed_at = self._first
         if count:
-            self._on_dropped(count, error)
+            self._backend.record_dropped(self._job, count, error)
         return None
 
 

@@ -180,11 +180,9 @@ class LocalContextBackend(_StepBackend):
             if job.output is None:
                 keep_ms = (job.request and job.request.definition.result_ttl_ms) or DEFAULT_RESULT_TTL_MS
                 # A copy, because a reference cycle would leave every job that logs to the garbage collector.
-                logged = ActiveJob(
-                    job.job_id, job.token, None, job.lane, job.queue, task_name=job.task_name, earlier=job.earlier
-                )
-                on_dropped = partial(self._record_dropped, logged)
-                job.output = OutputWriter(job, self._queue.output, self._loop, keep_ms=keep_ms, on_dropped=on_dropped)
+                attempt = ActiveJob(job.job_id, job.token, None, job.lane, job.queue, job.lease)
+                attempt.task_name, attempt.earlier = job.task_name, job.earlier
+                job.output = OutputWriter(attempt, self._queue.output, self._loop, keep_ms=keep_ms, backend=self)
             return job.output
 
     async def forward_update(self, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
@@ -239,9 +237,10 @@ class LocalContextBackend(_StepBackend):
             now = SYSTEM_CLOCK.monotonic()
             if now - started_at > _SLOW_FAILURE_S:  # Otherwise a task would wait out a timeout for every line.
                 self._retry_at = now + (now - started_at)
-            self._record_dropped(job, 1, error)
+            self.record_dropped(job, 1, error)
 
-    def _record_dropped(self, job: ActiveJob, count: int, error: EchoMQError) -> None:
+    def record_dropped(self, job: ActiveJob, count: int, error: EchoMQError) -> None:
+        """Count and log progress reports or chunks that did not reach the server."""
         with self._lock:
             self._stats.errors += 1
             self._stats.dropped_updates += count
