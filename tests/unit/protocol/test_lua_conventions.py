@@ -248,4 +248,5 @@ def test_only_records_and_hints_can_be_evicted() -> None:
     with_ttl = {name for name, source in (BODIES | FRAGMENTS).items() if re.search("'(P?EXPIRE|[EP]X)(AT)?'", source)}
     records = {"add_receipts", "append_history", "complete_job", "complete_jobs", "record_series", "store_stacks"}
     renewed_by_workers = {"lead_sweeps", "report_worker", "take"}
-    assert with_ttl == records | renewed_by_workers | {"set_control"}
+    hints = {"set_control", "discard_job"}  # Without the end of a discarded job's output, its reader gets a gap.
+    assert with_ttl == records | renewed_by_workers | hints
