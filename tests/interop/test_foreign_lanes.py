@@ -120,7 +120,7 @@ def test_total_finds_a_foreign_lane_behind_many_registered_ones(app: EchoMQ, for
     assert app.inspector().backlog(QUEUE).pending == 601
 
 
-@pytest.mark.parametrize("command", ["drain", "obliterate"])
+@pytest.mark.parametrize("command", ["purge", "obliterate"])
 def test_deleting_removes_foreign_lanes(server: RealServer, filled: EchoMQ, command: str) -> None:
     cli(f"queue {command} {QUEUE} --yes --url {server.url}" + " --force" * (command == "obliterate"))
     assert not any(filled.lanes(QUEUE).depth(lane) for lane in (RED, BLUE, FULL))

@@ -42,9 +42,9 @@ class Request(NamedTuple):
         return JobFilter(queues=[self.queue], states=states, task=self.event.task)
 
 
-async def _purge(request: Request) -> None:
+async def _trim_dead(request: Request) -> None:
     for shard in await request.jobs.shards():
-        await shard.purge(age_ms=request.ms)
+        await shard.trim_dead(age_ms=request.ms)
 
 
 async def _signal(request: Request) -> object:
@@ -66,11 +66,11 @@ ON_ONE_JOB: Actions = {
     "lanes.reassign": lambda r: r.lanes.reassign(r.target, r.lane),
 }
 ON_MANY_JOBS: Actions = {
-    "jobs.drain": lambda r: r.jobs.drain(**r.event.options),
-    "jobs.purge": _purge,
+    "jobs.purge": lambda r: r.jobs.purge(**r.event.options),
+    "jobs.trim_dead": _trim_dead,
     "jobs.free_memory": lambda r: r.jobs.free_memory("dead"),
     "jobs.repair": lambda r: r.jobs.repair(),
-    "lanes.drain": lambda r: r.lanes.drain(r.lane),
+    "lanes.purge": lambda r: r.lanes.purge(r.lane),
     "bulk.cancel": lambda r: r.app.abulk().cancel(r.selection),
     "bulk.remove": lambda r: r.app.abulk().remove(r.selection),
     "bulk.retry": lambda r: r.app.abulk().retry(r.selection, **r.event.options),

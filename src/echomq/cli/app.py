@@ -41,14 +41,20 @@ app = typer.Typer(
 
 def _handle_version_flag(requested: bool) -> None:  # noqa: FBT001 - Typer callback signature
     if requested:
-        raise typer.Exit(run_command(info.print_version_line))
+        raise typer.Exit(run_command(info.print_versions))
 
 
 @app.callback()
 def _global_options(
     *,
     version: Annotated[
-        bool, typer.Option("--version", callback=_handle_version_flag, is_eager=True, help="Show the version and exit.")
+        bool,
+        typer.Option(
+            "--version",
+            callback=_handle_version_flag,
+            is_eager=True,
+            help="Show the versions of echomq and its dependencies.",
+        ),
     ] = False,
 ) -> None:
     pass
@@ -64,7 +70,7 @@ command(app, examples=events.EXAMPLES)(events.events)
 command(app, examples=audit.EXAMPLES)(audit.audit)
 command(app, examples=demo.EXAMPLES)(demo.demo)
 command(app, examples=tour.EXAMPLES)(tour.tour)
-command(app, examples=info.VERSION_EXAMPLES)(info.version)
+command(app, examples=acl.EXAMPLES)(acl.acl)
 app.add_typer(workers.group)
 app.add_typer(queue.group)
 app.add_typer(job.group)
@@ -74,5 +80,4 @@ app.add_typer(schedule.group)
 app.add_typer(workflow.group)
 app.add_typer(outbox.group)
 app.add_typer(celery.group)
-app.add_typer(acl.group)
 app.add_typer(info.module_group)

@@ -3,6 +3,7 @@
 Queues and lanes are created implicitly, so a command on a mistyped name succeeds without affecting the intended target.
 """
 
+import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from difflib import get_close_matches
@@ -18,16 +19,24 @@ from echomq.protocol import LaneInfo
 from echomq.protocol.ids import JobId
 from echomq.tasks.filters import ListedState
 
-__all__ = ["job_not_found", "open_app", "suggestion", "warn_if_lane_unknown", "warn_if_queue_unknown"]
+__all__ = ["is_lane_known", "job_not_found", "open_app", "suggestion", "warn_if_lane_unknown", "warn_if_queue_unknown"]
 
 
 _MAX_COMPARED_LANES: Final = 5_000  # Reading and comparing this many takes about 250 ms.
 
 
 @contextmanager
-def open_app(url: str | None, namespace: str | None) -> Iterator[EchoMQ]:
-    """Connect to the server as an operator. Commands have no application, so they adopt the stored shard counts."""
-    with EchoMQ(url, namespace=namespace, shards="stored").open() as app, acting_as(Actor.local("cli")):
+def open_app(url: str | None, namespace: str | None, *, adds_jobs: bool = False) -> Iterator[EchoMQ]:
+    """Connect to the server as an operator. Commands have no application, so they adopt the stored shard counts.
+
+    Only a command that adds jobs warns about falling back to the embedded server, where no worker may see them. The
+    others name the server when they do not find their target.
+    """
+    environ = os.environ if adds_jobs else {"ECHOMQ_EMBEDDED": "1", **os.environ}
+    with (
+        EchoMQ(url, namespace=namespace, shards="stored", environ=environ).open() as app,
+        acting_as(Actor.local("cli")),
+    ):
         yield app
 
 
@@ -53,11 +62,14 @@ def warn_if_queue_unknown(app: EchoMQ, queue: str) -> bool:
     return True
 
 
+def is_lane_known(app: EchoMQ, queue: str, info: LaneInfo) -> bool:
+    """Return whether the lane has jobs or settings."""
+    return info.is_in_use or bool((limits := app.lanes(queue).get_limits(info.lane)).own or limits.paused_until_ms)
+
+
 def warn_if_lane_unknown(app: EchoMQ, queue: str, info: LaneInfo) -> bool:
     """Print a warning and return True if the lane has neither jobs nor settings."""
-    if info.is_in_use:
-        return False
-    if (limits := app.lanes(queue).get_limits(info.lane)).own or limits.paused_until_ms:
+    if is_lane_known(app, queue, info):
         return False
     names = [other.lane for other in islice(app.lanes(queue).list_all(), _MAX_COMPARED_LANES)]
     notice(f"lane {info.lane} of queue {queue} has no jobs or settings{suggestion(info.lane, names)}")

@@ -14,14 +14,12 @@ from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 
 __all__ = [
     "JobArgument",
-    "JobIdArgument",
     "JobIdOption",
     "JsonOption",
     "LaneOption",
     "LimitOption",
     "MaxAttemptsOption",
     "NamespaceOption",
-    "OptionalIntArgument",
     "PriorityOption",
     "QueueArgument",
     "RevealOption",
@@ -33,7 +31,6 @@ __all__ = [
 
 
 QueueArgument = Annotated[str, typer.Argument(metavar="QUEUE", help="Queue name.")]
-JobIdArgument = Annotated[str, typer.Argument(metavar="ID", help="Job id, such as JOB0NgWefAEJfs.")]
 JobArgument = Annotated[
     list[str],
     typer.Argument(
@@ -41,7 +38,6 @@ JobArgument = Annotated[
         help="Job id, such as JOB0NgWefAEJfs, or Celery task id. Without a queue, all queues are searched.",
     ),
 ]
-OptionalIntArgument = Annotated[str, typer.Argument(metavar="N|none", help="An integer, or `none` to reset.")]
 
 UrlOption = Annotated[
     str | None,
@@ -71,7 +67,7 @@ _MAX_DIGITS: Final = 15
 
 
 def parse_optional_int(name: str, text: str) -> int | None:
-    """Parse an `OptionalIntArgument`, raising `InvalidOptionError` if it is malformed."""
+    """Parse an integer or `none`, raising `InvalidOptionError` if it is malformed."""
     if text == "none":
         return None
     if not text.isascii() or not text.isdigit() or len(text) > _MAX_DIGITS:

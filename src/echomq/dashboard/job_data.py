@@ -62,7 +62,7 @@ def output_data(job: JobRecord, output: StoredOutput, redact: Redactor) -> list[
     types, format_line = output.types[:_MAX_OUTPUT_TYPES], partial(format_value, limit=_MAX_STRING_LENGTH, indent=False)
     parts = [JobData(name, output.text(name, format_line, job.task, redact, _MAX_LENGTH)) for name in types]
     if len(output.types) > len(types):
-        parts.append(JobData("Other types", None, f"Read them with `echomq job logs {job.job_id}`."))
+        parts.append(JobData("Other types", None, f"Read them with `echomq job show --logs {job.job_id}`."))
     return parts
 
 

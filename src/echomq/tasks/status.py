@@ -382,7 +382,9 @@ def _obstacles(status: JobStatus) -> Iterator[WaitReason]:
             "queue_paused", f"the queue {queue} is paused", f"resume it with `echomq queue resume {queue}`"
         )
     if status.lane_paused:
-        yield WaitReason("lane_paused", "the lane is paused", f"resume it with `echomq lane resume {queue} {lane}`")
+        yield WaitReason(
+            "lane_paused", "the lane is paused", f"resume it with `echomq queue resume {queue} --lane {lane}`"
+        )
     yield from _task_obstacles(status)
     if status.queue_limit is not None:
         message = f"the queue is at its concurrency limit of {pluralize(status.queue_limit, 'job')}"
@@ -390,28 +392,28 @@ def _obstacles(status: JobStatus) -> Iterator[WaitReason]:
     if status.lane_limit is not None:
         message = f"the lane is at its concurrency limit of {pluralize(status.lane_limit, 'job')}"
         yield WaitReason(
-            "lane_limit", message, f"wait, or raise it with `echomq lane limit {queue} {lane} --concurrency N`"
+            "lane_limit", message, f"wait, or raise it with `echomq queue limit {queue} --lane {lane} --concurrency N`"
         )
     if status.lane_miscounted:
         hint = "a running worker corrects the count, and so does `app.jobs(queue).repair()`"
         yield WaitReason("lane_miscounted", "the lane is blocked by a wrong count of active jobs", hint)
     for scope, target, paused_until_ms, limited_until_ms in (
         ("queue", queue, status.queue_paused_until_ms, status.queue_limited_until_ms),
-        ("lane", f"{queue} {lane}", status.lane_paused_until_ms, status.lane_limited_until_ms),
+        ("lane", f"{queue} --lane {lane}", status.lane_paused_until_ms, status.lane_limited_until_ms),
     ):
         if paused_until_ms is not None:
             message = f"the {scope} is paused until {_format_time(paused_until_ms)}"
-            yield WaitReason(f"{scope}_timed_pause", message, f"wait, or end it with `echomq {scope} resume {target}`")
+            yield WaitReason(f"{scope}_timed_pause", message, f"wait, or end it with `echomq queue resume {target}`")
         if limited_until_ms is not None:
             message = f"the {scope} is at its rate limit until {_format_time(limited_until_ms)}"
-            hint = f"wait, or see and raise it with `echomq {scope} limit {target}`"
+            hint = f"wait, or see and raise it with `echomq queue limit {target}`"
             yield WaitReason(f"{scope}_rate_limit", message, hint)
 
 
 def _task_obstacles(status: JobStatus) -> Iterator[WaitReason]:
-    target = f"{status.queue} {status.task}"
+    target = f"{status.queue} --task {status.task}"
     if status.task_paused:
-        hint = f"resume it with `echomq task resume {target}`"
+        hint = f"resume it with `echomq queue resume {target}`"
         yield WaitReason("task_paused", f"the task {status.task} is paused", hint)
     if (blocker := status.blocker) is None:
         return
@@ -424,7 +426,7 @@ def _task_obstacles(status: JobStatus) -> Iterator[WaitReason]:
     _, is_declared, key = blocker.gate.partition(":")
     scope = "key" if key else "task"
     hint = (
-        "wait, or raise the task's `Limit`" if is_declared else f"wait, or raise it with `echomq task limit {target}`"
+        "wait, or raise the task's `Limit`" if is_declared else f"wait, or raise it with `echomq queue limit {target}`"
     )
     if blocker.concurrency is not None:
         message = f"the {scope} is at its concurrency limit of {pluralize(blocker.concurrency, 'job')}"

@@ -113,21 +113,24 @@ def administer(url: str, dead_id: str) -> None:
     environ = {"ECHOMQ_URL": url, "ECHOMQ_NAMESPACE": "shop"}
     job_id, other_id = (cli("job add mail x --lane acme --json", **environ).data["job_id"] for _ in range(2))  # type: ignore[arg-type]
     lines = f"""
-        job add mail x --delay 1h; job show {job_id}; job state {job_id}; job logs {job_id}; job list mail completed
-        job why {job_id}; job errors mail; job count mail; job signal {other_id} go
+        job add mail x --delay 1h; job show {job_id}; job show --logs {job_id}; job list mail completed
+        job why {job_id}; job errors mail; job list --count mail; job signal {other_id} go
         job list mail dead; job retry {dead_id}; job retry mail error:ValueError --yes; job cancel {other_id}
-        job why {job_id}; job errors mail; job remove mail dead --yes; queue register mail
-        lane list mail; lane show mail acme; lane why mail acme; lane pause mail acme; lane resume mail acme
+        job why {job_id}; job errors mail; job remove mail dead --yes; queue list --register mail
+        lane list mail; queue limit mail --lane acme; lane why mail acme; queue pause mail --lane acme
+        queue resume mail --lane acme
         job run mail --yes; job move {job_id} --to slow; job move slow --to mail --yes
-        task pause mail other; task limit mail other --concurrency 4; task list; task resume mail other
-        lane limit mail acme --concurrency 1 --rate 5/s --max-backlog 9
-        lane weight mail acme 2; lane move mail {job_id} acme; job remove {job_id} --yes; lane drain mail acme --yes
+        queue pause mail --task other; queue limit mail --task other --concurrency 4; task list
+        queue resume mail --task other
+        queue limit mail --lane acme --concurrency 1 --rate 5/s --max-backlog 9
+        queue limit mail --lane acme --weight 2; job move mail {job_id} --to-lane acme; job remove {job_id} --yes
+        queue purge mail --lane acme --yes
         schedule add mail tidy --every 1h --task notify; schedule list mail; schedule show mail tidy
-        schedule next mail tidy; schedule pause mail tidy; schedule resume mail tidy; schedule run mail tidy
+        schedule show mail tidy --next 5; schedule pause mail tidy; schedule resume mail tidy; schedule run mail tidy
         schedule remove mail tidy --yes
         queue list; queue counts mail; queue pause mail; queue resume mail; queue limit mail --concurrency 5
         job rerun mail --yes; queue memory mail --free history --yes
-        queue register mail; queue drain mail --scheduled --yes; queue obliterate mail --yes
+        queue list --register mail; queue purge mail --scheduled --yes; queue obliterate mail --yes
     """
     commands = [line.strip() for line in lines.replace("\n", ";").split(";") if line.strip()]
     for command in commands:
@@ -268,10 +271,10 @@ def test_queue_rules_cover_every_shard_and_no_similar_queue(restricted: Site) ->
     assert not any(is_allowed(QueueKeys(*name, shard)) for name in similar for shard in (0, 1))
 
 
-def test_producer_can_drain_its_queue_as_the_guide_warns(restricted: Site) -> None:
+def test_producer_can_purge_its_queue_as_the_guide_warns(restricted: Site) -> None:
     with EchoMQ(restricted.url("producer"), namespace="shop") as app:
         app.jobs("mail").enqueue(b"x")
-        assert app.jobs("mail").drain() == 1
+        assert app.jobs("mail").purge() == 1
 
 
 def test_default_rules_work_in_an_acl_file_and_without_access_to_the_module(tmp_path: Path, module: str) -> None:

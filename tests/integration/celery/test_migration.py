@@ -188,7 +188,7 @@ def test_killed_import_and_the_way_back_run_each_task(brokers: Brokers, server: 
     cli("celery import proj:app --force --yes")
     assert ids(brokers.jobs("pending")) == sent
 
-    brokers.mq.jobs("celery").drain()
+    brokers.mq.jobs("celery").purge()
     brokers.stock.send_task("shop.add", (2, 3), task_id="over")
     cli("celery import proj:app --force --yes")
     with project.worker(worker_pool="threads") as worker:

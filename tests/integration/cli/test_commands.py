@@ -43,7 +43,7 @@ def test_job_commands() -> None:
 
 def test_environment_cannot_confirm_or_force_a_deletion() -> None:
     cli("job add mail x")
-    for command in ("queue drain mail", "queue obliterate mail"):
+    for command in ("queue purge mail", "queue obliterate mail"):
         cli(command, code=4, ECHOMQ_YES="1", ECHOMQ_FORCE="1")
     assert cli("queue counts mail --json").data["pending"] == 1
 
@@ -71,31 +71,31 @@ def test_commands_see_only_their_namespace() -> None:
     assert [row["queue"] for row in cli("queue list --namespace staging --json").data["queues"]] == ["mail"]
 
     cli("queue obliterate mail --yes")
-    assert cli("lane show mail shop.example:42 --namespace staging --json").data["pending"] == 1
+    assert cli("queue limit mail --lane shop.example:42 --namespace staging --json").data["pending"] == 1
 
 
 def test_lane_commands() -> None:
     cli("job add mail x --lane acme")
     job_id = cli("job add mail x --lane zoo --json").data["job_id"]
-    cli("lane limit mail acme --concurrency 3")
-    cli("lane weight mail acme 2")
-    cli("lane pause mail acme")
-    assert cli(f"lane move mail {job_id} acme --json").data["moved"] is True
+    cli("queue limit mail --lane acme --concurrency 3")
+    cli("queue limit mail --lane acme --weight 2")
+    cli("queue pause mail --lane acme")
+    assert cli(f"job move mail {job_id} --to-lane acme --json").data["moved"] is True
 
     result = cli("lane list mail --sort depth --paused --limited --json")
     (row,) = result.data["lanes"]
     assert (row["lane"], row["pending"], row["limit"], row["weight"], row["paused"]) == ("acme", 2, 3, 2, True)
     assert result.notices == ["total: 1 lane with jobs, 2 jobs pending"]
-    assert "did you mean acme?" in cli("lane show mail acem", code=3).stderr
+    assert "did you mean acme?" in cli("queue limit mail --lane acem").stderr
     assert len(cli("job list mail lane:acme --json").data["jobs"]) == 2
 
     counts = cli("queue counts mail --json").data
     assert (counts["lanes"], counts["pending_in_lanes"], counts["concurrency"]) == (1, 2, None)
     assert cli("queue pause mail --json").data["pending_in_lanes"] == 2
-    assert "the queue is paused" in cli("lane show mail acme").stderr
+    assert "the queue mail is paused" in cli("lane why acme").stdout
 
-    assert cli("lane drain mail acme", code=4).stdout == ""
-    assert cli("lane drain mail acme --yes --json").data["drained"] == 2
+    assert cli("queue purge mail --lane acme", code=4).stdout == ""
+    assert cli("queue purge mail --lane acme --yes --json").data["purged"] == 2
 
 
 def test_schedule_commands() -> None:
@@ -108,7 +108,7 @@ def test_schedule_commands() -> None:
     schedule = cli("schedule show mail nightly --json").data
     assert schedule["task"] == "tidy"
     assert "at most 5m late" in schedule["misfire"]
-    runs = cli("schedule next mail nightly --after 2027-03-27 --json").data["runs"]
+    runs = cli("schedule show mail nightly --after 2027-03-27 --json").data["runs"]
     assert (len(runs), runs[1]["local"]) == (5, "Sun 2027-03-28 03:00:00 CEST")
 
     cli("schedule pause mail nightly")
@@ -141,7 +141,7 @@ def test_version_flag(entry_point: str) -> None:
     result = subprocess.run(
         [sys.executable, "-m", entry_point, "--version"], capture_output=True, text=True, check=True
     )
-    assert (result.stdout, result.stderr) == (f"echomq {metadata.version('echomq')}\n", "")
+    assert (result.stdout.split()[:2], result.stderr) == (["echomq", metadata.version("echomq")], "")
 
 
 @pytest.mark.slow
@@ -157,14 +157,14 @@ def test_entry_point_and_demo_worker_import_no_extras() -> None:
 def test_broken_pipe_exits_silently() -> None:
     reader, writer = os.pipe()
     os.close(reader)
-    result = subprocess.run([*ECHOMQ, "version"], stdout=writer, stderr=subprocess.PIPE, check=False)
+    result = subprocess.run([*ECHOMQ, "--version"], stdout=writer, stderr=subprocess.PIPE, check=False)
     os.close(writer)
     assert (result.returncode, result.stderr) == (141, b"")
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="requires /dev/full")
-@pytest.mark.parametrize("arguments", [["version"], ["version", "--json"], ["--version"], ["--help"]])
+@pytest.mark.parametrize("arguments", [["acl", "sentinel"], ["acl", "sentinel", "--json"], ["--version"], ["--help"]])
 @pytest.mark.sample(2)
 def test_full_disk_has_dedicated_exit_code(arguments: list[str]) -> None:
     with Path("/dev/full").open("wb") as full:
@@ -176,4 +176,4 @@ def test_full_disk_has_dedicated_exit_code(arguments: list[str]) -> None:
 
 @pytest.mark.slow
 def test_runs_with_closed_output_streams() -> None:
-    subprocess.run(["sh", "-c", 'exec "$@" >&- 2>&-', "sh", *ECHOMQ, "version"], check=True)
+    subprocess.run(["sh", "-c", 'exec "$@" >&- 2>&-', "sh", *ECHOMQ, "--version"], check=True)

@@ -97,7 +97,7 @@ async def test_top_has_a_column_for_blocked_jobs_while_there_are_any(app: EchoMQ
 def test_why_prints_reasons_with_hints(app: EchoMQ) -> None:
     job_id = app.jobs("mail").enqueue(b"x", lane="acme").job_id
     app.lanes("mail").pause("acme")
-    assert "echomq lane resume mail acme" in cli(f"job why {job_id}").stdout
+    assert "echomq queue resume mail --lane acme" in cli(f"job why {job_id}").stdout
     cli("job why JOB0NgWefAEJfs", code=ExitCode.PRECONDITION_FAILED)
 
 

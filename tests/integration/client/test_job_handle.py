@@ -106,7 +106,7 @@ async def test_events_raise_when_app_is_closed(server: RealServer, queue: str) -
         async for _ in events:
             pass
     with EchoMQ(server.url) as other:
-        other.jobs(queue).drain()
+        other.jobs(queue).purge()
 
 
 async def test_closing_last_event_stream_unsubscribes(server: RealServer, queue: str) -> None:

@@ -216,12 +216,12 @@ def test_reassign(app: EchoMQ) -> None:
     assert (lanes.reassign(flat, "zoo"), lanes.reassign(absent, "zoo")) == (Gone(flat), Gone(absent))
 
 
-def test_drain_works_in_batches_and_keeps_settings(app: EchoMQ) -> None:
+def test_purge_works_in_batches_and_keeps_settings(app: EchoMQ) -> None:
     mail, lanes = app.jobs("mail"), app.lanes("mail")
     mail.enqueue_many([b"x"] * 1500, lane="acme")
     lanes.set_weight("acme", 5)
 
-    assert lanes.drain("acme") == 1500
+    assert lanes.purge("acme") == 1500
     assert list(lanes.list_all()) == [
         LaneInfo(lane="acme", depth=0, in_flight=0, limit=None, weight=5, paused=False, oldest=None)
     ]
@@ -332,7 +332,7 @@ def test_invalid_lane_name_is_rejected_before_sending(name: str) -> None:
         lambda: lanes.pause(name),
         lambda: lanes.resume(name),
         lambda: lanes.reassign(mail.mint(), name),
-        lambda: lanes.drain(name),
+        lambda: lanes.purge(name),
         lambda: lanes.reap(name),
         lambda: lanes.depth(name),
         lambda: lanes.get(name),

@@ -287,7 +287,7 @@ def test_successive_event_loops_leak_nothing(server: RealServer) -> None:
         "files = len(os.listdir('/proc/self/fd'))\n"
         "for _ in range(10): asyncio.run(once())\n"
         "assert len(os.listdir('/proc/self/fd')) == files, os.listdir('/proc/self/fd')\n"
-        "app.jobs('loops').drain()\n"
+        "app.jobs('loops').purge()\n"
         "gc.collect()\n"
         "loops = [obj for obj in gc.get_objects() if isinstance(obj, asyncio.AbstractEventLoop)]\n"
         "assert len(loops) <= 1, loops\n"

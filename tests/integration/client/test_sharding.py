@@ -341,13 +341,13 @@ def test_history_pages_merge_shards_in_the_test_helpers() -> None:
 # Queue and lane controls
 
 
-def test_pause_and_drain_cover_every_shard(jobs: Jobs) -> None:
+def test_pause_and_purge_cover_every_shard(jobs: Jobs) -> None:
     jobs.enqueue_many([b"x"] * 100)
     jobs.pause()
     assert (jobs.is_paused(), take_everywhere(jobs)) == (True, [])
     jobs.resume()
     assert not any(shard.is_paused() for shard in jobs.shards())
-    assert (jobs.drain(), jobs.counts()["pending"]) == (100, 0)
+    assert (jobs.purge(), jobs.counts()["pending"]) == (100, 0)
 
 
 def test_concurrency_limit_is_divided_among_shards(app: EchoMQ, jobs: Jobs, queue: str) -> None:
@@ -445,6 +445,6 @@ def test_commands_use_the_stored_count(server: RealServer, jobs: Jobs, queue: st
     assert len(run(f"job list {queue} dead")["jobs"]) == SHARDS
     assert run(f"job retry {ids[0]}")["retried"]
     assert run(f"job retry {queue} --yes")["changed"] == SHARDS - 1
-    assert run(f"queue drain {queue} --yes")["drained"] == SHARDS
+    assert run(f"queue purge {queue} --yes")["purged"] == SHARDS
     run(f"queue obliterate {queue} --yes")
     assert queue not in [row["queue"] for row in run("queue list")["queues"]]

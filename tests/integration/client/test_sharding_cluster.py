@@ -37,7 +37,7 @@ def test_jobs_are_spread_over_the_primaries_and_found_again(cluster: ClusterDepl
         sizes = cluster.call_all("DBSIZE")
         assert max(sizes) / sum(sizes) <= 0.40
         assert cli(f"queue counts spread --url {cluster.url} --json").data["pending"] == 3000
-        assert cli(f"queue drain spread --yes --url {cluster.url} --json").data["drained"] == 3000
+        assert cli(f"queue purge spread --yes --url {cluster.url} --json").data["purged"] == 3000
 
         ids = [task.options(lane=number).enqueue(number).job_id for number in range(12)]
         test.drain()

@@ -68,6 +68,8 @@ def test_fallback_prints_one_line_without_logging_configuration(tmp_path: Path) 
         (line,) = run_python("-c", script, ECHOMQ_HOME=home).stderr.splitlines()
         assert home in line
         assert run_python("-c", script, ECHOMQ_HOME=home, ECHOMQ_EMBEDDED="1").stderr == ""
+        assert line in run_python("-m", "echomq", "job", "add", "mail", "x", ECHOMQ_HOME=home).stderr
+        assert run_python("-m", "echomq", "queue", "list", ECHOMQ_HOME=home).stderr == ""
     finally:
         shutil.rmtree(home)  # Stops the server.
 

@@ -388,7 +388,7 @@ async def test_counts_the_duplicates_of_a_unique_job(app: EchoMQ, client: httpx.
 async def test_explains_why_a_job_is_waiting(app: EchoMQ, client: httpx.AsyncClient) -> None:
     (job_id,) = await add(app, lane="acme")
     await app.alanes("mail").pause("acme")
-    assert "echomq lane resume mail acme" in (await visit(client, f"/jobs/{job_id}")).text
+    assert "echomq queue resume mail --lane acme" in (await visit(client, f"/jobs/{job_id}")).text
 
 
 async def test_active_job_shows_its_pending_cancellation(app: EchoMQ, client: httpx.AsyncClient) -> None:

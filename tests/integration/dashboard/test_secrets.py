@@ -65,7 +65,7 @@ async def test_no_view_shows_a_secret(app: EchoMQ, encoding: Any, caplog: pytest
 
     shown = {"log": caplog.text}
     for command in [
-        *(f"job {verb} {failed.job_id}" for verb in ("show", "why", "logs")),
+        *(f"job {verb} {failed.job_id}" for verb in ("show", "why", "show --logs")),
         f"job show {done.job_id}",
         f"workflow show {flow.workflow_id}",
         "schedule show default daily",
@@ -81,7 +81,7 @@ async def test_no_view_shows_a_secret(app: EchoMQ, encoding: Any, caplog: pytest
         groups = (await client.get("/errors")).text + cli("job errors --json").stdout
     await dashboard.aclose()
     assert (groups.count("ConnectionError") >= 2, SECRET in groups, EMAIL in groups) == (True, False, False)
-    assert [cli(f"job count {term}").stdout for term in (f"error:{SECRET}", f"to={EMAIL}", "error:host")] == [
+    assert [cli(f"job list --count {term}").stdout for term in (f"error:{SECRET}", f"to={EMAIL}", "error:host")] == [
         "0\n",
         "0\n",
         "2\n",
@@ -92,7 +92,7 @@ async def test_no_view_shows_a_secret(app: EchoMQ, encoding: Any, caplog: pytest
     revealed = cli(f"job show {failed.job_id} --reveal --json").data
     assert URL in revealed["last_error"]
     assert SECRET in (revealed["payload"] or base64.b64decode(revealed["payload_base64"]).decode("latin-1"))
-    assert URL in cli(f"job logs {failed.job_id} --reveal").stdout
+    assert URL in cli(f"job show --logs {failed.job_id} --reveal").stdout
 
 
 async def test_no_view_shows_a_declared_secret(app: EchoMQ, caplog: pytest.LogCaptureFixture) -> None:
@@ -119,11 +119,11 @@ async def test_no_view_shows_a_declared_secret(app: EchoMQ, caplog: pytest.LogCa
 
     assert not [record for record in caplog.records if record.exc_info]
     shown = {"log": caplog.text}
-    commands = [f"job show {failed.job_id}", f"job logs {failed.job_id}", f"job show {done.job_id}", "job list"]
+    commands = [f"job show {failed.job_id}", f"job show --logs {failed.job_id}", f"job show {done.job_id}", "job list"]
     for command in [*commands, f"workflow show {flow.workflow_id}", "schedule show default daily"]:
         shown[command] = cli(f"{command} --json").stdout
-    assert [cli(f"job count {term}").stdout for term in (f"code={SECRET}", "fails=true")] == ["0\n", "2\n"]
-    assert cli(f"job logs {done.job_id} --json").data["emitted"] == {"message": [REDACTED]}
+    assert [cli(f"job list --count {term}").stdout for term in (f"code={SECRET}", "fails=true")] == ["0\n", "2\n"]
+    assert cli(f"job show --logs {done.job_id} --json").data["emitted"] == {"message": [REDACTED]}
     waiting = await call.aenqueue(f"{SECRET}2", fails=False)
     assert cli(f"job show {waiting.job_id} --json").data["dedup_id"] == REDACTED
 

@@ -62,7 +62,7 @@ async def test_lane_is_explained_when_the_search_names_it(app: EchoMQ) -> None:
     assert "15 pending jobs" in exact.text
     assert "Status of lane" not in prefix.text
     assert "no pending jobs" in idle.text
-    (reason,) = cli("lane why mail zoo --json").data["reasons"]
+    (reason,) = cli("lane why mail zoo --json").data["queues"][0]["reasons"]
     assert str(later.job_id) in cli(reason["hint"].split("`")[1].removeprefix("echomq ")).stdout
 
 

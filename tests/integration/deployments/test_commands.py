@@ -22,7 +22,7 @@ from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 from tests.support.topologies import ClusterDeployment
 from tests.support.web import Document, add_schedule, is_schedule_paused, web_process
 
-WITHOUT_SERVER = {"acl", "module", "server", "version"}
+WITHOUT_SERVER = {"acl", "module", "server"}
 TESTED_SEPARATELY = {"celery", "dashboard", "demo", "doctor", "events", "exporter", "outbox", "tour", "worker"}
 
 
@@ -66,17 +66,17 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
         jobs.consumer.add_log(job.job_id, b"line")
         assert run(f"job show {job.job_id}")["state"] == "active"
         jobs.consumer.bury(job.job_id, job.token, error="failed")
-    assert "line" in str(run(f"job logs {job.job_id}"))
+    assert "line" in str(run(f"job show --logs {job.job_id}"))
     assert [row["job_id"] for row in run(f"job list {queue} dead")["jobs"]] == [str(job.job_id)]
     assert [group["example"] for group in run(f"job errors {queue}")["groups"]] == [str(job.job_id)]
-    assert run(f"job count {queue} dead")["count"] == 1
+    assert run(f"job list --count {queue} dead")["count"] == 1
     assert run(f"job signal {job.job_id} go")["status"] == "sent"
     assert [reason["code"] for reason in run(f"job why {job.job_id}")["reasons"]] == ["dead", "undelivered_signals"]
     assert [row["dead"] for row in run("top")["queues"]] == [0, 0, 1]
     assert run("workers list")["workers"] == []
     assert run(f"job rerun {queue} --yes")["changed"] == 0
     run(f"job retry {job.job_id}")
-    assert run(f"job state {job.job_id}")["state"] == "pending"
+    assert run(f"job show {job.job_id}")["state"] == "pending"
     run(f"job remove {job.job_id} --yes")
     delayed = run(f"job add {queue} x --delay 1h")["job_id"]
     assert run(f"job move {delayed} --to {queues[0]}")["changed"] == 1
@@ -84,33 +84,33 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
     run(f"job cancel {delayed}")
 
     in_lane = run(f"job add {queue} x --lane red")["job_id"]
-    for arguments in (f"move {queue} {in_lane} blue", f"limit {queue} blue --rate 3/s", f"weight {queue} blue 2"):
-        run(f"lane {arguments}")
-    run(f"task pause {queue} report")
-    assert run(f"task limit {queue} report --rate 30/m")["rate"] == "30/m"
+    run(f"job move {in_lane} --to-lane blue")
+    assert run(f"queue limit {queue} --lane blue --rate 3/s --weight 2")["weight"] == 2
+    run(f"queue pause {queue} --task report")
+    assert run(f"queue limit {queue} --task report --rate 30/m")["rate"] == "30/m"
     assert [row["paused"] for row in run(f"task list {queue}")["tasks"]] == [True]
-    assert not run(f"task resume {queue} report")["paused"]
-    run(f"lane pause {queue} blue")
+    assert not run(f"queue resume {queue} --task report")["paused"]
+    run(f"queue pause {queue} --lane blue")
     assert [row["lane"] for row in run(f"lane list {queue} --paused")["lanes"]] == ["blue"]
-    run(f"lane resume {queue} blue")
-    assert run(f"lane show {queue} blue")["pending"] == 1
-    assert run(f"lane why {queue} blue")["reasons"][-1]["code"] == "lane_backlog"
-    assert run(f"lane drain {queue} blue --yes")["drained"] == 1
+    run(f"queue resume {queue} --lane blue")
+    assert run(f"queue limit {queue} --lane blue")["pending"] == 1
+    assert run("lane why blue")["queues"][0]["reasons"][-1]["code"] == "lane_backlog"
+    assert run(f"queue purge {queue} --lane blue --yes")["purged"] == 1
 
     run(f"schedule add {queue} daily --every 1d --task report")
-    assert [row["schedule"] for row in run(f"schedule list {queue}")["schedules"]] == ["daily"]
-    for verb in ("show", "next", "pause", "resume", "run"):
+    assert [row["schedule"] for row in run("schedule list")["schedules"]] == ["daily"]
+    for verb in ("show", "pause", "resume", "run"):
         run(f"schedule {verb} {queue} daily")
     run(f"schedule remove {queue} daily --yes")
 
-    assert not run(f"queue register {queue}")["is_new"]
+    assert len(run(f"queue list --register {queue}")["queues"]) == len(queues)
     run(f"queue memory {queue} --free dead --yes")
     run(f"queue pause {queue}")
     run(f"queue limit {queue} --concurrency 7")
     counts = run(f"queue counts {queue}")
     assert (counts["paused"], counts["concurrency"], counts["pending"], counts["scheduled"]) == (True, 7, 1, 0)
     run(f"queue resume {queue}")
-    assert run(f"queue drain {queue} --yes")["drained"] == 1
+    assert run(f"queue purge {queue} --yes")["purged"] == 1
 
     with EchoMQ(cluster.url) as app:
         steps = [app.task_by_name(name, queue=queue).step() for name in ("fetch", "store")]
@@ -122,7 +122,7 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
         ("fetch", {}, {"enqueued": 1}),
         ("store", {"0": "success"}, {"waiting": 1}),
     ]
-    run(f"workflow delete {workflow_id} --queue {queue} --yes")
+    run(f"workflow cancel {workflow_id} --delete --queue {queue} --yes")
     assert run("workflow list")["workflows"] == []
 
     for commands in (["pause {}", "concurrency {} 3", "stacks {}", "resume {}", "drain {} --yes"], ["stop {} --yes"]):

@@ -202,7 +202,7 @@ class Tour:
         await self._repeat(target.obliterate)
         for act in (self.bulk.run_now, self.bulk.cancel, self.bulk.remove):
             await act(f"queue:{queue} tag:order:7")
-        await jobs.purge(age_ms=HOUR_MS)
+        await jobs.trim_dead(age_ms=HOUR_MS)
         await jobs.enqueue_unique(b"x", UniqueKey("k"), delay_ms=HOUR_MS)
         await jobs.sweep_unique()
         await self._repeat(jobs.repair)
@@ -234,7 +234,7 @@ class Tour:
         parent, _ = await jobs.enqueue_flow(FlowJob(b"parent", [FlowJob(b"child")]))
         await jobs.get_children(parent.job_id)
         await jobs.remove(parent.job_id)
-        await jobs.drain()
+        await jobs.purge()
 
     async def _lanes(self) -> None:
         lanes = self.lanes
@@ -261,7 +261,7 @@ class Tour:
         await self.inspector.lane(self._queue, "red")
         assert (await self.inspector.why_lane(self._queue, "unused"))[-1].code == "lane_empty"
         assert await self.inspector.miscounted_lanes(self._queue) == []
-        for call in (lanes.get, lanes.depth, lanes.browse, lanes.reap, lanes.drain):
+        for call in (lanes.get, lanes.depth, lanes.browse, lanes.reap, lanes.purge):
             await call("red")
         await lanes.resume("blue")
 

@@ -360,7 +360,7 @@ def test_rejected_rows_are_kept_and_do_not_block_others(shop: Shop) -> None:
     assert shop.complete_jobs() == [4]
     assert [row.job_id for row in shop.rows()] == [corrupt.job_id, newer.job_id, too_many.job_id]
     assert all(row.failures == 1 and row.error and row.due_at_ms > row.created_at_ms for row in shop.rows())
-    shop.app.jobs("full").drain()
+    shop.app.jobs("full").purge()
     shop.relay()
     assert [(row.job_id, row.failures) for row in shop.rows()] == [(corrupt.job_id, 2), (newer.job_id, 2)]
 

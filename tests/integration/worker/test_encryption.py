@@ -366,7 +366,7 @@ async def test_operators_without_the_key_see_placeholders_and_can_act(
         await app.aschedule("daily", call.message(text, fails=False), every=86_400)
         await asyncio.gather(done.aresult(), failed.aresult(), flow.aresult(), return_exceptions=True)
         await app.abulk().cancel(JobFilter(queues=[queue], states=["scheduled"]), reason=text)
-        commands = [f"job show {done.job_id}", f"job show {failed.job_id}", f"job logs {failed.job_id}"]
+        commands = [f"job show {done.job_id}", f"job show {failed.job_id}", f"job show --logs {failed.job_id}"]
         commands += [f"job why {failed.job_id}", f"workflow show {flow.workflow_id}", f"schedule show {queue} daily"]
         commands += [f"job list queue:{queue}", f"job errors queue:{queue}", "audit"]
         paths = [
@@ -390,7 +390,7 @@ async def test_operators_without_the_key_see_placeholders_and_can_act(
         cli(f"job retry {failed.job_id} --yes")
 
         async def has_run_again() -> bool:
-            count = cli(f"job count queue:{queue} state:completed text={text}", ECHOMQ_ENCRYPTION_KEYS=KEYS)
+            count = cli(f"job list --count queue:{queue} state:completed text={text}", ECHOMQ_ENCRYPTION_KEYS=KEYS)
             record = await app.ahistory().get(failed.job_id)
             return count.stdout == "2\n" and record is not None and len(record.attempts) == 2
 

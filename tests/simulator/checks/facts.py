@@ -31,7 +31,7 @@ IDLE_PUMP = 17.0
 WORKFLOWS = ("chain", "group", "chord", "optional", "always", "on_error")
 BY_NAME = ("task_by_name", RERUN)
 CANCELS = ("jobs.cancel", "bulk.cancel", "workflows.cancel", "workflows.delete")
-REMOVALS = ("jobs.remove", "bulk.remove", "jobs.drain", "lanes.drain", "jobs.purge", "jobs.free_memory")
+REMOVALS = ("jobs.remove", "bulk.remove", "jobs.purge", "lanes.purge", "jobs.trim_dead", "jobs.free_memory")
 DELETIONS = (*CANCELS, *REMOVALS)
 REVIVALS = ("jobs.reprocess", "bulk.retry", "workflows.retry")
 RESCHEDULES = ("jobs.promote_now", "jobs.reschedule", "bulk.run_now", *REVIVALS)
@@ -89,8 +89,8 @@ def selects(action: Action, job_id: str, job: Listed) -> bool:
     if action.target:
         return action.target == job_id
     states = {
-        "jobs.drain": ["pending", "blocked", *(["delayed", "retrying"] if event.options else [])],
-        "lanes.drain": ["pending", "blocked"],
+        "jobs.purge": ["pending", "blocked", *(["delayed", "retrying"] if event.options else [])],
+        "lanes.purge": ["pending", "blocked"],
         "jobs.repair": [],
     }.get(event.do, [event.state or "dead"])
     return (

@@ -29,30 +29,8 @@ def walk(path: str, node: Any) -> Iterator[tuple[str, Any]]:
 COMMANDS = dict(walk("echomq", ROOT_COMMAND))
 
 
-def test_command_list() -> None:
-    assert set(COMMANDS) == {
-        *(f"echomq {name}" for name in ("demo", "doctor", "server", "version", "worker", "module path")),
-        *(f"echomq queue {name}" for name in ("list", "counts", "pause", "resume", "limit", "drain", "obliterate")),
-        *(f"echomq celery {name}" for name in ("check", "import", "export", "schedules")),
-        "echomq audit",
-        "echomq dashboard",
-        "echomq exporter",
-        "echomq events",
-        "echomq tour",
-        *(f"echomq acl {name}" for name in ("producer", "worker", "admin", "sentinel")),
-        *(f"echomq job {name}" for name in ("add", "show", "state", "logs", "list", "cancel", "remove", "retry")),
-        *("echomq top", "echomq queue register", "echomq queue memory"),
-        *(f"echomq workers {name}" for name in ("list", "pause", "resume", "drain", "stop", "concurrency", "stacks")),
-        *("echomq job run", "echomq job move"),
-        *(f"echomq job {name}" for name in ("why", "errors", "count", "signal")),
-        "echomq job rerun",
-        *(f"echomq outbox {name}" for name in ("list", "retry", "drop")),
-        "echomq lane why",
-        *(f"echomq schedule {name}" for name in ("list", "show", "next", "add", "pause", "resume", "run", "remove")),
-        *(f"echomq workflow {name}" for name in ("list", "show", "cancel", "retry", "delete")),
-        *(f"echomq task {name}" for name in ("list", "pause", "resume", "limit")),
-        *(f"echomq lane {name}" for name in ("list", "show", "pause", "resume", "limit", "weight", "move", "drain")),
-    }
+def test_there_are_at_most_60_commands() -> None:
+    assert len(COMMANDS) <= 60, "add an option to an existing command instead"
 
 
 @pytest.mark.parametrize("path", COMMANDS)
@@ -65,7 +43,7 @@ def test_help_ends_with_two_examples(path: str) -> None:
 @pytest.mark.parametrize("path", COMMANDS)
 def test_commands_that_connect_accept_a_namespace(path: str) -> None:
     flags = {parameter.opts[0] for parameter in COMMANDS[path].params}
-    has_role = path.startswith("echomq acl") and path != "echomq acl sentinel"
+    has_role = path == "echomq acl"
     assert ("--namespace" in flags) == (has_role or ("--url" in flags and path != "echomq demo"))
 
 
@@ -103,9 +81,14 @@ def test_missing_extra_lists_packages_to_install(
 
 
 def test_version_lists_dependencies_without_connecting() -> None:
-    versions = cli("version --json", ECHOMQ_URL="unix:///nonexistent").data
+    versions = dict(line[:2] for line in cli("--version", ECHOMQ_URL="unix:///nonexistent").words)
     for name in ("echomq", "hiredis", "msgspec", "typer", "rich"):
         assert versions[name] == metadata.version(name)
+
+
+def test_commands_do_not_use_a_forbidden_embedded_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("ECHOMQ_URL", raising=False)
+    assert "disabled" in cli("queue list", code=ExitCode.USAGE, ECHOMQ_EMBEDDED="0").stderr
 
 
 def test_module_path() -> None:
@@ -155,15 +138,28 @@ def test_worker_has_short_flags() -> None:
     [
         ("queue counts a{b}", "queue name"),
         ("queue limit mail --concurrency 0", "got 0"),
+        ("queue pause mail --lane ''", "lane name"),
+        ("queue purge mail --lane '' --yes", "non-empty"),
+        ("queue pause mail --task ''", "Invalid task"),
+        ("queue pause mail --task a --for 1m", "--task cannot be combined with --for"),
+        ("queue resume mail --task a --lane b", "--task cannot be combined with --lane"),
+        ("queue limit mail --lane a --lane-rate 1/s", "--lane cannot be combined with --lane-rate"),
+        ("queue limit mail --weight 2", "--weight requires --lane"),
+        ("queue purge mail --lane a --scheduled", "--lane cannot be combined with --scheduled"),
+        ("job move mail pending --to-lane a", "one job id"),
+        ("job move JOB0NgWefAEJfs --to-lane a --dry-run", "without --dry-run"),
+        ("workflow cancel JOB0NgWefAEJfs --delete --reason x", "--delete cannot be combined with --reason"),
+        ("acl root", "producer, worker, admin or sentinel"),
+        ("acl sentinel --module", "do not depend on"),
         ("queue burn mail", "No such command"),
         ("job show mail JOB1", "JOB1"),
         ("job retry mail pending", "a filter for jobs in one of the states retrying, dead"),
         ("job add mail x --lane {x}", "lane name"),
-        ("lane limit mail acme --concurrency many", "must be an integer"),
+        ("queue limit mail --lane acme --concurrency many", "must be an integer"),
         ("schedule add mail s", "either --every or --cron"),
         ("schedule add mail s --every soon", "a duration"),
         ("schedule add mail 'a b' --every 5m", "schedule name"),
-        ("schedule next mail s --after soon", "a timestamp"),
+        ("schedule show mail s --after soon", "a timestamp"),
         ("worker jobs:app --url valkey://host", "set ECHOMQ_URL"),
         ("worker --url=valkey://host", "set ECHOMQ_URL"),
         ("worker jobs:app --metrics-port 70000", "--metrics-port"),

@@ -24,13 +24,13 @@ def test_each_change_by_a_command_is_one_entry(app: FakeApp, jobs: Jobs) -> None
         "job add mail secret-payload": "add_job",
         f"job retry mail {dead}": "retry_job",
         f"job remove mail {other} --yes": "delete_job",
-        f"lane move mail {waiting} zoo": "move_job",
+        f"job move mail {waiting} --to-lane zoo": "move_job",
         f"job cancel mail {waiting}": "cancel_job",
-        "lane pause mail acme --for 1m": "pause_lane",
-        "lane resume mail acme": "resume_lane",
-        "lane limit mail acme --rate 1/s": "limit_lane",
-        "lane weight mail acme 2": "weight_lane",
-        "lane drain mail acme --yes": "drain_lane",
+        "queue pause mail --lane acme --for 1m": "pause_lane",
+        "queue resume mail --lane acme": "resume_lane",
+        "queue limit mail --lane acme --rate 1/s": "limit_lane",
+        "queue limit mail --lane acme --weight 2": "weight_lane",
+        "queue purge mail --lane acme --yes": "purge_lane",
         "schedule add mail daily --every 1d --payload secret-payload": "add_schedule",
         "schedule pause mail daily": "pause_schedule",
         "schedule resume mail daily": "resume_schedule",
@@ -39,9 +39,9 @@ def test_each_change_by_a_command_is_one_entry(app: FakeApp, jobs: Jobs) -> None
         "queue pause mail": "pause_queue",
         "queue resume mail": "resume_queue",
         "queue limit mail --concurrency 3": "limit_queue",
-        "queue drain mail --yes": "drain_queue",
+        "queue purge mail --yes": "purge_queue",
         "queue obliterate mail --yes": "obliterate_queue",
-        "queue register mail": "register_queue",
+        "queue list --register mail": "register_queue",
     }
     for command in commands:
         cli(command)
@@ -56,13 +56,18 @@ def test_each_change_by_a_command_is_one_entry(app: FakeApp, jobs: Jobs) -> None
 
 def test_commands_that_change_nothing_add_no_entry(app: FakeApp, jobs: Jobs) -> None:
     pending_job(jobs, lane="acme")
-    for command in ("queue limit mail", "lane limit mail acme", "queue drain mail", "lane weight mail acme 0"):
+    for command in (
+        "queue limit mail",
+        "queue limit mail --lane acme",
+        "queue purge mail",
+        "queue limit mail --lane acme --weight 0",
+    ):
         cli(command, code=None)
     assert recorded(app) == []
 
 
 def test_outcomes(app: FakeApp, jobs: Jobs) -> None:
-    cli(f"lane move mail {UNKNOWN_ID} zoo", code=None)
+    cli(f"job move mail {UNKNOWN_ID} --to-lane zoo", code=None)
     app.denied, app.lose_replies_to = {"gpause"}, {"pause"}
     with pytest.raises(NoPermissionError):
         app.lanes("mail").pause("acme")
@@ -79,10 +84,10 @@ def test_python_records_settings_but_not_the_work_of_an_application(app: FakeApp
     lanes.pause_for("acme", duration_ms=1000)
     assert "append_audit" not in app.round_trips
 
-    jobs.drain()
+    jobs.purge()
     with app.audit_log().action("suspend", url="https://bob:hunter2@host/", api_key="hunter2", unused=None):
         lanes.pause("acme")
-    assert recorded(app) == [("drain_queue", "done"), ("suspend", "done")]
+    assert recorded(app) == [("purge_queue", "done"), ("suspend", "done")]
     entry = app.audit_log().read().entries[0]
     assert (entry.source, list(entry.target), "hunter2" in str(entry)) == ("python", ["url", "api_key"], False)
 

@@ -115,7 +115,7 @@ def test_due_time_beyond_year_9999_is_omitted(jobs: Jobs) -> None:
     assert column(cli("job list mail scheduled --json").data["jobs"], "due_at") == [None]
 
 
-@pytest.mark.parametrize("name", ["show", "logs", "remove", "retry", "cancel"])
+@pytest.mark.parametrize("name", ["show", "show --logs", "remove", "retry", "cancel"])
 def test_missing_job_error_names_server(name: str) -> None:
     result = cli(f"job {name} mail {UNKNOWN_ID}", reply="y", code=ExitCode.PRECONDITION_FAILED)
     assert result.notices == [f"job {UNKNOWN_ID} not found in queue mail on {SERVER_NAME}"]
@@ -128,16 +128,14 @@ def test_malformed_id_is_rejected_locally(app: FakeApp) -> None:
 
 
 def test_state(jobs: Jobs) -> None:
-    assert cli(f"job state mail {completed_job(jobs)}").stdout == "completed\n"
-    assert cli(f"job state mail {active_job(jobs)}").stdout == "active\n"
-    assert cli(f"job state mail {pending_job(jobs)} --json").data["state"] == "pending"
-    assert cli(f"job state mail {UNKNOWN_ID}", code=ExitCode.PRECONDITION_FAILED).stdout == "absent\n"
+    for create, state in ((completed_job, "completed"), (active_job, "active"), (pending_job, "pending")):
+        assert cli(f"job show mail {create(jobs)} --json").data["state"] == state
 
 
 def test_logs_prints_most_recent_lines(jobs: Jobs) -> None:
     job_id = pending_job(jobs)
     store_log_lines(jobs, job_id, *(f"line {number}\x07" for number in range(5)))
-    assert cli(f"job logs mail {job_id} --limit 2").stdout == "line 3\\x07\nline 4\\x07\n"
+    assert cli(f"job show --logs mail {job_id} --limit 2").stdout == "line 3\\x07\nline 4\\x07\n"
 
 
 def test_logs_prints_emitted_chunks_by_type(jobs: Jobs) -> None:
@@ -145,18 +143,18 @@ def test_logs_prints_emitted_chunks_by_type(jobs: Jobs) -> None:
     tokens = [("token", 1, text) for text in ("old\nuse pass", "word=hun", "ter2\nbye")]
     store_chunks(jobs, job_id, *tokens[:2], ("usage", 1, {"n": 3}), ("log", 0, "a line"), tokens[2])
     expected = ["a line", "token: use password=[redacted]", "token: bye", 'usage: {"n":3}']
-    assert cli(f"job logs mail {job_id} --limit 2").stdout.splitlines() == expected
-    assert cli(f"job logs mail {job_id} --reveal --json").data["emitted"]["token"][1] == "use password=hunter2"
+    assert cli(f"job show --logs mail {job_id} --limit 2").stdout.splitlines() == expected
+    assert cli(f"job show --logs mail {job_id} --reveal --json").data["emitted"]["token"][1] == "use password=hunter2"
 
 
 def test_logs_explains_empty_output_and_outlive_the_job(jobs: Jobs) -> None:
     job_id = active_job(jobs)
-    result = cli(f"job logs mail {job_id}")
+    result = cli(f"job show --logs mail {job_id}")
     assert (result.stdout, result.notices) == ("", [f"job {job_id} has no stored log lines"])
 
     store_log_lines(jobs, job_id, "a line")
     jobs.consumer.complete(job_id, Token(1), result=b"1", result_ttl_ms=60_000)
-    result = cli(f"job logs mail {job_id} --json")
+    result = cli(f"job show --logs mail {job_id} --json")
     assert result.data == {"queue": "mail", "job_id": job_id, "total": 1, "lines": ["a line"], "emitted": {}}
 
 

@@ -55,12 +55,11 @@ def test_retried_job_without_result_is_shown_as_completed(shop: Shop) -> None:
         ["attempt", "3", "completed"],
     ]
     assert (text.stdout.count("in call_gateway"), text.stdout.count("ConnectionError: \\x1b")) == (1, 2)
-    assert cli(f"job state {job_id}").stdout == "completed\n"
     for name in ("retry", "cancel", "remove"):
         assert "completed" in cli(f"job {name} {job_id}", code=ExitCode.PRECONDITION_FAILED).stderr
 
 
-@pytest.mark.parametrize("command", ["show", "state", "logs", "cancel", "remove --yes"])
+@pytest.mark.parametrize("command", ["show", "show --logs", "cancel", "remove --yes"])
 def test_queue_is_found_from_the_id(shop: Shop, command: str) -> None:
     job_id = shop.test.app.jobs("other").enqueue(b"x").job_id
     assert cli(f"job {command} {job_id} --json").data["queue"] == "other"

@@ -47,7 +47,10 @@ def test_retrying_jobs_are_counted_and_grouped(jobs: Jobs) -> None:
     assert (group["state"], group["jobs"]) == ("retrying", 3)
     assert column(listed.data["jobs"], "state") == ["retrying"] * 3
     assert "hunter2" not in listed.stdout + cli("job list").stdout + cli("job errors").stdout
-    assert (cli("job count mail retrying").stdout, cli("job count state:delayed --json").data["count"]) == ("3\n", 1)
+    assert (
+        cli("job list --count mail retrying").stdout,
+        cli("job list --count state:delayed --json").data["count"],
+    ) == ("3\n", 1)
 
 
 def test_interrupted_search_prints_what_it_has_found(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:

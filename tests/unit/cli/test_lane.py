@@ -1,4 +1,4 @@
-"""The `echomq lane` commands."""
+"""The `echomq lane` commands, and the `echomq queue` commands with `--lane`."""
 
 import pytest
 
@@ -108,7 +108,7 @@ def test_list_reports_incomplete_scan(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("two_lanes")
-@pytest.mark.parametrize("command_line", ["lane list mial", "lane pause mial acme"])
+@pytest.mark.parametrize("command_line", ["lane list mial", "queue pause mial --lane acme"])
 def test_unknown_queue_suggests_similar_name(command_line: str) -> None:
     assert f"queue mial has no data on {SERVER_NAME} (did you mean mail?)" in cli(command_line).notices
 
@@ -125,36 +125,27 @@ def test_list_escapes_names_written_by_other_clients(app: FakeApp, lanes: Lanes)
 
 
 @pytest.mark.usefixtures("two_lanes")
-def test_show() -> None:
-    data = cli("lane show mail acme --json").data
+def test_limit_shows_job_counts() -> None:
+    data = cli("queue limit mail --lane acme --json").data
     assert (data["queue"], data["lane"], data["pending"], data["active"]) == ("mail", "acme", 2, 1)
 
 
 @pytest.mark.usefixtures("two_lanes")
-def test_show_reports_queue_wide_blockers(jobs: Jobs) -> None:
-    jobs.set_limits(concurrency=2)
-    assert cli("lane show mail zoo").notices == []
-
-    jobs.set_limits(concurrency=1)
-    jobs.pause()
-    paused, limited = cli("lane show mail zoo").notices
-    assert "the queue is paused" in paused
-    assert "concurrency limit of 1" in limited
-
-
-@pytest.mark.usefixtures("two_lanes")
-def test_show_unknown_lane_suggests_similar_name() -> None:
-    result = cli("lane show mail acem", code=ExitCode.PRECONDITION_FAILED)
-    assert (result.stdout, result.notices) == ("", [TYPO_WARNING])
+def test_why_without_a_queue_covers_each_queue_that_has_the_lane(app: FakeApp) -> None:
+    app.jobs("news").enqueue(b"x", lane="acme")
+    app.jobs("sms").enqueue(b"x", lane="zoo")
+    assert column(cli("lane why acme --json").data["queues"], "queue") == ["mail", "news"]
+    assert "lane acme of queue news" in cli("lane why acme").stdout
+    assert "any registered queue" in cli("lane why acem", code=ExitCode.PRECONDITION_FAILED).stderr
 
 
 @pytest.mark.usefixtures("two_lanes")
 @pytest.mark.parametrize(
     ("cause", "code"),
     [
-        ("lane pause mail acme", "lane_paused"),
-        ("lane pause mail acme --for 1h", "lane_timed_pause"),
-        ("lane limit mail acme --concurrency 1", "lane_limit"),
+        ("queue pause mail --lane acme", "lane_paused"),
+        ("queue pause mail --lane acme --for 1h", "lane_timed_pause"),
+        ("queue limit mail --lane acme --concurrency 1", "lane_limit"),
         ("queue limit mail --lane-concurrency 1", "lane_limit"),
         ("queue limit mail --concurrency 1", "queue_limit"),
         ("queue pause mail", "queue_paused"),
@@ -163,34 +154,39 @@ def test_show_unknown_lane_suggests_similar_name() -> None:
 def test_two_commands_explain_a_late_tenant(cause: str, code: str) -> None:
     cli(cause)
     slowest = cli("lane list mail --sort age --json").data["lanes"][0]["lane"]
-    obstacle, backlog = cli(f"lane why mail {slowest} --json").data["reasons"]
+    obstacle, backlog = cli(f"lane why mail {slowest} --json").data["queues"][0]["reasons"]
     assert (slowest, obstacle["code"], backlog["code"], backlog["hint"]) == ("acme", code, "lane_backlog", None)
     assert obstacle["hint"] in cli("lane why mail acme").stdout
 
 
 @pytest.mark.usefixtures("two_lanes")
 def test_why_describes_a_lane_that_nothing_holds_back() -> None:
-    assert "echomq lane weight mail acme" in cli("lane why mail acme").stdout
+    assert "echomq queue limit mail --lane acme --weight" in cli("lane why mail acme").stdout
     result = cli("lane why mail acem --json")
-    assert (column(result.data["reasons"], "code"), result.notices) == (["lane_empty"], [TYPO_WARNING])
+    assert (column(result.data["queues"][0]["reasons"], "code"), result.notices) == (["lane_empty"], [TYPO_WARNING])
 
 
 def test_why_tolerates_an_id_written_by_another_client(app: FakeApp, lanes: Lanes) -> None:
     app.database.execute("ZADD", lanes.keys.base + b"g:acme:pending", 0, b"not an id")
-    assert column(cli("lane why mail acme --json").data["reasons"], "code") == ["lane_backlog"]
+    assert column(cli("lane why mail acme --json").data["queues"][0]["reasons"], "code") == ["lane_backlog"]
 
 
 @pytest.mark.parametrize("lane", ["", "a b", "{x}", "x" * 129])
 def test_rejects_invalid_lane_name(lane: str) -> None:
-    for name in ("show", "why", "pause", "resume"):
-        assert "lane name" in cli(f"lane {name} mail '{lane}'", code=ExitCode.USAGE).stderr
+    for command in ("lane why mail", *(f"queue {name} mail --lane" for name in ("limit", "pause", "resume"))):
+        assert "lane name" in cli(f"{command} '{lane}'", code=ExitCode.USAGE).stderr
 
 
 @pytest.mark.usefixtures("two_lanes")
 def test_pause_and_resume(jobs: Jobs) -> None:
-    assert cli("lane pause mail acme --json").data == {"queue": "mail", "lane": "acme", "paused": True, "pending": 2}
+    assert cli("queue pause mail --lane acme --json").data == {
+        "queue": "mail",
+        "lane": "acme",
+        "paused": True,
+        "pending": 2,
+    }
     assert [job.lane for job in take_all(jobs)] == ["zoo"]
-    cli("lane resume mail acme")
+    cli("queue resume mail --lane acme")
     assert [job.lane for job in take_all(jobs)] == ["acme", "acme"]
 
 
@@ -198,9 +194,9 @@ def test_pause_and_resume(jobs: Jobs) -> None:
 @pytest.mark.parametrize(
     ("change", "undo"),
     [
-        ("lane pause mail acem", "lane resume mail acem"),
-        ("lane limit mail acem --concurrency 3", "lane limit mail acem --concurrency default"),
-        ("lane weight mail acem 5", "lane weight mail acem none"),
+        ("queue pause mail --lane acem", "queue resume mail --lane acem"),
+        ("queue limit mail --lane acem --concurrency 3", "queue limit mail --lane acem --concurrency default"),
+        ("queue limit mail --lane acem --weight 5", "queue limit mail --lane acem --weight none"),
     ],
 )
 def test_setting_on_unknown_lane_warns_and_can_be_undone(change: str, undo: str) -> None:
@@ -208,11 +204,10 @@ def test_setting_on_unknown_lane_warns_and_can_be_undone(change: str, undo: str)
 
     # The setting alone makes the lane known.
     assert cli(change).notices == []
-    data = cli("lane show mail acem --json").data
+    data = cli("queue limit mail --lane acem --json").data
     assert (data["pending"], data["active"], data["oldest"]) == (0, 0, None)
 
     assert cli(undo).notices == []
-    cli("lane show mail acem", code=ExitCode.PRECONDITION_FAILED)
     assert cli(undo).notices == [TYPO_WARNING, "nothing changed"]
 
 
@@ -221,48 +216,37 @@ def test_lane_lookup_cost_is_bounded(app: FakeApp, jobs: Jobs) -> None:
     create_lanes(jobs, 7000)
 
     app.round_trips.clear()
-    cli("lane show mail t6999")
-    cli("lane limit mail t6998 --concurrency 3")
-    assert app.round_trips == [
-        "lanes",
-        "pipeline",
-        "index_lanes",
-        "overview",
-        "lanes",
-        "set_lane_limits",
-        "append_audit",
-        "pipeline",
-        "depth",
-    ]
+    cli("queue limit mail --lane t6998 --concurrency 3")
+    assert app.round_trips == ["lanes", "set_lane_limits", "append_audit", "pipeline", "lanes"]
 
     app.round_trips.clear()
-    assert "did you mean t4999?" in cli("lane show mail t4999x", code=ExitCode.PRECONDITION_FAILED).stderr
-    assert app.round_trips == ["lanes", "pipeline", "pipeline", *["lanes"] * 5]
+    assert "did you mean t4999?" in cli("queue resume mail --lane t4999x").stderr
+    assert app.round_trips.count("lanes") == 6
 
 
 def test_lane_with_only_active_job_is_known(jobs: Jobs) -> None:
     active_job(jobs, lane="acme")
-    assert cli("lane limit mail acme --concurrency 1").notices == []
+    assert cli("queue limit mail --lane acme --concurrency 1").notices == []
 
 
 @pytest.mark.usefixtures("two_lanes")
 def test_set_and_remove_limit(jobs: Jobs) -> None:
-    assert cli("lane limit mail acme --concurrency 1 --json").data["concurrency"] == 1
+    assert cli("queue limit mail --lane acme --concurrency 1 --json").data["concurrency"] == 1
     assert [job.lane for job in take_all(jobs)] == ["zoo"]
-    assert ["concurrency", "none"] in cli("lane limit mail acme --concurrency none").words
+    assert ["concurrency", "none"] in cli("queue limit mail --lane acme --concurrency none").words
     assert [job.lane for job in take_all(jobs)] == ["acme", "acme"]
 
 
 def test_set_and_reset_weight(lanes: Lanes) -> None:
-    assert cli("lane weight mail acme 3 --json").data["weight"] == lanes.get("acme").weight == 3
-    assert cli("lane weight mail acme none --json").data["weight"] == lanes.get("acme").weight == 1
+    assert cli("queue limit mail --lane acme --weight 3 --json").data["weight"] == lanes.get("acme").weight == 3
+    assert cli("queue limit mail --lane acme --weight none --json").data["weight"] == lanes.get("acme").weight == 1
 
 
 @pytest.mark.usefixtures("two_lanes")
 @pytest.mark.parametrize("value", ["", "None", "1.5", "+1", "٣", "0", str(10**15)])
 def test_invalid_limit_changes_nothing(app: FakeApp, value: str) -> None:
     before = app.body.dump()
-    cli(f"lane limit mail acme --concurrency '{value}'", code=ExitCode.USAGE)
+    cli(f"queue limit mail --lane acme --concurrency '{value}'", code=ExitCode.USAGE)
     assert app.body.dump() == before
 
 
@@ -270,7 +254,7 @@ def test_invalid_limit_changes_nothing(app: FakeApp, value: str) -> None:
 def test_move_is_idempotent(jobs: Jobs, lanes: Lanes) -> None:
     job_id = pending_job(jobs, lane="zoo")
     for moved in (True, False):
-        result = cli(f"lane move mail {job_id} acme --json")
+        result = cli(f"job move mail {job_id} --to-lane acme --json")
         assert result.data == {"queue": "mail", "job_id": job_id, "lane": "acme", "moved": moved}
     assert (lanes.depth("acme"), lanes.depth("zoo")) == (3, 1)
 
@@ -278,38 +262,38 @@ def test_move_is_idempotent(jobs: Jobs, lanes: Lanes) -> None:
 def test_move_requires_job_pending_in_lane(jobs: Jobs) -> None:
     messages = {active_job(jobs, lane="acme"): "is active", pending_job(jobs): "has no lane", UNKNOWN_ID: "not found"}
     for job_id, message in messages.items():
-        result = cli(f"lane move mail {job_id} zoo", code=ExitCode.PRECONDITION_FAILED)
+        result = cli(f"job move mail {job_id} --to-lane zoo", code=ExitCode.PRECONDITION_FAILED)
         assert message in result.stderr
         assert result.stdout == ""
-    cli("lane move mail JOB-1 zoo", code=ExitCode.USAGE)
+    cli("job move mail JOB-1 --to-lane zoo", code=ExitCode.USAGE)
 
 
 @pytest.mark.usefixtures("two_lanes")
-def test_drain_prompts_with_count_and_keeps_active_jobs(jobs: Jobs, lanes: Lanes) -> None:
-    result = cli("lane drain mail acme", reply="y")
+def test_purge_prompts_with_count_and_keeps_active_jobs(jobs: Jobs, lanes: Lanes) -> None:
+    result = cli("queue purge mail --lane acme", reply="y")
     assert result.prompts == ["Delete 2 pending jobs from lane acme of queue mail?"]
-    assert ["drained", "2"] in result.words
+    assert ["purged", "2"] in result.words
     assert (lanes.depth("acme"), lanes.depth("zoo"), jobs.counts()["active"]) == (0, 1, 1)
 
 
 @pytest.mark.usefixtures("two_lanes")
 @pytest.mark.parametrize("reply", ["n", None])
-def test_drain_requires_confirmation(lanes: Lanes, reply: str | None) -> None:
-    assert cli("lane drain mail zoo", reply=reply, code=ExitCode.NOT_CONFIRMED).stdout == ""
+def test_purge_requires_confirmation(lanes: Lanes, reply: str | None) -> None:
+    assert cli("queue purge mail --lane zoo", reply=reply, code=ExitCode.NOT_CONFIRMED).stdout == ""
     assert lanes.depth("zoo") == 1
 
 
-def test_drain_spans_batches(jobs: Jobs, lanes: Lanes) -> None:
+def test_purge_spans_batches(jobs: Jobs, lanes: Lanes) -> None:
     jobs.enqueue_many([b"x"] * 2500, lane="acme")
-    assert cli("lane drain mail acme --yes --json").data == {"queue": "mail", "lane": "acme", "drained": 2500}
+    assert cli("queue purge mail --lane acme --yes --json").data == {"queue": "mail", "lane": "acme", "purged": 2500}
     assert lanes.depth("acme") == 0
 
 
 @pytest.mark.usefixtures("two_lanes")
-def test_drain_unknown_lane_warns_without_prompting() -> None:
-    result = cli("lane drain mail acem", reply="y")
+def test_purge_unknown_lane_warns_without_prompting() -> None:
+    result = cli("queue purge mail --lane acem", reply="y")
     assert (result.prompts, result.notices) == ([], [TYPO_WARNING])
-    assert ["drained", "0"] in result.words
+    assert ["purged", "0"] in result.words
 
 
 @pytest.mark.usefixtures("two_lanes")
@@ -319,11 +303,11 @@ def test_list_shows_the_limits_that_apply(jobs: Jobs) -> None:
         return [(row["lane"], row["limit"], row["rate"], row["paused"]) for row in rows]
 
     jobs.set_limits(lane_concurrency=2, lane_rate="30/m")
-    cli("lane limit mail acme --concurrency unlimited --rate 5/s")
-    cli("lane pause mail zoo --for 1h")
+    cli("queue limit mail --lane acme --concurrency unlimited --rate 5/s")
+    cli("queue pause mail --lane zoo --for 1h")
     acme, zoo = ("acme", None, "5/s", False), ("zoo", 2, "30/m", True)
     assert (listed(), listed("--limited"), listed("--paused")) == ([acme, zoo], [acme], [zoo])
-    assert cli("lane show mail zoo --json").data["paused_until"]
-    cli("lane resume mail zoo")
-    assert cli("lane limit mail acme --rate default --json").data["rate"] == "30/m"
+    assert cli("queue limit mail --lane zoo --json").data["paused_until"]
+    cli("queue resume mail --lane zoo")
+    assert cli("queue limit mail --lane acme --rate default --json").data["rate"] == "30/m"
     assert sorted(str(job.lane) for job in take_all(jobs)) == ["acme", "zoo"]

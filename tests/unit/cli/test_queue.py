@@ -68,7 +68,7 @@ def test_counts_works_without_the_registry(app: FakeApp, jobs: Jobs) -> None:
     ("arguments", "undo"),
     [
         ("counts mial", None),
-        ("drain mial", None),
+        ("purge mial", None),
         ("pause mial", "resume mial"),
         ("limit mial --concurrency 5", "limit mial --concurrency none"),
         ("limit mial --concurrency none", None),
@@ -115,34 +115,34 @@ def test_pause_and_resume(jobs: Jobs) -> None:
     assert len(take_all(jobs)) == 3
 
 
-@pytest.mark.parametrize(("flags", "drained", "scheduled"), [("", 2, 1), ("--scheduled", 3, 0)])
-def test_drain_deletes_scheduled_jobs_only_on_request(jobs: Jobs, flags: str, drained: int, scheduled: int) -> None:
+@pytest.mark.parametrize(("flags", "purged", "scheduled"), [("", 2, 1), ("--scheduled", 3, 0)])
+def test_purge_deletes_scheduled_jobs_only_on_request(jobs: Jobs, flags: str, purged: int, scheduled: int) -> None:
     active_job(jobs)
     jobs.enqueue_many([b"x"] * 2)
     jobs.enqueue_in(b"x", delay_ms=60_000)
 
-    assert cli(f"queue drain mail {flags} --yes --json").data == {"queue": "mail", "drained": drained}
+    assert cli(f"queue purge mail {flags} --yes --json").data == {"queue": "mail", "purged": purged}
     counts = jobs.counts()
     assert (counts["pending"], counts["active"], counts["schedule"]) == (0, 1, scheduled)
 
 
-def test_drain_deletes_jobs_in_lanes_and_keeps_their_settings(jobs: Jobs, lanes: Lanes) -> None:
+def test_purge_deletes_jobs_in_lanes_and_keeps_their_settings(jobs: Jobs, lanes: Lanes) -> None:
     pending_job(jobs)
     pending_job(jobs, lane="acme")
     jobs.enqueue_many([b"x"] * 1001, lane="paused")
     lanes.pause("paused")
-    result = cli("queue drain mail --json", reply="y")
+    result = cli("queue purge mail --json", reply="y")
     assert result.prompts == ["Delete 1,003 pending jobs (1,002 in lanes) from queue mail?"]
-    assert (result.data["drained"], jobs.counts()["pending"], lanes.waiting()) == (1003, 0, 0)
+    assert (result.data["purged"], jobs.counts()["pending"], lanes.waiting()) == (1003, 0, 0)
     assert lanes.get("paused").paused
 
 
-def test_drain_spans_batches(jobs: Jobs) -> None:
+def test_purge_spans_batches(jobs: Jobs) -> None:
     jobs.enqueue_many([b"x"] * 2500)
-    assert cli("queue drain mail --yes --json").data["drained"] == 2500
+    assert cli("queue purge mail --yes --json").data["purged"] == 2500
 
 
-def test_drain_ends_although_a_producer_keeps_up(app: FakeApp, jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_purge_ends_although_a_producer_keeps_up(app: FakeApp, jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
     refills = [[b"x"] * 1000] * 3
 
     def refill_and_run(call: Call[object]) -> object:
@@ -152,14 +152,14 @@ def test_drain_ends_although_a_producer_keeps_up(app: FakeApp, jobs: Jobs, monke
 
     jobs.enqueue(b"x")
     monkeypatch.setattr(app, "run", refill_and_run)
-    assert cli("queue drain mail --yes --json").data["drained"] == 1000
+    assert cli("queue purge mail --yes --json").data["purged"] == 1000
 
 
-def test_drain_requires_confirmation(jobs: Jobs) -> None:
+def test_purge_requires_confirmation(jobs: Jobs) -> None:
     pending_job(jobs)
 
-    declined = cli("queue drain mail", reply="n", code=ExitCode.NOT_CONFIRMED)
-    scripted = cli("queue drain mail", code=ExitCode.NOT_CONFIRMED)
+    declined = cli("queue purge mail", reply="n", code=ExitCode.NOT_CONFIRMED)
+    scripted = cli("queue purge mail", code=ExitCode.NOT_CONFIRMED)
 
     assert declined.prompts == ["Delete 1 pending job from queue mail?"]
     assert scripted.notices == ["confirmation required; pass --yes to delete 1 pending job from queue mail"]

@@ -37,8 +37,8 @@ def test_list_shows_trigger_and_next_runs(schedules: Schedules) -> None:
     schedules.pause("nightly")
 
     _, first, second = cli("schedule list mail").words
-    assert " ".join(first[:6]) == "hourly every 1h 2026-01-01T01:00:00.000Z waiting digest"
-    assert " ".join(second[:8]) == "nightly 30 2 * * * Europe/Berlin paused"
+    assert " ".join(first[:7]) == "mail hourly every 1h 2026-01-01T01:00:00.000Z waiting digest"
+    assert " ".join(second[:9]) == "mail nightly 30 2 * * * Europe/Berlin paused"
 
     data = cli("schedule list mail --json").data
     hourly, nightly = data["schedules"]
@@ -67,7 +67,7 @@ def test_list_flags_schedules_removed_from_code(app: FakeApp, schedules: Schedul
         "other": ("another.app", True),
     }
     result = cli("schedule list mail")
-    assert [line[0] for line in result.words if "undeclared" in line] == ["other", "removed"]
+    assert [line[1] for line in result.words if "undeclared" in line] == ["other", "removed"]
     assert "no live worker declares them: other, removed;" in result.stderr
 
 
@@ -75,6 +75,13 @@ def test_list_stops_at_limit() -> None:
     result = cli("schedule list mail --limit 1 --json")
     assert result.data["is_complete"] is False
     assert "showing the first 1;" in result.stderr
+
+
+@pytest.mark.parametrize(("limit", "is_complete"), [(2, False), (3, True)])
+def test_list_without_a_queue_covers_all(app: FakeApp, limit: int, is_complete: bool) -> None:
+    app.schedules("news").register("daily", Every.from_ms(HOUR_MS, 0), b"")
+    data = cli(f"schedule list --limit {limit} --json").data
+    assert (column(data["schedules"], "queue"), data["is_complete"]) == (["mail", "mail", "news"][:limit], is_complete)
 
 
 def test_list_of_unknown_queue() -> None:
@@ -105,32 +112,32 @@ def test_show_due_schedule(app: FakeApp) -> None:
 
 
 def test_next_shows_dst_gap() -> None:
-    runs = cli("schedule next mail nightly --after 2026-03-28 --count 3 --json").data["runs"]
+    runs = cli("schedule show mail nightly --after 2026-03-28 --next 3 --json").data["runs"]
     assert [(run["at"], run["local"], run["clock_change"]) for run in runs] == [
         ("2026-03-28T01:30:00.000Z", "Sat 2026-03-28 02:30:00 CET", ""),
         ("2026-03-29T01:00:00.000Z", "Sun 2026-03-29 03:00:00 CEST", "forward from 02:00 to 03:00 on 2026-03-29"),
         ("2026-03-30T00:30:00.000Z", "Mon 2026-03-30 02:30:00 CEST", ""),
     ]
-    assert "dst gap: fixed times run after the gap" in cli("schedule next mail nightly").stderr
+    assert "dst gap: fixed times run after the gap" in cli("schedule show mail nightly --next 5").stderr
 
 
 @pytest.mark.parametrize(("policy", "second_day"), [("cron", "Mon 2026-10-26"), ("both", "Sun 2026-10-25")])
 def test_next_shows_dst_fold(policy: str, second_day: str) -> None:
     cli(f"schedule add mail new --cron '30 2 * * *' --timezone Europe/Berlin --dst-fold {policy}")
-    runs = cli("schedule next mail new --after 2026-10-24T12:00+02:00 --count 2 --json").data["runs"]
+    runs = cli("schedule show mail new --after 2026-10-24T12:00+02:00 --next 2 --json").data["runs"]
     assert column(runs, "local") == ["Sun 2026-10-25 02:30:00 CEST", f"{second_day} 02:30:00 CET"]
     assert column(runs, "clock_change") == ["", "back from 03:00 to 02:00 on 2026-10-25"]
 
 
 def test_next_of_interval_schedule() -> None:
-    runs = cli("schedule next mail hourly --count 2 --json").data["runs"]
+    runs = cli("schedule show mail hourly --next 2 --json").data["runs"]
     assert column(runs, "at_ms") == [START_MS + HOUR_MS, START_MS + 2 * HOUR_MS]
 
 
 @pytest.mark.parametrize("name", ["hourly", "nightly"])
 def test_next_of_paused_schedule(schedules: Schedules, name: str) -> None:
     schedules.pause(name)
-    assert "is paused and has no upcoming runs" in cli(f"schedule next mail {name}").stderr
+    assert "is paused and has no upcoming runs" in cli(f"schedule show mail {name} --next 5").stderr
 
 
 def test_add_pause_resume_run_and_remove(schedules: Schedules) -> None:
@@ -160,7 +167,7 @@ def test_run_with_lost_reply_suggests_idempotent_retry(app: FakeApp) -> None:
     assert cli(f"schedule run mail hourly {id_flag} --json").data["status"] == "duplicate"
 
 
-@pytest.mark.parametrize("name", ["show", "next", "pause", "resume", "run", "remove"])
+@pytest.mark.parametrize("name", ["show", "pause", "resume", "run", "remove"])
 def test_unknown_schedule_suggests_similar_name(name: str) -> None:
     result = cli(f"schedule {name} mail nightyl", code=ExitCode.PRECONDITION_FAILED)
     assert result.notices == [f"schedule nightyl not found in queue mail on {SERVER_NAME} (did you mean nightly?)"]

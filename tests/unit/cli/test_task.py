@@ -27,7 +27,7 @@ def test(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryApp]:
 
 
 def test_one_command_stops_a_task_while_the_rest_of_its_queue_runs(test: MemoryApp) -> None:
-    assert cli("task pause mail invoice --json").data["paused"]
+    assert cli("queue pause mail --task invoice --json").data["paused"]
     assert {attempt.task for attempt in test.drain()} == {"greet"}
     rows = cli("task list --json").data["tasks"]
     assert [(row["task"], row["set_by"], row["blocked"]) for row in rows] == [
@@ -35,17 +35,17 @@ def test_one_command_stops_a_task_while_the_rest_of_its_queue_runs(test: MemoryA
         ("invoice", "operator", 3),
     ]
     assert cli("queue counts mail --json").data["blocked"] == len(cli("job list mail blocked --json").data["jobs"]) == 3
-    assert "echomq task resume mail invoice" in cli(f"job why {test.enqueued()[0].job_id}").stdout
+    assert "echomq queue resume mail --task invoice" in cli(f"job why {test.enqueued()[0].job_id}").stdout
 
-    assert "did you mean invoice?" in cli("task resume mail invoices").stderr
-    cli("task resume mail invoice")
+    assert "did you mean invoice?" in cli("queue resume mail --task invoices").stderr
+    cli("queue resume mail --task invoice")
     assert [(attempt.task, attempt.attempt) for attempt in test.drain()] == [("invoice", 1)] * 3
     assert [entry.action for entry in test.app.audit_log().read().entries][::2] == ["resume_task", "pause_task"]
 
 
 def test_limit_changes_only_the_given_values(test: MemoryApp) -> None:
-    cli("task limit mail invoice --concurrency 2 --rate 1/h")
-    assert cli("task limit mail invoice --concurrency none --json").data.items() >= {
+    cli("queue limit mail --task invoice --concurrency 2 --rate 1/h")
+    assert cli("queue limit mail --task invoice --concurrency none --json").data.items() >= {
         ("concurrency", None),
         ("rate", "1/h"),
     }
@@ -56,13 +56,13 @@ def test_limit_changes_only_the_given_values(test: MemoryApp) -> None:
     "arguments", ["invoice --concurrency 1 --rate fast", "invoice --concurrency 0", "a:b --rate 1/s"]
 )
 def test_invalid_limit_changes_nothing(test: MemoryApp, arguments: str) -> None:
-    cli(f"task limit mail {arguments}", code=2)
+    cli(f"queue limit mail --task {arguments}", code=2)
     assert test.app.jobs("mail").get_task_limits() == []
 
 
-def test_draining_deletes_blocked_jobs(test: MemoryApp) -> None:
-    cli("task pause mail invoice")
+def test_purgeing_deletes_blocked_jobs(test: MemoryApp) -> None:
+    cli("queue pause mail --task invoice")
     test.drain()
-    assert cli("lane drain mail acme --yes --json").data["drained"] == 2
-    assert cli("queue drain mail --yes --json").data["drained"] == 1
+    assert cli("queue purge mail --lane acme --yes --json").data["purged"] == 2
+    assert cli("queue purge mail --yes --json").data["purged"] == 1
     assert (test.enqueued(), cli("task list mail --json").data["tasks"][1]["blocked"]) == ([], 0)

@@ -132,8 +132,8 @@ def test_operator_removes_jobs(test: MemoryApp, rows: Tracking, echo: Echo) -> N
     jobs.remove(echo.enqueue("a").job_id)
     echo.enqueue_many([("a",)] * 150)  # More than one batch of notices.
     echo.options(lane="acme").enqueue("a")
-    test.app.lanes("default").drain("acme")
-    jobs.drain()
+    test.app.lanes("default").purge("acme")
+    jobs.purge()
     test.drain()
     assert rows.outcomes == ["failed", *["removed"] * 152]
 

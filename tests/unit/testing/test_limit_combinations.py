@@ -246,9 +246,9 @@ def test_worker_warns_of_a_producer_that_lacks_the_order(
 def test_workflow_fails_without_a_worker_when_its_step_is_deleted(test: MemoryApp, ledger: Ledger, action: str) -> None:
     workflow = chain(ledger.define(ORDERED, lane="x").step("a")).enqueue()
     if action == "queue":
-        test.app.jobs("default").drain()
+        test.app.jobs("default").purge()
     elif action == "lane":
-        test.app.lanes("default").drain("x")
+        test.app.lanes("default").purge("x")
     else:
         test.app.bulk().cancel("state:pending")
     assert workflow.status().state is WorkflowState.FAILED

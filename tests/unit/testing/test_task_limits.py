@@ -226,11 +226,11 @@ def test_draining_deletes_blocked_jobs_like_pending_ones(test: MemoryApp, queue:
     test.drain()
     for lane in (None, "acme", "globex"):
         ship.options(lane=lane).enqueue(4)
-    assert lanes.drain("acme") == 4
+    assert lanes.purge("acme") == 4
     assert len(test.enqueued()) == 10
-    assert jobs.drain() == 9
+    assert jobs.purge() == 9
     assert [job.job_id for job in test.enqueued()] == [delayed.job_id]
-    assert jobs.drain(schedule=True) == 1
+    assert jobs.purge(scheduled=True) == 1
 
 
 @pytest.mark.extended
@@ -240,7 +240,7 @@ def test_draining_finds_the_blocked_jobs_of_a_lane_behind_those_of_others(test: 
     ship.enqueue_many([(number,) for number in range(1000)])
     ship.options(lane="acme").enqueue(1)
     test.drain()
-    assert test.app.lanes("default").drain("acme") == 1
+    assert test.app.lanes("default").purge("acme") == 1
 
 
 def test_batch_task_can_be_paused(test: MemoryApp) -> None:

@@ -82,7 +82,7 @@ class FakeQueue:
     async def sweep_unique(self, *, recheck_ms: int, limit: int) -> int:
         return self.sweeps.pop(0) if self.sweeps else 0
 
-    async def purge(self, *, age_ms: int, limit: int, after: JobId | None) -> Purged:
+    async def trim_dead(self, *, age_ms: int, limit: int, after: JobId | None) -> Purged:
         self.calls.append(("purge", age_ms, limit, after))
         return self.purges.pop(0) if self.purges else Purged(0, None)
 

@@ -1,37 +1,21 @@
-"""The `echomq lane` commands."""
+"""The `echomq lane` commands, and what the `echomq queue` commands do with `--lane`."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
 from enum import StrEnum
 from itertools import islice
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import typer
 
 from echomq._utils.text import pluralize
+from echomq.app import EchoMQ
 from echomq.cli.base import command, command_group
-from echomq.cli.exit_codes import CommandError, ExitCode
-from echomq.cli.limits import (
-    PauseForOption,
-    describe_limits,
-    format_limit_value,
-    parse_limits,
-    parse_pause_ms,
-    to_options,
-)
-from echomq.cli.lookup import job_not_found, open_app, warn_if_lane_unknown, warn_if_queue_unknown
-from echomq.cli.options import (
-    JobIdArgument,
-    JsonOption,
-    LimitOption,
-    NamespaceOption,
-    OptionalIntArgument,
-    QueueArgument,
-    UrlOption,
-    YesOption,
-    parse_optional_int,
-)
+from echomq.cli.exit_codes import CommandError
+from echomq.cli.limits import describe_limits, format_limit_value, to_options
+from echomq.cli.lookup import is_lane_known, open_app, warn_if_lane_unknown, warn_if_queue_unknown
+from echomq.cli.options import JsonOption, LimitOption, NamespaceOption, QueueArgument, UrlOption, parse_optional_int
 from echomq.cli.output import (
     Record,
     confirm,
@@ -49,32 +33,17 @@ from echomq.cli.output import (
 )
 from echomq.client import LaneLimitInfo
 from echomq.client._sync.queue.lanes import Lanes
-from echomq.protocol import Gone, LaneInfo, NotInLane, Reassigned
-from echomq.protocol.ids import JobId
+from echomq.errors import ValidationError
+from echomq.protocol import LaneInfo
 from echomq.protocol.keys import is_lane_name
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.states import JobState
 from echomq.tasks.filters import JobFilter
 from echomq.tasks.limits import check_lane_limits
 
-__all__ = [
-    "LaneArgument",
-    "drain",
-    "group",
-    "list_lanes",
-    "move",
-    "pause",
-    "resume",
-    "set_limits",
-    "set_weight",
-    "show",
-    "why",
-]
+__all__ = ["group", "list_lanes", "pause", "purge", "resume", "set_limits", "why"]
 
 
-group = command_group("lane", "Inspect and configure the lanes of a queue.")
-
-LaneArgument = Annotated[str, typer.Argument(metavar="LANE", help="Lane name.")]
+group = command_group("lane", "Inspect lanes. To change one, pass --lane to a queue command.")
 
 _MAX_SCANNED_LANES: Final = 100_000  # Sorting and filtering happen on the client.
 
@@ -143,68 +112,43 @@ def list_lanes(
         notice(f"total: {pluralize(lane_count, 'lane')} with jobs, {pluralize(pending, 'job')} pending")
 
 
-@command(group, examples=["echomq lane show mail acme", "echomq lane show mail acme --json | jq .pending"])
-def show(
-    queue: QueueArgument,
-    lane: LaneArgument,
-    *,
-    url: UrlOption = None,
-    namespace: NamespaceOption = None,
-    json: JsonOption = False,
-) -> ExitCode:
-    """Show a lane's job counts and settings."""
-    with open_app(url, namespace) as app:
-        lanes = app.lanes(queue)
-        info, limits = lanes.get(lane), lanes.get_limits(lane)
-        if warn_if_lane_unknown(app, queue, info):
-            return ExitCode.PRECONDITION_FAILED
-        others = {name: value for name, value in describe_limits(limits, json=json).items() if name != "concurrency"}
-        print_record({"queue": queue, **_lane_row(info, limits, json=json), **others}, json=json)
-
-        # Queue-wide settings can also explain why a lane is not making progress.
-        settings = app.inspector().queue_info(queue)
-        if settings.paused:
-            notice(f"the queue is paused; resume it with `echomq queue resume {queue}`")
-        if (limit := settings.concurrency) is not None and settings.active >= limit:
-            notice(f"the queue is at its concurrency limit of {limit:,}; see `echomq queue limit {queue}`")
-    return ExitCode.OK
-
-
-@command(group, examples=["echomq lane why mail acme", "echomq lane why mail acme --json"])
+@command(group, examples=["echomq lane why acme", "echomq lane why mail acme --json"])
 def why(
-    queue: QueueArgument,
-    lane: LaneArgument,
+    target: Annotated[
+        list[str],
+        typer.Argument(metavar="[QUEUE] LANE", help="Lane name. Without a queue, each queue that has the lane."),
+    ],
     *,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
     """Explain why a lane's jobs are late, and what to do about it."""
+    *queues, lane = target
+    if len(queues) > 1:
+        raise ValidationError(f"expected one lane, optionally after its queue, got {len(target)} arguments")
     with open_app(url, namespace) as app:
         inspector = app.inspector()
-        wait, reasons = inspector.lane(queue, lane).oldest_wait, inspector.why_lane(queue, lane)
-        warn_if_lane_unknown(app, queue, app.lanes(queue).get(lane))
+        if queues:
+            warn_if_lane_unknown(app, queues[0], app.lanes(queues[0]).get(lane))
+        else:
+            queues = [name for name in inspector.queues() if is_lane_known(app, name, app.lanes(name).get(lane))]
+        found = [(name, inspector.lane(name, lane).oldest_wait, inspector.why_lane(name, lane)) for name in queues]
+        if not found:
+            raise CommandError(f"lane {lane} has no jobs or settings in any registered queue on {app.server}")
     if json:
-        print_json({"queue": queue, "lane": lane, "oldest_wait": wait, "reasons": [*map(asdict, reasons)]})
+        rows = [{"queue": name, "oldest_wait": wait, "reasons": [*map(asdict, why)]} for name, wait, why in found]
+        print_json({"lane": lane, "queues": rows})
         return
-    state = "is not waiting" if wait is None else f"has waited {format_seconds(wait)}"
-    print_lines([f"lane {lane} of queue {queue} {state}"])
-    print_reasons(reasons)
+    for queue, wait, reasons in found:
+        state = "is not waiting" if wait is None else f"has waited {format_seconds(wait)}"
+        print_lines([f"lane {lane} of queue {queue} {state}"])
+        print_reasons(reasons)
 
 
-@command(group, examples=["echomq lane pause mail acme", "echomq lane pause mail acme --for 10m"])
-def pause(
-    queue: QueueArgument,
-    lane: LaneArgument,
-    *,
-    duration: PauseForOption = None,
-    url: UrlOption = None,
-    namespace: NamespaceOption = None,
-    json: JsonOption = False,
-) -> None:
-    """Pause a lane. Its active jobs continue to run."""
-    duration_ms = None if duration is None else parse_pause_ms(duration)
-    with _change_setting(url, namespace, queue, lane, undo=f"echomq lane resume {queue} {lane}") as lanes:
+def pause(app: EchoMQ, queue: str, lane: str, duration_ms: int | None, *, json: bool) -> None:
+    """Pause a lane, for a time or until it is resumed."""
+    with _change_setting(app, queue, lane, undo=f"echomq queue resume {queue} --lane {lane}") as lanes:
         state: Record = {"paused": True}
         if duration_ms is None:
             lanes.pause(lane)
@@ -213,134 +157,55 @@ def pause(
         _print_setting(lanes, lane, state, json=json)
 
 
-@command(group, examples=["echomq lane resume mail acme", "echomq lane resume mail acme --json"])
-def resume(
-    queue: QueueArgument,
-    lane: LaneArgument,
-    *,
-    url: UrlOption = None,
-    namespace: NamespaceOption = None,
-    json: JsonOption = False,
-) -> None:
+def resume(app: EchoMQ, queue: str, lane: str, *, json: bool) -> None:
     """Resume a paused lane."""
-    with _change_setting(url, namespace, queue, lane, undo=None) as lanes:
+    with _change_setting(app, queue, lane, undo=None) as lanes:
         lanes.resume(lane)
         _print_setting(lanes, lane, {"paused": False}, json=json)
 
 
-@command(
-    group,
-    "limit",
-    examples=[
-        "echomq lane limit mail acme --concurrency 5 --rate 600/m",
-        "echomq lane limit mail acme --rate unlimited",
-    ],
-)
 def set_limits(
-    queue: QueueArgument,
-    lane: LaneArgument,
-    *,
-    concurrency: Annotated[str | None, typer.Option(metavar="N", help="Maximum number of active jobs.")] = None,
-    rate: Annotated[str | None, typer.Option(metavar="N/PERIOD", help="How often jobs may start.")] = None,
-    max_backlog: Annotated[str | None, typer.Option(metavar="N", help="Maximum number of pending jobs.")] = None,
-    url: UrlOption = None,
-    namespace: NamespaceOption = None,
-    json: JsonOption = False,
+    app: EchoMQ, queue: str, lane: str, changes: dict[str, Any], weight_text: str | None, *, json: bool
 ) -> None:
-    """Show or change a lane's limits, which apply to all workers together.
-
-    `default` returns a limit to the queue's default for lanes, and `unlimited` exempts the lane from that default.
-    """
-    changes = parse_limits(concurrency=concurrency, rate=rate, max_backlog=max_backlog)
+    """Change a lane's limits and weight, and print its job counts and settings."""
     check_lane_limits(lane, changes)
+    weight = None if weight_text is None else parse_optional_int("--weight", weight_text)
     added = {name: "default" for name, value in changes.items() if value is not None}
-    undo = f"echomq lane limit {queue} {lane} {to_options(added)}" if added else None
-    with _change_setting(url, namespace, queue, lane, undo=undo) as lanes:
+    added |= {} if weight is None else {"weight": "none"}
+    undo = f"echomq queue limit {queue} --lane {lane} {to_options(added)}" if added else None
+    with _change_setting(app, queue, lane, undo=undo) as lanes:
+        if weight_text is not None:
+            lanes.set_weight(lane, weight)
         if changes:
             lanes.set_limits(lane, **changes)
-        _print_setting(lanes, lane, describe_limits(lanes.get_limits(lane), json=json), json=json)
+        limits = lanes.get_limits(lane)
+        record = {"queue": queue, **_lane_row(lanes.get(lane), limits, json=json), **describe_limits(limits, json=json)}
+        del record["limit"]  # It repeats `concurrency`.
+        print_record(record, json=json)
 
 
-@command(group, "weight", examples=["echomq lane weight mail acme 3", "echomq lane weight mail acme none"])
-def set_weight(
-    queue: QueueArgument,
-    lane: LaneArgument,
-    value: OptionalIntArgument,
-    *,
-    url: UrlOption = None,
-    namespace: NamespaceOption = None,
-    json: JsonOption = False,
-) -> None:
-    """Set how many jobs a lane gets per round-robin turn. The default is 1."""
-    weight = parse_optional_int("weight", value)
-    undo = None if weight is None else f"echomq lane weight {queue} {lane} none"
-    with _change_setting(url, namespace, queue, lane, undo=undo) as lanes:
-        lanes.set_weight(lane, weight)
-        _print_setting(lanes, lane, {"weight": 1 if weight is None else weight}, json=json)
-
-
-@command(
-    group, examples=["echomq lane move mail JOB0NgWefAEJfs acme", "echomq lane move mail JOB0NgWefAEJfs acme --json"]
-)
-def move(
-    queue: QueueArgument,
-    raw_id: JobIdArgument,
-    lane: LaneArgument,
-    *,
-    url: UrlOption = None,
-    namespace: NamespaceOption = None,
-    json: JsonOption = False,
-) -> None:
-    """Move a pending job from its lane to another one."""
-    job_id = JobId.parse(raw_id)
-    with open_app(url, namespace) as app:
-        verdict = app.lanes(queue).reassign(job_id, lane)
-        if isinstance(verdict, NotInLane | Gone):
-            state = app.jobs(queue).get_state(job_id)
-            if state is JobState.ABSENT:
-                raise job_not_found(app, queue, job_id)
-            problem = f"is {state}" if isinstance(verdict, NotInLane) else "has no lane"
-            raise CommandError(f"job {job_id} {problem}; only jobs that are pending in a lane can be moved")
-    moved = isinstance(verdict, Reassigned)
-    print_record({"queue": queue, "job_id": str(job_id), "lane": verdict.lane, "moved": moved}, json=json)
-
-
-@command(group, examples=["echomq lane drain mail acme", "echomq lane drain mail acme --yes"])
-def drain(
-    queue: QueueArgument,
-    lane: LaneArgument,
-    *,
-    yes: YesOption = False,
-    url: UrlOption = None,
-    namespace: NamespaceOption = None,
-    json: JsonOption = False,
-) -> None:
-    """Delete a lane's pending and blocked jobs. Active jobs and settings are kept."""
-    with open_app(url, namespace) as app:
-        lanes = app.lanes(queue)
-        blocked = app.inspector().count(JobFilter(queues=[queue], states=["blocked"], lane=lane))
-        if count := lanes.depth(lane) + blocked:
-            detail = f", of which {blocked:,} blocked," if blocked else ""
-            jobs = pluralize(count, "pending job")
-            confirm(f"delete {jobs}{detail} from lane {lane} of queue {queue}", yes=yes)
-        else:
-            warn_if_lane_unknown(app, queue, lanes.get(lane))
-        with app.audit_log().action("drain_lane", queue=queue, lane=lane) as action:
-            drained = lanes.drain(lane) if count else 0  # Nothing was confirmed otherwise.
-            action.message = f"Deleted {pluralize(drained, 'job')}."
-    print_record({"queue": queue, "lane": lane, "drained": drained}, json=json)
+def purge(app: EchoMQ, queue: str, lane: str, *, yes: bool, json: bool) -> None:
+    """Confirm, and delete a lane's pending and blocked jobs."""
+    lanes = app.lanes(queue)
+    blocked = app.inspector().count(JobFilter(queues=[queue], states=["blocked"], lane=lane))
+    if count := lanes.depth(lane) + blocked:
+        detail = f", of which {blocked:,} blocked," if blocked else ""
+        confirm(f"delete {pluralize(count, 'pending job')}{detail} from lane {lane} of queue {queue}", yes=yes)
+    else:
+        warn_if_lane_unknown(app, queue, lanes.get(lane))
+    with app.audit_log().action("purge_lane", queue=queue, lane=lane) as action:
+        purged = lanes.purge(lane) if count else 0  # Nothing was confirmed otherwise.
+        action.message = f"Deleted {pluralize(purged, 'job')}."
+    print_record({"queue": queue, "lane": lane, "purged": purged}, json=json)
 
 
 @contextmanager
-def _change_setting(
-    url: str | None, namespace: str | None, queue: str, lane: str, *, undo: str | None
-) -> Iterator[Lanes]:
-    """Connect, and warn if the lane is unknown. `undo` is None when the change restores a default."""
+def _change_setting(app: EchoMQ, queue: str, lane: str, *, undo: str | None) -> Iterator[Lanes]:
+    """Warn if the lane is unknown. `undo` is None when the change restores a default."""
     # An unknown lane is not an error, because a lane can be configured before its first job arrives.
-    with open_app(url, namespace) as app:
-        lanes = app.lanes(queue)
-        is_unknown = warn_if_lane_unknown(app, queue, lanes.get(lane))
-        yield lanes
+    lanes = app.lanes(queue)
+    is_unknown = warn_if_lane_unknown(app, queue, lanes.get(lane))
+    yield lanes
     if is_unknown:
         notice("nothing changed" if undo is None else f"applied anyway; undo with `{undo}`")
 

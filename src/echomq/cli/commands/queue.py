@@ -1,5 +1,6 @@
 """The `echomq queue` commands."""
 
+from collections.abc import Mapping
 from itertools import islice
 from typing import Annotated, Final
 
@@ -8,6 +9,8 @@ import typer
 from echomq._utils.text import format_bytes, pluralize
 from echomq.app import EchoMQ
 from echomq.cli.base import command, command_group
+from echomq.cli.commands import lane as lane_commands
+from echomq.cli.commands import task as task_commands
 from echomq.cli.exit_codes import CommandError
 from echomq.cli.limits import PauseForOption, describe_limits, parse_limits, parse_pause_ms, to_options
 from echomq.cli.lookup import open_app, warn_if_queue_unknown
@@ -29,39 +32,41 @@ from echomq.cli.output import (
     print_table,
 )
 from echomq.client import Backlog, QueueInfo
-from echomq.errors import InvalidOptionError
+from echomq.errors import InvalidOptionError, ValidationError
 from echomq.protocol import HasActiveJobs, MoreToObliterate, NotPaused
 from echomq.protocol.retention.records import RETAINED_KINDS
 from echomq.protocol.states import CountName
 from echomq.tasks.limits import check_queue_limits
 
-__all__ = [
-    "drain",
-    "group",
-    "list_queues",
-    "memory",
-    "obliterate",
-    "pause",
-    "register",
-    "resume",
-    "set_limits",
-    "show_counts",
-]
+__all__ = ["group", "list_queues", "memory", "obliterate", "pause", "purge", "resume", "set_limits", "show_counts"]
 
 
-group = command_group("queue", "Inspect, pause, limit, shard, drain and delete queues.")
+group = command_group("queue", "Inspect, pause, limit, purge and delete queues, or one lane or task of a queue.")
+
+_LaneOption = Annotated[str | None, typer.Option(metavar="NAME", help="Only this lane.")]
+_TaskOption = Annotated[str | None, typer.Option(metavar="NAME", help="Only this task, such as shop.send_invoice.")]
 
 _JOB_SETS: Final = (CountName.PENDING, CountName.ACTIVE, CountName.SCHEDULE, CountName.DEAD)
 _MAX_COUNTED_LANES: Final = 100_000
 
 
 @command(group, "list", examples=["echomq queue list", "echomq queue list --json"])
-def list_queues(*, url: UrlOption = None, namespace: NamespaceOption = None, json: JsonOption = False) -> None:
+def list_queues(
+    *,
+    register: Annotated[
+        str | None, typer.Option(metavar="QUEUE", help="First add a queue that only other implementations use.")
+    ] = None,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
+) -> None:
     """List the registered queues with their job counts.
 
-    Jobs, schedules, settings and workers register a queue. See also `echomq queue register`.
+    Jobs, schedules, settings and workers register a queue. The dashboard and the exporter show the same queues.
     """
     with open_app(url, namespace) as app:
+        if register is not None:
+            app.jobs(register).register()
         names = app.inspector().queues()
         print_table("queues", [_queue_row(app, *_read_queue(app, name)) for name in names], {}, json=json)
         if not names:
@@ -114,18 +119,6 @@ def memory(
         notice("no finished work is stored")
 
 
-@command(group, examples=["echomq queue register mail", "echomq queue register mail --namespace staging"])
-def register(
-    queue: QueueArgument, *, url: UrlOption = None, namespace: NamespaceOption = None, json: JsonOption = False
-) -> None:
-    """Add a queue to the list of queues, the dashboard and the exporter.
-
-    This is only necessary if no echomq producer or worker uses the queue, but other implementations do.
-    """
-    with open_app(url, namespace) as app:
-        print_record({"queue": queue, "registered": True, "is_new": app.jobs(queue).register()}, json=json)
-
-
 @command(group, "counts", examples=["echomq queue counts mail", "echomq queue counts mail --json | jq .pending"])
 def show_counts(
     queue: QueueArgument, *, url: UrlOption = None, namespace: NamespaceOption = None, json: JsonOption = False
@@ -154,18 +147,27 @@ def show_counts(
         warn_if_queue_unknown(app, queue)
 
 
-@command(group, examples=["echomq queue pause mail", "echomq queue pause mail --for 10m"])
+@command(group, examples=["echomq queue pause mail", "echomq queue pause mail --lane acme --for 10m"])
 def pause(
     queue: QueueArgument,
     *,
+    lane: _LaneOption = None,
+    task: _TaskOption = None,
     duration: PauseForOption = None,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Pause a queue. Its active jobs continue to run."""
+    """Pause a queue, a lane or a task. Active jobs continue to run, and the others wait without using attempts."""
+    _reject_with("--task", task, {"--lane": lane, "--for": duration})
     duration_ms = None if duration is None else parse_pause_ms(duration)
     with open_app(url, namespace) as app:
+        if lane is not None:
+            lane_commands.pause(app, queue, lane, duration_ms, json=json)
+            return
+        if task is not None:
+            task_commands.pause(app, queue, task, json=json)
+            return
         jobs, is_unknown = app.jobs(queue), warn_if_queue_unknown(app, queue)
         state: Record = {"paused": True}
         if duration_ms is None:
@@ -177,31 +179,48 @@ def pause(
         notice(f"applied anyway; undo with `echomq queue resume {queue}`")
 
 
-@command(group, examples=["echomq queue resume mail", "echomq queue resume mail --json"])
+@command(group, examples=["echomq queue resume mail", "echomq queue resume mail --task shop.send_invoice"])
 def resume(
-    queue: QueueArgument, *, url: UrlOption = None, namespace: NamespaceOption = None, json: JsonOption = False
+    queue: QueueArgument,
+    *,
+    lane: _LaneOption = None,
+    task: _TaskOption = None,
+    url: UrlOption = None,
+    namespace: NamespaceOption = None,
+    json: JsonOption = False,
 ) -> None:
-    """Resume a paused queue."""
+    """Resume a paused queue, lane or task. Resuming a queue does not resume its lanes and tasks."""
+    _reject_with("--task", task, {"--lane": lane})
     with open_app(url, namespace) as app:
-        warn_if_queue_unknown(app, queue)
-        app.jobs(queue).resume()
-        print_record({"queue": queue, "paused": False, **_backlog(app, queue)}, json=json)
+        if lane is not None:
+            lane_commands.resume(app, queue, lane, json=json)
+        elif task is not None:
+            task_commands.resume(app, queue, task, json=json)
+        else:
+            warn_if_queue_unknown(app, queue)
+            app.jobs(queue).resume()
+            print_record({"queue": queue, "paused": False, **_backlog(app, queue)}, json=json)
 
 
 @command(
     group,
     "limit",
     examples=[
-        "echomq queue limit mail --concurrency 50 --rate 100/s",
-        "echomq queue limit mail --lane-rate '30/m burst 5' --rate none",
+        "echomq queue limit mail --concurrency 50 --rate none --lane-rate '30/m burst 5'",
+        "echomq queue limit mail --lane acme --rate 600/m --weight 3",
     ],
 )
 def set_limits(
     queue: QueueArgument,
     *,
+    lane: _LaneOption = None,
+    task: _TaskOption = None,
     concurrency: Annotated[str | None, typer.Option(metavar="N", help="Maximum number of active jobs.")] = None,
     rate: Annotated[str | None, typer.Option(metavar="N/PERIOD", help="How often jobs may start.")] = None,
     max_backlog: Annotated[str | None, typer.Option(metavar="N", help="Maximum number of pending jobs.")] = None,
+    weight: Annotated[
+        str | None, typer.Option(metavar="N", help="With --lane, its jobs per round-robin turn. The default is 1.")
+    ] = None,
     lane_concurrency: Annotated[
         str | None, typer.Option(metavar="N", help="The default concurrency limit of each lane.")
     ] = None,
@@ -215,14 +234,33 @@ def set_limits(
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Show or change a queue's limits, which apply to all workers together.
+    """Show or change the limits of a queue, a lane or a task, which apply to all workers together.
 
     `none` removes a limit. A change outlasts restarts, until the application declares a new value for that limit.
+
+    For a lane, `default` returns a limit to the queue's default for lanes, and `unlimited` exempts the lane from it.
+
+    A task's limits apply in addition to those in its code, and do not count the jobs that are already running.
     """
+    defaults = {
+        "--lane-concurrency": lane_concurrency,
+        "--lane-rate": lane_rate,
+        "--lane-max-backlog": lane_max_backlog,
+    }
+    _reject_with("--task", task, {"--lane": lane, "--max-backlog": max_backlog, **defaults})
+    _reject_with("--lane", lane, defaults)
+    if weight is not None and lane is None:
+        raise ValidationError("--weight requires --lane")
     changes = parse_limits(concurrency=concurrency, rate=rate, max_backlog=max_backlog)
     changes |= parse_limits(lane_concurrency=lane_concurrency, lane_rate=lane_rate, lane_max_backlog=lane_max_backlog)
-    check_queue_limits(changes)
     with open_app(url, namespace) as app:
+        if lane is not None:
+            lane_commands.set_limits(app, queue, lane, changes, weight, json=json)
+            return
+        if task is not None:
+            task_commands.set_limits(app, queue, task, changes, json=json)
+            return
+        check_queue_limits(changes)
         jobs, is_unknown = app.jobs(queue), warn_if_queue_unknown(app, queue)
         active = jobs.counts()["active"]
         if changes:
@@ -237,10 +275,11 @@ def set_limits(
         notice(f"the application declares other limits; restore them with `{restore}`")
 
 
-@command(group, examples=["echomq queue drain mail", "echomq queue drain mail --scheduled --yes"])
-def drain(
+@command(group, examples=["echomq queue purge mail --lane acme", "echomq queue purge mail --scheduled --yes"])
+def purge(
     queue: QueueArgument,
     *,
+    lane: _LaneOption = None,
     scheduled: Annotated[bool, typer.Option("--scheduled", help="Also delete scheduled jobs.")] = False,
     yes: YesOption = False,
     url: UrlOption = None,
@@ -251,7 +290,11 @@ def drain(
 
     Active jobs, dead jobs and the settings of lanes are kept.
     """
+    _reject_with("--lane", lane, {"--scheduled": scheduled or None})
     with open_app(url, namespace) as app:
+        if lane is not None:
+            lane_commands.purge(app, queue, lane, yes=yes, json=json)
+            return
         jobs, info = app.jobs(queue), app.inspector().queue_info(queue)
         in_lanes = sum(lane.depth for lane in app.lanes(queue).list_all())
         if total := jobs.counts()["pending"] + in_lanes + info.blocked + (info.scheduled if scheduled else 0):
@@ -261,10 +304,10 @@ def drain(
             confirm(f"delete {pluralize(total, noun)}{detail} from queue {queue}", yes=yes)
         else:
             warn_if_queue_unknown(app, queue)
-        with app.audit_log().action("drain_queue", queue=queue, scheduled=scheduled) as action:
-            drained = jobs.drain(schedule=scheduled) if total else 0  # Nothing was confirmed otherwise.
-            action.message = f"Deleted {pluralize(drained, 'job')}."
-        print_record({"queue": queue, "drained": drained}, json=json)
+        with app.audit_log().action("purge_queue", queue=queue, scheduled=scheduled) as action:
+            purged = jobs.purge(scheduled=scheduled) if total else 0  # Nothing was confirmed otherwise.
+            action.message = f"Deleted {pluralize(purged, 'job')}."
+        print_record({"queue": queue, "purged": purged}, json=json)
 
 
 @command(group, examples=["echomq queue obliterate mail", "echomq queue obliterate mail --force --yes"])
@@ -310,6 +353,12 @@ def obliterate(
     if isinstance(verdict, NotPaused):
         raise CommandError(f"queue {queue} was resumed by another client and may be partially deleted")
     print_record({"queue": queue, "obliterated": True, "jobs": total}, json=json)
+
+
+def _reject_with(option: str, value: str | None, others: Mapping[str, object]) -> None:
+    """Raise `ValidationError` if an option was given together with one of the others."""
+    if value is not None and (given := [name for name, other in others.items() if other is not None]):
+        raise ValidationError(f"{option} cannot be combined with {given[0]}")
 
 
 def _read_queue(app: EchoMQ, queue: str) -> tuple[QueueInfo, Backlog]:

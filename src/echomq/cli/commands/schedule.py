@@ -1,5 +1,6 @@
 """The `echomq schedule` commands."""
 
+from collections.abc import Iterator
 from itertools import islice
 from typing import Annotated, Final, NoReturn
 
@@ -46,7 +47,7 @@ from echomq.protocol.timing.misfire import MisfireMode, MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
 from echomq.tasks.serialization.envelope import decode_envelope, peek_task_name
 
-__all__ = ["NameArgument", "add", "group", "list_schedules", "next_runs", "pause", "remove", "resume", "run", "show"]
+__all__ = ["NameArgument", "add", "group", "list_schedules", "pause", "remove", "resume", "run", "show"]
 
 
 group = command_group("schedule", "Manage cron and interval schedules.")
@@ -56,51 +57,74 @@ NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Schedule name
 _PREVIEW_RUNS: Final = 5
 
 
-@command(group, "list", examples=["echomq schedule list mail", "echomq schedule list mail --json"])
+@command(group, "list", examples=["echomq schedule list", "echomq schedule list mail --json"])
 def list_schedules(
-    queue: QueueArgument,
+    queue: Annotated[str | None, typer.Argument(metavar="[QUEUE]", help="By default, all queues.")] = None,
     *,
     limit: LimitOption = 100,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """List a queue's schedules, soonest first."""
+    """List schedules by queue, soonest first."""
+    rows: list[Record] = []
+    warnings: list[str] = []
+    is_complete = True
     with open_app(url, namespace) as app:
-        client = app.schedules(queue)
-        now_ms = _server_time_ms(client)
-        schedules = list(islice(client.list_all(limit=min(limit + 1, MAX_BATCH_SIZE)), limit + 1))
-        schedules, is_complete = schedules[:limit], len(schedules) <= limit
-        rows = [_schedule_row(schedule, now_ms, json=json) for schedule in schedules]
-        print_table("schedules", rows, {"queue": queue, "is_complete": is_complete}, json=json)
-        if not schedules:
-            notice(f"no schedules in queue {queue} on {app.server}")
-            warn_if_queue_unknown(app, queue)
-    if undeclared := [schedule.name for schedule in schedules if schedule.is_undeclared(now_ms)]:
-        notice(
-            f"not firing, because no live worker declares them: {', '.join(undeclared)};"
-            f" start a worker, or remove obsolete ones with `echomq schedule remove {queue} NAME`"
-        )
-    if overdue := [item.name for item in schedules if item.is_overdue(now_ms) and item.name not in undeclared]:
-        notice(f"more than a minute overdue: {', '.join(overdue)}; is a worker running for queue {queue}?")
+        for name in app.inspector().queues() if queue is None else [queue]:
+            client, room = app.schedules(name), limit - len(rows)
+            now_ms = _server_time_ms(client)
+            schedules = list(islice(client.list_all(limit=min(room + 1, MAX_BATCH_SIZE)), room + 1))
+            rows += ({"queue": name, **_schedule_row(item, now_ms, json=json)} for item in schedules[:room])
+            warnings += _describe_problems(name, schedules[:room], now_ms)
+            if not (is_complete := len(schedules) <= room):
+                break
+        print_table("schedules", rows, {"is_complete": is_complete}, json=json)
+        if not rows:
+            notice(f"no schedules in {'any queue' if queue is None else f'queue {queue}'} on {app.server}")
+            if queue is not None:
+                warn_if_queue_unknown(app, queue)
+    for warning in warnings:
+        notice(warning)
     if not is_complete:
         notice_truncated(limit)
 
 
-@command(group, examples=["echomq schedule show mail nightly", "echomq schedule show mail nightly --json"])
+def _describe_problems(queue: str, schedules: list[StoredSchedule], now_ms: int) -> Iterator[str]:
+    if undeclared := [schedule.name for schedule in schedules if schedule.is_undeclared(now_ms)]:
+        yield (
+            f"not firing, because no live worker declares them: {', '.join(undeclared)};"
+            f" start a worker, or remove obsolete ones with `echomq schedule remove {queue} NAME`"
+        )
+    if overdue := [item.name for item in schedules if item.is_overdue(now_ms) and item.name not in undeclared]:
+        yield f"more than a minute overdue: {', '.join(overdue)}; is a worker running for queue {queue}?"
+
+
+@command(group, examples=["echomq schedule show mail nightly", "echomq schedule show mail nightly --next 4"])
 def show(
     queue: QueueArgument,
     name: NameArgument,
     *,
+    count: Annotated[
+        int | None,
+        typer.Option("--next", metavar="N", min=1, max=1000, help="Preview this many runs instead, with DST changes."),
+    ] = None,
+    after: Annotated[
+        str | None, typer.Option(metavar="TIME", help="Preview the runs after this ISO 8601 time.")
+    ] = None,
     reveal: RevealOption = False,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Show a schedule's settings and statistics."""
+    """Show a schedule's settings and statistics, or its next runs."""
+    after_ms = None if after is None else parse_timestamp_ms("--after", after)
     with open_app(url, namespace) as app:
         schedule = _get_schedule(app, queue, name)
         now_ms = _server_time_ms(app.schedules(queue))
+    if count is not None or after is not None:
+        _print_runs(queue, schedule, count or _PREVIEW_RUNS, after_ms, now_ms, json=json)
+        return
     record: Record = {
         "queue": queue,
         **_schedule_row(schedule, now_ms, json=json),
@@ -113,26 +137,9 @@ def show(
     print_record(record, json=json)
 
 
-@command(
-    group,
-    "next",
-    examples=["echomq schedule next mail nightly", "echomq schedule next mail nightly --after 2027-03-26 --count 4"],
-)
-def next_runs(
-    queue: QueueArgument,
-    name: NameArgument,
-    *,
-    count: Annotated[int, typer.Option(min=1, max=1000, help="Number of runs to show.")] = _PREVIEW_RUNS,
-    after: Annotated[str | None, typer.Option(metavar="TIME", help="Show runs after this ISO 8601 timestamp.")] = None,
-    url: UrlOption = None,
-    namespace: NamespaceOption = None,
-    json: JsonOption = False,
+def _print_runs(
+    queue: str, schedule: StoredSchedule, count: int, after_ms: int | None, now_ms: int, *, json: bool
 ) -> None:
-    """Preview a schedule's next runs, including DST changes."""
-    after_ms = None if after is None else parse_timestamp_ms("--after", after)
-    with open_app(url, namespace) as app:
-        schedule = _get_schedule(app, queue, name)
-        now_ms = _server_time_ms(app.schedules(queue))
     runs_ms = schedule.next_runs(count, after_ms=after_ms)
     rows = describe_runs(schedule.trigger, runs_ms, now_ms if after_ms is None else after_ms)
     if not json:
@@ -141,13 +148,13 @@ def next_runs(
     state, policies = schedule.state(now_ms), describe_policies(schedule)
     metadata: Record = {
         "queue": queue,
-        "schedule": name,
+        "schedule": schedule.name,
         "trigger": _trigger(schedule),
         "state": state,
     }
     print_table("runs", rows, metadata | policies, json=json)
     if not rows:
-        notice(f"schedule {name} is {state} and has no upcoming runs")
+        notice(f"schedule {schedule.name} is {state} and has no upcoming runs")
     for policy, description in policies.items():
         notice(f"{policy.replace('_', ' ')}: {description}")
 
@@ -215,7 +222,10 @@ def add(
         misfire=MisfirePolicy(misfire, parse_duration_ms("--misfire-grace", misfire_grace), max_catch_up),
         overlaps=not no_overlap,
     )
-    with open_app(url, namespace) as app, app.audit_log().action("add_schedule", queue=queue, name=name):
+    with (
+        open_app(url, namespace, adds_jobs=True) as app,
+        app.audit_log().action("add_schedule", queue=queue, name=name),
+    ):
         app.sync_clients.references.check_payload(schedule.payload, queue)
         (verdict,) = app.schedules(queue).register_many([schedule])
     next_at = format_timestamp(verdict.next_at_ms)

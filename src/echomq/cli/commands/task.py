@@ -1,14 +1,14 @@
-"""The `echomq task` commands."""
+"""`echomq task list`, and what the `echomq queue` commands do with `--task`."""
 
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from echomq.app import EchoMQ
 from echomq.cli.base import command, command_group
-from echomq.cli.limits import format_limit_value, parse_limits
+from echomq.cli.limits import format_limit_value
 from echomq.cli.lookup import open_app, suggestion, warn_if_queue_unknown
-from echomq.cli.options import JsonOption, NamespaceOption, QueueArgument, UrlOption
+from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
 from echomq.cli.output import Record, notice, print_record, print_table
 from echomq.client import TaskLimitInfo
 from echomq.tasks.limits import check_task_limits
@@ -16,9 +16,7 @@ from echomq.tasks.naming import check_task_name
 
 __all__ = ["group", "list_tasks", "pause", "resume", "set_limits"]
 
-group = command_group("task", "Pause, resume and limit a task while the rest of its queue runs.")
-
-_TaskArgument = Annotated[str, typer.Argument(metavar="TASK", help="The task name, such as shop.send_invoice.")]
+group = command_group("task", "Inspect tasks. To pause or limit one, pass --task to a queue command.")
 
 
 @command(group, "list", examples=["echomq task list", "echomq task list mail --json"])
@@ -36,73 +34,31 @@ def list_tasks(
     print_table("tasks", rows, {}, json=json)
 
 
-@command(group, examples=["echomq task pause mail shop.send_invoice", "echomq task pause mail shop.sync --json"])
-def pause(
-    queue: QueueArgument,
-    task: _TaskArgument,
-    *,
-    url: UrlOption = None,
-    namespace: NamespaceOption = None,
-    json: JsonOption = False,
-) -> None:
-    """Pause a task. Its running jobs finish, and the others wait without using attempts."""
-    check_task_name(task)
-    with open_app(url, namespace) as app:
-        is_unknown = _warn_if_task_unknown(app, queue, task)
-        app.jobs(queue).pause_task(task)
-        _print_rule(app, queue, task, json=json)
+def pause(app: EchoMQ, queue: str, task: str, *, json: bool) -> None:
+    """Pause a task."""
+    is_unknown = _warn_if_task_unknown(app, queue, check_task_name(task))
+    app.jobs(queue).pause_task(task)
+    _print_rule(app, queue, task, json=json)
     if is_unknown:
-        notice(f"applied anyway; undo with `echomq task resume {queue} {task}`")
+        notice(f"applied anyway; undo with `echomq queue resume {queue} --task {task}`")
 
 
-@command(group, examples=["echomq task resume mail shop.send_invoice", "echomq task resume mail shop.sync --json"])
-def resume(
-    queue: QueueArgument,
-    task: _TaskArgument,
-    *,
-    url: UrlOption = None,
-    namespace: NamespaceOption = None,
-    json: JsonOption = False,
-) -> None:
-    """Resume a paused task. Its limits still apply."""
-    check_task_name(task)
-    with open_app(url, namespace) as app:
-        jobs = app.jobs(queue)
-        if not jobs.resume_task(task):
-            paused = [info.task for info in jobs.get_task_limits() if info.paused]
-            notice(f"task {task} was not paused in queue {queue}{suggestion(task, paused)}")
-        _print_rule(app, queue, task, json=json)
+def resume(app: EchoMQ, queue: str, task: str, *, json: bool) -> None:
+    """Resume a paused task."""
+    jobs = app.jobs(queue)
+    if not jobs.resume_task(check_task_name(task)):
+        paused = [info.task for info in jobs.get_task_limits() if info.paused]
+        notice(f"task {task} was not paused in queue {queue}{suggestion(task, paused)}")
+    _print_rule(app, queue, task, json=json)
 
 
-@command(
-    group,
-    "limit",
-    examples=[
-        "echomq task limit mail shop.send_invoice --concurrency 2 --rate 30/m",
-        "echomq task limit mail shop.send_invoice --rate none",
-    ],
-)
-def set_limits(
-    queue: QueueArgument,
-    task: _TaskArgument,
-    *,
-    concurrency: Annotated[str | None, typer.Option(metavar="N", help="Maximum number of running jobs.")] = None,
-    rate: Annotated[str | None, typer.Option(metavar="N/PERIOD", help="How often jobs may start.")] = None,
-    url: UrlOption = None,
-    namespace: NamespaceOption = None,
-    json: JsonOption = False,
-) -> None:
-    """Show or change a task's limits, which apply to all workers together and in addition to those in its code.
-
-    `none` removes a limit. Jobs that are already running are not counted.
-    """
-    check_task_name(task)
-    check_task_limits(changes := parse_limits(concurrency=concurrency, rate=rate))
-    with open_app(url, namespace) as app:
-        _warn_if_task_unknown(app, queue, task)
-        if changes:
-            app.jobs(queue).set_task_limits(task, **changes)
-        _print_rule(app, queue, task, json=json)
+def set_limits(app: EchoMQ, queue: str, task: str, changes: dict[str, Any], *, json: bool) -> None:
+    """Change a task's limits, and print them."""
+    check_task_limits(changes)
+    _warn_if_task_unknown(app, queue, check_task_name(task))
+    if changes:
+        app.jobs(queue).set_task_limits(task, **changes)
+    _print_rule(app, queue, task, json=json)
 
 
 def _warn_if_task_unknown(app: EchoMQ, queue: str, task: str) -> bool:

@@ -12,14 +12,15 @@ from echomq.cli.lookup import open_app, warn_if_queue_unknown
 from echomq.cli.options import JsonOption, LimitOption, NamespaceOption, UrlOption, YesOption
 from echomq.cli.output import Record, confirm, format_timestamp, notice, notice_truncated, print_record, print_table
 from echomq.client import Stage
+from echomq.errors import ValidationError
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.workflows.records import StepState, Trigger, WorkflowInfo, WorkflowState
 from echomq.tasks.workflows.handle import WorkflowStatus
 
-__all__ = ["cancel", "delete", "group", "list_workflows", "retry", "show"]
+__all__ = ["cancel", "group", "list_workflows", "retry", "show"]
 
-group = command_group("workflow", "Inspect, cancel and retry workflows.")
+group = command_group("workflow", "Inspect, cancel, delete and retry workflows.")
 
 _IdArgument = Annotated[str, typer.Argument(metavar="ID", help="Workflow id, such as JOB0NgWefAEJfs.")]
 _QueueOption = Annotated[
@@ -93,11 +94,14 @@ def show(
         notice(f"{outline.omitted} later steps are not shown")
 
 
-@command(group, examples=["echomq workflow cancel JOB0NgWefAEJfs", "echomq workflow cancel JOB0NgWefAEJfs --yes"])
+@command(group, examples=["echomq workflow cancel JOB0NgWefAEJfs", "echomq workflow cancel JOB0NgWefAEJfs --delete"])
 def cancel(
     workflow_id: _IdArgument,
     *,
     reason: Annotated[str, typer.Option(help="Recorded with the workflow and its running jobs.")] = "",
+    delete: Annotated[
+        bool, typer.Option("--delete", help="Also delete it with its results, even if it has finished. Dead jobs stay.")
+    ] = False,
     queue: _QueueOption = None,
     yes: YesOption = False,
     url: UrlOption = None,
@@ -108,13 +112,19 @@ def cancel(
 
     Waiting jobs are deleted, and workers are asked to stop the running ones.
     """
+    if delete and reason:
+        raise ValidationError("--delete cannot be combined with --reason")
     with open_app(url, namespace) as app:
         info = _find(app, workflow_id, queue)
-        if info.state is WorkflowState.RUNNING:
-            confirm(f"cancel {_describe(info)}", yes=yes)
-        if not app.workflows(info.queue).cancel(info.workflow_id, reason):
+        workflows = app.workflows(info.queue)
+        if delete or info.state is WorkflowState.RUNNING:
+            confirm(f"{'delete' if delete else 'cancel'} {_describe(info)}", yes=yes)
+        if delete and not workflows.delete(info.workflow_id):
+            raise CommandError(f"workflow {info.workflow_id} is still being cancelled, or is gone; try again")
+        if not delete and not workflows.cancel(info.workflow_id, reason):
             raise CommandError(f"workflow {info.workflow_id} has already finished")
-    print_record({"queue": info.queue, "workflow_id": str(info.workflow_id), "status": "cancelled"}, json=json)
+    status = "deleted" if delete else "cancelled"
+    print_record({"queue": info.queue, "workflow_id": str(info.workflow_id), "status": status}, json=json)
 
 
 @command(group, examples=["echomq workflow retry JOB0NgWefAEJfs", "echomq workflow retry JOB0NgWefAEJfs --json"])
@@ -132,25 +142,6 @@ def retry(
         if not app.workflows(info.queue).retry(info.workflow_id):
             raise CommandError(f"workflow {info.workflow_id} is {info.state}, not failed or cancelled")
     print_record({"queue": info.queue, "workflow_id": str(info.workflow_id), "status": "retried"}, json=json)
-
-
-@command(group, examples=["echomq workflow delete JOB0NgWefAEJfs", "echomq workflow delete JOB0NgWefAEJfs --yes"])
-def delete(
-    workflow_id: _IdArgument,
-    *,
-    queue: _QueueOption = None,
-    yes: YesOption = False,
-    url: UrlOption = None,
-    namespace: NamespaceOption = None,
-    json: JsonOption = False,
-) -> None:
-    """Delete a workflow and its results, after cancelling it if it is running. Its dead jobs are kept."""
-    with open_app(url, namespace) as app:
-        info = _find(app, workflow_id, queue)
-        confirm(f"delete {_describe(info)}", yes=yes)
-        if not app.workflows(info.queue).delete(info.workflow_id):
-            raise CommandError(f"workflow {info.workflow_id} is still being cancelled, or is gone; try again")
-    print_record({"queue": info.queue, "workflow_id": str(info.workflow_id), "status": "deleted"}, json=json)
 
 
 def _newest(app: EchoMQ, queue: str, state: WorkflowState | None, count: int) -> list[WorkflowInfo]:

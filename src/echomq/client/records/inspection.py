@@ -228,7 +228,7 @@ def describe_backlog(queue: QueueInfo, lane: LaneInfo, *, has_obstacles: bool) -
     if queue.lanes > 1:
         others = pluralize(queue.lanes - 1, "other lane")
         message += f", and takes turns with {others} at {pluralize(lane.weight, 'job')} per turn"
-        hint += f", or give it a larger share with `echomq lane weight {queue.name} {lane.lane} N`"
+        hint += f", or give it a larger share with `echomq queue limit {queue.name} --lane {lane.lane} --weight N`"
     return WaitReason("lane_backlog", message, None if has_obstacles else f"to clear them sooner, {hint}")
 
 

@@ -151,7 +151,7 @@ class Channel(EncryptingChannel):
         return int(super()._size(queue)) + self.connection.app.inspector().backlog(safe_name(queue)).pending
 
     def _purge(self, queue: str) -> int:
-        return int(super()._purge(queue)) + self.connection.app.jobs(safe_name(queue)).drain(schedule=True)
+        return int(super()._purge(queue)) + self.connection.app.jobs(safe_name(queue)).purge(scheduled=True)
 
     def _connparams(self, asynchronous: bool = False) -> dict[str, Any]:  # noqa: FBT001, FBT002
         """Add what kombu would have read from the URL, had it not left that to this transport."""

@@ -150,7 +150,7 @@ class Cleanup(Feature):
         return BatchResult(moved=False, more=await self._session.aio.run(call) == self._batch_size)
 
     async def _purge(self, age_ms: int) -> BatchResult:
-        purged = await self._jobs.purge(age_ms=age_ms, limit=self._batch_size, after=self._purge_cursor)
+        purged = await self._jobs.trim_dead(age_ms=age_ms, limit=self._batch_size, after=self._purge_cursor)
         self._purge_cursor = purged.after
         if purged.count:
             self._stats.purged += purged.count

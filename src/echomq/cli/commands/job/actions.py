@@ -27,7 +27,9 @@ from echomq.protocol import (
     Finished,
     Gone,
     Locked,
+    NotInLane,
     Promoted,
+    Reassigned,
     Reprocessed,
 )
 from echomq.protocol.ids import JobId
@@ -165,11 +167,12 @@ def remove(
             _apply(app, BulkAction.REMOVE, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json)
 
 
-@command(group, examples=["echomq job move JOB0NgWefAEJfs --to slow", "echomq job move mail lane:acme --to slow"])
+@command(group, examples=["echomq job move JOB0NgWefAEJfs --to-lane acme", "echomq job move mail lane:acme --to slow"])
 def move(
     jobs: _Selection,
     *,
-    to: Annotated[str, typer.Option(metavar="QUEUE", help="The queue that receives the jobs.")],
+    to: Annotated[str | None, typer.Option(metavar="QUEUE", help="The queue that receives the jobs.")] = None,
+    to_lane: Annotated[str | None, typer.Option(metavar="LANE", help="The new lane of one pending job.")] = None,
     limit: _LimitOption = None,
     dry_run: _DryRunOption = False,
     yes: YesOption = False,
@@ -177,13 +180,18 @@ def move(
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Move waiting and dead jobs to another queue.
+    """Move waiting and dead jobs to another queue, or one pending job from its lane to another.
 
-    They keep their id, state, lane and attempts. If the command is interrupted, run it again.
+    In another queue, they keep their id, state, lane and attempts. If the command is interrupted, run it again.
     """
     with open_app(url, namespace) as app:
-        warn_if_queue_unknown(app, to)
-        _apply(app, BulkAction.MOVE, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json, to=to)
+        if to is not None and to_lane is None:
+            warn_if_queue_unknown(app, to)
+            _apply(app, BulkAction.MOVE, jobs, limit=limit, dry_run=dry_run, yes=yes, json=json, to=to)
+        elif to is None and to_lane is not None and _is_one_job(jobs) and not dry_run:
+            _move_to_lane(app, *locate(app, jobs), to_lane, json=json)
+        else:
+            raise ValidationError("specify either --to, or --to-lane with one job id and without --dry-run")
 
 
 def _is_id(text: str) -> bool:
@@ -313,6 +321,17 @@ def _remove_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, yes: bool, json: bool
             "the job was active. An async task is cancelled at the next lease renewal; a sync task runs to completion"
             " and its result is discarded"
         )
+
+
+def _move_to_lane(app: EchoMQ, jobs: Jobs, job_id: JobId, lane: str, *, json: bool) -> None:
+    verdict = app.lanes(jobs.queue).reassign(job_id, lane)
+    if isinstance(verdict, NotInLane | Gone):
+        if (state := jobs.get_state(job_id)) is JobState.ABSENT:
+            raise job_not_found(app, jobs.queue, job_id)
+        problem = f"is {state}" if isinstance(verdict, NotInLane) else "has no lane"
+        raise CommandError(f"job {job_id} {problem}; only jobs that are pending in a lane can be moved")
+    moved = isinstance(verdict, Reassigned)
+    print_record({"queue": jobs.queue, "job_id": str(job_id), "lane": verdict.lane, "moved": moved}, json=json)
 
 
 def _has_stored_result(jobs: Jobs, job_id: JobId) -> bool:

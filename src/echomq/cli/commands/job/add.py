@@ -51,7 +51,7 @@ def add(
     To run a task, pass a JSON object with its name and arguments, as in the first example.
     """
     delay_ms = None if delay is None else parse_duration_ms("--delay", delay)
-    with open_app(url, namespace) as app:
+    with open_app(url, namespace, adds_jobs=True) as app:
         jobs, data = app.jobs(queue), read_payload(payload)
         app.sync_clients.references.check_payload(data, queue)
         job_id = jobs.mint() if raw_id is None else JobId.parse(raw_id)

@@ -2,17 +2,18 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
-from typing import Final
+from typing import Annotated, Final
 
+import typer
 from msgspec import structs
 
 from echomq._utils.redaction import REDACTED, Redactor
+from echomq.app import EchoMQ
 from echomq.cli.base import command
-from echomq.cli.commands.job.common import duration_s, find_job, get_state, group, has_completed, resolve_target
-from echomq.cli.exit_codes import ExitCode
+from echomq.cli.commands.job.common import duration_s, find_job, group, has_completed, resolve_target
 from echomq.cli.job_data import json_value, payload_fields, to_json, value_fields
 from echomq.cli.lookup import job_not_found, open_app
-from echomq.cli.options import JobArgument, JsonOption, LimitOption, NamespaceOption, RevealOption, UrlOption
+from echomq.cli.options import JobArgument, JsonOption, NamespaceOption, RevealOption, UrlOption
 from echomq.cli.output import (
     Record,
     format_created_at,
@@ -26,19 +27,22 @@ from echomq.cli.output import (
 )
 from echomq.client.records.timeline import TimelineEntry, describe_journal
 from echomq.protocol import Gone, StoredJob
+from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
 from echomq.tasks import Attempt, JobRecord
 from echomq.tasks.serialization.secrets import redactor_for
 
-__all__ = ["logs", "show", "state", "why"]
+__all__ = ["show", "why"]
 
 _MAX_OUTPUT_LENGTH: Final = 4 * 1024 * 1024
 
 
-@command(group, examples=["echomq job show JOB0NgWefAEJfs", "echomq job show mail JOB0NgWefAEJfs --json"])
+@command(group, examples=["echomq job show JOB0NgWefAEJfs", "echomq job show mail JOB0NgWefAEJfs --logs --json"])
 def show(
     target: JobArgument,
     *,
+    logs: Annotated[bool, typer.Option("--logs", help="Print its log lines and emitted output instead.")] = False,
+    limit: Annotated[int, typer.Option(min=1, help="With --logs, how many of the most recent lines to print.")] = 100,
     reveal: RevealOption = False,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
@@ -47,6 +51,9 @@ def show(
     """Show a job in any state, with its attempts and durable steps."""
     with open_app(url, namespace) as app:
         queue, job_id = resolve_target(app, target)
+        if logs:
+            _print_logs(app, queue, job_id, limit=limit, reveal=reveal, json=json)
+            return
         details = find_job(app, queue, job_id)
         redactor = None if reveal else redactor_for(details.record.payload, Redactor())
         details = details if redactor is None else details.with_redacted_errors(redactor)
@@ -95,6 +102,10 @@ def show(
                 **payload,
             }
     steps = [_step_fields(entry) for entry in describe_journal(details.status, redactor)[0]]
+    _print_job(record, found, steps, json=json)
+
+
+def _print_job(record: Record, found: JobRecord, steps: list[Record], *, json: bool) -> None:
     if json:
         attempt_log = [_attempt_fields(attempt) for attempt in found.attempts]
         print_json({**record, "attempt_log": attempt_log, **({"steps": steps} if steps else {})})
@@ -154,23 +165,6 @@ def _describe_attempts(attempts: Sequence[Attempt]) -> Iterator[str]:
         previous_error = attempt.error
 
 
-@command(group, examples=["echomq job state JOB0NgWefAEJfs", "echomq job state mail JOB0NgWefAEJfs --json"])
-def state(
-    target: JobArgument, *, url: UrlOption = None, namespace: NamespaceOption = None, json: JsonOption = False
-) -> ExitCode:
-    """Print the state of a job."""
-    with open_app(url, namespace) as app:
-        queue, job_id = resolve_target(app, target)
-        if queue is None and (found := app.history().get(job_id)) is not None:
-            queue = found.queue
-        job_state = str(JobState.ABSENT) if queue is None else get_state(app.jobs(queue), job_id)
-    if json:
-        print_json({"queue": queue, "job_id": str(job_id), "state": job_state})
-    else:
-        print_lines([job_state])
-    return ExitCode.PRECONDITION_FAILED if job_state == JobState.ABSENT else ExitCode.OK
-
-
 @command(group, examples=["echomq job why JOB0NgWefAEJfs", "echomq job why mail JOB0NgWefAEJfs --json"])
 def why(
     target: JobArgument, *, url: UrlOption = None, namespace: NamespaceOption = None, json: JsonOption = False
@@ -194,33 +188,22 @@ def why(
     print_reasons(details.reasons)
 
 
-@command(group, examples=["echomq job logs JOB0NgWefAEJfs", "echomq job logs mail JOB0NgWefAEJfs --limit 5"])
-def logs(
-    target: JobArgument,
-    *,
-    limit: LimitOption = 100,
-    reveal: RevealOption = False,
-    url: UrlOption = None,
-    namespace: NamespaceOption = None,
-    json: JsonOption = False,
-) -> None:
+def _print_logs(app: EchoMQ, queue: str | None, job_id: JobId, *, limit: int, reveal: bool, json: bool) -> None:
     """Print a job's most recent log lines, oldest first, and then those of each type that it has emitted."""
-    with open_app(url, namespace) as app:
-        queue, job_id = resolve_target(app, target)
-        queue = queue or find_job(app, None, job_id).record.queue
-        output = app.sync_clients.stored_output(queue, job_id)
-        lines, task, redactor = output.log_lines(), None, None
-        total, lines = len(lines), lines[-limit:]
-        if not (total or output.types):
-            jobs = app.jobs(queue)
-            if isinstance(jobs.get_result(job_id), Gone) and not has_completed(jobs, job_id):
-                raise job_not_found(app, queue, job_id)
-            notice(f"job {job_id} has no stored log lines")
-        elif not reveal:
-            details = app.inspector().job(job_id, queue=queue)
-            task, payload = (None, None) if details is None else (details.record.task, details.record.payload)
-            redactor = redactor_for(payload, Redactor())
-            lines = [redactor.text(task, "log", line) for line in lines]
+    queue = queue or find_job(app, None, job_id).record.queue
+    output = app.sync_clients.stored_output(queue, job_id)
+    lines, task, redactor = output.log_lines(), None, None
+    total, lines = len(lines), lines[-limit:]
+    if not (total or output.types):
+        jobs = app.jobs(queue)
+        if isinstance(jobs.get_result(job_id), Gone) and not has_completed(jobs, job_id):
+            raise job_not_found(app, queue, job_id)
+        notice(f"job {job_id} has no stored log lines")
+    elif not reveal:
+        details = app.inspector().job(job_id, queue=queue)
+        task, payload = (None, None) if details is None else (details.record.task, details.record.payload)
+        redactor = redactor_for(payload, Redactor())
+        lines = [redactor.text(task, "log", line) for line in lines]
     texts = {name: output.text(name, to_json, task, redactor, _MAX_OUTPUT_LENGTH) for name in output.types}
     emitted = {name: text.splitlines()[-limit:] for name, text in texts.items()}
     if json:

@@ -32,7 +32,7 @@ from echomq.protocol.keys import is_lane_name
 from echomq.tasks.filters import JobFilter, ListedState
 from echomq.tasks.serialization.secrets import redactor_for
 
-__all__ = ["count", "errors", "list_jobs"]
+__all__ = ["errors", "list_jobs"]
 
 T = TypeVar("T", JobScan, ErrorSummary)
 
@@ -50,6 +50,7 @@ _MAX_ARGUMENTS_LENGTH: Final = 60
 def list_jobs(
     terms: FilterArgument = None,
     *,
+    count: Annotated[bool, typer.Option("--count", help="Only print the number of all matching jobs.")] = False,
     limit: LimitOption = 100,
     newest_first: Annotated[
         bool | None,
@@ -69,6 +70,9 @@ def list_jobs(
     """
     wanted, redactor = parse_filter(terms), Redactor()
     with open_app(url, namespace) as app:
+        if count:
+            _print_count(app, wanted, json=json)
+            return ExitCode.OK
         # One more than the limit shows whether the list is cut off.
         scan = app.inspector().scan(wanted, limit=limit + 1, newest_first=newest_first, redactor=redactor)
         rows: list[Record] = []
@@ -91,20 +95,14 @@ def list_jobs(
     return code
 
 
-@command(group, examples=["echomq job count state:retrying", "echomq job count mail dead task:shop.welcome --json"])
-def count(
-    terms: FilterArgument = None, *, url: UrlOption = None, namespace: NamespaceOption = None, json: JsonOption = False
-) -> None:
-    """Count the jobs that `job list` would find."""
-    wanted = parse_filter(terms)
-    with open_app(url, namespace) as app:
-        total = sum(len(batch.jobs) for batch in _with_progress(app.inspector().scan(wanted, newest_first=True)))
-        if json:
-            print_json({"filter": str(wanted), "count": total})
-        else:
-            print_lines([str(total)])
-        if not total:
-            _explain_no_jobs(app, wanted)
+def _print_count(app: EchoMQ, wanted: JobFilter, *, json: bool) -> None:
+    total = sum(len(batch.jobs) for batch in _with_progress(app.inspector().scan(wanted, newest_first=True)))
+    if json:
+        print_json({"filter": str(wanted), "count": total})
+    else:
+        print_lines([str(total)])
+    if not total:
+        _explain_no_jobs(app, wanted)
 
 
 @command(group, examples=["echomq job errors", "echomq job errors mail retrying --limit 3 --json"])

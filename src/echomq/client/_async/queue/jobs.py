@@ -7,10 +7,10 @@ from typing import Self, TypeVar, Unpack
 from echomq.client._async.audit import audited
 from echomq.client._async.events import publish
 from echomq.client._async.queue.consumer import AsyncConsumerClient
-from echomq.client._async.queue.drain import drain_shard
 from echomq.client._async.queue.flows import AsyncFlowEnqueuer
 from echomq.client._async.queue.limits import AsyncLimitStore
 from echomq.client._async.queue.moves import find_moved, finish_moves
+from echomq.client._async.queue.purge import purge_shard
 from echomq.client._async.queue.reconcile import AsyncLaneIndexer, correct_counts
 from echomq.client._async.retention import shrink
 from echomq.client.records.audit import Actor
@@ -101,7 +101,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
     reply arrived) or `ServerError` (the server rejected it).
 
     For a sharded queue, methods that take a job id find its shard, and the queries and queue controls cover all shards.
-    `promote`, `reap`, `watch_many`, `purge` and `read_history` need the client of one shard; see
+    `promote`, `reap`, `watch_many`, `trim_dead` and `read_history` need the client of one shard; see
     `shard` and `shards`.
     """
 
@@ -274,7 +274,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
         """
         return await self._run_for_job(reprocess, job_id, reset_attempts=reset_attempts, force=force)
 
-    async def purge(self, *, age_ms: int, limit: int = 100, after: JobId | None = None) -> Purged:
+    async def trim_dead(self, *, age_ms: int, limit: int = 100, after: JobId | None = None) -> Purged:
         """Delete a batch of old dead jobs.
 
         Args:
@@ -492,16 +492,17 @@ class AsyncJobs(AsyncFlowEnqueuer):
         """Return the queue's limits and the defaults for its lanes."""
         return await AsyncLimitStore(self._runner, await self._layout()).read_queue()
 
-    @audited("drain_queue")
-    async def drain(self, *, schedule: bool = False) -> int:
+    @audited("purge_queue")
+    async def purge(self, *, scheduled: bool = False) -> int:
         """Delete the pending and blocked jobs, including those in lanes, and return their number.
 
         Works in batches, so a job that is enqueued meanwhile may or may not be deleted. Safe to repeat after an error.
 
         Args:
-            schedule: Also delete delayed and retrying jobs.
+            scheduled: Also delete delayed, retrying and suspended jobs.
         """
-        return sum([await drain_shard(self._runner, keys, schedule=schedule) for keys in (await self._layout()).shards])
+        shards = (await self._layout()).shards
+        return sum([await purge_shard(self._runner, keys, schedule=scheduled) for keys in shards])
 
     @audited("register_queue", routine=True)
     async def register(self) -> bool:

@@ -5,8 +5,8 @@ from typing import Unpack
 
 from echomq.client._async.audit import audited
 from echomq.client._async.base import AsyncQueueBase
-from echomq.client._async.queue.drain import drain_lane
 from echomq.client._async.queue.limits import AsyncLimitStore
+from echomq.client._async.queue.purge import purge_lane
 from echomq.client._async.queue.reconcile import AsyncLaneIndexer
 from echomq.client.records.limits import LaneLimitInfo
 from echomq.errors import InvalidOptionError
@@ -124,11 +124,11 @@ class AsyncLanes(AsyncQueueBase):
             raise InvalidOptionError("lane", lane, f"a lane on the job's shard ({keys.shard})", hint=hint)
         return await self._runner.run(greassign(keys, JobId.parse(job_id), lane))
 
-    @audited("drain_lane")
-    async def drain(self, lane: LaneName) -> int:
-        """Delete the lane's pending and blocked jobs, and return their number. Works like `Jobs.drain`."""
+    @audited("purge_lane")
+    async def purge(self, lane: LaneName) -> int:
+        """Delete the lane's pending and blocked jobs, and return their number. Works like `Jobs.purge`."""
         name = lane_name(lane)
-        return await drain_lane(self._runner, await self._lane_shard(name), name)
+        return await purge_lane(self._runner, await self._lane_shard(name), name)
 
     async def reap(self, lane: LaneName, *, limit: int = 100, max_attempts: int | None = None) -> int:
         """Recover the lane's jobs whose leases have expired. Workers do this automatically.

@@ -8,10 +8,10 @@ from typing import Self, TypeVar, Unpack
 from echomq.client._sync.audit import audited
 from echomq.client._sync.events import publish
 from echomq.client._sync.queue.consumer import ConsumerClient
-from echomq.client._sync.queue.drain import drain_shard
 from echomq.client._sync.queue.flows import SyncFlowEnqueuer
 from echomq.client._sync.queue.limits import SyncLimitStore
 from echomq.client._sync.queue.moves import find_moved, finish_moves
+from echomq.client._sync.queue.purge import purge_shard
 from echomq.client._sync.queue.reconcile import SyncLaneIndexer, correct_counts
 from echomq.client._sync.retention import shrink
 from echomq.client.records.audit import Actor
@@ -102,7 +102,7 @@ class Jobs(SyncFlowEnqueuer):
     reply arrived) or `ServerError` (the server rejected it).
 
     For a sharded queue, methods that take a job id find its shard, and the queries and queue controls cover all shards.
-    `promote`, `reap`, `watch_many`, `purge` and `read_history` need the client of one shard; see
+    `promote`, `reap`, `watch_many`, `trim_dead` and `read_history` need the client of one shard; see
     `shard` and `shards`.
     """
 
@@ -271,7 +271,7 @@ class Jobs(SyncFlowEnqueuer):
         """
         return self._run_for_job(reprocess, job_id, reset_attempts=reset_attempts, force=force)
 
-    def purge(self, *, age_ms: int, limit: int = 100, after: JobId | None = None) -> Purged:
+    def trim_dead(self, *, age_ms: int, limit: int = 100, after: JobId | None = None) -> Purged:
         """Delete a batch of old dead jobs.
 
         Args:
@@ -489,16 +489,17 @@ class Jobs(SyncFlowEnqueuer):
         """Return the queue's limits and the defaults for its lanes."""
         return SyncLimitStore(self._runner, self._layout()).read_queue()
 
-    @audited("drain_queue")
-    def drain(self, *, schedule: bool = False) -> int:
+    @audited("purge_queue")
+    def purge(self, *, scheduled: bool = False) -> int:
         """Delete the pending and blocked jobs, including those in lanes, and return their number.
 
         Works in batches, so a job that is enqueued meanwhile may or may not be deleted. Safe to repeat after an error.
 
         Args:
-            schedule: Also delete delayed and retrying jobs.
+            scheduled: Also delete delayed, retrying and suspended jobs.
         """
-        return sum([drain_shard(self._runner, keys, schedule=schedule) for keys in (self._layout()).shards])
+        shards = (self._layout()).shards
+        return sum([purge_shard(self._runner, keys, schedule=scheduled) for keys in shards])
 
     @audited("register_queue", routine=True)
     def register(self) -> bool:

@@ -6,8 +6,8 @@ from typing import Unpack
 
 from echomq.client._sync.audit import audited
 from echomq.client._sync.base import SyncQueueBase
-from echomq.client._sync.queue.drain import drain_lane
 from echomq.client._sync.queue.limits import SyncLimitStore
+from echomq.client._sync.queue.purge import purge_lane
 from echomq.client._sync.queue.reconcile import SyncLaneIndexer
 from echomq.client.records.limits import LaneLimitInfo
 from echomq.errors import InvalidOptionError
@@ -125,11 +125,11 @@ class Lanes(SyncQueueBase):
             raise InvalidOptionError("lane", lane, f"a lane on the job's shard ({keys.shard})", hint=hint)
         return self._runner.run(greassign(keys, JobId.parse(job_id), lane))
 
-    @audited("drain_lane")
-    def drain(self, lane: LaneName) -> int:
-        """Delete the lane's pending and blocked jobs, and return their number. Works like `Jobs.drain`."""
+    @audited("purge_lane")
+    def purge(self, lane: LaneName) -> int:
+        """Delete the lane's pending and blocked jobs, and return their number. Works like `Jobs.purge`."""
         name = lane_name(lane)
-        return drain_lane(self._runner, self._lane_shard(name), name)
+        return purge_lane(self._runner, self._lane_shard(name), name)
 
     def reap(self, lane: LaneName, *, limit: int = 100, max_attempts: int | None = None) -> int:
         """Recover the lane's jobs whose leases have expired. Workers do this automatically.

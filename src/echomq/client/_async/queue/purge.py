@@ -22,10 +22,10 @@ from echomq.protocol.search.records import ScanPosition, ScanSource
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState
 
-__all__ = ["drain_lane", "drain_shard"]
+__all__ = ["purge_lane", "purge_shard"]
 
 
-async def drain_shard(runner: AsyncCallRunner, keys: QueueKeys, *, schedule: bool) -> int:
+async def purge_shard(runner: AsyncCallRunner, keys: QueueKeys, *, schedule: bool) -> int:
     """Delete the blocked and pending jobs of a shard, with `schedule` also the scheduled ones, and count them."""
     count = await _remove_blocked(runner, keys)
     sizes = await runner.run(overview(keys))
@@ -41,7 +41,7 @@ async def drain_shard(runner: AsyncCallRunner, keys: QueueKeys, *, schedule: boo
     return count
 
 
-async def drain_lane(runner: AsyncCallRunner, keys: QueueKeys, lane: str) -> int:
+async def purge_lane(runner: AsyncCallRunner, keys: QueueKeys, lane: str) -> int:
     """Delete the blocked and pending jobs that a lane has on a shard, and count them."""
     count = await _remove_blocked(runner, keys, lane)
     count += await _repeat(runner, [(gdrain(keys, lane), await runner.run(depth(keys, lane)))])

@@ -1,4 +1,4 @@
-# Generated from client/_async/queue/drain.py by tools/generate_sync.py. Do not edit.
+# Generated from client/_async/queue/purge.py by tools/generate_sync.py. Do not edit.
 """Delete the waiting jobs of a shard or a lane, in batches.
 
 Blocked jobs go first, because deleting the jobs ahead of them would let them start. Each loop ends after about as many
@@ -23,10 +23,10 @@ from echomq.protocol.search.records import ScanPosition, ScanSource
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState
 
-__all__ = ["drain_lane", "drain_shard"]
+__all__ = ["purge_lane", "purge_shard"]
 
 
-def drain_shard(runner: SyncCallRunner, keys: QueueKeys, *, schedule: bool) -> int:
+def purge_shard(runner: SyncCallRunner, keys: QueueKeys, *, schedule: bool) -> int:
     """Delete the blocked and pending jobs of a shard, with `schedule` also the scheduled ones, and count them."""
     count = _remove_blocked(runner, keys)
     sizes = runner.run(overview(keys))
@@ -42,7 +42,7 @@ def drain_shard(runner: SyncCallRunner, keys: QueueKeys, *, schedule: bool) -> i
     return count
 
 
-def drain_lane(runner: SyncCallRunner, keys: QueueKeys, lane: str) -> int:
+def purge_lane(runner: SyncCallRunner, keys: QueueKeys, lane: str) -> int:
     """Delete the blocked and pending jobs that a lane has on a shard, and count them."""
     count = _remove_blocked(runner, keys, lane)
     count += _repeat(runner, [(gdrain(keys, lane), runner.run(depth(keys, lane)))])
