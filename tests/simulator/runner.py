@@ -55,8 +55,8 @@ _WORKER_OPTIONS = WorkerOptions(
     backoff=Backoff.fixed(BACKOFF),
     max_attempts=MAX_ATTEMPTS,
     shutdown_timeout=SHUTDOWN_TIMEOUT,
-    purge_dead_after=_DAY,
-    purge_interval=5,
+    dead_ttl=_DAY,
+    cleanup_interval=5,
     report_interval=10,
     process_pool_size=1,
 )

@@ -11,9 +11,9 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import MAX_LEASE_MS
 from echomq.tasks.retry import Backoff
 
-__all__ = ["DEFAULT_PURGE_DEAD_AFTER", "WorkerOptions"]
+__all__ = ["DEFAULT_DEAD_TTL", "WorkerOptions"]
 
-DEFAULT_PURGE_DEAD_AFTER: Final = 90 * 86_400
+DEFAULT_DEAD_TTL: Final = 90 * 86_400
 
 _MAX_REPORT_INTERVAL_MS: Final = 300_000
 _MIN_DURATIONS_MS: Final = {
@@ -22,7 +22,7 @@ _MIN_DURATIONS_MS: Final = {
     "shutdown_timeout": 0,
     "cancel_timeout": 0,
     "maintenance_interval": 1,
-    "purge_interval": 1,
+    "cleanup_interval": 1,
     "batch_window": 0,
     "report_interval": 10,
 }
@@ -36,7 +36,7 @@ _MIN_OPTIONAL_NUMBERS: Final = {
 _MIN_OPTIONAL_DURATIONS_MS: Final = {
     "failover_grace": 0,
     "result_ttl": 1,
-    "purge_dead_after": 1,
+    "dead_ttl": 1,
     "loop_lag_threshold": 1,
 }
 
@@ -71,11 +71,11 @@ class WorkerOptions:
         cancel_timeout: How long a handler may take to exit after a cancellation, or after a timeout if the task has no
             `hard_timeout`.
         maintenance_interval: How often a busy worker checks for expired leases, due jobs and changed schedules.
-        purge_dead_after: Delete jobs that have been dead for this long, by default 90 days. None keeps them,
+        dead_ttl: Delete jobs that have been dead for this long, by default 90 days. None keeps them,
             even beyond `retention_bytes`.
         retention_bytes: How much of a server's memory the history, charts, finished workflows, results and dead jobs
             of all queues may take, at least 1 MiB. None uses a third of it, or 64 MiB if the server hides its size.
-        purge_interval: How often to check for dead jobs and unused unique keys to delete.
+        cleanup_interval: How often to check for dead jobs and unused unique keys to delete.
         maintenance_batch_size: Maximum number of jobs or schedules per maintenance call, from 1 to 1,000.
         batch_window: How long acknowledgements and fetches may be delayed to form a larger batch. 0 disables the delay,
             and also that of up to 0.1 seconds for successful jobs that nothing is waiting for.
@@ -107,9 +107,9 @@ class WorkerOptions:
     shutdown_timeout: Duration = 20
     cancel_timeout: Duration = 2
     maintenance_interval: Duration = 0.5
-    purge_dead_after: Duration | None = DEFAULT_PURGE_DEAD_AFTER
+    dead_ttl: Duration | None = DEFAULT_DEAD_TTL
     retention_bytes: int | None = None
-    purge_interval: Duration = 60
+    cleanup_interval: Duration = 60
     maintenance_batch_size: int = 100
     batch_window: Duration = 0.002
     loop_lag_threshold: Duration | None = None
@@ -126,8 +126,8 @@ class WorkerOptions:
     shutdown_timeout_ms: int = field(init=False, repr=False)
     cancel_timeout_ms: int = field(init=False, repr=False)
     maintenance_interval_ms: int = field(init=False, repr=False)
-    purge_dead_after_ms: int | None = field(init=False, repr=False)
-    purge_interval_ms: int = field(init=False, repr=False)
+    dead_ttl_ms: int | None = field(init=False, repr=False)
+    cleanup_interval_ms: int = field(init=False, repr=False)
     batch_window_ms: int = field(init=False, repr=False)
     loop_lag_threshold_ms: int | None = field(init=False, repr=False)
     report_interval_ms: int = field(init=False, repr=False)

@@ -28,7 +28,7 @@ class WorkerStats:
         recovered: Jobs requeued after their lease expired.
         reaped_dead: Jobs dead-lettered because the lease of their last attempt expired.
         promoted: Scheduled jobs that became pending.
-        purged: Dead jobs deleted because of `purge_dead_after`.
+        dead_trimmed: Dead jobs deleted because of `dead_ttl`.
         fired: Jobs created by schedules.
         skipped: Schedule ticks that created no job because they were missed or would have overlapped.
         woken: Idle waits that ended with a wake-up or a job.
@@ -51,7 +51,7 @@ class WorkerStats:
     recovered: int = 0
     reaped_dead: int = 0
     promoted: int = 0
-    purged: int = 0
+    dead_trimmed: int = 0
     fired: int = 0
     skipped: int = 0
     woken: int = 0

@@ -66,6 +66,6 @@ async def test_duplicates_share_a_result_and_workers_free_the_keys(cluster: Clus
             return [reply for reply in replies if reply]
 
         assert unique_keys()
-        async with Worker(app, options=WorkerOptions(purge_interval=0.05)):
+        async with Worker(app, options=WorkerOptions(cleanup_interval=0.05)):
             assert await asyncio.gather(*[job.aresult(WAIT_TIMEOUT_S) for job in second]) == ["first"] * 12
             await asyncio.to_thread(wait_until, lambda: not unique_keys())

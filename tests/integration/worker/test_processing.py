@@ -186,18 +186,18 @@ async def test_sync_handlers_use_all_slots(app: EchoMQ, queue: str) -> None:
     assert worker.stats.retried == 0
 
 
-async def test_purges_old_dead_jobs(app: EchoMQ, queue: str) -> None:
+async def test_trims_old_dead_jobs(app: EchoMQ, queue: str) -> None:
     async def handler(ctx: Context) -> None:
         raise ValueError("boom")
 
-    options = fast_options(max_attempts=1, purge_dead_after=0.2, purge_interval=0.02)
+    options = fast_options(max_attempts=1, dead_ttl=0.2, cleanup_interval=0.02)
     worker = Worker.raw(app, queue, handler, options=options)
     await app.ajobs(queue).enqueue_many([b""] * 5)
 
-    async def all_purged() -> bool:
-        return worker.stats.purged == 5
+    async def all_trimmed() -> bool:
+        return worker.stats.dead_trimmed == 5
 
     async with running_worker(worker):
-        await eventually(all_purged)
+        await eventually(all_trimmed)
     assert worker.stats.dead == 5
     await wait_for_counts(app.ajobs(queue), dead=0)

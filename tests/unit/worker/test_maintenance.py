@@ -95,7 +95,7 @@ class MaintenanceHarness:
         self.has_grace = False
         self.clock = FakeClock()
         self.outage = OutageLogger(FakeClock())
-        settings = WorkerOptions(**{"maintenance_interval": 3600, "purge_interval": 3600, **options})  # type: ignore[arg-type]
+        settings = WorkerOptions(**{"maintenance_interval": 3600, "cleanup_interval": 3600, **options})  # type: ignore[arg-type]
         session = cast("Session", SimpleNamespace(aio=self.queue))
         shared = cast("AsyncJobs", self.queue), session, settings, self.stats
         context = ServiceContext(queue="q", stats=self.stats, rng=FixedRandom(0.0), outage=self.outage)
@@ -181,7 +181,7 @@ async def test_promotes_until_nothing_is_due() -> None:
 
 
 async def test_idle_worker_suspends_reap_and_promote_but_not_purge() -> None:
-    harness = MaintenanceHarness(maintenance_interval=0.001, purge_interval=0.001, purge_dead_after=60)
+    harness = MaintenanceHarness(maintenance_interval=0.001, cleanup_interval=0.001, dead_ttl=60)
     harness.fetch.is_idle = True
     harness.queue.features = ["dead"]
     harness.start()
@@ -205,7 +205,7 @@ async def test_trigger_runs_suspended_services() -> None:
 
 async def test_idle_worker_sweeps_the_features_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
     time = ManualLoopTime(monkeypatch)
-    harness = MaintenanceHarness(maintenance_interval=1, purge_dead_after=None)
+    harness = MaintenanceHarness(maintenance_interval=1, dead_ttl=None)
     queue, harness.fetch.is_idle = harness.queue, True
     harness.start()
     await time.advance(0)
@@ -279,13 +279,13 @@ async def test_unique_keys_are_swept_until_a_batch_is_short() -> None:
 
 
 async def test_purge_can_be_disabled_and_resumes_from_cursor() -> None:
-    harness = MaintenanceHarness(purge_dead_after=None)
+    harness = MaintenanceHarness(dead_ttl=None)
     names = [service.name for service in harness.services]
     assert "purge" not in names
-    harness = MaintenanceHarness(purge_dead_after=60, maintenance_batch_size=5)
+    harness = MaintenanceHarness(dead_ttl=60, maintenance_batch_size=5)
     harness.queue.purges = [Purged(5, make_job_id(8)), Purged(1, None)]
     harness.start()
-    await wait_until(lambda: harness.stats.purged == 6)
+    await wait_until(lambda: harness.stats.dead_trimmed == 6)
     await harness.stop()
     assert [call for call in harness.queue.calls if call[0] == "purge"] == [
         ("purge", 60_000, 5, None),

@@ -67,7 +67,7 @@ def _worker(url: str, queues: Mapping[str, int]) -> Iterator[None]:
     config = RuntimeConfig(
         app="echomq.cli.demo.shop:app",
         queues=queues,
-        options=WorkerOptions(purge_dead_after=_KEEP_DEAD_S),
+        options=WorkerOptions(dead_ttl=_KEEP_DEAD_S),
         log_level="critical",  # The simulated failures would look like failures of the demo.
     )
     environ = {name: value for name, value in os.environ.items() if not name.startswith("ECHOMQ_")}

@@ -83,7 +83,7 @@ class Cleanup(Feature):
         self._options = options
         self._stats = stats
         self._batch_size = options.maintenance_batch_size
-        self._purge_cursor: JobId | None = None
+        self._trim_cursor: JobId | None = None
         self._in_use: Collection[str] = ()
 
         def slowly(
@@ -102,15 +102,15 @@ class Cleanup(Feature):
             "output": context.periodic("output expiry", self._sweep_output),
             "expiries": context.periodic("key expiry", self._sweep_expired),
         }
-        unique = slowly("unique key sweep", self._sweep_unique, "unique", options.purge_interval_ms)
+        unique = slowly("unique key sweep", self._sweep_unique, "unique", options.cleanup_interval_ms)
         services = [
             *self._at_each_sweep.values(),
             unique,
             slowly("lane index", lanes.index, "lanes", _INDEX_INTERVAL_MS),
         ]
-        if options.purge_dead_after_ms is not None:
-            purge = partial(self._purge, options.purge_dead_after_ms)
-            services.append(slowly("purge", purge, "dead", options.purge_interval_ms))
+        if options.dead_ttl_ms is not None:
+            trim = partial(self._trim_dead, options.dead_ttl_ms)
+            services.append(slowly("dead job sweep", trim, "dead", options.cleanup_interval_ms))
         self.services = services
         for service in (self._at_each_sweep["lanes"], unique):  # A burst worker may exit before their first run.
             service.trigger()
@@ -133,7 +133,7 @@ class Cleanup(Feature):
         return BatchResult(moved=False, more=False)
 
     async def _sweep_unique(self) -> BatchResult:
-        recheck_ms = min(_KEY_RECHECK_INTERVALS * self._options.purge_interval_ms, MAX_HOLD_MS)
+        recheck_ms = min(_KEY_RECHECK_INTERVALS * self._options.cleanup_interval_ms, MAX_HOLD_MS)
         checked = await self._jobs.sweep_unique(recheck_ms=recheck_ms, limit=self._batch_size)
         return BatchResult(moved=False, more=checked == self._batch_size)
 
@@ -149,10 +149,10 @@ class Cleanup(Feature):
         call = sweep_expired(self._jobs.keys, limit=self._batch_size)
         return BatchResult(moved=False, more=await self._session.aio.run(call) == self._batch_size)
 
-    async def _purge(self, age_ms: int) -> BatchResult:
-        purged = await self._jobs.trim_dead(age_ms=age_ms, limit=self._batch_size, after=self._purge_cursor)
-        self._purge_cursor = purged.after
-        if purged.count:
-            self._stats.purged += purged.count
-            LOG.info("Queue %s: purged %s", self._jobs.queue, pluralize(purged.count, "dead job"))
-        return BatchResult(moved=purged.count > 0, more=purged.after is not None)
+    async def _trim_dead(self, age_ms: int) -> BatchResult:
+        trimmed = await self._jobs.trim_dead(age_ms=age_ms, limit=self._batch_size, after=self._trim_cursor)
+        self._trim_cursor = trimmed.after
+        if trimmed.count:
+            self._stats.dead_trimmed += trimmed.count
+            LOG.info("Queue %s: deleted %s", self._jobs.queue, pluralize(trimmed.count, "old dead job"))
+        return BatchResult(moved=trimmed.count > 0, more=trimmed.after is not None)

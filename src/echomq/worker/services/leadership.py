@@ -30,7 +30,7 @@ _STOP_TIMEOUT_MS: Final = 500
 
 def group_name(app: EchoMQ, queues: Collection[str], options: WorkerOptions, *, is_raw: bool) -> str:
     """Return a digest of everything that a worker's sweeps depend on."""
-    facts: list[object] = [*queues, options.purge_dead_after_ms, options.purge_interval_ms, options.lease_ms]
+    facts: list[object] = [*queues, options.dead_ttl_ms, options.cleanup_interval_ms, options.lease_ms]
     if not is_raw:
         tasks = [task.definition for task in app.registry]
         facts += [(task.name, task.limit and (task.limit.name, rule_of(task.limit))) for task in tasks]

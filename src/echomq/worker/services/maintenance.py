@@ -161,7 +161,7 @@ class Maintenance:
             is_suspended=lambda: self._check_gap_ms() == inf,
             min_gap_ms=self._check_gap_ms,
         )
-        sweep_ms = min(_SWEEP_INTERVAL_MS, options.purge_interval_ms)
+        sweep_ms = min(_SWEEP_INTERVAL_MS, options.cleanup_interval_ms)
         sweeper = context.periodic(
             "sweep", self._sweep, interval_ms=sweep_ms, is_suspended=lambda: not leadership.is_leader
         )

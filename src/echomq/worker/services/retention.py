@@ -199,7 +199,7 @@ class RetentionKeeper:
             return budget
         shards = await self._retention.measure(node, budget)
         caps = plan_for_budget([*shards.values()], budget)
-        if self._options.purge_dead_after is None:
+        if self._options.dead_ttl is None:
             caps.pop("dead", None)
         else:
             self._warn_about_dead_jobs(shards, budget)

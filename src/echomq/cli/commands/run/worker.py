@@ -7,7 +7,7 @@ import typer
 from echomq.cli.base import require_extra, run_command
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.output import notice
-from echomq.worker.options import DEFAULT_PURGE_DEAD_AFTER, WorkerOptions
+from echomq.worker.options import DEFAULT_DEAD_TTL, WorkerOptions
 from echomq.worker.runtime.config import RuntimeConfig, StartMethod, parse_queues, parse_size
 from echomq.worker.runtime.log_config import LEVELS, LogFormat
 from echomq.worker.runtime.main import run_single_process, run_supervisor
@@ -225,14 +225,14 @@ def worker(
             " and for an application whose import leaves threads or connections.",
         ),
     ] = None,
-    purge_dead_after: Annotated[
+    dead_ttl: Annotated[
         float,
         typer.Option(
-            envvar="ECHOMQ_PURGE_DEAD_AFTER",
+            envvar="ECHOMQ_DEAD_TTL",
             metavar="SECONDS",
             help="Delete dead jobs after this long. The default is 90 days. 0 keeps them.",
         ),
-    ] = DEFAULT_PURGE_DEAD_AFTER,
+    ] = DEFAULT_DEAD_TTL,
     retention: Annotated[
         str | None,
         typer.Option(
@@ -280,7 +280,7 @@ def worker(
             max_crashes=max_crashes,
             process_pool_size=process_pool_size,
             max_jobs_per_child=max_jobs_per_child,
-            purge_dead_after=purge_dead_after or None,
+            dead_ttl=dead_ttl or None,
             retention_bytes=None if retention is None else parse_size("--retention", retention),
         ),
         processes=processes,
