@@ -13,7 +13,16 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Final, Protocol
 
-__all__ = ["SYSTEM_CLOCK", "SYSTEM_RANDOM", "Clock", "RandomSource", "TimeSource", "from_unix_ms", "use_sources"]
+__all__ = [
+    "SYSTEM_CLOCK",
+    "SYSTEM_RANDOM",
+    "Clock",
+    "RandomSource",
+    "TimeSource",
+    "format_unix_ms",
+    "from_unix_ms",
+    "use_sources",
+]
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -24,6 +33,14 @@ def from_unix_ms(unix_ms: int | None) -> datetime | None:
         return None if unix_ms is None else _EPOCH + timedelta(milliseconds=unix_ms)
     except (OverflowError, ValueError):
         return None
+
+
+def format_unix_ms(unix_ms: int | None) -> str:
+    """Format a timestamp for a message. None stands for an unknown time in the future."""
+    if unix_ms is None:
+        return "later"
+    moment = from_unix_ms(unix_ms)
+    return f"{unix_ms} ms since 1970" if moment is None else f"{moment:%Y-%m-%d %H:%M:%S} UTC"
 
 
 class Clock(Protocol):

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple, assert_never
 
 import msgspec
 
-from echomq._utils.clock import from_unix_ms
+from echomq._utils.clock import format_unix_ms
 from echomq._utils.redaction import ENCRYPTED, redact
 from echomq._utils.text import ellipsize, pluralize
 from echomq.errors import parse_dead_reason
@@ -311,7 +311,7 @@ def _describe_unfinished(status: JobStatus) -> WaitReason:
             return WaitReason("lower_priority", f"{message}, {status.higher_priority} with a higher priority", hint)
         return WaitReason("jobs_ahead" if status.ahead else "ready", message)
     if status.state is JobState.SCHEDULED:
-        message = f"scheduled for {_format_time(status.due_at_ms)}"
+        message = f"scheduled for {format_unix_ms(status.due_at_ms)}"
         if overdue_s is not None:
             return WaitReason("overdue", f"{message}, overdue by {overdue_s}s")
         if status.waiting_step is not None:
@@ -325,7 +325,7 @@ def _describe_unfinished(status: JobStatus) -> WaitReason:
     if status.awaits_batch:
         hint = "it starts when it is full or `max_wait` has passed, and its worker has a free slot"
         return WaitReason("batch_waiting", f"waiting{batch}{place}", hint)
-    since = "" if status.started_at_ms is None else f" since {_format_time(status.started_at_ms)}"
+    since = "" if status.started_at_ms is None else f" since {format_unix_ms(status.started_at_ms)}"
     message = f"running attempt {status.attempts}{batch}{place}{since}"
     return WaitReason(
         "running", message, status.worker and f"see what it is doing with `echomq workers stacks {status.worker}`"
@@ -336,7 +336,7 @@ def _describe_suspension(status: JobStatus, step: str) -> WaitReason:
     if status.awaited_workflow and not status.awaited_signals:
         return WaitReason("awaiting_children", f"waiting for workflow {status.awaited_workflow}")
     wait = Suspension(step, signals=status.awaited_signals, is_backoff=status.is_retrying)
-    message = f"{wait} until {_format_time(status.due_at_ms)}"
+    message = f"{wait} until {format_unix_ms(status.due_at_ms)}"
     if not wait.signals:
         return WaitReason("retry_backoff" if wait.is_backoff else "sleeping", message)
     return WaitReason("awaiting_signal", message, f"send it with `echomq job signal {status.job_id} {wait.signals[0]}`")
@@ -402,10 +402,10 @@ def _obstacles(status: JobStatus) -> Iterator[WaitReason]:
         ("lane", f"{queue} --lane {lane}", status.lane_paused_until_ms, status.lane_limited_until_ms),
     ):
         if paused_until_ms is not None:
-            message = f"the {scope} is paused until {_format_time(paused_until_ms)}"
+            message = f"the {scope} is paused until {format_unix_ms(paused_until_ms)}"
             yield WaitReason(f"{scope}_timed_pause", message, f"wait, or end it with `echomq queue resume {target}`")
         if limited_until_ms is not None:
-            message = f"the {scope} is at its rate limit until {_format_time(limited_until_ms)}"
+            message = f"the {scope} is at its rate limit until {format_unix_ms(limited_until_ms)}"
             hint = f"wait, or see and raise it with `echomq queue limit {target}`"
             yield WaitReason(f"{scope}_rate_limit", message, hint)
 
@@ -432,7 +432,7 @@ def _task_obstacles(status: JobStatus) -> Iterator[WaitReason]:
         message = f"the {scope} is at its concurrency limit of {pluralize(blocker.concurrency, 'job')}"
         yield WaitReason(f"{scope}_limit", message, hint)
     if blocker.opens_at_ms is not None:
-        message = f"the {scope} is at its rate limit until {_format_time(blocker.opens_at_ms)}"
+        message = f"the {scope} is at its rate limit until {format_unix_ms(blocker.opens_at_ms)}"
         yield WaitReason(f"{scope}_rate_limit", message, hint)
 
 
@@ -481,13 +481,6 @@ def _uniqueness(status: JobStatus) -> Iterator[WaitReason]:
     elif status.attempts == 0:
         effect = " and restarts its delay" if status.state is JobState.SCHEDULED else ""
         yield WaitReason("debounced", f"debounced: a duplicate replaces its arguments{effect}; {duplicates} so far")
-
-
-def _format_time(unix_ms: int | None) -> str:
-    if unix_ms is None:
-        return "later"
-    moment = from_unix_ms(unix_ms)
-    return f"{unix_ms} ms since 1970" if moment is None else f"{moment:%Y-%m-%d %H:%M:%S} UTC"
 
 
 def _first_line(error: str) -> str:

@@ -47,7 +47,7 @@ def test_returns_all_stored_fields(case: Case) -> None:
         misfire=MisfirePolicy(MisfirePolicy.all().mode, 5, 7),
         overlaps=False,
         fires=9,
-        dropped=2,
+        skipped=2,
         last_job_id=J1,
         last_tick_ms=-3,
         last_at_ms=-2,

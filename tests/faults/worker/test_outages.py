@@ -131,7 +131,7 @@ async def test_server_restart_loses_no_schedule_ticks(how: str, caplog: pytest.L
     assert schedule.last_tick_ms is not None
     assert registered.next_at_ms is not None
     assert schedule.fires == (schedule.last_tick_ms - registered.next_at_ms) // period_ms + 1
-    assert schedule.dropped == 0
+    assert schedule.skipped == 0
 
 
 async def test_repeated_script_flushes_do_not_affect_jobs(server: RealServer, app: EchoMQ, queue: str) -> None:

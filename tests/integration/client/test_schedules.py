@@ -395,7 +395,7 @@ async def test_each_tick_fires_exactly_once_despite_clock_jumps(url: str, time: 
         assert sorted(ticks[schedule.name]) == expected, f"{schedule.name} has missing or duplicate jobs"
         assert next(trigger.runs_after(expected[-1])) == end, f"{schedule.name} has lost its phase"
         assert after[schedule.name].fires == len(expected)
-        assert after[schedule.name].dropped == 0
+        assert after[schedule.name].skipped == 0
     assert sum(counts) == len(jobs)
 
 

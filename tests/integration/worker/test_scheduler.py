@@ -66,7 +66,7 @@ async def test_idle_worker_fires_schedule_without_polling(
             await app.aschedules(queue).register("s", Every.from_ms(100), b"", misfire=MisfirePolicy.all())
             await recorder.done()
     schedule = await load_schedule(app, queue, "s")
-    assert schedule.dropped == 0
+    assert schedule.skipped == 0
     assert schedule.fires >= 10
     # Other due times, such as leases, also trigger a check.
     assert commands.count("due_schedules") <= 3 * schedule.fires + 5
@@ -133,7 +133,7 @@ async def test_competing_workers_fire_each_tick_once(app: EchoMQ, queue: str) ->
     schedule = await load_schedule(app, queue, "s")
     assert sum(worker.stats.fired for worker in workers) == schedule.fires
     assert len(set(recorder.ids)) == len(recorder.ids)
-    assert schedule.dropped == 0
+    assert schedule.skipped == 0
 
 
 @pytest.mark.slow
@@ -154,7 +154,7 @@ async def test_tick_fires_once_if_worker_is_killed_while_firing(
         await recorder.done()
         await wait_for_counts(app.ajobs(queue), completed=1, pending=0)
     schedule = await load_schedule(app, queue, "s")
-    assert (schedule.fires, schedule.dropped, schedule.next_at_ms) == (1, 0, registered.next_at_ms)
+    assert (schedule.fires, schedule.skipped, schedule.next_at_ms) == (1, 0, registered.next_at_ms)
 
 
 @pytest.mark.slow
@@ -182,7 +182,7 @@ async def test_repeated_worker_kills_lose_or_duplicate_no_tick(server: RealServe
     assert schedule.last_tick_ms is not None
     assert (schedule.last_tick_ms - first) % period_ms == 0
     assert schedule.fires == (schedule.last_tick_ms - first) // period_ms + 1, "exactly one job per tick"
-    assert schedule.dropped == 0
+    assert schedule.skipped == 0
 
 
 async def test_long_overdue_schedule_is_fired_at_startup(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
@@ -194,7 +194,7 @@ async def test_long_overdue_schedule_is_fired_at_startup(app: EchoMQ, queue: str
     async with running_worker(make_worker(app, queue, recorder, maintenance_interval=0.05)):
         await recorder.done()
     schedule = await load_schedule(app, queue, "s")
-    assert (schedule.fires, schedule.dropped, schedule.next_at_ms) == (1, 29, registered.next_at_ms)
+    assert (schedule.fires, schedule.skipped, schedule.next_at_ms) == (1, 29, registered.next_at_ms)
 
 
 # Independence from earlier jobs
@@ -220,7 +220,7 @@ async def test_schedule_continues_after_failed_or_overlapping_runs(app: EchoMQ, 
         async with asyncio.timeout(WAIT_TIMEOUT_S):
             await proceed.wait()
     schedule = await load_schedule(app, queue, "long")
-    assert schedule.dropped > 0, "ticks were skipped while the job ran"
+    assert schedule.skipped > 0, "ticks were skipped while the job ran"
     assert (await load_schedule(app, queue, "fails")).fires >= 3
     assert isinstance(await app.ajobs(queue).get_result(failed[0]), Failed)
 

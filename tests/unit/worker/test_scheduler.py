@@ -84,6 +84,7 @@ async def test_skipped_ticks_are_counted_and_logged(caplog: pytest.LogCaptureFix
     levels = [(record.levelname, record.getMessage()) for record in caplog.records]
     assert [level for level, _ in levels] == ["INFO", "ERROR", "ERROR", "WARNING"]
     assert all("Queue q: schedule nightly " in text for _, text in levels)
+    assert "skipped tick 1970-01-01 00:00:0" in levels[0][1]
     assert levels[-1][1].endswith("skipped 4 missed ticks")
 
 

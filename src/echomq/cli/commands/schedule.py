@@ -366,7 +366,7 @@ def _schedule_row(schedule: StoredSchedule, now_ms: int, *, json: bool) -> Recor
         "task": peek_task_name(schedule.payload),
         "lane": schedule.lane,
         "fires": schedule.fires,
-        "dropped": schedule.dropped,
+        "skipped": schedule.skipped,
         "last_at": format_timestamp(schedule.last_at_ms),
         "last_job_id": None if schedule.last_job_id is None else str(schedule.last_job_id),
         "declared_by": schedule.source,

@@ -68,7 +68,7 @@ def _build_schedule(name: str, next_at_ms: int | None, fields: dict[bytes, bytes
         overlaps=fields.get(b"overlap") != b"skip",
         paused=b"paused" in fields,
         fires=_read_int(fields, b"fires") or 0,
-        dropped=_read_int(fields, b"dropped") or 0,
+        skipped=_read_int(fields, b"dropped") or 0,
         last_job_id=None if last_id is None else JobId.from_server(last_id),
         last_tick_ms=_read_int(fields, b"last_tick"),
         last_at_ms=_read_int(fields, b"last_at"),

@@ -61,10 +61,10 @@ class NewSchedule(Struct, frozen=True, kw_only=True):
     """A schedule to register. `payload`, `lane`, `max_attempts` and `priority` apply to each occurrence.
 
     Attributes:
-        overlaps: If False, ticks are dropped while the previous occurrence is waiting or running.
+        overlaps: If False, ticks are skipped while the previous occurrence is waiting or running.
         source: The application that declares the schedule in code, if any: 1 to 128 printable ASCII characters without
             spaces.
-        unique: The key of each occurrence. Ticks are dropped while a job holds it.
+        unique: The key of each occurrence. Ticks are skipped while a job holds it.
         ordered_gate: The gate whose line each occurrence joins.
         version: Set by workers for the schedules that they declare.
     """
@@ -257,7 +257,7 @@ class StoredSchedule(Struct, frozen=True, kw_only=True):
     Attributes:
         next_at_ms: The next run, or None if the schedule is paused or was disabled as corrupt.
         fires: The number of occurrences enqueued.
-        dropped: The number of ticks without an occurrence.
+        skipped: The number of ticks without an occurrence.
         last_job_id: The most recent occurrence.
         last_tick_ms: The tick of that occurrence.
         last_at_ms: When that occurrence was enqueued.
@@ -276,7 +276,7 @@ class StoredSchedule(Struct, frozen=True, kw_only=True):
     overlaps: bool = True
     paused: bool = False
     fires: int = 0
-    dropped: int = 0
+    skipped: int = 0
     last_job_id: JobId | None = None
     last_tick_ms: int | None = None
     last_at_ms: int | None = None
@@ -307,7 +307,7 @@ class StoredSchedule(Struct, frozen=True, kw_only=True):
 
     def count_skipped(self) -> int:
         """Return how many ticks in a row have had no job, up to 100."""
-        most, next_at_ms = min(self.dropped, _MAX_COUNTED_SKIPS), self.next_at_ms
+        most, next_at_ms = min(self.skipped, _MAX_COUNTED_SKIPS), self.next_at_ms
         if not most or next_at_ms is None or self.trigger is None:
             return 0
         if self.last_tick_ms is None:

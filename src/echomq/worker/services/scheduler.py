@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from math import inf
 from typing import Final
 
-from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.clock import SYSTEM_CLOCK, format_unix_ms
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq.client._async.queue.schedules import AsyncSchedules
@@ -202,16 +202,16 @@ class Scheduler:
                 LOG.warning("Queue %s: schedule %s skipped %s", self._queue, fired.name, missed)
 
     def _log_occurrence(self, name: str, occurrence: Occurrence) -> None:
-        queue, job_id, tick_ms = self._queue, occurrence.job_id, occurrence.tick_ms
+        queue, job_id, tick = self._queue, occurrence.job_id, format_unix_ms(occurrence.tick_ms)
         match occurrence.outcome:
             case OccurrenceOutcome.ENQUEUED:
-                LOG.debug("Queue %s: schedule %s enqueued %s for tick %d", queue, name, job_id, tick_ms)
+                LOG.debug("Queue %s: schedule %s enqueued %s for tick %s", queue, name, job_id, tick)
             case OccurrenceOutcome.OVERLAP:
-                LOG.info("Queue %s: schedule %s skipped tick %d: its previous job is unfinished", queue, name, tick_ms)
+                LOG.info("Queue %s: schedule %s skipped tick %s: its previous job is unfinished", queue, name, tick)
             case OccurrenceOutcome.DEAD:
                 LOG.error("Queue %s: schedule %s has a corrupt lane; dead-lettered %s", queue, name, job_id)
             case _:
-                LOG.error("Queue %s: schedule %s failed to create a job for tick %d", queue, name, tick_ms)
+                LOG.error("Queue %s: schedule %s failed to create a job for tick %s", queue, name, tick)
 
     def _record_failures(self, result: FireDueResult) -> None:
         for name in result.corrupt:
