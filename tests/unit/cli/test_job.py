@@ -39,7 +39,7 @@ def test_add_with_explicit_id_is_idempotent(jobs: Jobs) -> None:
 
 
 def test_add_with_delay_schedules_job(jobs: Jobs) -> None:
-    assert cli("job add mail x --delay 5s --json").data["status"] == "scheduled"
+    assert cli("job add mail x --delay 5s --json").data["status"] == "delayed"
     assert jobs.counts()["schedule"] == 1
 
 
@@ -103,7 +103,7 @@ def test_show_prints_due_time_or_lease_expiry(jobs: Jobs) -> None:
     active = cli(f"job show mail {active_job(jobs)} --json").data
     scheduled = cli(f"job show mail {jobs.enqueue_at(b'x', at_ms=1704067200007).job_id} --json").data
 
-    assert (scheduled["state"], scheduled["due_at"]) == ("scheduled", "2024-01-01T00:00:00.007Z")
+    assert (scheduled["state"], scheduled["due_at"]) == ("delayed", "2024-01-01T00:00:00.007Z")
     assert active["state"] == "active"
     assert active["lease_expires_at"].endswith("Z")
     assert "due_at" not in active

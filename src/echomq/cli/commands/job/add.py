@@ -63,5 +63,5 @@ def add(
                 verdict = jobs.enqueue_in(
                     data, job_id=job_id, delay_ms=delay_ms, lane=lane, max_attempts=max_attempts, priority=priority
                 )
-        status = {Enqueued: "enqueued", Scheduled: "scheduled", Duplicate: "duplicate"}[type(verdict)]
+        status = {Enqueued: "enqueued", Scheduled: "delayed", Duplicate: "duplicate"}[type(verdict)]
         print_record({"queue": queue, "job_id": str(job_id), "status": status}, json=json)

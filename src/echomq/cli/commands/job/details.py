@@ -30,6 +30,7 @@ from echomq.protocol import Gone, StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
 from echomq.tasks import Attempt, JobRecord
+from echomq.tasks.filters import ListedState
 from echomq.tasks.serialization.secrets import redactor_for
 
 __all__ = ["show", "why"]
@@ -59,7 +60,7 @@ def show(
         details = details if redactor is None else details.with_redacted_errors(redactor)
         found, queue = details.record, details.record.queue
         record: Record = {"queue": queue, "job_id": str(job_id), "task": found.task}
-        record |= {"created_at": format_created_at(job_id), "state": str(found.state)}
+        record |= {"created_at": format_created_at(job_id), "state": str(ListedState.of(found) or found.state)}
         record["workflow_id"] = found.workflow_id
         record["tags"] = found.tags if json else " ".join(found.tags) or None
         if (celery_id := found.external_id) is not None:
@@ -78,7 +79,6 @@ def show(
             }
         elif isinstance(job := app.jobs(queue).get_job(job_id), StoredJob):
             if found.state is JobState.SCHEDULED:
-                record["retrying"] = found.is_retrying if json else found.is_retrying or None
                 record["due_at"] = format_datetime(details.due_at)
             elif found.state is JobState.ACTIVE:
                 record["worker"] = details.status.worker
@@ -174,16 +174,15 @@ def why(
         queue, job_id = resolve_target(app, target)
         details = find_job(app, queue, job_id).with_redacted_errors(Redactor())
     job = details.record
+    state = str(ListedState.of(job) or job.state)
     if json:
         reasons = [asdict(reason) for reason in details.reasons]
-        print_json(
-            {"queue": job.queue, "job_id": str(job_id), "task": job.task, "state": job.state, "reasons": reasons}
-        )
+        print_json({"queue": job.queue, "job_id": str(job_id), "task": job.task, "state": state, "reasons": reasons})
         return
     if workflow := details.status.workflow:
         subject, state = f"workflow {job_id} ({workflow.name})", str(workflow.state)
     else:
-        subject, state = f"job {job_id} ({job.task or 'raw payload'})", job.state.replace("_", " ")
+        subject, state = f"job {job_id} ({job.task or 'raw payload'})", state.replace("_", " ")
     print_lines([f"{subject} in queue {job.queue} is {state}"])
     print_reasons(details.reasons)
 
