@@ -79,15 +79,10 @@ if TYPE_CHECKING:
         Workers,
         Workflows,
     )
-    from echomq.client._async.clients import AsyncClients
-    from echomq.client._sync.clients import SyncClients
     from echomq.client.backend import ClientBackend
-    from echomq.client.deferred import DeferredSends
-    from echomq.client.outbox.producer import OutboxProducer
-    from echomq.client.outbox.relay import Relay
     from echomq.client.session import Session, SessionManager
-    from echomq.tasks import HistoryOptions, JobStatus
-    from echomq.tasks.workflows.handle import WorkflowBackend, WorkflowHandle
+    from echomq.tasks import HistoryOptions
+    from echomq.tasks.workflows.handle import WorkflowHandle
 
 __all__ = ["EchoMQ", "Lifespan"]
 
@@ -260,7 +255,7 @@ class EchoMQ:
         self._backend_lock = ForkSafeLock()
         # A fixed node id belongs to the process that creates the application, not to a child that uses it first.
         self._existing_backend = None if node_id is None else create_backend()
-        self._task_backend = backend = cast("TaskBackend", _LazyBackend(lambda: self._backend))
+        self._task_backend = backend = cast("TaskBackend", _LazyBackend(lambda: self.backend))
         self._default_queue = queue
         self._task = TaskDecorator(self._registry, backend, {"queue": check_queue(queue)})
         self._batch_task = BatchTaskDecorator(self._registry, backend, {"queue": queue})
@@ -270,7 +265,8 @@ class EchoMQ:
         self._registry.on_replace = self._periodic_registry.replace_task
 
     @property
-    def _backend(self) -> ClientBackend:
+    def backend(self) -> ClientBackend:
+        """The sessions, clients and outbox behind this application, created on first use. Internal."""
         if self._existing_backend is None:
             with self._backend_lock:
                 self._existing_backend = self._existing_backend or self._create_backend()
@@ -278,7 +274,7 @@ class EchoMQ:
 
     @property
     def _sessions(self) -> SessionManager:
-        return self._backend.sessions
+        return self.backend.sessions
 
     @property
     def task(self) -> TaskDecorator:
@@ -387,15 +383,6 @@ class EchoMQ:
         """The limits declared with `limits`, by queue."""
         return self._declared_limits
 
-    @blocking
-    def store_limits(self, queue: str, shard: int | None = None) -> None:
-        """Store the declared limits of a queue, if any, on one shard or on all. Internal: used by workers."""
-        self._backend.sync.limits.store(queue, shard)
-
-    async def astore_limits(self, queue: str, shard: int | None = None) -> None:
-        """Asynchronous version of `store_limits`."""
-        await self._backend.aio.limits.store(queue, shard)
-
     def cron(
         self,
         expression: str,
@@ -485,7 +472,7 @@ class EchoMQ:
             InvalidOptionError: The trigger or an option is invalid.
         """
         schedule = self._build_schedule(name, message, trigger, misfire=misfire, overlaps=overlaps)
-        return self.sync_clients.register_schedule(message, schedule)
+        return self.backend.sync.register_schedule(message, schedule)
 
     async def aschedule(
         self,
@@ -498,7 +485,7 @@ class EchoMQ:
     ) -> ScheduleRegistered | Deferred:
         """Asynchronous version of `schedule`."""
         schedule = self._build_schedule(name, message, trigger, misfire=misfire, overlaps=overlaps)
-        return await self.async_clients.register_schedule(message, schedule)
+        return await self.backend.aio.register_schedule(message, schedule)
 
     def _build_schedule(self, name: str, message: Message[Any], trigger: TriggerOptions, **options: Any) -> NewSchedule:
         shards = self._declared_shards(message.definition.queue) if isinstance(message, Message) else 1
@@ -542,47 +529,13 @@ class EchoMQ:
         """The current session. Internal: used by workers and the command line."""
         return self._sessions.current
 
-    @property
-    def session_manager(self) -> SessionManager:
-        """The owner of the current session. Internal: used by workers and `echomq.testing`."""
-        return self._sessions
-
-    @property
-    def sync_clients(self) -> SyncClients:
-        """The synchronous counterpart of `async_clients`. Internal: for the command line."""
-        return self._backend.sync
-
-    @property
-    def async_clients(self) -> AsyncClients:
-        """The runner and the shard directory behind the asyncio clients. Internal: for workers and the dashboard."""
-        return self._backend.aio
-
-    @property
-    def workflow_backend(self) -> WorkflowBackend:
-        """Performs the I/O for workflows. Internal: used by workers."""
-        return self._backend.workflow_backend
-
-    @property
-    def deferred_jobs(self) -> DeferredSends[JobStatus]:
-        """The jobs that wait for a commit. Internal: used by the `django.tasks` backend."""
-        return self._backend.deferred_jobs
-
-    @property
-    def outbox_producer(self) -> OutboxProducer | None:
-        """Stores jobs in the transactional outbox, if one is in use. Internal: used by the integrations."""
-        return self._backend.get_outbox()
-
-    def outbox_relays(self) -> list[Relay]:
-        """Return a new relay for each outbox table. Internal: used by workers and the command line."""
-        return self._backend.create_relays()
-
     def with_stored_shards(self) -> Self:
         """Return a view that can manage any queue, by following the server's shard counts. Internal: for the dashboard.
 
         The view shares this application's connections. Do not open or close it.
         """
         view = copy(self)
-        view._existing_backend = self._backend.with_stored_shards()  # noqa: SLF001 - same class
+        view._existing_backend = self.backend.with_stored_shards()  # noqa: SLF001 - same class
         return view
 
     def lifespan(self, function: L) -> L:
@@ -680,40 +633,40 @@ class EchoMQ:
         Raises:
             InvalidOptionError: The application was created with `shards="stored"`.
         """
-        return self._backend.aio.directory.require_count(queue)
+        return self.backend.aio.directory.require_count(queue)
 
     def jobs(self, queue: str) -> Jobs:
         """Return the low-level client for the jobs in `queue`. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.sync.jobs(queue)
+        return self.backend.sync.jobs(queue)
 
     def ajobs(self, queue: str) -> AsyncJobs:
         """Asynchronous version of `jobs`."""
-        return self._backend.aio.jobs(queue)
+        return self.backend.aio.jobs(queue)
 
     def history(self) -> History:
         """Return the client for finding jobs and listing finished ones. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.sync.history()
+        return self.backend.sync.history()
 
     def ahistory(self) -> AsyncHistory:
         """Asynchronous version of `history`."""
-        return self._backend.aio.history()
+        return self.backend.aio.history()
 
     def bulk(self) -> Bulk:
         """Return the client that changes all jobs that match a filter. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.sync.bulk()
+        return self.backend.sync.bulk()
 
     def abulk(self) -> AsyncBulk:
         """Asynchronous version of `bulk`."""
-        return self._backend.aio.bulk()
+        return self.backend.aio.bulk()
 
     def events(
         self, *queues: str, types: Iterable[str] | None = None, on_gap: Callable[[EventGap], object] | None = None
@@ -739,7 +692,7 @@ class EchoMQ:
             InvalidNameError: A queue name is invalid.
             InvalidOptionError: There is no queue.
         """
-        return self._backend.subscription([self.jobs(queue) for queue in queues], types=types, on_gap=on_gap)
+        return self.backend.subscription([self.jobs(queue) for queue in queues], types=types, on_gap=on_gap)
 
     def aevents(
         self,
@@ -750,40 +703,40 @@ class EchoMQ:
     ) -> AsyncSubscription:
         """Asynchronous version of `events`. It keeps up to `max_buffered` unread events, and drops the oldest first."""
         clients = [self.ajobs(queue) for queue in queues]
-        return self._backend.asubscription(clients, types=types, on_gap=on_gap, max_buffered=max_buffered)
+        return self.backend.asubscription(clients, types=types, on_gap=on_gap, max_buffered=max_buffered)
 
     def lanes(self, queue: str) -> Lanes:
         """Return the client for the lanes of `queue`. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.sync.lanes(queue)
+        return self.backend.sync.lanes(queue)
 
     def alanes(self, queue: str) -> AsyncLanes:
         """Asynchronous version of `lanes`."""
-        return self._backend.aio.lanes(queue)
+        return self.backend.aio.lanes(queue)
 
     def shared(self) -> SharedState:
         """Return the client for shared markers, rate limits and elections. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.sync.shared
+        return self.backend.sync.shared
 
     def ashared(self) -> AsyncSharedState:
         """Asynchronous version of `shared`."""
-        return self._backend.aio.shared
+        return self.backend.aio.shared
 
     def audit_log(self) -> AuditLog:
         """Return the client for the log of operators' actions. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.sync.audit_log
+        return self.backend.sync.audit_log
 
     def aaudit_log(self) -> AsyncAuditLog:
         """Asynchronous version of `audit_log`."""
-        return self._backend.aio.audit_log
+        return self.backend.aio.audit_log
 
     def workflow_handle(self, workflow_id: JobId | str, *, queue: str | None = None) -> WorkflowHandle[Any]:
         """Return a handle for an existing workflow. Does not contact the server.
@@ -797,51 +750,51 @@ class EchoMQ:
             InvalidNameError: The queue name is invalid.
         """
         home = None if queue is None else check_queue(queue)
-        return self._backend.workflow_backend.handle(JobId.parse(workflow_id), home)
+        return self.backend.workflow_backend.handle(JobId.parse(workflow_id), home)
 
     def workflows(self, queue: str) -> Workflows:
         """Return the low-level client for the workflows stored on `queue`. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.sync.workflows(queue)
+        return self.backend.sync.workflows(queue)
 
     def aworkflows(self, queue: str) -> AsyncWorkflows:
         """Asynchronous version of `workflows`."""
-        return self._backend.aio.workflows(queue)
+        return self.backend.aio.workflows(queue)
 
     def inspector(self) -> Inspector:
         """Return the client for inspecting queues, workers and jobs. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.sync.inspector()
+        return self.backend.sync.inspector()
 
     def ainspector(self) -> AsyncInspector:
         """Asynchronous version of `inspector`."""
-        return self._backend.aio.inspector()
+        return self.backend.aio.inspector()
 
     def workers(self) -> Workers:
         """Return the client for pausing, draining and inspecting running workers. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.sync.workers()
+        return self.backend.sync.workers()
 
     def aworkers(self) -> AsyncWorkers:
         """Asynchronous version of `workers`."""
-        return self._backend.aio.workers()
+        return self.backend.aio.workers()
 
     def schedules(self, queue: str) -> Schedules:
         """Return the client for the schedules of `queue`. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.sync.schedules(queue)
+        return self.backend.sync.schedules(queue)
 
     def aschedules(self, queue: str) -> AsyncSchedules:
         """Asynchronous version of `schedules`."""
-        return self._backend.aio.schedules(queue)
+        return self.backend.aio.schedules(queue)
 
     @blocking
     def is_ready(self, timeout: Duration = 1) -> bool:

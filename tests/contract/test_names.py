@@ -14,7 +14,7 @@ from echomq.errors import InvalidIdError, InvalidNameError, ValidationError
 from echomq.protocol import Completion, NewJob, Token, UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
+from echomq.protocol.steps.records import NewRecord, RecordKind
 
 INVALID_NAMES = ["a:b", "a:b:c", "{x}", "", "x" * 300, "é", " ", "\n", "a\n", "\x00", "a b", "a/b"]
 INVALID_IDS = [
@@ -38,17 +38,11 @@ VALID_ARGUMENTS: dict[str, object] = {
     "progress": b"p",
     "line": b"l",
     "record": NewRecord("a", RecordKind.RESULT),
-    "wait": Suspension("a"),
     "name": "go",
-    "failures": b"f",
-    "listener": "l",
     "key": UniqueKey("k"),
     "lane": "acme",
     "duration_ms": 1000,
     "held_ms": 1000,
-    "gate": "report",
-    "declared": None,
-    "task": "report",
 }
 
 
@@ -71,7 +65,7 @@ def methods_with_a_job() -> list[str]:
         name
         for client in (Jobs, ConsumerClient)
         for name, method in inspect.getmembers(client, inspect.isfunction)
-        if not name.startswith("_") and "job_id" in inspect.signature(method).parameters
+        if not name.startswith(("_", "run_for_job")) and "job_id" in inspect.signature(method).parameters
     ]
 
 

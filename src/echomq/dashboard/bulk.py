@@ -127,7 +127,7 @@ class BulkRuns:
 
     async def now_ms(self) -> int:
         """Read the server's clock. An estimate could lag, and so exclude a job that has just died from a preview."""
-        reply = await self._app.async_clients.runner.command("TIME", key=self._record_key)
+        reply = await self._app.backend.aio.runner.command("TIME", key=self._record_key)
         seconds, micros = decode_list(decode_int, reply)
         return seconds * 1000 + micros // 1000
 
@@ -208,4 +208,4 @@ class BulkRuns:
         return None
 
     async def _command(self, name: str, key: bytes, *arguments: bytes | str | int) -> Reply:
-        return await self._app.async_clients.runner.command(name, key, *arguments, key=key)
+        return await self._app.backend.aio.runner.command(name, key, *arguments, key=key)

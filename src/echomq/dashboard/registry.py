@@ -28,7 +28,7 @@ class Registry:
         if queues is None:
             return self._last_queues
         # With a single node nothing else can be read either, and trying would only delay the error page.
-        self._last_queues = queues if len(await self._app.session_manager.current.aio.primaries()) > 1 else []
+        self._last_queues = queues if len(await self._app.backend.sessions.current.aio.primaries()) > 1 else []
         return queues
 
     async def workers(self, request: Request, queue: str | None = None) -> list[WorkerInfo] | None:

@@ -304,10 +304,10 @@ def memory_app(app: EchoMQ | None = None, *, clock: ManualClock | None = None) -
     app.registry.load()
     clock = ManualClock() if clock is None else clock
     server = MemoryServer(clock)
-    with app.session_manager.override(fakes=(MemoryAsyncConnector(server), MemorySyncConnector(server)), clock=clock):
+    with app.backend.sessions.override(fakes=(MemoryAsyncConnector(server), MemorySyncConnector(server)), clock=clock):
         _register_schedules(app)
         for queue in app.declared_limits:
-            app.store_limits(queue)
+            app.backend.sync.limits.store(queue)
         with _scope_overrides(app):
             yield MemoryApp(app, clock)
 
@@ -325,7 +325,7 @@ def server_app(url: str, app: EchoMQ | None = None) -> Iterator[AppUnderTest]:
     """
     app = EchoMQ() if app is None else app
     app.registry.load()
-    with allow_test_server(url), app.session_manager.override(url), _scope_overrides(app):
+    with allow_test_server(url), app.backend.sessions.override(url), _scope_overrides(app):
         yield AppUnderTest(app, SYSTEM_CLOCK, SYSTEM_RANDOM)
 
 

@@ -259,7 +259,7 @@ class Drain:
         ]
         self._queues += added
         for name in names:
-            await app.astore_limits(name)
+            await app.backend.aio.limits.store(name)
             if schedules := [periodic.to_schedule() for periodic in app.periodic_registry.for_queue(name)]:
                 await app.aschedules(name).register_many(schedules)
         if trackers := [CancellationTracker(queue.resources, queue.executor) for queue in added]:

@@ -190,7 +190,7 @@ class QueueConsumer:
             clock=clock,
             rng=rng,
             outage=outage,
-            limits=app.async_clients.limits if name in app.declared_limits else None,
+            limits=app.backend.aio.limits if name in app.declared_limits else None,
             wakeups=wakeups,
         )
         queue.gates.watch(gates.opener.trigger, self._fetcher.job_scheduled)

@@ -15,7 +15,7 @@ from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client.records.limits import rule_of
 from echomq.errors import InvalidArgumentsError
 from echomq.protocol import Stale, Token
-from echomq.protocol.gates.calls import MAX_GATES_PER_CALL
+from echomq.protocol.gates.calls import MAX_GATES_PER_CALL, admit, advance_gates, sweep_gates
 from echomq.protocol.gates.records import Admitted, GatesAdvanced, Refused
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import split_pair
@@ -104,7 +104,7 @@ class GateKeeper:
         """Ask whether a job may pass the gates that `find_gates` has returned."""
         declared = (gates.declared, rule_of(definition.limit)) if gates.declared and definition.limit else None
         self.has_gates = True
-        verdict = await self._jobs.admit(job_id, token, declared=declared, task=gates.operator)
+        verdict = await self._jobs.run_for_job(admit, job_id, token, declared=declared, task=gates.operator)
         if isinstance(verdict, Admitted) and verdict.needs_advance:
             self._mark_due(gates.names, None)
         if isinstance(verdict, Admitted) and verdict.has_other_hash:
@@ -156,7 +156,7 @@ class GateKeeper:
             return False
         for entry in batch:
             del self._due[entry]
-        verdict = await self._record(self._jobs.advance_gates(batch))
+        verdict = await self._record(self._jobs.run_on_only_shard(advance_gates, batch))
         if verdict.more:
             self._due.update(((gate, None), None) for gate, _ in batch if gate)
         return bool(self._due)
@@ -168,7 +168,7 @@ class GateKeeper:
 
     async def sweep(self) -> bool:
         """Renew the declared limits, advance a batch of the gates that are due, and return whether more are."""
-        return (await self._record(self._jobs.sweep_gates(self._rules))).more
+        return (await self._record(self._jobs.run_on_only_shard(sweep_gates, self._rules))).more
 
     async def _record(self, request: Awaitable[GatesAdvanced]) -> GatesAdvanced:
         self._requests += 1

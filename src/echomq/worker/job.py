@@ -527,8 +527,10 @@ class QueueResources:
         sync_jobs = cache(lambda: app.jobs(queue).shard(shard))
         jobs, fetch = app.ajobs(queue).shard(shard), FetchStatus()
         gates = GateKeeper(jobs.consumer, fetch, app.registry)
-        output = OutputChannel(jobs.keys, lambda: app.async_clients.runner, lambda: app.sync_clients.runner)
-        return cls(jobs, sync_jobs, workflows, app.workflow_backend, gates, output, active, fetch, app.registry.keyring)
+        output = OutputChannel(jobs.keys, lambda: app.backend.aio.runner, lambda: app.backend.sync.runner)
+        return cls(
+            jobs, sync_jobs, workflows, app.backend.workflow_backend, gates, output, active, fetch, app.registry.keyring
+        )
 
 
 CURRENT_JOB: Final[ContextVar[ActiveJob | None]] = ContextVar("echomq_job", default=None)

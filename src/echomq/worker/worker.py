@@ -427,7 +427,7 @@ class Worker:
 
     async def _open_resources(self, stack: contextlib.AsyncExitStack, *, ctrl_c_raises: bool) -> WorkerResources:
         app, options = self._app, self._options
-        stack.enter_context(app.session_manager.keep_open())  # A task that uses `with app:` must not close it.
+        stack.enter_context(app.backend.sessions.keep_open())  # A task that uses `with app:` must not close it.
         stack.enter_context(default_signals_in_forks())
         enable_loggers()
         middleware = app.middleware if self._raw_invoker is None else MiddlewareStack()
@@ -532,7 +532,7 @@ class Worker:
             resources.threads.size = hook_threads.size = deadlocks.concurrency = concurrency
             consumers.set_capacity(concurrency, is_paused=is_paused)
 
-        relays = await stack.enter_async_context(OutboxRelays(app.outbox_relays(), self._rng))
+        relays = await stack.enter_async_context(OutboxRelays(app.backend.create_relays(), self._rng))
         status, series = self._create_reporters(consumers, weights, relays)
         initial = ReportedControl(status.id, self._initial_state) if supervision is None else supervision.control
         self._desired = initial.applied

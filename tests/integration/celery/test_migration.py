@@ -19,6 +19,7 @@ from celery import Celery
 from echomq import EchoMQ
 from echomq.client import Jobs, ListedJob
 from echomq.contrib.celery.revocation import EXPORTED
+from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
 from tests.support.celery import PROJECT, CeleryProject, celery_project
 from tests.support.cli import cli
@@ -133,7 +134,9 @@ def test_export_leaves_active_and_revoked_jobs(brokers: Brokers) -> None:
     jobs, subscription = brokers.mq.jobs("celery"), Subscription(discards=True)
     jobs.subscribe_to_notices(subscription)
     assert cli("celery export proj:app --yes --json").data["queues"][0]["left"] == 2
-    assert [notice.detail for notice in jobs.take_notices(subscription, limit=9).discards] == [EXPORTED]
+    assert [
+        notice.detail for notice in jobs.consumer.run_on_only_shard(take_notices, subscription, limit=9).discards
+    ] == [EXPORTED]
     assert [message.headers["id"] for message in brokers.receive()] == ["waiting"]
 
 

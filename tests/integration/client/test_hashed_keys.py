@@ -79,7 +79,7 @@ def start(request: pytest.FixtureRequest, server: RealServer, ran: list[Any]) ->
                 process.test = stack.enter_context(server_app(server.url, process.app))
             else:
                 fakes = MemoryAsyncConnector(memory), MemorySyncConnector(memory)
-                stack.enter_context(process.app.session_manager.override(fakes=fakes, clock=clock))
+                stack.enter_context(process.app.backend.sessions.override(fakes=fakes, clock=clock))
                 process.test = MemoryApp(process.app, clock)
             return process
 

@@ -68,7 +68,7 @@ def test_runnable_counts_lanes_and_due_work_but_nothing_paused(app: EchoMQ) -> N
     jobs.enqueue_many([b"x"] * 501, lane="acme")
     jobs.enqueue_many([b"x"] * 7, lane="suspended")
     app.lanes(QUEUE).pause("suspended")
-    now_ms = app.session_manager.now_ms()
+    now_ms = app.backend.sessions.now_ms()
     jobs.enqueue_at(b"x", at_ms=now_ms - HOUR_MS)
     jobs.enqueue_at(b"x", at_ms=now_ms + HOUR_MS)
 
@@ -162,7 +162,7 @@ async def test_why_follows_a_job_through_its_obstacles(app: EchoMQ) -> None:
     await jobs.enqueue(b"x", lane="acme")
     job_id = (await jobs.enqueue_in(b"x", delay_ms=HOUR_MS, lane="acme")).job_id
     assert await codes() == ["delayed"]
-    await jobs.reschedule(job_id, at_ms=await app.session_manager.anow_ms() - HOUR_MS)
+    await jobs.reschedule(job_id, at_ms=await app.backend.sessions.anow_ms() - HOUR_MS)
     assert await codes() == ["no_worker", "overdue"]
     await jobs.promote_now(job_id)
     assert await codes() == ["no_worker", "jobs_ahead"]

@@ -106,10 +106,16 @@ class CollidingLease(NodeIdLease):
 def test_id_collision_is_retried_in_the_same_lane(app: EchoMQ, lane: str | None) -> None:
     existing_id = app.jobs("mail").enqueue(b"theirs", lane="zoo").job_id
     single_client = Jobs(
-        "mail", SyncSessionRunner(app.session_manager), cache(lambda: CollidingLease(existing_id)), max_payload_bytes=10
+        "mail",
+        SyncSessionRunner(app.backend.sessions),
+        cache(lambda: CollidingLease(existing_id)),
+        max_payload_bytes=10,
     )
     batch_client = Jobs(
-        "mail", SyncSessionRunner(app.session_manager), cache(lambda: CollidingLease(existing_id)), max_payload_bytes=10
+        "mail",
+        SyncSessionRunner(app.backend.sessions),
+        cache(lambda: CollidingLease(existing_id)),
+        max_payload_bytes=10,
     )
 
     single = single_client.enqueue(b"ours", lane=lane)

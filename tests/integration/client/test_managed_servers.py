@@ -33,7 +33,7 @@ def test_eight_threads_enqueue_in_two_round_trips(
     with EchoMQ(server.url) as app, ThreadPoolExecutor(8) as pool, monkeypatch.context() as patch:
         jobs = app.jobs(queue)
         jobs.enqueue(b"first")
-        [group] = app.session_manager.current.sync.connector()._groups.values()
+        [group] = app.backend.sessions.current.sync.connector()._groups.values()
         patch.setattr(SyncConnection, "exchange", slow_exchange)
         assert len({verdict.job_id for verdict in pool.map(jobs.enqueue, [b"x"] * 8)}) == 8
     assert len(sizes) <= 2

@@ -148,7 +148,7 @@ def test_register_and_resume_ignore_client_clock_skew(app: EchoMQ, time: LuaBody
     jobs = app.jobs("mail")
     schedules = Schedules(
         jobs,
-        SyncSessionRunner(app.session_manager),
+        SyncSessionRunner(app.backend.sessions),
         lambda: app.session.node_lease,
         max_payload_bytes=10,
         clock=SkewedClock(skew_ms, time),
@@ -289,8 +289,8 @@ def test_id_collision_does_not_lose_a_tick(app: EchoMQ, schedules: Schedules, ti
 
     minted: list[JobId] = []
     lease = NodeIdLease(node_id=7)
-    colliding = CollidingJobs("mail", SyncSessionRunner(app.session_manager), lambda: lease, max_payload_bytes=10)
-    other = Schedules(colliding, SyncSessionRunner(app.session_manager), lambda: lease, max_payload_bytes=10)
+    colliding = CollidingJobs("mail", SyncSessionRunner(app.backend.sessions), lambda: lease, max_payload_bytes=10)
+    other = Schedules(colliding, SyncSessionRunner(app.backend.sessions), lambda: lease, max_payload_bytes=10)
     other.register("hourly", Every.from_ms(HOUR), b"")
     time.advance(1)
     (fired,) = other.fire_due().fired

@@ -265,7 +265,7 @@ async def test_shows_that_no_worker_declares_a_schedule(
 async def test_shows_and_edits_rate_limits_and_timed_pauses(app: EchoMQ, client: httpx.AsyncClient) -> None:
     jobs, lanes = app.ajobs("limited"), app.alanes("limited")
     app.limits("limited", rate="100/s")
-    await app.astore_limits("limited")
+    await app.backend.aio.limits.store("limited")
     await jobs.enqueue_many([b"x"] * 2, lane="acme")
     await jobs.pause_for(duration_ms=3_600_000)
     page = await (await (await visit(client, "/queues/limited")).click("Resume queue")).click("Edit limits")
@@ -376,7 +376,7 @@ async def test_shows_the_end_of_large_output_without_cutting_a_secret(app: EchoM
 async def test_shows_a_job_whose_output_cannot_be_read(app: EchoMQ, client: httpx.AsyncClient) -> None:
     (job_id,) = await add(app)
     key = app.jobs("mail").keys.job_output(JobId.parse(job_id))
-    app.sync_clients.runner.command("SET", key, "not a stream")
+    app.backend.sync.runner.command("SET", key, "not a stream")
     assert "could not be read" in (await visit(client, f"/jobs/{job_id}")).text
 
 
@@ -659,7 +659,7 @@ async def test_priorities_are_shown_only_where_a_job_has_one(app: EchoMQ, client
 async def test_moving_job_is_listed_and_can_be_cancelled(app: EchoMQ) -> None:
     source, target = app.ajobs("mail"), app.ajobs("slow")
     job_id = (await source.enqueue(b"x")).job_id
-    await app.async_clients.runner.run(begin_move(source.keys, "m", target.keys, JobState.PENDING, [job_id]))
+    await app.backend.aio.runner.run(begin_move(source.keys, "m", target.keys, JobState.PENDING, [job_id]))
     async with dashboard_client(app) as client:
         assert (await visit(client, "/jobs", q="state:moving")).job_ids == [job_id]
         page = await visit(client, f"/jobs/{job_id}")

@@ -24,7 +24,6 @@ NOT_CALLED = {
     *("decode", "handle", "message", "options", "upgrade", "shard", "shard_count", "with_layout"),
     *("with_stored_shards", "workflows", "workflow_handle", "step"),
     *("limits", "bulk"),
-    "outbox_relays",  # Needs a database; see tests/integration/outbox.
     *("apply", "preview"),  # Every bulk action runs the code of these.
     *("send", "send_many", "send_uniform", "try_mint"),  # Every enqueue method calls one of these.
 }

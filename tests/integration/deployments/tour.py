@@ -12,7 +12,12 @@ import pytest
 from echomq import Context, EchoMQ, Worker
 from echomq.errors import QueueFullError
 from echomq.protocol import Completion, Counts, FlowJob, NewSchedule, Retention, Token, UniqueKey
+from echomq.protocol.ack.calls import complete
+from echomq.protocol.gates.calls import admit, advance_gates, block, sweep_gates
+from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
+from echomq.protocol.results.calls import save_failures, watch_job, watch_many
+from echomq.protocol.steps.calls import load_journal, suspend
 from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
 from echomq.protocol.timing import Every
 from echomq.protocol.workflows.records import NewStep, StepJob
@@ -128,13 +133,13 @@ class Tour:
         await jobs.consumer.reserve_start(job_id, token, held_ms=1)
         await jobs.pause_task("report")
         await jobs.set_task_limits("report", concurrency=2)
-        await jobs.consumer.admit(job_id, token, declared=None, task="report")
-        await jobs.consumer.block(job_id, Token(token + 1), "report")
+        await jobs.consumer.run_for_job(admit, job_id, token, declared=None, task="report")
+        await jobs.consumer.run_for_job(block, job_id, Token(token + 1), "report")
         await jobs.get_task_limits()
         await jobs.resume_task("report")
         await jobs.set_task_limits("report", concurrency=None)
-        await jobs.consumer.advance_gates([("report", job_id)])
-        await jobs.consumer.sweep_gates({})
+        await jobs.consumer.run_on_only_shard(advance_gates, [("report", job_id)])
+        await jobs.consumer.run_on_only_shard(sweep_gates, {})
         await jobs.consumer.mark_started([(job_id, token)])
         await jobs.consumer.extend(job_id, token, lease_ms=LEASE_MS)
         await jobs.consumer.extend_many([(job_id, token)], lease_ms=LEASE_MS)
@@ -142,18 +147,18 @@ class Tour:
         await jobs.update_data(job_id, b"y", token=token)
         await jobs.consumer.add_log(job_id, b"line", token=token)
         await jobs.consumer.save_step(job_id, token, NewRecord("a", RecordKind.RESULT))
-        await jobs.consumer.load_journal(job_id)
+        await jobs.consumer.run_for_job(load_journal, job_id)
         await jobs.signal(job_id, "go")
-        await jobs.consumer.save_failures(job_id, token, b"")
-        await jobs.watch_job(job_id, listener="tour")
-        await jobs.watch_many([job_id], listener="tour")
+        await jobs.consumer.run_for_job(save_failures, job_id, token, b"")
+        await jobs.consumer.run_on_only_shard(watch_job, "tour", job_id)
+        await jobs.consumer.run_on_only_shard(watch_many, "tour", [job_id])
         for read in (jobs.logs, jobs.get_job, jobs.get_state):
             await read(job_id)
         for read in (jobs.get_jobs, jobs.get_attempt_info):
             await read([job_id])
         assert (await self.inspector.job(job_id)).lease_expires_at
         await jobs.consumer.complete(job_id, token, result=b"1", result_ttl_ms=HOUR_MS)
-        await jobs.consumer.supersede(job_id, token)
+        await jobs.consumer.run_for_job(complete, job_id, token, superseded=True)
         await jobs.get_result(job_id)
         await jobs.get_results([job_id])
 
@@ -207,7 +212,7 @@ class Tour:
         await jobs.sweep_unique()
         await self._repeat(jobs.repair)
         self._app.limits(queue, lane_concurrency=100)
-        await self.app.store_limits(queue)
+        await self._app.backend.aio.limits.store(queue)
         await jobs.set_limits(rate="1000/s burst 1000")
         assert (await jobs.get_limits()).lane_concurrency == 100
         await jobs.set_limits(rate=None, lane_concurrency=None)
@@ -327,7 +332,7 @@ class Tour:
         await workflows.draft(draft_id, steps, name="draft", retention_ms=HOUR_MS)
         await self.jobs.enqueue(b"parent")
         parent = await self.jobs.consumer.claim(lease_ms=LEASE_MS)
-        await self.jobs.consumer.suspend(parent.job_id, parent.token, Suspension("nap"))
+        await self.jobs.consumer.run_for_job(suspend, parent.job_id, parent.token, Suspension("nap"))
         parent = await self.jobs.consumer.claim(lease_ms=LEASE_MS)
         await self.jobs.consumer.save_step(parent.job_id, parent.token, child_step(draft_id))
         await self.jobs.remove(parent.job_id)
@@ -357,7 +362,7 @@ class Tour:
         await self.jobs.keys_for(job_id)
         await self.jobs.locate(job_id)
         await self.jobs.subscribe_to_notices(Subscription(discards=True))
-        await self.jobs.take_notices(Subscription(discards=True), limit=1)
+        await self.jobs.consumer.run_on_only_shard(take_notices, Subscription(discards=True), limit=1)
         await self.jobs.mint_after_collision(job_id)
 
         @self._app.task(name="negate", queue=SHARDED_QUEUE)

@@ -84,7 +84,7 @@ async def async_engine(shop: Shop, database: sa.URL) -> AsyncIterator[AsyncEngin
     engine = create_async_engine(
         database.set(drivername="sqlite+aiosqlite") if shop.engine.name == "sqlite" else database
     )
-    install(shop.app, engine, outbox=shop.app.outbox_producer is not None)
+    install(shop.app, engine, outbox=shop.app.backend.get_outbox() is not None)
     yield engine
     await engine.dispose()
     await shop.app.aclose()

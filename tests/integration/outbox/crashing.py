@@ -139,7 +139,7 @@ def produce(app: EchoMQ, transaction: Transaction, position: Any, end: int) -> N
 
 
 def run_relay(app: EchoMQ, is_produced: Any) -> None:
-    [own] = app.outbox_relays()
+    [own] = app.backend.create_relays()
     while True:
         was_produced = is_produced.value
         with contextlib.suppress(EchoMQError):  # The server is being restarted.
@@ -153,7 +153,7 @@ def run_relay(app: EchoMQ, is_produced: Any) -> None:
 def main(framework: str, url: str, count: str) -> None:
     app, transaction = {"sqlalchemy": set_up_sqlalchemy, "django": set_up_django}[framework](sa.make_url(url))
     load_script(RELAY, standalone=True)  # Each child would otherwise assemble it, and import the client.
-    app.outbox_relays()
+    app.backend.create_relays()
     gc.freeze()
     relay.LEASE_MS = 200
     producer.MAX_WAIT_S, producer.PAUSE_S = 60, 0  # A send that is left behind could kill a later transaction.

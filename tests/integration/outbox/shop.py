@@ -81,7 +81,7 @@ class Shop:
     def relay(self) -> None:
         """Relay one batch, in which every row is due."""
         self.update_rows(due_at_ms=0)
-        for relay in self.app.outbox_relays():
+        for relay in self.app.backend.create_relays():
             with contextlib.closing(relay):
                 relay.step()
 

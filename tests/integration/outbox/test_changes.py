@@ -153,7 +153,7 @@ async def test_ordered_jobs_do_not_overtake_those_that_an_outage_has_stored(shop
 @pytest.mark.postgres
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 def test_relay_replaces_a_connection_that_has_gone_silent(shop: Shop) -> None:
-    [relay] = shop.app.outbox_relays()
+    [relay] = shop.app.backend.create_relays()
     with contextlib.closing(relay):
         relay.step()
         with shop.crashing_transaction() as session:

@@ -107,7 +107,7 @@ def test_sender_that_stalls_until_the_marker_has_expired_is_refused(shop: Shop, 
 def test_claimed_rows_are_hidden_from_other_relays(shop: Shop) -> None:
     with shop.crashing_transaction():
         shop.ship.enqueue_many([shop.ship.message(number) for number in range(3)])
-    [relay] = shop.app.outbox_relays()
+    [relay] = shop.app.backend.create_relays()
 
     with contextlib.closing(relay):
         batches = [relay._run(lambda rows: rows.claim(2, 600_000)) for _ in range(3)]
@@ -236,7 +236,7 @@ def test_later_transaction_does_not_overtake_one_with_the_same_key(shop: Shop) -
     shop.update_rows(
         ROWS.c.job_id == first.job_id, due_at_ms=SYSTEM_CLOCK.unix_ms() + 600_000
     )  # Another relay has claimed it.
-    with contextlib.closing(shop.app.outbox_relays()[0]) as relay:
+    with contextlib.closing(shop.app.backend.create_relays()[0]) as relay:
         relay.step()
     assert [row.failures for row in shop.rows()] == [0, 0, 0]
 
@@ -253,7 +253,7 @@ def test_key_with_steady_traffic_catches_up_after_a_delay(shop: Shop, monkeypatc
         debounced.enqueue(0)
     shop.update_rows(due_at_ms=start_ms + 8_000)
 
-    with contextlib.closing(shop.app.outbox_relays()[0]) as relay:
+    with contextlib.closing(shop.app.backend.create_relays()[0]) as relay:
         for second in range(1, 16):
             monkeypatch.setattr(table, "SYSTEM_CLOCK", mock.Mock(**{"unix_ms.return_value": start_ms + second * 1000}))
             with shop.transaction():
@@ -328,7 +328,7 @@ def test_ordered_jobs_run_in_the_order_of_their_commits(open_shop: OpenShop) -> 
     shop.update_rows(
         ROWS.c.job_id == first.job_id, due_at_ms=SYSTEM_CLOCK.unix_ms() + 600_000
     )  # Another relay has claimed it.
-    with contextlib.closing(shop.app.outbox_relays()[0]) as relay:
+    with contextlib.closing(shop.app.backend.create_relays()[0]) as relay:
         relay.step()
     assert (len(shop.rows()), last.status().awaits_relay, other.status().awaits_relay) == (4, True, False)
 
@@ -428,7 +428,7 @@ async def test_jobs_outside_a_transaction_are_stored_while_the_server_is_down(
 
 @sqlite_only
 def test_commits_that_wait_for_a_send_share_the_next_one(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    outbox, batches, send = shop.app.outbox_producer, [], RowSender.send
+    outbox, batches, send = shop.app.backend.get_outbox(), [], RowSender.send
     assert outbox is not None
 
     def commit(number: int) -> None:

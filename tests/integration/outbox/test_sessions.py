@@ -120,7 +120,7 @@ async def test_concurrent_async_sessions_keep_their_jobs_apart(
     assert sorted(await asyncio.to_thread(shop.complete_jobs)) == [1, 3]
     assert len(shop.rows()) == 2 * has_outbox
     if has_outbox:
-        _, relay = shop.app.outbox_relays()
+        _, relay = shop.app.backend.create_relays()
         await asyncio.to_thread(relay.step)
         await asyncio.to_thread(relay.close)
         assert shop.rows() == []

@@ -215,7 +215,7 @@ async def test_worker_without_a_declaration_keeps_the_limits_and_warns(
 ) -> None:
     async with EchoMQ(server.url) as previous:
         previous.limits(queue, rate="5/s")
-        await previous.astore_limits(queue)
+        await previous.backend.aio.limits.store(queue)
     define(app, queue, str)
     with caplog.at_level(logging.WARNING, "echomq"):
         async with running_worker(Worker(app, queue, options=without_polling())):

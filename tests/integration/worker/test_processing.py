@@ -166,7 +166,7 @@ async def test_progress_and_logs_are_stored_on_job(app: EchoMQ, queue: str, kind
             assert isinstance(stored, StoredJob)
             assert stored.progress == b'{"fraction":0.5}'
             proceed.set()
-        assert (await app.async_clients.stored_output(queue, job_id)).log_lines() == ["half"]
+        assert (await app.backend.aio.stored_output(queue, job_id)).log_lines() == ["half"]
     finally:
         proceed.set()
 

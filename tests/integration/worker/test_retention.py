@@ -176,7 +176,9 @@ def test_freeing_keeps_what_unfinished_jobs_depend_on() -> None:
         holder, dead, waiting = ordered.enqueue("a", fails=True), plain.enqueue("a", fails=True), parent.enqueue()
         workflow = plain.step("b").enqueue()
         test.drain(raise_errors=False)
-        app.session.sync.run(record_series(app.jobs("default").keys, {"t": b"2 1"}, at_ms=app.session_manager.now_ms()))
+        app.session.sync.run(
+            record_series(app.jobs("default").keys, {"t": b"2 1"}, at_ms=app.backend.sessions.now_ms())
+        )
         before = app.inspector().memory("default").sizes
         for kind in RETAINED_KINDS:
             app.jobs("default").free_memory(kind)

@@ -45,9 +45,8 @@ class FakeApp:
         self.round_trips: list[str] = []  # The transition or command name of each request.
         self.lose_replies_to: set[str] = set()
         self.denied: set[str] = set()
-        self.sync_clients = SimpleNamespace(
-            references=SyncReferenceChecker(self, None, dict), stored_output=self._stored_output
-        )
+        clients = SimpleNamespace(references=SyncReferenceChecker(self, None, dict), stored_output=self._stored_output)
+        self.backend = SimpleNamespace(sync=clients)
 
     def _stored_output(self, queue: str, job_id: JobId) -> StoredOutput:
         return read_stored_output(self, self.jobs(queue), job_id)
@@ -92,7 +91,7 @@ class FakeApp:
             self.jobs,
             self.inspector(),
             self.history(),
-            references=self.sync_clients.references,
+            references=self.backend.sync.references,
             registry=EchoMQ().registry,
             namespace=None,
             publishes_events=False,

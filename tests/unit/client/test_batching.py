@@ -34,8 +34,6 @@ class FakeExecutor:
         self.batch_sizes.append(len(jobs))
         reply: Reply
         match call.transition.name:
-            case "watch_many":
-                reply = [[b"gone"] for _ in jobs[: self.max_replies]]
             case "get_attempt_info":
                 reply = [b"gone" for _ in jobs[: self.max_replies]]
             case "complete_many":
@@ -63,36 +61,22 @@ def make_jobs(executor: FakeExecutor) -> Jobs:
     [(1_000, [1_000, 1_000, 500]), (900, [1_000, 1_000, 700]), (999, [1_000, 1_000, 502])],
 )
 def test_jobs_missing_from_a_reply_are_queried_again(max_replies: int, batch_sizes: list[int]) -> None:
-    for method in ("watch_many", "get_attempt_info"):
-        executor = FakeExecutor(max_replies=max_replies)
-        jobs = make_jobs(executor)
-        results: Sequence[object]
-        match method:
-            case "get_attempt_info":
-                results = jobs.get_attempt_info(IDS)
-            case _:
-                results = jobs.watch_many(IDS, listener="me")
-        assert results == [Gone(job) for job in IDS]
-        assert executor.batch_sizes == batch_sizes
+    executor = FakeExecutor(max_replies=max_replies)
+    assert make_jobs(executor).get_attempt_info(IDS) == [Gone(job) for job in IDS]
+    assert executor.batch_sizes == batch_sizes
 
 
 def test_empty_input_sends_nothing() -> None:
     executor = FakeExecutor()
     jobs = make_jobs(executor)
-    assert (
-        jobs.get_attempt_info([])
-        == jobs.watch_many([], listener="me")
-        == jobs.get_results([])
-        == jobs.consumer.complete_many([])
-        == []
-    )
+    assert jobs.get_attempt_info([]) == jobs.get_results([]) == jobs.consumer.complete_many([]) == []
     assert (executor.batch_sizes, executor.pipeline_sizes) == ([], [])
 
 
 def test_invalid_id_is_rejected_before_sending() -> None:
     executor = FakeExecutor()
     with pytest.raises(InvalidIdError):
-        make_jobs(executor).watch_many([*IDS, "nobody"], listener="me")
+        make_jobs(executor).get_attempt_info([*IDS, "nobody"])
     assert executor.batch_sizes == []
 
 

@@ -108,7 +108,7 @@ def test_retrying_jobs_are_counted_exactly_and_then_sampled(app: EchoMQ) -> None
     task.options(delay=3600).enqueue_many([()] * 1100)
     assert inspector.count_scheduled("mail").retrying == 1003
     assert inspector.count_scheduled("mail", max_exact=0).retrying == pytest.approx(1003, abs=25)
-    assert app.session_manager.current.sync.run(count_scheduled(app.jobs("mail").keys, start=3000)).retrying == 0
+    assert app.backend.sessions.current.sync.run(count_scheduled(app.jobs("mail").keys, start=3000)).retrying == 0
 
 
 def test_retrying_and_dead_jobs_are_grouped_apart_and_filtered_by_attempts(app: EchoMQ) -> None:

@@ -29,7 +29,7 @@ def redeclare(app: EchoMQ, **limits: Any) -> None:
     """Act as a new deployment of the application."""
     app._declared_limits.clear()
     app.limits("default", **limits)
-    app.store_limits("default")
+    app.backend.sync.limits.store("default")
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Sequence
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
@@ -124,13 +125,14 @@ class FakeApp:
     def session(self) -> "FakeApp":
         return self
 
-    session_manager = async_clients = directory = consumer = session
-    history_options = workflow_backend = None
+    @property
+    def backend(self) -> SimpleNamespace:
+        return SimpleNamespace(sessions=self, aio=self, workflow_backend=None, create_relays=tuple)
+
+    directory = consumer = session
+    history_options = None
     publishes_events = False
     registry = TaskRegistry()
-
-    def outbox_relays(self) -> tuple[()]:
-        return ()
 
     async def create_pubsub(self, _key: bytes) -> None:
         raise ClosedError("the fake has no pub/sub")

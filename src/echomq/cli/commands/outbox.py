@@ -101,7 +101,7 @@ def _count_failed(relays: list[Relay], job_ids: list[str]) -> int:
 def _open_relays(target: str) -> Iterator[list[Relay]]:
     with ExitStack() as stack:
         app = stack.enter_context(closing(load_app(target)))
-        if not (relays := [stack.enter_context(closing(relay)) for relay in app.outbox_relays()]):
+        if not (relays := [stack.enter_context(closing(relay)) for relay in app.backend.create_relays()]):
             raise CommandError(f"{target} has no transactional outbox", ExitCode.USAGE)
         try:
             yield relays

@@ -216,7 +216,7 @@ def add(
         overlaps=not no_overlap,
     )
     with open_app(url, namespace) as app, app.audit_log().action("add_schedule", queue=queue, name=name):
-        app.sync_clients.references.check_payload(schedule.payload, queue)
+        app.backend.sync.references.check_payload(schedule.payload, queue)
         (verdict,) = app.schedules(queue).register_many([schedule])
     next_at = format_timestamp(verdict.next_at_ms)
     print_record({"queue": queue, "schedule": name, "status": str(verdict.change), "next_at": next_at}, json=json)

@@ -282,7 +282,7 @@ def worker_fields(worker: WorkerInfo) -> Record:
 
 def server_time(app: EchoMQ) -> datetime:
     """Return the time on the server's clock."""
-    return datetime.fromtimestamp(app.session_manager.now_ms() / 1000, UTC)
+    return datetime.fromtimestamp(app.backend.sessions.now_ms() / 1000, UTC)
 
 
 def format_age(moment: datetime, now: datetime) -> str:

@@ -134,7 +134,7 @@ def _check_unrelayed_outbox(app: EchoMQ) -> Iterator[Finding]:
 
 def check_schedules(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
     """Report the schedules from code that no live worker declares, in one queue or in every registered queue."""
-    now_ms = app.session_manager.now_ms()
+    now_ms = app.backend.sessions.now_ms()
     for name in app.inspector().queues() if queue is None else [queue]:
         schedules = islice(app.schedules(name).list_all(), _MAX_SCHEDULES)
         if names := sorted(schedule.name for schedule in schedules if schedule.state(now_ms) == "undeclared"):

@@ -155,6 +155,7 @@ class AsyncQueueBase:
     async def _run_on_only_shard(
         self, build: Callable[Concatenate[QueueKeys, P], Call[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
+        """Build a call with the keys of the only shard, and run it."""
         if (layout := self._known_layout()) is not None and layout.only is not None:
             return await self._runner.run(build(layout.only, *args, **kwargs))
         self._validate(lambda keys: build(keys, *args, **kwargs))
@@ -168,6 +169,7 @@ class AsyncQueueBase:
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> T:
+        """Build a call with the keys of the job's shard, and run it."""
         parsed = JobId.parse(job_id)
         self._validate(lambda keys: build(keys, parsed, *args, **kwargs))
         return await self._runner.run(build(await self._locate_job(parsed), parsed, *args, **kwargs))

@@ -156,6 +156,7 @@ class SyncQueueBase:
     def _run_on_only_shard(
         self, build: Callable[Concatenate[QueueKeys, P], Call[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
+        """Build a call with the keys of the only shard, and run it."""
         if (layout := self._known_layout()) is not None and layout.only is not None:
             return self._runner.run(build(layout.only, *args, **kwargs))
         self._validate(lambda keys: build(keys, *args, **kwargs))
@@ -169,6 +170,7 @@ class SyncQueueBase:
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> T:
+        """Build a call with the keys of the job's shard, and run it."""
         parsed = JobId.parse(job_id)
         self._validate(lambda keys: build(keys, parsed, *args, **kwargs))
         return self._runner.run(build(self._locate_job(parsed), parsed, *args, **kwargs))

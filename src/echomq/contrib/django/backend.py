@@ -136,7 +136,7 @@ def prepare_worker() -> None:
 
 def _find_unsent(job_id: JobId) -> JobRecord | None:
     """Describe a job whose send is waiting for a commit."""
-    entry = get_app().deferred_jobs.find(job_id)
+    entry = get_app().backend.deferred_jobs.find(job_id)
     if entry is None or entry.cancel_reason is not None:
         return None
     return JobRecord(

@@ -316,7 +316,7 @@ class _Outbox:
             commit()
         hooks = [hook for _, hook, *_ in connection.run_on_commit if isinstance(hook, _CommitCallback)]
         sends = [cast("DeferredSend", hook.function) for hook in hooks if hook.function is not None]
-        if sends and (producer := self._app.outbox_producer) is not None:
+        if sends and (producer := self._app.backend.get_outbox()) is not None:
             try:
                 producer.store(sends, partial(_execute, connection))
             except BaseException:

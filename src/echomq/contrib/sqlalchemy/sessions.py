@@ -157,7 +157,7 @@ class _SessionMiddleware(Middleware, TransactionSource):
 
     def _counts(self, tracked: Tracked) -> bool:
         """Return whether the application would regard a transaction as open."""
-        is_under_test = any(binding.app.session_manager.is_overridden for binding in self.bindings.values())
+        is_under_test = any(binding.app.backend.sessions.is_overridden for binding in self.bindings.values())
         return not (tracked.is_reload or (is_under_test and tracked.is_fixture))
 
 

@@ -75,10 +75,10 @@ async def _job_page(request: Request) -> Response:
     log_start = int_param(params, "log", minimum=0, maximum=_MAX_LOG_START)
     details = await _find(request, request.path_params["job_id"], text_param(params, "queue"))
     try:
-        output, output_error = await app.async_clients.stored_output(details.record.queue, details.record.job_id), None
+        output, output_error = await app.backend.aio.stored_output(details.record.queue, details.record.job_id), None
     except ServerError as error:
         output, output_error = StoredOutput(), str(error)
-    now = from_unix_ms(await app.session_manager.anow_ms())
+    now = from_unix_ms(await app.backend.sessions.anow_ms())
     # Decoding and redacting a large job takes too long for the event loop.
     return await run_in_threadpool(_render_job, request, details, output, log_start, now=now, output_error=output_error)
 
@@ -169,7 +169,7 @@ async def _delete_job(request: Request, form: FormData) -> ActionResult:
     """Delete a dead job. One that was retried since its page was shown is kept."""
     jobs, job_id = _target(request, form)
     call = remove_in_state((await jobs.locate(job_id)).keys, job_id, JobState.DEAD)
-    verdict = await get_app(request).async_clients.runner.run(call)
+    verdict = await get_app(request).backend.aio.runner.run(call)
     if isinstance(verdict, Removed):
         return _changed(request, jobs, f"Deleted job {job_id}.", state="dead")
     return _no_effect(request, jobs, verdict)

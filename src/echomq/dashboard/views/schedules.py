@@ -48,7 +48,7 @@ async def _schedules(request: Request) -> Response:
 
     pages, unreachable = await read_each(names, read_page)
     celery, _ = await read_each([] if queue or "page" in params else ["celery"], lambda _: _read_celery_entries(app))
-    now_ms = await app.session_manager.anow_ms()
+    now_ms = await app.backend.sessions.anow_ms()
     return render(
         request,
         "schedules.html",

@@ -91,7 +91,7 @@ async def _render(request: Request, template: str, text: str, wanted: JobFilter,
     return render(
         request,
         template,
-        now=from_unix_ms(await get_app(request).session_manager.anow_ms()),
+        now=from_unix_ms(await get_app(request).backend.sessions.anow_ms()),
         live="stopped" not in request.query_params,
         text=text,
         filter=wanted,

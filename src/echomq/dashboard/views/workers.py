@@ -32,7 +32,7 @@ async def _workers(request: Request) -> Response:
     return render(
         request,
         "workers.html",
-        now=from_unix_ms(await app.session_manager.anow_ms()),
+        now=from_unix_ms(await app.backend.sessions.anow_ms()),
         queue=queue,
         queues=await inspector.queues(),
         all_workers=all_workers,
@@ -50,7 +50,7 @@ async def _worker(request: Request) -> Response:
     return render(
         request,
         "worker.html",
-        now=from_unix_ms(await app.session_manager.anow_ms()),
+        now=from_unix_ms(await app.backend.sessions.anow_ms()),
         worker=worker,
         dump=dump and dump.redacted(request.state.redact),
         max_concurrency=MAX_CONCURRENCY,

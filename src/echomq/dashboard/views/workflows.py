@@ -53,7 +53,7 @@ async def _workflows(request: Request) -> Response:
     return render(
         request,
         "workflows.html",
-        now=from_unix_ms(await app.session_manager.anow_ms()),
+        now=from_unix_ms(await app.backend.sessions.anow_ms()),
         queue=queue,
         queues=queues,
         is_partial=queue is None and len(queues) > _MAX_QUEUES,
@@ -81,7 +81,7 @@ async def _workflow(request: Request) -> Response:
     return render(
         request,
         "workflow.html",
-        now=from_unix_ms(await app.session_manager.anow_ms()),
+        now=from_unix_ms(await app.backend.sessions.anow_ms()),
         workflow=WorkflowStatus.from_info(info),
         cancel_reason=info.cancel_reason,
         failed=failed[0] if failed else None,

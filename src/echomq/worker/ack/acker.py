@@ -36,8 +36,12 @@ from echomq.errors import (
     WrongTypeError,
 )
 from echomq.protocol import Completed, Completion, Corrupt, Dead, Delayed, Gone, Released, Scheduled, Stale
+from echomq.protocol.ack.calls import complete
+from echomq.protocol.gates.calls import block
 from echomq.protocol.ids import JobId
+from echomq.protocol.results.calls import save_failures
 from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.steps.calls import suspend
 from echomq.protocol.steps.records import Suspension
 from echomq.worker.ack.delay import MAX_ACK_DELAY_S, AckDelay
 from echomq.worker.ack.history import HistoryWriter
@@ -383,14 +387,14 @@ async def send_ack(jobs: AsyncConsumerClient, ack: PendingAck, history: HistoryW
     if failures is None:
         return await _send_action(jobs, ack, history)
 
-    async def save_failures() -> None:
+    async def save() -> None:
         try:
-            await jobs.save_failures(job.job_id, job.token, failures)
+            await jobs.run_for_job(save_failures, job.job_id, job.token, failures)
         except EchoMQError as error:  # If the ack fails too, both are sent again.
             LOG.debug("Queue %s: failed to record the error of %r: %s", job.queue, job, error)
 
     # The calls are pipelined in this order, so the record is stored by the time the job is retried or dead.
-    _, verdict = await asyncio.gather(save_failures(), _send_action(jobs, ack, history))
+    _, verdict = await asyncio.gather(save(), _send_action(jobs, ack, history))
     return verdict
 
 
@@ -406,9 +410,9 @@ async def _send_action(jobs: AsyncConsumerClient, ack: PendingAck, history: Hist
         case ReleaseAction():
             return await jobs.release(job_id, token, unstarted=not ack.job.has_started, held_ms=ack.job.lease.held_ms())
         case DeferAction(wait=Suspension() as wait):
-            return await jobs.suspend(job_id, token, wait)
+            return await jobs.run_for_job(suspend, job_id, token, wait)
         case BlockAction(gate):
-            return await jobs.block(job_id, token, gate, held_ms=ack.job.lease.held_ms() or 0)
+            return await jobs.run_for_job(block, job_id, token, gate, held_ms=ack.job.lease.held_ms() or 0)
         case DeferAction(delay_ms, pauses_lane=True):
             return await jobs.pause_and_release(job_id, token, lane=ack.job.lane, duration_ms=delay_ms)
         case DeferAction(delay_ms, deferrals):
@@ -430,9 +434,9 @@ async def _send_action(jobs: AsyncConsumerClient, ack: PendingAck, history: Hist
 async def _send_retry(jobs: AsyncConsumerClient, job: ActiveJob, action: RetryAction) -> AckVerdict:
     verdict: AckVerdict
     if action.superseded:
-        verdict = await jobs.supersede(job.job_id, job.token)
+        verdict = await jobs.run_for_job(complete, job.job_id, job.token, superseded=True)
     elif action.wait is not None:
-        verdict = await jobs.suspend(job.job_id, job.token, action.wait, action.error)
+        verdict = await jobs.run_for_job(suspend, job.job_id, job.token, action.wait, action.error)
     else:
         verdict = await jobs.retry(
             job.job_id,

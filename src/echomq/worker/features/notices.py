@@ -7,6 +7,7 @@ from typing import Final
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.protocol import StoredJob
 from echomq.protocol.ids import JobId
+from echomq.protocol.notices.calls import take_notices
 from echomq.tasks.message import check_headers
 from echomq.tasks.middleware import DiscardedJob, EnqueueRequest
 from echomq.tasks.serialization.envelope import decode_envelope, peek_task_name, replace_headers
@@ -63,7 +64,8 @@ class NoticeReader:
             return BatchResult(moved=False, more=False)
         settled = self._steps_owed
         try:
-            notices = await self._queue.jobs.take_notices(self._subscription, limit=_BATCH_SIZE)
+            consumer = self._queue.jobs.consumer
+            notices = await consumer.run_on_only_shard(take_notices, self._subscription, limit=_BATCH_SIZE)
             self.expects_notices = self._subscription.discards or notices.has_schedules
             if notices.more:
                 settled = 0

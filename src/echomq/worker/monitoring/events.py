@@ -46,7 +46,7 @@ class EventPublisher:
     @classmethod
     def for_app(cls, app: EchoMQ, keys: QueueKeys) -> Self | None:
         """Return a publisher for a queue or shard, or None if the application does not publish events."""
-        return cls(app.async_clients.runner, keys) if app.publishes_events else None
+        return cls(app.backend.aio.runner, keys) if app.publishes_events else None
 
     def record_started(self, job: ActiveJob) -> None:
         """Record the start of an attempt."""

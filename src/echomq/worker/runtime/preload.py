@@ -33,7 +33,7 @@ def preload(config: RuntimeConfig, private_fds: Sequence[int]) -> tuple[EchoMQ, 
     ProcessHooks(app.middleware).close_connections()
     if method is None and (fds := _stateful_fds() - earlier_fds):
         problem = f"forks would share what the import has left open: {', '.join(map(_describe, sorted(fds)))}"
-    elif method is None and app.session_manager.node_lease().is_fixed:
+    elif method is None and app.backend.sessions.node_lease().is_fixed:
         problem = "forks cannot enqueue jobs with a fixed `node_id`"
     else:
         try:

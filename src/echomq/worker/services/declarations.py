@@ -267,7 +267,7 @@ class Declarations:
 
     async def _check_shard_count(self, queue: str) -> BatchResult:
         try:
-            await self._app.async_clients.directory.load(queue)
+            await self._app.backend.aio.directory.load(queue)
         except ShardCountError as error:
             if self._mismatch is None:
                 self._mismatch = error
@@ -288,7 +288,7 @@ class Declarations:
 
     async def _reconcile(self, keys: QueueKeys, schedules: Sequence[_Schedule]) -> BatchResult:
         await self._first_renewal.wait()
-        await self._app.astore_limits(keys.queue, keys.shard)
+        await self._app.backend.aio.limits.store(keys.queue, keys.shard)
         versions = [(schedule.new.name, schedule.version) for schedule in schedules if schedule.in_effect]
         outdated: set[str] = set()
         for start in range(0, len(versions), MAX_BATCH_SIZE):
@@ -355,7 +355,7 @@ def _declare_limited_tasks(app: EchoMQ, queues: Collection[str]) -> Iterator[Dec
 def _declare_schedule(app: EchoMQ, periodic: PeriodicTask) -> _Schedule:
     """Name what a schedule has to hold: its place in its queue, and its identity, which it keeps in another queue."""
     new, queue = periodic.to_schedule(), periodic.queue
-    layout = app.async_clients.directory.layout_of(queue, app.shard_count(queue))
+    layout = app.backend.aio.directory.layout_of(queue, app.shard_count(queue))
     keys = layout.for_schedule(new.name, new.lane)
     location = f"{queue}/{keys.shard}/{new.name}"
     # A digest of the plain arguments would let anyone test a guess, and would not change with the encryption key.

@@ -20,6 +20,7 @@ from echomq.client.records.timeline import describe_journal
 from echomq.errors import DisconnectedError, InvalidNameError, InvalidOptionError, InvalidTaskError, WorkflowFailedError
 from echomq.protocol import Duplicate, Gone, SignalSent
 from echomq.protocol.states import JobState
+from echomq.protocol.steps.calls import load_journal
 from echomq.tasks.handle import DeferredHandle
 from echomq.testing import FakeJob, MemoryApp, memory_app
 from tests.support.durable import DAY, enqueue
@@ -225,7 +226,7 @@ def test_concurrent_steps_finish_before_a_suspension(jobs: MemoryApp, uses_task_
     async def body(ctx: Context) -> None:
         async def slow() -> None:
             calls.append("slow")
-            while (await jobs.app.ajobs("default").consumer.load_journal(ctx.job_id)).steps == ():  # noqa: ASYNC110
+            while (await jobs.app.ajobs("default").consumer.run_for_job(load_journal, ctx.job_id)).steps == ():  # noqa: ASYNC110
                 await asyncio.sleep(0)
             for _ in range(100):  # Long enough for an attempt that did not wait to end.
                 await asyncio.sleep(0)

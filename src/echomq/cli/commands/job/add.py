@@ -53,7 +53,7 @@ def add(
     delay_ms = None if delay is None else parse_duration_ms("--delay", delay)
     with open_app(url, namespace) as app:
         jobs, data = app.jobs(queue), read_payload(payload)
-        app.sync_clients.references.check_payload(data, queue)
+        app.backend.sync.references.check_payload(data, queue)
         job_id = jobs.mint() if raw_id is None else JobId.parse(raw_id)
         verdict: Enqueued | Scheduled | Duplicate
         with suggest_idempotent_retry(job_id), app.audit_log().action("add_job", queue=queue, job_id=job_id, lane=lane):

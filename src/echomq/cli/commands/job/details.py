@@ -208,7 +208,7 @@ def logs(
     with open_app(url, namespace) as app:
         queue, job_id = resolve_target(app, target)
         queue = queue or find_job(app, None, job_id).record.queue
-        output = app.sync_clients.stored_output(queue, job_id)
+        output = app.backend.sync.stored_output(queue, job_id)
         lines, task, redactor = output.log_lines(), None, None
         total, lines = len(lines), lines[-limit:]
         if not (total or output.types):

@@ -1,6 +1,6 @@
 """The low-level client for claiming jobs, and for everything that needs the fencing token of a claim."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from echomq.client._async.base import AsyncQueueBase
 from echomq.client._async.runner import AsyncCallRunner
@@ -44,16 +44,13 @@ from echomq.protocol.attempt.calls import (
     update_progress,
 )
 from echomq.protocol.claim.calls import claim, take, wake
-from echomq.protocol.gates.calls import admit, advance_gates, block, sweep_gates
-from echomq.protocol.gates.records import Admitted, GateRule, GatesAdvanced, Refused
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import is_lane_name
 from echomq.protocol.limits.calls import pause_for, reserve_start
 from echomq.protocol.queues.calls import is_paused
-from echomq.protocol.results.calls import save_failures
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, split_batches
-from echomq.protocol.steps.calls import load_journal, save_step, suspend
-from echomq.protocol.steps.records import MIN_STEP_BYTES, Journal, JournalFull, NewRecord, Suspension
+from echomq.protocol.steps.calls import save_step
+from echomq.protocol.steps.records import MIN_STEP_BYTES, Journal, JournalFull, NewRecord
 from echomq.protocol.workflows.calls import start_child
 
 __all__ = ["AsyncConsumerClient"]
@@ -79,6 +76,12 @@ class AsyncConsumerClient(AsyncQueueBase):
     ) -> None:
         super().__init__(queue, runner, namespace=namespace, directory=directory)
         self._max_payload_bytes = max_payload_bytes
+
+    # For the transitions that only workers use.
+    run_for_job = AsyncQueueBase._run_for_job  # noqa: SLF001 - the base class
+    """Run a transition on the shard that has a job. Internal."""
+    run_on_only_shard = AsyncQueueBase._run_on_only_shard  # noqa: SLF001
+    """Run a transition on the one shard that this client addresses. Internal."""
 
     # Claiming
 
@@ -156,10 +159,6 @@ class AsyncConsumerClient(AsyncQueueBase):
             check_size("result", result, self._max_payload_bytes)
         return await self._run_for_job(complete, job_id, token, result=result, result_ttl_ms=result_ttl_ms)
 
-    async def supersede(self, job_id: JobId | str, token: Token) -> Completed | Gone | Stale:
-        """End an active job that has failed and enqueued another job as its retry. Nothing of it is kept."""
-        return await self._run_for_job(complete, job_id, token, superseded=True)
-
     async def complete_many(self, items: Sequence[Completion]) -> list[Completed | Gone | Stale | Corrupt]:
         """Complete several jobs independently, and return one verdict per job, in order."""
         for item in items:
@@ -183,10 +182,6 @@ class AsyncConsumerClient(AsyncQueueBase):
             if item.result is not None:
                 check_size("result", item.result, self._max_payload_bytes)
         return list(await self._run_on_only_shard(complete_recorded, items, records, retention))
-
-    async def save_failures(self, job_id: JobId | str, token: Token, failures: bytes) -> Updated | Gone | Stale:
-        """Replace the encoded record of a job's failed attempts, at most 16 KiB. Workers do this before `retry`."""
-        return await self._run_for_job(save_failures, job_id, token, failures)
 
     async def retry(
         self, job_id: JobId | str, token: Token, *, delay_ms: int, max_attempts: int, error: str, crashed: bool = False
@@ -238,30 +233,6 @@ class AsyncConsumerClient(AsyncQueueBase):
             How many milliseconds the job must wait, or None if neither the queue nor any lane has a rate limit.
         """
         return await self._run_for_job(reserve_start, job_id, token, held_ms=held_ms)
-
-    async def admit(
-        self, job_id: JobId | str, token: Token, *, declared: tuple[str, GateRule] | None, task: str | None
-    ) -> Admitted | Refused | Stale:
-        """Ask whether a job of a limited task may start. See `echomq.protocol.gates.calls.admit`."""
-        return await self._run_for_job(admit, job_id, token, declared=declared, task=task)
-
-    async def block(self, job_id: JobId | str, token: Token, gate: str, *, held_ms: int = 0) -> Delayed | Gone | Stale:
-        """Make a job wait at the gate that has refused it, without counting the attempt."""
-        return await self._run_for_job(block, job_id, token, gate, held_ms=held_ms)
-
-    async def advance_gates(self, gates: Sequence[tuple[str | None, JobId | None]]) -> GatesAdvanced:
-        """Unblock the jobs that up to 100 gates have room for. Each comes with a job that has ended there, or None."""
-        return await self._run_on_only_shard(advance_gates, gates)
-
-    async def sweep_gates(self, declared: Mapping[str, GateRule]) -> GatesAdvanced:
-        """Advance a batch of the gates that are due for a check, and renew the declared limits, given by name."""
-        return await self._run_on_only_shard(sweep_gates, declared)
-
-    async def suspend(
-        self, job_id: JobId | str, token: Token, wait: Suspension, error: str = ""
-    ) -> Delayed | Gone | Stale:
-        """End an attempt without counting it, and run the job again once the wait of one of its steps is over."""
-        return await self._run_for_job(suspend, job_id, token, wait, error)
 
     async def pause_and_release(
         self, job_id: JobId | str, token: Token, *, lane: str | None, duration_ms: int
@@ -350,10 +321,6 @@ class AsyncConsumerClient(AsyncQueueBase):
         if record.submission is not None:
             return await self._run_for_job(start_child, job_id, token, record)
         return await self._run_for_job(save_step, job_id, token, record, max(self._max_payload_bytes, MIN_STEP_BYTES))
-
-    async def load_journal(self, job_id: JobId | str) -> Journal:
-        """Return the steps and signals of a job."""
-        return await self._run_for_job(load_journal, job_id)
 
     async def mark_started(self, jobs: Sequence[tuple[JobId, Token]]) -> list[JobId]:
         """Record that attempts claimed with `prefetch` have started, and return the jobs that are no longer held."""

@@ -72,10 +72,10 @@ from echomq.protocol.limits.records import PausedUntil
 from echomq.protocol.maintenance.calls import promote, purge, reap, repair
 from echomq.protocol.monitoring.calls import register_queues, unregister_queue
 from echomq.protocol.notices.calls import take_notices
-from echomq.protocol.notices.records import Notices, Subscription
+from echomq.protocol.notices.records import Subscription
 from echomq.protocol.queries.calls import browse, counts, get_job, get_state, logs, metrics
 from echomq.protocol.queues.calls import is_paused, obliterate, pause, resume
-from echomq.protocol.results.calls import get_result, read_history, watch_job, watch_many
+from echomq.protocol.results.calls import get_result, read_history
 from echomq.protocol.retention.records import RetainedKind
 from echomq.protocol.shards import ShardLayout, merge_pages
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
@@ -101,7 +101,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
     reply arrived) or `ServerError` (the server rejected it).
 
     For a sharded queue, methods that take a job id find its shard, and the queries and queue controls cover all shards.
-    `promote`, `reap`, `watch_many`, `purge` and `read_history` need the client of one shard; see
+    `promote`, `reap`, `purge` and `read_history` need the client of one shard; see
     `shard` and `shards`.
     """
 
@@ -175,22 +175,6 @@ class AsyncJobs(AsyncFlowEnqueuer):
             lambda keys, ids: self._run_all([get_result(keys, job_id) for job_id in ids], pipeline_size=MAX_BATCH_SIZE),
         )
 
-    async def watch_job(self, job_id: JobId | str, *, listener: str) -> Finished | Failed | Waiting | Gone | Corrupt:
-        """Like `watch_many`, for one job."""
-        return await self._run_for_job(lambda keys, parsed: watch_job(keys, listener, parsed), job_id)
-
-    async def watch_many(
-        self, job_ids: Sequence[JobId | str], *, listener: str
-    ) -> list[Finished | Failed | Waiting | Gone | Corrupt]:
-        """Like `get_results`, but also request a notification when each unfinished job ends.
-
-        Subscribe to `keys.done(listener)` first, and parse its messages with
-        `echomq.protocol.results.calls.decode_notification`. Messages can be lost, so repeat the call
-        periodically.
-        """
-        keys = await self._only_shard()
-        return await self._run_per_job(job_ids, lambda batch: watch_many(keys, listener, batch))
-
     # Managing jobs
 
     @audited("reschedule_job", routine=True)
@@ -258,10 +242,6 @@ class AsyncJobs(AsyncFlowEnqueuer):
     async def subscribe_to_notices(self, subscription: Subscription) -> None:
         """Have every shard keep the notices that workers pass to middleware. The subscription expires by itself."""
         await self._run_on_shards(lambda keys: take_notices(keys, subscription, limit=0))
-
-    async def take_notices(self, subscription: Subscription, *, limit: int) -> Notices:
-        """Renew the subscription of one shard, and take up to `limit` notices of each kind. Workers do this."""
-        return await self._run_on_only_shard(take_notices, subscription, limit=limit)
 
     @audited("retry_job", routine=True)
     async def reprocess(

@@ -17,6 +17,7 @@ from echomq.client.waits import AsyncWaits
 from echomq.errors import EchoMQError, MissingKeyError, OutOfMemoryError, WorkflowFailedError
 from echomq.protocol import Updated
 from echomq.protocol.ids import JobId
+from echomq.protocol.steps.calls import load_journal
 from echomq.protocol.steps.records import (
     SMALL_VALUE_BYTES,
     Journal,
@@ -61,7 +62,7 @@ async def request_journal(jobs: AsyncConsumerClient, attempt: RunningAttempt, re
     while True:
         try:
             if record is None:
-                return await jobs.load_journal(attempt.job_id)
+                return await jobs.run_for_job(load_journal, attempt.job_id)
             verdict = await jobs.save_step(attempt.job_id, attempt.token, record)
         except EchoMQError as error:
             await _wait_to_repeat(attempt, error)

@@ -18,6 +18,7 @@ from echomq.client.waits import SyncWaits
 from echomq.errors import EchoMQError, MissingKeyError, OutOfMemoryError, WorkflowFailedError
 from echomq.protocol import Updated
 from echomq.protocol.ids import JobId
+from echomq.protocol.steps.calls import load_journal
 from echomq.protocol.steps.records import (
     SMALL_VALUE_BYTES,
     Journal,
@@ -62,7 +63,7 @@ def request_journal(jobs: ConsumerClient, attempt: RunningAttempt, record: NewRe
     while True:
         try:
             if record is None:
-                return jobs.load_journal(attempt.job_id)
+                return jobs.run_for_job(load_journal, attempt.job_id)
             verdict = jobs.save_step(attempt.job_id, attempt.token, record)
         except EchoMQError as error:
             _wait_to_repeat(attempt, error)

@@ -38,7 +38,7 @@ def _wrap(original: Callable[..., None], name: str) -> Callable[..., None]:
 
 def _find_transport(celery: Any) -> Any:
     """Return the transport of a Celery application if it enqueues through the outbox. Does not connect."""
-    if celery.conf.task_always_eager or get_app().outbox_producer is None:
+    if celery.conf.task_always_eager or get_app().backend.get_outbox() is None:
         return None
     if (transport := celery.pool.connection.transport).driver_name != "echomq":
         return None

@@ -25,7 +25,7 @@ def stored():
 
 
 def relay():
-    for each in app.outbox_relays():
+    for each in app.backend.create_relays():
         with contextlib.closing(each):
             each.step()
 
