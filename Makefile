@@ -37,7 +37,7 @@ UV_VERSION := 0.13.15
 INSTALL := $(BIN)/uv pip install --quiet --python $(BIN)/python
 SOURCES := $(shell find src module/src -not -path '*/__pycache__*' -not -path '*/static/vendor/*' -type f)
 CODE := src tests tools bench examples hatch_build.py
-GENERATORS := generate_sync tables module_version module_page acl_page cli_reference
+GENERATORS := generate_sync tables module_version module_page acl_page cli_reference public_api
 PYTEST := -m pytest -n auto --dist worksteal --script-flush-hz=$(FLUSH_HZ)
 # Named after the interpreter, so that the environment is recreated when PYTHON changes.
 CREATED := $(VENV)/created-by-$(subst /,-,$(PYTHON))

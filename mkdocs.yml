@@ -32,7 +32,7 @@ plugins:
           paths: [src]
           options:
             docstring_options: { warn_missing_types: false }
-            filters: ["!^_", "!^session"]
+            filters: ["!^_"]
             inherited_members: true
             members_order: source
             merge_init_into_class: true
@@ -113,6 +113,7 @@ nav:
       - reference/errors.md
       - reference/module.md
       - Python API:
+          - reference/stability.md
           - reference/api/application.md
           - reference/api/tasks.md
           - reference/api/jobs.md
@@ -128,6 +129,8 @@ nav:
           - reference/api/inspection.md
           - reference/api/client.md
           - reference/api/verdicts.md
+          - reference/api/integration.md
+          - reference/api/returned.md
           - reference/api/exceptions.md
   - Protocol:
       - protocol/index.md

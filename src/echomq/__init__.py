@@ -3,7 +3,8 @@
 Create an `EchoMQ` application, define tasks with `@app.task`, and run them with `echomq worker` or a `Worker`.
 
 Less common names live in subpackages: `echomq.workflows` (chains and groups), `echomq.errors` (all exceptions),
-`echomq.testing` (test helpers), `echomq.client` (the low-level queue API) and `echomq.protocol` (its return types).
+`echomq.testing` (test helpers), `echomq.client` (the low-level queue API) and `echomq.protocol` (its verdicts).
+See docs/reference/stability.md for what is public.
 """
 
 from typing import TYPE_CHECKING

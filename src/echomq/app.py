@@ -501,12 +501,12 @@ class EchoMQ:
 
     @property
     def history_options(self) -> HistoryOptions | None:
-        """The limits of the job history, or None if it is disabled."""
+        """The limits of the job history, or None if it is disabled. Internal."""
         return task_types.HistoryOptions() if self._history is True else self._history or None
 
     @property
     def publishes_events(self) -> bool:
-        """Whether this application's producers and workers publish life-cycle events."""
+        """Whether this application's producers and workers publish life-cycle events. Internal."""
         return self._publishes_events
 
     @property
@@ -619,7 +619,7 @@ class EchoMQ:
 
     @property
     def lifespans(self) -> tuple[Lifespan, ...]:
-        """The registered lifespans, in the order they are entered."""
+        """The registered lifespans, in the order they are entered. Internal."""
         return tuple(lifespan for lifespan, _ in self._lifespans)
 
     @property
@@ -628,7 +628,7 @@ class EchoMQ:
         return self._middleware
 
     def shard_count(self, queue: str) -> int:
-        """Return the declared number of shards of `queue`, which is 1 by default. Does not contact the server.
+        """Return the declared number of shards of `queue`, without contacting the server. Internal.
 
         Raises:
             InvalidOptionError: The application was created with `shards="stored"`.
@@ -717,9 +717,9 @@ class EchoMQ:
         return self.backend.aio.lanes(queue)
 
     def shared(self) -> SharedState:
-        """Return the client for shared markers, rate limits and elections. Does not contact the server.
+        """Return the client for shared markers, rate limits and elections. Provisional.
 
-        The client is thread-safe.
+        The client is thread-safe, and getting it does not contact the server.
         """
         return self.backend.sync.shared
 

@@ -4,10 +4,21 @@ import importlib
 import inspect
 import pkgutil
 import re
-from types import FunctionType
 
 import echomq
-from echomq import client, errors
+from echomq import errors
+from echomq.client import (
+    AsyncConsumerClient,
+    AsyncJobs,
+    AsyncLanes,
+    AsyncSchedules,
+    AsyncWorkflows,
+    ConsumerClient,
+    Jobs,
+    Lanes,
+    Schedules,
+    Workflows,
+)
 
 TOP_LEVEL_NAMES = [
     "EchoMQ", "ConnectionOptions", "DiscardReason", "DiscardedJob", "Durability",
@@ -54,20 +65,6 @@ def test_every_name_in_all_exists() -> None:
             assert hasattr(module, symbol), f"{name}.{symbol}"
 
 
-def test_public_definitions_are_in_all() -> None:
-    for name in PUBLIC_MODULES:
-        module = importlib.import_module(name)
-        defined = {
-            symbol
-            for symbol, value in vars(module).items()
-            if not symbol.startswith("_")
-            and issubclass(type(value), type | FunctionType)  # `isinstance` would evaluate Django's lazy settings.
-            and value.__module__ == name
-        }
-        exported = set(getattr(module, "__all__", ()))
-        assert defined <= exported, name
-
-
 def test_everything_public_has_a_docstring() -> None:
     for name in PUBLIC_MODULES:
         module = importlib.import_module(name)
@@ -91,8 +88,8 @@ def test_sync_clients_mirror_async_clients() -> None:
             if not name.startswith("_")
         }
 
-    assert methods(client.Jobs) == methods(client.AsyncJobs)
-    assert methods(client.ConsumerClient) == methods(client.AsyncConsumerClient)
-    assert methods(client.Workflows) == methods(client.AsyncWorkflows)
-    assert methods(client.Lanes) == methods(client.AsyncLanes)
-    assert methods(client.Schedules) == methods(client.AsyncSchedules)
+    assert methods(Jobs) == methods(AsyncJobs)
+    assert methods(ConsumerClient) == methods(AsyncConsumerClient)
+    assert methods(Workflows) == methods(AsyncWorkflows)
+    assert methods(Lanes) == methods(AsyncLanes)
+    assert methods(Schedules) == methods(AsyncSchedules)

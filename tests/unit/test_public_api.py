@@ -19,7 +19,7 @@ from echomq.testing import FakeJob, MemoryApp, memory_app
 
 MODULES = (
     *("echomq", "echomq.client", "echomq.dashboard", "echomq.errors", "echomq.protocol", "echomq.testing"),
-    *("echomq.tasks", "echomq.worker", "echomq.workflows", "echomq.contrib.sentry"),
+    *("echomq.tasks", "echomq.worker", "echomq.workflows", "echomq.contrib.sentry", "echomq.integration"),
     *("echomq.observability.opentelemetry", "echomq.observability.prometheus"),
 )
 # They run an event loop, so any call from async code raises `RunningLoopError`.

@@ -20,7 +20,7 @@ def backoff_delay_ms(attempt: int, rng: RandomSource, *, initial_ms: int = 100, 
 
 
 class ExponentialBackoff:
-    """Counts consecutive failures and computes the delay before the next retry.
+    """Counts consecutive failures and computes the delay before the next retry. Internal.
 
     Args:
         rng: Source of jitter.

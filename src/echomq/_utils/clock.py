@@ -27,7 +27,7 @@ def from_unix_ms(unix_ms: int | None) -> datetime | None:
 
 
 class Clock(Protocol):
-    """A source of time."""
+    """A source of time. Internal."""
 
     def unix_ms(self) -> int:
         """Return the wall-clock time in Unix milliseconds."""
@@ -39,7 +39,7 @@ class Clock(Protocol):
 
 
 class RandomSource(Protocol):
-    """A source of randomness for jitter."""
+    """A source of randomness for jitter. Internal."""
 
     def fraction(self) -> float:
         """Return a random number in the range [0, 1)."""

@@ -158,7 +158,7 @@ def is_sensitive(name: object, *, is_number: bool = False) -> bool:
 
 
 class SecretValues:
-    """The declared secrets of a job, which it finds in text as they are, quoted, or encoded for a URL.
+    """The declared secrets of a job, which it finds in text as they are, quoted, or encoded for a URL. Internal.
 
     Messages are often cut short, so any 12 consecutive characters of a secret count. One of up to three characters only
     counts as a whole word.
@@ -218,7 +218,7 @@ def select_secrets(arguments: Mapping[str, object], paths: Iterable[str]) -> lis
 
 
 class Redactor:
-    """Applies the application's hook and then `redact`. If the hook fails, every value is hidden.
+    """Applies the application's hook and then `redact`. If the hook fails, every value is hidden. Internal.
 
     It only hides declared secrets once `redactor_for` has bound it to a job. `find_declared` returns their paths by
     task name, for jobs whose producer did not list them.

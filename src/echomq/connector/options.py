@@ -127,7 +127,7 @@ class ConnectionOptions:
         return ExponentialBackoff(rng, initial_ms=initial_ms, max_ms=max_ms)
 
     def accepts(self, version: bytes) -> bool:
-        """Return whether a stored protocol version is this client's or matches `accepted_versions`."""
+        """Return whether a stored protocol version is this client's or matches `accepted_versions`. Internal."""
         return any(_matches(pattern, version) for pattern in (self.version, *self.accepted_versions))
 
 

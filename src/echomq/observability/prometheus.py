@@ -24,7 +24,7 @@ from echomq.protocol.series import BUCKET_BOUNDS
 from echomq.worker import Histogram, Worker
 from echomq.worker.runtime.metrics_report import MetricsReport
 
-__all__ = ["QueueCollector", "WorkerCollector", "worker_families"]
+__all__ = ["QueueCollector", "WorkerCollector"]
 
 _BUCKET_LABELS: Final = (*map(floatToGoString, BUCKET_BOUNDS), "+Inf")
 _OTHER_QUEUES: Final = "(other)"  # Not a valid queue name.

@@ -1,6 +1,7 @@
 """The EchoMQ protocol: ids, keys, transitions and verdicts. Performs no network I/O.
 
-This package exports the types that the low-level clients in `echomq.client` accept and return.
+This package exports what callers of the low-level clients in `echomq.client` need: the types that they construct, and
+enough verdicts to tell the outcomes of each call apart. Everything else is imported from the module that defines it.
 
 Each family of transitions has a folder with its handles (`calls.py`), its inputs and verdicts (`records.py`), its
 scripts (`*.lua`) and the Lua fragments that only it uses (`lib/`). Shared fragments are in this package's `lib/`.

@@ -96,7 +96,7 @@ _RETRY_ADVICE: Final = "Fix the problem that the server reports. The call is saf
 
 
 class Transition(Struct, frozen=True, kw_only=True):
-    """The signature of an atomic server-side operation.
+    """The signature of an atomic server-side operation. Internal.
 
     Attributes:
         name: The name of the transition and of its Lua file.

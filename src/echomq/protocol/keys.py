@@ -214,7 +214,7 @@ def check_schedule(name: str) -> bytes:
 
 
 class QueueKeys:
-    """The key and channel names of one queue or shard. Fixed names are attributes; methods build the rest.
+    """The key and channel names of one queue or shard. Fixed names are attributes; methods build the rest. Internal.
 
     Attributes:
         queue: The queue name that the application uses.

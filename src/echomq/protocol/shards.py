@@ -53,7 +53,7 @@ def placement(job: NewJob) -> LaneName | None:
 
 
 class ShardLayout:
-    """The shards that a client addresses. A queue that is not sharded has one.
+    """The shards that a client addresses. A queue that is not sharded has one. Internal.
 
     Attributes:
         shards: The keys of each shard.

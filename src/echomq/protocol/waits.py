@@ -26,7 +26,7 @@ class WaitKind(StrEnum):
 
 
 class Wait(Struct, frozen=True):
-    """Why a job waits, or has waited since it was last claimed."""
+    """Why a job waits, or has waited since it was last claimed. Internal."""
 
     kind: WaitKind
     detail: str = ""

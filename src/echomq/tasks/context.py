@@ -660,7 +660,7 @@ class Context:
         """Report that this attempt has failed and that the task has enqueued its own retry, as Celery tasks do.
 
         If the task then returns, its job ends without a result or a record in the history. Logs, metrics, events and
-        hooks see a failed attempt that is retried. Other tasks should use `retry`.
+        hooks see a failed attempt that is retried. Provisional: other tasks should use `retry`.
 
         Args:
             error: Why the attempt has failed.
@@ -679,7 +679,7 @@ class Context:
 
 @dataclass(frozen=True, slots=True)
 class Dependency:
-    """The marker that `Depends` returns."""
+    """The marker that `Depends` returns. Internal."""
 
     provider: Callable[..., object]
 

@@ -311,7 +311,7 @@ class Upgrades:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskDefinition:
-    """A task's function and validated options, with durations in milliseconds.
+    """A task's function and validated options, with durations in milliseconds. Internal.
 
     Attributes:
         batch: How jobs are grouped, if this is a batch task. `schema` then describes one job.

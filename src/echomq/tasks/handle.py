@@ -247,7 +247,7 @@ class _HandleClient(Protocol[_Status_co, _Cancel_co]):
 
 
 class HandleBackend(Protocol):
-    """Performs the I/O for a `JobHandle`."""
+    """Performs the I/O for a `JobHandle`. Internal."""
 
     @property
     def sync(self) -> _HandleClient["JobStatus", CancelResult]:

@@ -181,11 +181,11 @@ class Limit:
         return frozenset(path[0] for path in self.paths)
 
     def check_parameters(self, task: str, names: Sequence[str]) -> None:
-        """Raise `InvalidOptionError` unless `key` only uses some of these parameter names."""
+        """Raise `InvalidOptionError` unless `key` only uses some of these parameter names. Internal."""
         check_parameter_names("key", (path[0] for path in self.paths), task, names)
 
     def gate(self, task: str, lane: str | None, key: bytes) -> str:
-        """Return the name of a job's gate, given its key in canonical form. The key is hashed: it may be a secret."""
+        """Return the name of a job's gate, given its canonical key, which is hashed: it may be a secret. Internal."""
         name = f"{self.name or task}:{hashlib.sha256(key).hexdigest()[:24] if self.paths else ''}"
         return f"{name}:{lane}" if self.per_lane and lane is not None else name
 
@@ -318,7 +318,7 @@ def parse_limit(text: str) -> Any:
 
 
 class DeclaredLimits(Struct, frozen=True):
-    """The validated arguments of `EchoMQ.limits`.
+    """The validated arguments of `EchoMQ.limits`. Internal.
 
     Attributes:
         queue: The limits that are set, by their names in `LimitOptions`.

@@ -148,7 +148,7 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         return unique.build_key(definition.name, options.lane, identity, definition.keyring)
 
     def to_job(self, job_id: JobId, payload: bytes, expires_at: int | None = None) -> NewJob:
-        """Return the job to send to the server, given its id and the results of `payload()` and `expires_at()`."""
+        """Return the job to send, given its id and the results of `payload()` and `expires_at()`. Internal."""
         options = self.options
         delay_ms, key = options.delay_ms, None
         if options.unique is not None:
@@ -190,7 +190,7 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         return definition.gate(codec, codec.decode_some(self.arguments, limit.parameters), self.options.lane)
 
     def check_placement(self, shards: int) -> None:
-        """Raise `InvalidOptionError` if a job that only its lane can place on a shard would escape its limit or key."""
+        """Refuse a job that only its lane can place on a shard if it would escape its limit or key. Internal."""
         if shards > 1 and self.options.unique is not None and self.options.lane is None:
             hint = "Give it a lane, or use `unique=False` and `overlaps=False`."
             raise InvalidOptionError("lane", None, "set for a schedule of a unique task on a sharded queue", hint=hint)

@@ -258,7 +258,7 @@ class Middleware:
 
 
 class MiddlewareStack:
-    """The middleware of an application, outermost first."""
+    """The middleware of an application, outermost first. Internal."""
 
     __slots__ = (
         "_enqueue_hooks",

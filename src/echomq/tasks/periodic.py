@@ -146,7 +146,7 @@ class PeriodicTask(Struct, frozen=True):
 
 
 class PeriodicRegistry:
-    """The periodic tasks of an application, keyed by queue and schedule name."""
+    """The periodic tasks of an application, keyed by queue and schedule name. Internal."""
 
     __slots__ = ("_count_shards", "_entries", "_has_outbox")
 

@@ -31,7 +31,7 @@ _SKIPPED: Final = frozenset({"tests", "test", "conftest", "migrations", "__main_
 
 
 class TaskRequest(msgspec.Struct, frozen=True):
-    """A decoded payload: the task to run, its validated arguments and the per-job options."""
+    """A decoded payload: the task to run, its validated arguments and the per-job options. Internal."""
 
     definition: TaskDefinition
     envelope: Envelope
@@ -119,18 +119,18 @@ class TaskRegistry:
 
     @property
     def queues(self) -> frozenset[str]:
-        """The default queues of the registered tasks, and those passed to `add_queue`."""
+        """The default queues of the registered tasks, and those passed to `add_queue`. Internal."""
         return frozenset(task.definition.queue for task in self) | self._queues
 
     @property
     def used_queues(self) -> frozenset[str]:
-        """`queues`, and the other queues that this process has routed a registered task to."""
+        """`queues`, and the other queues that this process has routed a registered task to. Internal."""
         definitions = [task.definition for task in self]
         definitions += [reference for reference in list(self._references.values()) if reference.name in self._by_name]
         return frozenset(queue for definition in definitions for queue in (definition.queue, *definition.by_queue))
 
     def add(self, task: Task[..., Any]) -> None:
-        """Register a task, or replace it if its notebook cell or module runs again.
+        """Register a task, or replace it if its notebook cell or module runs again. Internal.
 
         Raises:
             InvalidTaskError: Its name or one of its aliases is taken.
@@ -164,7 +164,7 @@ class TaskRegistry:
         raise UnknownTaskError(name, reason)
 
     def reference(self, name: str, *, queue: str, version: int) -> TaskDefinition:
-        """Return the definition for `EchoMQ.task_by_name`. Cached, because its codecs are slow to build."""
+        """Return the definition for `EchoMQ.task_by_name`. Cached, because its codecs are slow to build. Internal."""
         key = (check_task_name(name), check_queue(queue), check_number("version", version, minimum=1))
         if key not in self._references:
             reference = define_reference(name, queue=queue, version=version, types=self.types, defaults=self.defaults)
@@ -173,23 +173,23 @@ class TaskRegistry:
         return self._references[key]
 
     def find_secret_paths(self, name: str) -> tuple[str, ...]:
-        """Return the `secret_paths` of a task if it is registered. One with invalid annotations hides everything."""
+        """Return the `secret_paths` of a registered task. One with invalid annotations hides everything. Internal."""
         try:
             return () if (task := self._by_name.get(name)) is None else task.definition.secret_paths
         except InvalidTaskError:
             return (ALL_ARGUMENTS,)
 
     def owns(self, definition: TaskDefinition) -> bool:
-        """Return whether the definition is that of a registered task or of a reference, on any queue."""
+        """Return whether the definition is that of a registered task or of a reference, on any queue. Internal."""
         known = [*(task.definition for task in self), *self._references.values()]
         return any(map(definition.is_same_task, known))
 
     def add_queue(self, queue: str) -> None:
-        """Have workers consume a queue by default although no task declares it."""
+        """Have workers consume a queue by default although no task declares it. Internal."""
         self._queues.add(check_queue(queue))
 
     def add_package(self, package: str, module: str | None) -> None:
-        """Record a package for `load` to search. See `EchoMQ.discover`."""
+        """Record a package for `load` to search. See `EchoMQ.discover`. Internal."""
         self._packages.append((package, module))
 
     def load(self) -> None:
@@ -200,13 +200,13 @@ class TaskRegistry:
             self._packages = [other for other in self._packages if other != entry]
 
     def check(self) -> None:
-        """Import the discovered modules and resolve all forward references, or raise `InvalidTaskError`."""
+        """Import the discovered modules and resolve all forward references, or raise `InvalidTaskError`. Internal."""
         self.load()
         for task in self:
             task.definition.schema.arguments(task.definition.encoding)
 
     def find_errors(self) -> Iterator[ValidationError]:
-        """Like `check`, but yield every error. An invalid decorator still ends the import of its package."""
+        """Like `check`, but yield every error. An invalid decorator still ends the import of its package. Internal."""
         for package, module in self._packages:
             try:
                 _import_task_modules(package, module)

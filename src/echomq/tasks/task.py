@@ -46,7 +46,7 @@ _STEP_OPTIONS: Final = frozenset(
 
 
 class TaskBackend(Protocol):
-    """Performs the I/O for a `Task`."""
+    """Performs the I/O for a `Task`. Internal."""
 
     middleware: MiddlewareStack
 

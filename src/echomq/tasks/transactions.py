@@ -43,7 +43,7 @@ OnCommit = bool | str | _Committable | None
 
 
 class Deferral(NamedTuple):
-    """The arguments of `EnqueueRequest.defer`."""
+    """The arguments of `EnqueueRequest.defer`. Internal."""
 
     schedule: Callable[[_Send], object]
     schedule_async: Callable[[_Send], Awaitable[object]] | None = None
@@ -61,7 +61,7 @@ class Deferral(NamedTuple):
 
 
 class Transaction(Protocol):
-    """An open transaction. Objects for the same one are equal."""
+    """An open transaction. Objects for the same one are equal. Internal."""
 
     @property
     def has_changes(self) -> bool:
@@ -109,7 +109,7 @@ class TransactionSource(ABC):
 
 
 class Transactions:
-    """The transactions of all of an application's integrations."""
+    """The transactions of all of an application's integrations. Internal."""
 
     def __init__(self, sources: Sequence[TransactionSource] = ()) -> None:
         self.sources = sources

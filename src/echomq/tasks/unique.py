@@ -73,11 +73,11 @@ class Unique:
             raise InvalidOptionError("max_delay", self.max_delay, f"at least `debounce` ({self.debounce_ms / 1000:g}s)")
 
     def check_parameters(self, task: str, names: Sequence[str]) -> None:
-        """Raise `InvalidOptionError` unless `by` only lists some of these parameter names."""
+        """Raise `InvalidOptionError` unless `by` only lists some of these parameter names. Internal."""
         check_parameter_names("by", self.by or (), task, names)
 
     def build_key(self, task: str, lane: str | None, identity: str | bytes, keyring: Keyring) -> UniqueKey:
-        """Return the key of a job, given the caller's key or the arguments in canonical form."""
+        """Return the key of a job, given the caller's key or the arguments in canonical form. Internal."""
         digest = hashlib.sha256(msgspec.msgpack.encode([task, lane, identity])).hexdigest()[:32]
         rule = UniqueRule(self.until or "finished") if self.debounce_ms is None else UniqueRule.DEBOUNCE
         return UniqueKey(keyring.hash(digest), rule, self.period_ms or 0, self.max_delay_ms, plain_id=digest)

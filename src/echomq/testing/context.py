@@ -115,7 +115,7 @@ class FakeJob:
         return Context(self, _RecordingBackend(self))
 
     def observe_abort(self) -> str | None:
-        """Return `cancelled`. Called by the context."""
+        """Return `cancelled`. Called by the context. Internal."""
         return self.cancelled
 
 

@@ -95,7 +95,7 @@ class FetchStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConsumerHealth:
-    """The state of one queue's consumer, used by health checks and burst mode.
+    """The state of one queue's consumer, used by health checks and burst mode. Internal.
 
     For a sharded queue, the times are those of the shard that has gone longest without a fetch.
 

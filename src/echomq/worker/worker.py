@@ -73,7 +73,7 @@ _MAX_LOGGED_TASKS: Final = 20
 
 @dataclass(frozen=True, slots=True)
 class Supervision:
-    """Connects a worker to the supervisor of `echomq worker`.
+    """Connects a worker to the supervisor of `echomq worker`. Internal.
 
     Attributes:
         table: Shows the worker's jobs to the supervisor.
@@ -247,7 +247,7 @@ class Worker:
 
     @property
     def is_stopped_by_operator(self) -> bool:
-        """Whether an operator has drained or stopped the worker's latest run."""
+        """Whether an operator has drained or stopped the worker's latest run. Internal."""
         return self._desired.is_ending
 
     @property
@@ -257,7 +257,7 @@ class Worker:
 
     @property
     def reached_max_jobs(self) -> bool:
-        """Whether the worker has started `max_jobs` jobs."""
+        """Whether the worker has started `max_jobs` jobs. Internal."""
         return self._job_limit is not None and not self._job_limit.remaining
 
     def health(self) -> Sequence[ConsumerHealth]:

@@ -115,7 +115,7 @@ class AuditAction(Struct):
     message: str = ""
 
     def record_verdict(self, verdict: object) -> None:
-        """Take the outcome from what a client method returned. Of several batches, only the last is recorded."""
+        """Take the outcome from what a client method returned. Only the last batch is recorded. Internal."""
         if isinstance(verdict, MoreToObliterate):
             self.outcome = None
         elif verdict is False or isinstance(verdict, _REFUSALS):

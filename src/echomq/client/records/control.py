@@ -57,7 +57,7 @@ class DesiredState(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
 
 
 class ReportedControl(Struct, frozen=True):
-    """The part of a worker's report that says where its desired state is stored, and which one it has applied."""
+    """The part of a worker's report that says where its desired state is, and which one it has applied. Internal."""
 
     id: str
     applied: DesiredState

@@ -52,7 +52,7 @@ _PARAMETER_NAMES: Final[dict[str, list[str]]] = {}
 
 
 class Channel(EncryptingChannel):
-    """Turns task messages into jobs. While those are deferred to a commit, it does not use the server."""
+    """Turns task messages into jobs. While those are deferred to a commit, it does not use the server. Internal."""
 
     connection: "Transport"
     connection_class: Any

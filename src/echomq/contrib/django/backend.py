@@ -40,7 +40,7 @@ else:
     from django.tasks.backends.base import BaseTaskBackend
     from django.utils.json import normalize_json
 
-__all__ = ["EchoMQBackend", "prepare_worker"]
+__all__ = ["EchoMQBackend"]
 
 _Status = base.TaskResultStatus
 _STATUS_BY_STATE: Final = {

@@ -18,7 +18,7 @@ class Completion(Struct, frozen=True, gc=False):
 
 
 class Retention(Struct, frozen=True, kw_only=True):
-    """The limits that `complete_recorded` applies.
+    """The limits that `complete_recorded` applies. Internal.
 
     Attributes:
         receipt_ttl_ms: How long `get_result` confirms the completion of a job that stores no result, or 0.

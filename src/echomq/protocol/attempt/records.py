@@ -20,7 +20,7 @@ class NotExtended(Struct, frozen=True):
 
 
 class AttemptInfo(Struct, frozen=True):
-    """The state that earlier attempts of a job left behind.
+    """The state that earlier attempts of a job left behind. Internal.
 
     Attributes:
         uncounted: Attempts that do not count against the attempt limit.

@@ -42,7 +42,7 @@ class HistoryBatch(Struct, frozen=True):
 
 
 class HistoryBatches(Struct, frozen=True):
-    """Batches of the history, newest first. Pass `before` to the next call until it is None."""
+    """Batches of the history, newest first. Pass `before` to the next call until it is None. Internal."""
 
     batches: tuple[HistoryBatch, ...]
     before: int | None

@@ -44,7 +44,7 @@ _UNDECLARED_AFTER_MS: Final = 30_000
 
 
 class ScheduleVersion(Struct, frozen=True):
-    """The declaration on whose behalf a worker registers a schedule.
+    """The declaration on whose behalf a worker registers a schedule. Internal.
 
     Attributes:
         version: Identifies the declared settings.
@@ -199,7 +199,7 @@ class DueSchedule(Struct, frozen=True):
 
 
 class DueSchedules(Struct, frozen=True):
-    """The verdict of `due_schedules`.
+    """The verdict of `due_schedules`. Internal.
 
     Attributes:
         now_ms: The server time.
@@ -226,7 +226,7 @@ class ScheduleCursor(Struct, frozen=True):
 
 
 class FireDueResult(Struct, frozen=True):
-    """The result of firing one batch of due schedules.
+    """The result of firing one batch of due schedules. Internal.
 
     Attributes:
         fired: The schedules that this caller fired.
@@ -341,7 +341,7 @@ class SchedulePage(Struct, frozen=True):
 
 
 class RepeatsFired(Struct, frozen=True):
-    """The verdict of `fire_repeats`.
+    """The verdict of `fire_repeats`. Internal.
 
     Attributes:
         occurrences: The name of each repeatable job that fired, and the id it was given.

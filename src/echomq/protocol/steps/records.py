@@ -91,7 +91,7 @@ _HEADER: Final = re.compile(rb"(\d{1,15}) (%b) (\d{1,16}) (\d{1,17})(?:\+(\d{1,1
 
 
 class NewRecord(Struct, frozen=True):
-    """A step to store. It is due after `delay_ms` if that is set, and otherwise at `due_ms`.
+    """A step to store. It is due after `delay_ms` if that is set, and otherwise at `due_ms`. Internal.
 
     Attributes:
         revival: See `Record`. A record with a due time has none.

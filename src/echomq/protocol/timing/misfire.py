@@ -81,11 +81,11 @@ class MisfirePolicy:
 
     @property
     def max_ticks(self) -> int:
-        """The maximum number of ticks fired at a time."""
+        """The maximum number of ticks fired at a time. Internal."""
         return self.max_catch_up if self.mode is MisfireMode.ALL else 1
 
     def should_fire(self, last_ms: int, now_ms: int) -> bool:
-        """Return whether the most recent due tick, `last_ms`, is still recent enough to fire."""
+        """Return whether the most recent due tick, `last_ms`, is still recent enough to fire. Internal."""
         return self.mode is not MisfireMode.SKIP or now_ms - last_ms <= self.grace_ms
 
 

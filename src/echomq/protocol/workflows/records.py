@@ -80,7 +80,7 @@ class StepJob(Struct, frozen=True, gc=False):
 
 
 class NewStep(Struct, frozen=True, gc=False):
-    """A step to submit.
+    """A step to submit. Internal.
 
     Attributes:
         name: The task name, or empty for a join.

@@ -48,7 +48,7 @@ _EXAMPLE: Final = f'{_VARIABLE}="$(openssl rand -hex 32),{_HASH_PREFIX}$(openssl
 
 
 class Keyring:
-    """Encrypts with the first of an application's keys, and decrypts with any. Thread-safe.
+    """Encrypts with the first of an application's keys, and decrypts with any. Thread-safe. Internal.
 
     The cipher is AES-SIV, which stays safe however many values one key encrypts. A key's id is derived from it, so a
     wrong key counts as a missing one, and is never mistaken for altered data.

@@ -119,7 +119,7 @@ class _CompressedArguments(msgspec.Struct):
 
 
 class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """A decoded envelope. Unknown keys are ignored.
+    """A decoded envelope. Unknown keys are ignored. Internal.
 
     Attributes:
         task: The task name.

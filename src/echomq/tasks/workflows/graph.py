@@ -20,7 +20,7 @@ _MIN_RANGE: Final = 4
 
 
 class Node:
-    """A step of a workflow: a job, or a join if it has no message. Nodes are compared by identity."""
+    """A step of a workflow: a job, or a join if it has no message. Nodes are compared by identity. Internal."""
 
     __slots__ = ("message", "trigger")
 
@@ -34,7 +34,7 @@ Source = Node | list["Source"]
 
 
 class Graph:
-    """The steps of a workflow in topological order. The last one decides its outcome.
+    """The steps of a workflow in topological order. The last one decides its outcome. Internal.
 
     Args:
         dependencies: The nodes that each node waits for. Every node is a key.

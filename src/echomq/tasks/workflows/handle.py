@@ -41,7 +41,7 @@ _MAX_NAME_LENGTH: Final = 128
 
 @dataclass(frozen=True, slots=True)
 class WorkflowRequest:
-    """A workflow and the validated options of `Workflow.enqueue`."""
+    """A workflow and the validated options of `Workflow.enqueue`. Internal."""
 
     graph: Graph
     name: str
@@ -91,7 +91,7 @@ class WorkflowStatus:
 
     @classmethod
     def from_info(cls, info: WorkflowInfo) -> Self:
-        """Convert the protocol's record."""
+        """Convert the protocol's record. Internal."""
         finished_ms = info.finished_at_ms
         return cls(
             workflow_id=info.workflow_id,
@@ -105,7 +105,7 @@ class WorkflowStatus:
 
     @classmethod
     def unstarted(cls, workflow_id: JobId, name: str, queue: str, steps: int) -> Self:
-        """Return the status of a workflow that the server does not have. Without steps, it has completed."""
+        """Return the status of a workflow that the server does not have. Without steps, it has completed. Internal."""
         now = SYSTEM_CLOCK.now()
         return cls(
             workflow_id=workflow_id,
@@ -261,7 +261,7 @@ class _HandleClient(Protocol[_Status_co, _Bool_co]):
 
 
 class WorkflowHandleBackend(Protocol):
-    """Performs the I/O for a `WorkflowHandle`."""
+    """Performs the I/O for a `WorkflowHandle`. Internal."""
 
     @property
     def sync(self) -> _HandleClient[WorkflowStatus, bool]:
@@ -285,7 +285,7 @@ class WorkflowHandleBackend(Protocol):
 
 
 class WorkflowBackend(Protocol):
-    """Performs the I/O for a `Workflow` and for durable steps."""
+    """Performs the I/O for a `Workflow` and for durable steps. Internal."""
 
     @property
     def transactions(self) -> Transactions:

@@ -27,7 +27,7 @@ class ExitCause(StrEnum):
 
 
 class MetricsReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """The metrics of one or more workers.
+    """The metrics of one or more workers. Internal.
 
     Attributes:
         tasks: The cumulative figures of each queue and task.

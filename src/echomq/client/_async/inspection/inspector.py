@@ -195,7 +195,7 @@ class AsyncInspector(AsyncActivityReader):
         return [*obstacles, describe_backlog(await reader.queue_info(), lane, has_obstacles=bool(obstacles))]
 
     async def miscounted_lanes(self, queue: str) -> list[MiscountedLane]:
-        """Return lanes whose count of active jobs is wrong, which other client implementations can cause.
+        """Return lanes whose count of active jobs is wrong, which other client implementations can cause. Internal.
 
         Workers and `repair` correct the counts. This returns at most 500 lanes per shard, and skips shards with more
         than 10,000 active jobs.

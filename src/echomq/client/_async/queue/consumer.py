@@ -131,7 +131,7 @@ class AsyncConsumerClient(AsyncQueueBase):
         )
 
     async def wake(self, *, wakeups: int, watcher: str | None = None) -> bool:
-        """Pass a wake-up on to another consumer before the caller stops waiting. Idempotent.
+        """Pass a wake-up on to another consumer before the caller stops waiting. Idempotent. Internal.
 
         Args:
             wakeups: The number of jobs that the wake-up token stands for, from 1 to 1000.
@@ -227,7 +227,7 @@ class AsyncConsumerClient(AsyncQueueBase):
         return await self._run_for_job(release, job_id, token, unstarted=unstarted, held_ms=held_ms)
 
     async def reserve_start(self, job_id: JobId | str, token: Token, *, held_ms: int) -> int | None:
-        """Apply the rate limits again to a job that starts `held_ms` after its claim.
+        """Apply the rate limits again to a job that starts `held_ms` after its claim. Internal.
 
         Returns:
             How many milliseconds the job must wait, or None if neither the queue nor any lane has a rate limit.
@@ -237,7 +237,7 @@ class AsyncConsumerClient(AsyncQueueBase):
     async def pause_and_release(
         self, job_id: JobId | str, token: Token, *, lane: str | None, duration_ms: int
     ) -> Released | Stale | Gone:
-        """Pause an active job's lane for a time, and then `release` the job, which keeps its place.
+        """Pause an active job's lane for a time, and then `release` the job, which keeps its place. Internal.
 
         Without a lane, the whole queue is paused, including the other shards that can be reached.
         """
@@ -323,7 +323,7 @@ class AsyncConsumerClient(AsyncQueueBase):
         return await self._run_for_job(save_step, job_id, token, record, max(self._max_payload_bytes, MIN_STEP_BYTES))
 
     async def mark_started(self, jobs: Sequence[tuple[JobId, Token]]) -> list[JobId]:
-        """Record that attempts claimed with `prefetch` have started, and return the jobs that are no longer held."""
+        """Record that attempts claimed with `prefetch` have started, and return the jobs that were lost. Internal."""
         keys = await self._only_shard()
         calls = [mark_started(keys, jobs[at : at + MAX_BATCH_SIZE]) for at in range(0, len(jobs), MAX_BATCH_SIZE)]
         return [job_id for rejected in await self._run_all(calls) for job_id in rejected]

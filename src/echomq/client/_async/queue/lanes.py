@@ -80,7 +80,7 @@ class AsyncLanes(AsyncQueueBase):
         return (await self.get_limits_many([lane]))[lane_name(lane)]
 
     async def get_limits_many(self, lanes: Sequence[LaneName]) -> dict[str, LaneLimitInfo]:
-        """Like `get_limits`, for several lanes. The keys are their names as strings."""
+        """Like `get_limits`, for several lanes. The keys are their names as strings. Internal."""
         return await AsyncLimitStore(self._runner, await self._layout()).read_lanes(lanes)
 
     @audited("pause_lane")

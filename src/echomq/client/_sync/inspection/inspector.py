@@ -193,7 +193,7 @@ class Inspector(SyncActivityReader):
         return [*obstacles, describe_backlog(reader.queue_info(), lane, has_obstacles=bool(obstacles))]
 
     def miscounted_lanes(self, queue: str) -> list[MiscountedLane]:
-        """Return lanes whose count of active jobs is wrong, which other client implementations can cause.
+        """Return lanes whose count of active jobs is wrong, which other client implementations can cause. Internal.
 
         Workers and `repair` correct the counts. This returns at most 500 lanes per shard, and skips shards with more
         than 10,000 active jobs.

@@ -125,7 +125,7 @@ class Jobs(SyncFlowEnqueuer):
         return client
 
     def locate(self, job_id: JobId | str) -> Self:
-        """Return a client for the shard that has a job or its result. If no shard does, the choice is arbitrary."""
+        """Return a client for the shard that has a job or its result, or else for any shard. Internal."""
         keys = self._locate_job(JobId.parse(job_id))
         return self if (self._layout()).only else self.with_layout(ShardLayout([keys]))
 
@@ -237,7 +237,7 @@ class Jobs(SyncFlowEnqueuer):
         return verdict
 
     def subscribe_to_notices(self, subscription: Subscription) -> None:
-        """Have every shard keep the notices that workers pass to middleware. The subscription expires by itself."""
+        """Have every shard keep the notices that workers pass to middleware, for a limited time. Internal."""
         self._run_on_shards(lambda keys: take_notices(keys, subscription, limit=0))
 
     @audited("retry_job", routine=True)
@@ -275,7 +275,7 @@ class Jobs(SyncFlowEnqueuer):
             shrink(self._runner.run, shard.keys, kind, 0)
 
     def sweep_unique(self, *, recheck_ms: int = 600_000, limit: int = 100) -> int:
-        """Free the unique keys of finished jobs, as workers do. Idempotent.
+        """Free the unique keys of finished jobs, as workers do. Idempotent. Internal.
 
         Args:
             recheck_ms: When to check a key again that is still held.
@@ -287,11 +287,11 @@ class Jobs(SyncFlowEnqueuer):
         return self._run_on_only_shard(sweep_unique, recheck_ms=recheck_ms, limit=limit)
 
     def finish_moves(self) -> int:
-        """Complete interrupted moves to other queues, as workers do, and return the number of jobs. Idempotent."""
+        """Complete interrupted moves to other queues, and return the number of jobs. Idempotent. Internal."""
         return sum([finish_moves(self._runner, keys) for keys in (self._layout()).shards])
 
     def finish_move(self, job_id: JobId | str) -> str:
-        """Complete the move of a job if it is moving, which locks it, and return the queue that the job is then in."""
+        """Complete the move of a job, which is locked until then, and return the queue that it is in. Internal."""
         if self.get_state(job_id) is not JobState.MOVING:
             return self.queue
         self.finish_moves()
@@ -482,7 +482,7 @@ class Jobs(SyncFlowEnqueuer):
 
     @audited("register_queue", routine=True)
     def register(self) -> bool:
-        """Add the queue to the registry, from which `queues` of the inspector, the CLI and the dashboard list it.
+        """Add the queue to the registry, from which the inspector, the CLI and the dashboard list it. Internal.
 
         Jobs, schedules, settings and workers register a queue by themselves. Call this for a queue that only other
         implementations of the protocol use.

@@ -81,7 +81,7 @@ class Lanes(SyncQueueBase):
         return (self.get_limits_many([lane]))[lane_name(lane)]
 
     def get_limits_many(self, lanes: Sequence[LaneName]) -> dict[str, LaneLimitInfo]:
-        """Like `get_limits`, for several lanes. The keys are their names as strings."""
+        """Like `get_limits`, for several lanes. The keys are their names as strings. Internal."""
         return SyncLimitStore(self._runner, self._layout()).read_lanes(lanes)
 
     @audited("pause_lane")

@@ -149,7 +149,7 @@ class Schedules(SyncQueueBase):
         return verdicts[0]
 
     def register_many(self, schedules: Iterable[NewSchedule]) -> builtins.list[ScheduleRegistered]:
-        """Pipeline `register` for several schedules, and return the verdicts in order.
+        """Pipeline `register` for several schedules, and return the verdicts in order. Internal.
 
         All schedules are validated first. The call is not atomic: if it raises, some may have been registered.
         """

@@ -112,7 +112,7 @@ class Workflows(SyncQueueBase):
         output: bytes = b"",
         shard: int | None = None,
     ) -> bytes | None:
-        """Like `submit`, but do not start the workflow. It is freed unless a transition commits it within an hour.
+        """Like `submit`, but the workflow is freed unless a transition commits it within an hour. Internal.
 
         Returns:
             The token to commit it with, or None if a workflow with this id exists.
@@ -265,7 +265,7 @@ class Workflows(SyncQueueBase):
     # Pumping
 
     def pump(self, shard: int | None = None, *, max_rounds: int | None = None) -> int:
-        """Deliver the outcomes of jobs to their workflows and flow parents, and enqueue the steps that become ready.
+        """Deliver the outcomes of jobs to their workflows and flow parents, and enqueue what is ready. Internal.
 
         Workers do this automatically. It also pumps the other queues that it delivers outcomes to. Any number of
         clients can pump at once, and nothing is lost if one dies.
@@ -283,7 +283,7 @@ class Workflows(SyncQueueBase):
         return _pump(self._runner, self._select_shards(shard), max_rounds)
 
     def sweep(self, shard: int | None = None) -> int:
-        """Free expired workflows, and fail the steps whose jobs have disappeared. Workers do this automatically.
+        """Free expired workflows, and fail the steps whose jobs have disappeared. Internal.
 
         A running workflow is checked about every 30 seconds, and less often if it is large.
 

@@ -1,0 +1,16 @@
+"""The provisional interface for integrations, such as the one for Celery. It may change in any minor release.
+
+Besides the names in this module, it consists of:
+
+* `EchoMQ.shared` and `EchoMQ.ashared`, which return the state that processes share outside of any queue.
+* `Context.record_retry`, for a task that enqueues its own retry.
+* The task option `outlive_lease`, for an attempt that cannot be interrupted.
+"""
+
+from echomq.client import AsyncSharedState, SharedState
+from echomq.protocol.catalog import TRANSITIONS
+from echomq.protocol.scripts import load_script
+from echomq.tasks.retry import ControlFlow
+from echomq.worker.shutdown import ShutdownPhase
+
+__all__ = ["TRANSITIONS", "AsyncSharedState", "ControlFlow", "SharedState", "ShutdownPhase", "load_script"]
