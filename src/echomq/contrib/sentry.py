@@ -12,7 +12,6 @@ from sentry_sdk.utils import event_from_exception
 
 from echomq._utils.redaction import SecretValues
 from echomq.tasks import Context, EnqueueRequest, Middleware, Snooze
-from echomq.worker.log import current_secrets
 
 __all__ = ["SentryMiddleware"]
 
@@ -92,6 +91,8 @@ class SentryMiddleware(Middleware):
 
 @contextmanager
 def _job_scope(ctx: Context) -> Iterator[sentry_sdk.Scope]:
+    from echomq.worker.log import current_secrets  # noqa: PLC0415 - producers must not import the worker
+
     with sentry_sdk.isolation_scope() as scope:
         scope.clear_breadcrumbs()
         sentry_sdk.get_current_scope().span = None  # An embedded worker may have been started inside a span.

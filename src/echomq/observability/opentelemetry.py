@@ -16,7 +16,6 @@ from opentelemetry.trace import Link, Span, SpanKind, StatusCode, TracerProvider
 from echomq.errors import CANCELLED, TIMED_OUT, InvalidOptionError, JobTimeoutError
 from echomq.tasks import Context, EnqueueRequest, Fail, Middleware, Retry, Snooze
 from echomq.tasks.retry import Suspend, find_control_flow
-from echomq.worker.log import current_secrets
 
 __all__ = ["OpenTelemetryMiddleware"]
 
@@ -219,6 +218,8 @@ def _record_outcome(span: Span, ctx: Context, error: BaseException) -> None:
 def _record_error(span: Span, error: BaseException) -> None:
     if not span.is_recording():
         return
+    from echomq.worker.log import current_secrets  # noqa: PLC0415 - keeps the worker out of a producer's start-up
+
     cls = type(error)
     error_type = cls.__qualname__ if cls.__module__ == "builtins" else f"{cls.__module__}.{cls.__qualname__}"
     span.set_attribute("error.type", error_type)
