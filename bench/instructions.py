@@ -27,8 +27,9 @@ from typing import TypeVar
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from echomq.connector.dispatch import NATIVE_COMMANDS
-from echomq.protocol import Claimed, Completed, Completion, Retention, Taken
+from echomq.protocol import Claimed, Completed, Completion, Taken
 from echomq.protocol.ack.calls import complete_recorded, retry
+from echomq.protocol.ack.records import Retention
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import take
 from echomq.protocol.enqueue.calls import enqueue, genqueue

@@ -27,13 +27,15 @@ from typing import TypeVar, cast
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from echomq.protocol import Completion, NewJob, Retention, Token
+from echomq.protocol import Completion, NewJob
 from echomq.protocol.ack.calls import complete_recorded
+from echomq.protocol.ack.records import Retention
 from echomq.protocol.call import Call, ErrorReply
 from echomq.protocol.claim.calls import claim, take
 from echomq.protocol.enqueue.calls import enqueue, enqueue_many, genqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Token
 from echomq.protocol.scripts import load_script
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.servers import RealServer, built_module, valkey_server

@@ -22,7 +22,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from echomq import Context, EchoMQ, Worker
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.protocol import Completion, Taken
-from echomq.worker import RawHandler, WorkerOptions
+from echomq.worker import WorkerOptions
+from echomq.worker.execution.invoke import RawHandler
 from tests.support.servers import RealServer, valkey_server
 
 SLOTS = 100

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[1]
 REFERENCE = ROOT / "docs" / "reference" / "api"
-MAX_NAMES = 400
+MAX_NAMES = 180
 MAX_EXCEPTIONS = 36
 MODULES = (
     "echomq",

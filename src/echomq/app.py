@@ -27,59 +27,55 @@ from echomq.connector.address import select_url
 from echomq.connector.credentials import CredentialsCallback, select_callback
 from echomq.connector.options import ConnectionOptions, Durability, DurabilityLevel, select_version
 from echomq.errors import InvalidOptionError
-from echomq.protocol import Deferred, NewSchedule, ScheduleRegistered
+from echomq.protocol import Deferred, NewSchedule
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys, check_namespace, check_queue
+from echomq.protocol.schedules.records import ScheduleRegistered
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, DstFoldPolicy, DstGapPolicy, MisfirePolicy
-from echomq.tasks import (
-    BatchTaskDecorator,
-    Message,
-    Middleware,
-    PeriodicRegistry,
-    ScheduleDecorator,
-    ScheduleOptions,
-    Task,
-    TaskBackend,
-    TaskDecorator,
-    TaskRegistry,
-    TriggerOptions,
-)
+from echomq.tasks import Message, Middleware, Task
+from echomq.tasks.decorator import BatchTaskDecorator, TaskDecorator
 from echomq.tasks.definition import TaskDefaults
 from echomq.tasks.limits import DeclaredLimits, LaneLimitOptions, LimitOptions
 from echomq.tasks.middleware import MiddlewareStack
-from echomq.tasks.periodic import build_schedule, build_trigger
-from echomq.tasks.registry import check_import_path
+from echomq.tasks.periodic import (
+    PeriodicRegistry,
+    ScheduleDecorator,
+    ScheduleOptions,
+    TriggerOptions,
+    build_schedule,
+    build_trigger,
+)
+from echomq.tasks.registry import TaskRegistry, check_import_path
 from echomq.tasks.serialization.encryption import Keyring
 from echomq.tasks.serialization.secrets import check_registered_class
+from echomq.tasks.task import TaskBackend
 
 if TYPE_CHECKING:
     from echomq.client import (
         AsyncAuditLog,
         AsyncBulk,
-        AsyncHistory,
         AsyncInspector,
         AsyncJobs,
         AsyncLanes,
         AsyncSchedules,
-        AsyncSharedState,
-        AsyncSubscription,
         AsyncWorkers,
-        AsyncWorkflows,
         AuditLog,
         Bulk,
-        EventGap,
-        History,
         Inspector,
         Jobs,
         Lanes,
         Schedules,
-        SharedState,
-        Subscription,
         Workers,
-        Workflows,
     )
+    from echomq.client._async.inspection.history import AsyncHistory
+    from echomq.client._async.queue.workflows import AsyncWorkflows
+    from echomq.client._async.shared import AsyncSharedState
+    from echomq.client._sync.inspection.history import History
+    from echomq.client._sync.queue.workflows import Workflows
+    from echomq.client._sync.shared import SharedState
     from echomq.client.backend import ClientBackend
+    from echomq.client.events import AsyncSubscription, EventGap, Subscription
     from echomq.client.session import Session, SessionManager
     from echomq.tasks import HistoryOptions
     from echomq.tasks.workflows.handle import WorkflowHandle
@@ -288,7 +284,7 @@ class EchoMQ:
     def batch_task(self) -> BatchTaskDecorator:
         """The decorator that defines a task whose function handles many jobs in one call.
 
-        See `echomq.tasks.BatchTaskDecorator` for the options.
+        See `BatchTaskDecorator` for the options.
         """
         return self._batch_task
 
@@ -361,8 +357,8 @@ class EchoMQ:
 
         Args:
             queue: The queue name.
-            lanes: Limits for individual lanes, by lane. See `echomq.tasks.LaneLimitOptions`.
-            **options: See `echomq.tasks.LimitOptions`.
+            lanes: Limits for individual lanes, by lane. See `LaneLimitOptions`.
+            **options: See `LimitOptions`.
 
         Raises:
             InvalidNameError: The name of the queue or of a lane is invalid.
@@ -406,7 +402,7 @@ class EchoMQ:
             tz: The IANA time zone in which the expression is evaluated.
             dst_gap: What to do with times that are skipped when the clocks go forward.
             dst_fold: What to do with times that occur twice when the clocks go back.
-            **options: See `echomq.tasks.ScheduleOptions`.
+            **options: See `ScheduleOptions`.
 
         Returns:
             A decorator to place above `@app.task`.
@@ -426,7 +422,7 @@ class EchoMQ:
             period: The interval, in seconds or as a timedelta.
             offset: Align runs to multiples of `period` in UTC, plus this offset. By default, the first run is one
                 period after registration.
-            **options: See `echomq.tasks.ScheduleOptions`.
+            **options: See `ScheduleOptions`.
 
         Returns:
             A decorator to place above `@app.task`.
@@ -461,7 +457,7 @@ class EchoMQ:
             message: The job to enqueue, from `task.message(...)`.
             misfire: What to do with ticks that were missed.
             overlaps: If False, skip a tick while the previous job is unfinished.
-            **trigger: Either `every` or `cron`. See `echomq.tasks.TriggerOptions`.
+            **trigger: Either `every` or `cron`. See `TriggerOptions`.
 
         Returns:
             The registration, including the time of the next run, or `Deferred` if it waits for a database transaction

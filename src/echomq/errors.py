@@ -15,10 +15,6 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 __all__ = [
-    "CANCELLED",
-    "COMPENSATED",
-    "EXPIRED",
-    "TIMED_OUT",
     "AlreadyRunningError",
     "AuthenticationError",
     "ClockOutOfRangeError",
@@ -28,7 +24,6 @@ __all__ = [
     "ConnectionFailedError",
     "CorruptCounterError",
     "CredentialsError",
-    "DeadReason",
     "DeadlockError",
     "DecodeError",
     "DisconnectedError",
@@ -91,7 +86,6 @@ __all__ = [
     "WorkflowFailedError",
     "WorkflowNotFoundError",
     "WrongTypeError",
-    "parse_dead_reason",
 ]
 
 

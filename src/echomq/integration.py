@@ -7,7 +7,8 @@ Besides the names in this module, it consists of:
 * The task option `outlive_lease`, for an attempt that cannot be interrupted.
 """
 
-from echomq.client import AsyncSharedState, SharedState
+from echomq.client._async.shared import AsyncSharedState
+from echomq.client._sync.shared import SharedState
 from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.scripts import load_script
 from echomq.tasks.retry import ControlFlow

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from playwright.sync_api import Locator, Page, Route, expect
 
 from echomq import EchoMQ, Every, Worker
-from echomq.protocol import NewSchedule, StoredSchedule
+from echomq.protocol import NewSchedule
+from echomq.protocol.schedules.records import StoredSchedule
 from tests.browser.checks import HOSTILE, PHONE, PageMonitor, check_page
 from tests.browser.deployment import Deployment, running
 from tests.support.servers import RealServer

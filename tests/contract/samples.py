@@ -7,8 +7,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from echomq.protocol import Completion, NewJob, NewSchedule, Retention, Token, UniqueKey, UniqueRule
+from echomq.protocol import Completion, NewJob, NewSchedule, UniqueKey, UniqueRule
 from echomq.protocol.ack.calls import bury, complete, complete_many, complete_recorded, delay, release, retry
+from echomq.protocol.ack.records import Retention
 from echomq.protocol.attempt.calls import (
     add_log,
     extend,
@@ -120,6 +121,7 @@ from echomq.protocol.queues.calls import (
     set_concurrency,
     shard_count,
 )
+from echomq.protocol.records import Token
 from echomq.protocol.results.calls import get_result, read_history, save_failures, watch_many
 from echomq.protocol.retention.calls import drop_records, index_results, measure_records
 from echomq.protocol.schedules.calls import (

@@ -13,7 +13,7 @@ from echomq.cli.permissions import NEWER_COMMANDS, Role, role_commands
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import NoPermissionError, ServerError
-from echomq.protocol import CancelRequested, Claimed, Completed, Token, Updated
+from echomq.protocol import CancelRequested, Claimed, Completed
 from echomq.protocol.attempt.calls import update_progress
 from echomq.protocol.call import Call, ErrorReply, Reply, Transition, reply_error
 from echomq.protocol.catalog import TRANSITIONS
@@ -21,6 +21,7 @@ from echomq.protocol.claim.calls import claim_many
 from echomq.protocol.enqueue.calls import ENQUEUE
 from echomq.protocol.jobs.calls import cancel
 from echomq.protocol.maintenance.calls import reap
+from echomq.protocol.records import Token, Updated
 from echomq.protocol.scripts import load_script
 from tests.contract.samples import SAMPLES, Sample
 from tests.support.acl import role_rules

@@ -4,7 +4,6 @@ from collections.abc import Callable
 
 import pytest
 
-from echomq.protocol import Token
 from echomq.protocol.ack.calls import complete, retry
 from echomq.protocol.attempt.calls import mark_started
 from echomq.protocol.call import Call
@@ -14,6 +13,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import promote, purge, reap, repair
 from echomq.protocol.queries.calls import browse
 from echomq.protocol.queues.calls import drain, obliterate
+from echomq.protocol.records import Token
 from echomq.protocol.states import SetName
 from echomq.protocol.steps.calls import save_step
 from echomq.protocol.steps.records import NewRecord, RecordKind

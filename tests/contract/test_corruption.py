@@ -6,22 +6,16 @@ from dataclasses import dataclass
 import pytest
 
 from echomq.errors import CorruptCounterError
-from echomq.protocol import (
-    ClaimedMany,
-    Completed,
-    Completion,
-    Corrupt,
-    PromotedMany,
-    Reaped,
-    Removed,
-    Stale,
-    Token,
-)
+from echomq.protocol import Completed, Completion, Corrupt, Stale
 from echomq.protocol.ack.calls import complete, complete_many, delay, release, retry
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.claim.calls import claim, claim_many
+from echomq.protocol.claim.records import ClaimedMany
 from echomq.protocol.jobs.calls import promote_now, remove, reprocess
+from echomq.protocol.jobs.records import Removed
 from echomq.protocol.maintenance.calls import promote, purge, reap, repair
+from echomq.protocol.maintenance.records import PromotedMany, Reaped
+from echomq.protocol.records import Token
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, PARENT, RED
 from tests.support.state import HOUR, Seed

@@ -15,8 +15,6 @@ from echomq.protocol import (
     Gone,
     HasActiveJobs,
     Locked,
-    Removed,
-    Token,
     UniqueKey,
     UniqueRule,
 )
@@ -27,6 +25,7 @@ from echomq.protocol.enqueue.calls import enqueue_unique
 from echomq.protocol.gates.calls import admit, advance_gates, block, set_task_rule, sweep_gates
 from echomq.protocol.gates.records import Admitted, GateMode, GateRule
 from echomq.protocol.jobs.calls import cancel, remove
+from echomq.protocol.jobs.records import Removed
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import gdrain
 from echomq.protocol.maintenance.calls import promote, purge, reap
@@ -35,6 +34,7 @@ from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import DiscardReason, Subscription
 from echomq.protocol.queries.calls import get_state, metrics
 from echomq.protocol.queues.calls import drain, obliterate
+from echomq.protocol.records import Token
 from echomq.protocol.results.calls import decode_notification
 from echomq.protocol.states import CountName, JobState
 from echomq.protocol.workflows.calls import deliver, pump

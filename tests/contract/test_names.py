@@ -11,9 +11,10 @@ from echomq.client import ConsumerClient
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client.node_lease import NodeIdLease
 from echomq.errors import InvalidIdError, InvalidNameError, ValidationError
-from echomq.protocol import Completion, NewJob, Token, UniqueKey
+from echomq.protocol import Completion, NewJob, UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Token
 from echomq.protocol.steps.records import NewRecord, RecordKind
 
 INVALID_NAMES = ["a:b", "a:b:c", "{x}", "", "x" * 300, "é", " ", "\n", "a\n", "\x00", "a b", "a/b"]

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from echomq.protocol import Claimed, Completion, NewJob, NewSchedule, Position, StoredJob, Token
+from echomq.protocol import Claimed, Completion, NewJob, NewSchedule
 from echomq.protocol.ack.calls import complete, complete_many, delay, release, retry
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, take
@@ -15,6 +15,8 @@ from echomq.protocol.jobs.calls import promote_now, reprocess
 from echomq.protocol.lanes.calls import get_lane, greassign, waiting
 from echomq.protocol.maintenance.calls import promote, reap, repair
 from echomq.protocol.queries.calls import browse, get_job, get_position, overview
+from echomq.protocol.queries.records import Position, StoredJob
+from echomq.protocol.records import Token
 from echomq.protocol.schedules.calls import register_schedule, run_schedule
 from echomq.protocol.states import SetName
 from echomq.protocol.timing import Every

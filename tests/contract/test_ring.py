@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from echomq.protocol import Completion, NewJob, Token
+from echomq.protocol import Completion, NewJob
 from echomq.protocol.ack.calls import complete, complete_many, delay, release, retry
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, gbclaim, gclaim, gwclaim, take
@@ -12,6 +12,7 @@ from echomq.protocol.enqueue.calls import enqueue_many, genqueue
 from echomq.protocol.jobs.calls import remove, reprocess
 from echomq.protocol.lanes.calls import gdrain, glimit, gpause, greassign, gresume
 from echomq.protocol.maintenance.calls import greap_group, promote, reap, repair
+from echomq.protocol.records import Token
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, RED
 from tests.support.lua_body import LuaBody

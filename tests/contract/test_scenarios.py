@@ -2,26 +2,17 @@
 
 import pytest
 
-from echomq.protocol import (
-    Claimed,
-    Completed,
-    Empty,
-    Finished,
-    Gone,
-    PromotedMany,
-    Reaped,
-    Scheduled,
-    Stale,
-    StoredJob,
-    Token,
-)
+from echomq.protocol import Claimed, Completed, Empty, Finished, Gone, Scheduled, Stale
 from echomq.protocol.ack.calls import complete, retry
 from echomq.protocol.attempt.calls import add_log, update_progress
 from echomq.protocol.claim.calls import claim
 from echomq.protocol.enqueue.calls import enqueue, enqueue_in
 from echomq.protocol.ids import JobId
 from echomq.protocol.maintenance.calls import promote, reap
+from echomq.protocol.maintenance.records import PromotedMany, Reaped
 from echomq.protocol.queries.calls import get_job, logs
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.records import Token
 from echomq.protocol.results.calls import get_result
 from tests.contract.samples import SAMPLES
 from tests.support.case import Case

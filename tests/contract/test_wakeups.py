@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from echomq.protocol import Completion, NewJob, Scheduled, Token
+from echomq.protocol import Completion, NewJob, Scheduled
 from echomq.protocol.ack.calls import complete, complete_many, delay, release, retry
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, claim_many, gclaim
@@ -12,6 +12,7 @@ from echomq.protocol.enqueue.calls import enqueue, enqueue_at, enqueue_in, enque
 from echomq.protocol.jobs.calls import promote_now, remove, reprocess
 from echomq.protocol.lanes.calls import glimit, gresume
 from echomq.protocol.maintenance.calls import promote, reap, repair
+from echomq.protocol.records import Token
 from tests.support.base_protocol import without_extensions
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, PARENT, RED

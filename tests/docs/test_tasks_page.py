@@ -4,7 +4,8 @@ import inspect
 import re
 
 from echomq import EchoMQ, Task, WorkerOptions, errors
-from echomq.tasks import EnqueueOptions, TaskDecorator, TaskOptions
+from echomq.tasks import EnqueueOptions, TaskOptions
+from echomq.tasks.decorator import TaskDecorator
 from echomq.tasks.definition import define_task
 from echomq.tasks.serialization.envelope import CompressingWriter, Envelope, decode_envelope
 from echomq.testing import errors as testing_errors

@@ -5,11 +5,12 @@ from collections.abc import Iterator
 import pytest
 
 from echomq.connector.dispatch import NATIVE_COMMANDS
-from echomq.protocol import Completion, Token
+from echomq.protocol import Completion
 from echomq.protocol.ack.calls import complete_recorded
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.claim.calls import claim
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Token
 from tests.contract.samples import SAMPLES
 from tests.module.helpers import RETENTION
 from tests.support.case import Case

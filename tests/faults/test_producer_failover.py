@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ
-from echomq.protocol import StoredJob
 from echomq.protocol.keys import NODES_KEY
+from echomq.protocol.queries.records import StoredJob
 from tests.integration.client.helpers import define_double
 from tests.integration.client.test_durability import has_waitaof
 from tests.integration.client.test_enqueue_retry import PATIENT, both, call

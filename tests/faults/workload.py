@@ -6,11 +6,13 @@ from random import Random
 from typing import TypeVar
 
 from echomq.connector.sync.connector import SyncConnector
-from echomq.protocol import Claimed, ClaimedMany, Completed, Completion, Enqueued, NewJob, Retention, Taken, Token
+from echomq.protocol import Claimed, Completed, Completion, Enqueued, NewJob, Taken
 from echomq.protocol.ack.calls import complete, complete_many, complete_recorded, release, retry
+from echomq.protocol.ack.records import Retention
 from echomq.protocol.attempt.calls import extend, extend_many
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
+from echomq.protocol.claim.records import ClaimedMany
 from echomq.protocol.enqueue.calls import enqueue, enqueue_many, genqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import reprocess
@@ -19,6 +21,7 @@ from echomq.protocol.lanes.calls import glimit, gweight
 from echomq.protocol.maintenance.calls import promote, reap
 from echomq.protocol.queries.calls import browse
 from echomq.protocol.queues.calls import set_concurrency
+from echomq.protocol.records import Token
 from echomq.protocol.states import SetName
 from tests.support.connection import CommandPart, RawConnection
 from tests.support.state import make_job_id

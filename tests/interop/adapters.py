@@ -2,15 +2,17 @@
 
 from typing import Protocol
 
-from echomq.protocol import AlreadyInLane, Claimed, Empty, Enqueued, Gone, NotInLane, Paused, Reassigned, Token
+from echomq.protocol import AlreadyInLane, Claimed, Empty, Enqueued, Gone, NotInLane, Paused
 from echomq.protocol.ack.calls import complete
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.claim.calls import gbclaim, gclaim, gwclaim
 from echomq.protocol.enqueue.calls import genqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.lanes.calls import depth, gdrain, glimit, gpause, greassign, gresume, gweight
+from echomq.protocol.lanes.records import Reassigned
 from echomq.protocol.maintenance.calls import greap_group, reap
 from echomq.protocol.queues.calls import pause, resume
+from echomq.protocol.records import Token
 from tests.interop.foreign_client import ForeignClient
 from tests.support.case import Case
 from tests.support.state import HOUR

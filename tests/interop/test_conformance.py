@@ -9,46 +9,38 @@ from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import IdNamespaceError, ValidationError
 from echomq.protocol import (
     Claimed,
-    ClaimedMany,
     Completed,
-    Counts,
     Dead,
-    Delayed,
-    Drained,
     Duplicate,
     Empty,
     Enqueued,
-    Extended,
     Gone,
     HasActiveJobs,
     Locked,
-    Logged,
-    Logs,
-    Metrics,
     NotDead,
-    NotExtended,
-    Obliterated,
     Paused,
-    PromotedMany,
-    Reaped,
-    Removed,
-    Reprocessed,
     Scheduled,
     Stale,
-    Token,
-    Updated,
 )
 from echomq.protocol.ack.calls import complete, delay, retry
+from echomq.protocol.ack.records import Delayed
 from echomq.protocol.attempt.calls import add_log, extend, extend_many, update_progress
+from echomq.protocol.attempt.records import Extended, Logged, NotExtended
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.claim.calls import claim, claim_many
+from echomq.protocol.claim.records import ClaimedMany
 from echomq.protocol.enqueue.calls import enqueue, enqueue_in
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import remove, reprocess, update_data
+from echomq.protocol.jobs.records import Removed, Reprocessed
 from echomq.protocol.keys import VERSION_KEY
 from echomq.protocol.maintenance.calls import promote, reap
+from echomq.protocol.maintenance.records import PromotedMany, Reaped
 from echomq.protocol.queries.calls import browse, counts, get_state, logs, metrics
+from echomq.protocol.queries.records import Counts, Logs, Metrics
 from echomq.protocol.queues.calls import drain, is_paused, obliterate, pause, resume
+from echomq.protocol.queues.records import Obliterated
+from echomq.protocol.records import Drained, Token, Updated
 from echomq.protocol.states import CountName, JobState, SetName
 from tests.interop.foreign_client import ForeignClient
 from tests.support.base_protocol import without_extensions

@@ -2,38 +2,24 @@
 
 import pytest
 
-from echomq.protocol import (
-    Claimed,
-    ClaimedMany,
-    Completed,
-    Dead,
-    Delayed,
-    Duplicate,
-    Enqueued,
-    Extended,
-    Locked,
-    NewJob,
-    PromotedMany,
-    Reaped,
-    Released,
-    Removed,
-    Reprocessed,
-    Scheduled,
-    Stale,
-    StoredJob,
-    Taken,
-    Token,
-)
+from echomq.protocol import Claimed, Completed, Dead, Duplicate, Enqueued, Locked, NewJob, Scheduled, Stale, Taken
 from echomq.protocol.ack.calls import complete, delay, release, retry
+from echomq.protocol.ack.records import Delayed, Released
 from echomq.protocol.attempt.calls import extend
+from echomq.protocol.attempt.records import Extended
 from echomq.protocol.claim.calls import claim, claim_many, take
+from echomq.protocol.claim.records import ClaimedMany
 from echomq.protocol.enqueue.calls import enqueue, enqueue_at, enqueue_in, enqueue_many, genqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import remove, reprocess
+from echomq.protocol.jobs.records import Removed, Reprocessed
 from echomq.protocol.lanes.calls import glimit, gresume, gweight, lanes
 from echomq.protocol.maintenance.calls import promote, reap
+from echomq.protocol.maintenance.records import PromotedMany, Reaped
 from echomq.protocol.queries.calls import get_job, get_state
+from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.queues.calls import is_paused, pause
+from echomq.protocol.records import Token
 from echomq.protocol.states import JobState
 from tests.interop.foreign_client import ForeignClient
 from tests.support.case import Case

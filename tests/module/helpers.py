@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from echomq.connector.dispatch import NATIVE_COMMANDS
-from echomq.protocol import Retention
+from echomq.protocol.ack.records import Retention
 from echomq.protocol.call import Call
 from tests.contract.samples import SAMPLES
 from tests.support.connection import CommandPart

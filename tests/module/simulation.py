@@ -14,7 +14,7 @@ from typing import Final, Self, cast
 from echomq.connector.dispatch import LuaDispatcher
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
-from echomq.protocol import Completion, NewJob, Taken, Token
+from echomq.protocol import Completion, NewJob, Taken
 from echomq.protocol.ack.calls import complete, complete_recorded, release, retry
 from echomq.protocol.call import Reply
 from echomq.protocol.claim.calls import take
@@ -24,6 +24,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import glimit, gpause, greassign, gresume, gweight
 from echomq.protocol.maintenance.calls import promote, reap
 from echomq.protocol.queues.calls import pause, resume, set_concurrency
+from echomq.protocol.records import Token
 from tests.module.helpers import RETENTION, native_command
 from tests.support.blocked_clients import blocked_clients
 from tests.support.connection import RawConnection

@@ -10,12 +10,13 @@ import pytest
 from echomq.connector.dispatch import NATIVE_COMMANDS
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
-from echomq.protocol import Claimed, Token
+from echomq.protocol import Claimed
 from echomq.protocol.ack.calls import complete
 from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.claim.calls import claim
 from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Token
 from echomq.protocol.scripts import load_script
 from tests.contract.samples import Sample
 from tests.module.helpers import NATIVE_SAMPLES, compile_c, native_command

@@ -11,12 +11,13 @@ from echomq import EchoMQ, Worker
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
-from echomq.protocol import Completion, Duplicate, Enqueued, Token
+from echomq.protocol import Completion, Duplicate, Enqueued
 from echomq.protocol.ack.calls import complete_recorded
 from echomq.protocol.claim.calls import take
 from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Token
 from tests.contract.samples import Sample
 from tests.module.helpers import NATIVE_SAMPLES, RETENTION, native_command
 from tests.support.blocked_clients import wait_for_blocked

@@ -5,12 +5,13 @@ from typing import cast
 
 import pytest
 
-from echomq.protocol import Completion, Failed, Finished, Gone, Token
+from echomq.protocol import Completion, Failed, Finished, Gone
 from echomq.protocol.ack.calls import bury, complete, complete_recorded
 from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import reap
+from echomq.protocol.records import Token
 from echomq.protocol.results.calls import decode_notification
 from echomq.protocol.scripts import load_script
 from tests.module.helpers import RETENTION

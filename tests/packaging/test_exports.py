@@ -12,13 +12,13 @@ from echomq.client import (
     AsyncJobs,
     AsyncLanes,
     AsyncSchedules,
-    AsyncWorkflows,
     ConsumerClient,
     Jobs,
     Lanes,
     Schedules,
-    Workflows,
 )
+from echomq.client._async.queue.workflows import AsyncWorkflows
+from echomq.client._sync.queue.workflows import Workflows
 
 TOP_LEVEL_NAMES = [
     "EchoMQ", "ConnectionOptions", "DiscardReason", "DiscardedJob", "Durability",

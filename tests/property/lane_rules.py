@@ -5,13 +5,14 @@ from typing import cast
 import hypothesis.strategies as st
 from hypothesis.stateful import rule
 
-from echomq.protocol import Claimed, Empty, LaneInfo, NewJob, Paused, Taken
+from echomq.protocol import Claimed, Empty, NewJob, Paused, Taken
 from echomq.protocol.ack.calls import complete, release, retry
 from echomq.protocol.claim.calls import gbclaim, gclaim, gwclaim, take, wake
 from echomq.protocol.enqueue.calls import enqueue_many, genqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import depth, gdrain, glimit, gpause, greassign, gresume, gweight, lanes
+from echomq.protocol.lanes.records import LaneInfo
 from echomq.protocol.maintenance.calls import greap_group, promote
 from echomq.protocol.queues.calls import set_concurrency
 from tests.property import foreign

@@ -10,7 +10,7 @@ from typing import cast
 import hypothesis.strategies as st
 from hypothesis.stateful import initialize, rule
 
-from echomq.protocol import Claimed, ClaimedMany, Completion, NewJob
+from echomq.protocol import Claimed, Completion, NewJob
 from echomq.protocol.ack.calls import bury, complete, complete_many, delay, release, retry
 from echomq.protocol.attempt.calls import (
     add_log,
@@ -22,6 +22,7 @@ from echomq.protocol.attempt.calls import (
 )
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, claim_many
+from echomq.protocol.claim.records import ClaimedMany
 from echomq.protocol.enqueue.calls import enqueue, enqueue_at, enqueue_in, enqueue_many
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule, update_data

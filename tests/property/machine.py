@@ -13,11 +13,13 @@ import hypothesis.strategies as st
 from hypothesis.stateful import RuleBasedStateMachine
 
 from echomq.errors import QueueFullError, ServerError
-from echomq.protocol import Completed, Dead, Reaped, Token
+from echomq.protocol import Completed, Dead
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import repair
+from echomq.protocol.maintenance.records import Reaped
+from echomq.protocol.records import Token
 from tests.property.invariants import QueueView, check_placement
 from tests.property.lane_invariants import check_counts, check_lanes, check_ring, check_wakes, misindexed_lanes
 from tests.support.body import Body

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import hypothesis.strategies as st
 from hypothesis.stateful import rule
 
-from echomq.protocol import NewSchedule, ScheduleFired
+from echomq.protocol import NewSchedule
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.schedules.calls import REGISTER_SCHEDULE as REGISTER
@@ -25,6 +25,7 @@ from echomq.protocol.schedules.calls import (
     resume_schedule,
     run_schedule,
 )
+from echomq.protocol.schedules.records import ScheduleFired
 from echomq.protocol.timing import Cron, Every, FiringPlan, MisfirePolicy
 from tests.property.invariants import QueueView
 from tests.property.lane_rules import LaneRules

@@ -6,9 +6,9 @@ import hypothesis.strategies as st
 import pytest
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
-from echomq.protocol import NodeLeased, NodeReturned
 from echomq.protocol.keys import NODE_OWNERS_KEY, NODES_KEY
 from echomq.protocol.nodes.calls import lease_node, return_node
+from echomq.protocol.nodes.records import NodeLeased, NodeReturned
 from tests.property.profiles import run_machine
 from tests.support.body import Body
 from tests.support.state import HOUR, Entry

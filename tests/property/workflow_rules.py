@@ -7,13 +7,14 @@ import hypothesis.strategies as st
 from hypothesis.stateful import initialize, rule
 
 from echomq.errors import ServerError
-from echomq.protocol import Claimed, Token
+from echomq.protocol import Claimed
 from echomq.protocol.ack.calls import bury, complete
 from echomq.protocol.attempt.calls import get_attempt_info
 from echomq.protocol.claim.calls import claim, take
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import remove
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Token
 from echomq.protocol.steps.calls import suspend
 from echomq.protocol.steps.records import Suspension
 from echomq.protocol.workflows import calls as workflows

@@ -8,11 +8,13 @@ import msgspec
 import pytest
 
 from echomq import Context, Limit, Unique
-from echomq.client import AsyncBulk, AsyncJobs, AsyncLanes, AsyncSchedules, AsyncWorkers, AsyncWorkflows
+from echomq.client import AsyncBulk, AsyncJobs, AsyncLanes, AsyncSchedules, AsyncWorkers
+from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.client.records.bulk import BulkAction
-from echomq.tasks import LaneLimitOptions, LimitOptions, TaskLimitOptions, TriggerOptions
 from echomq.tasks.decorator import BatchTaskOptions
+from echomq.tasks.limits import LaneLimitOptions, LimitOptions, TaskLimitOptions
 from echomq.tasks.message import EnqueueOptions
+from echomq.tasks.periodic import TriggerOptions
 from echomq.workflows import Workflow
 from tests.simulator.actions import ACTIONS
 from tests.simulator.application import OUTCOMES

@@ -6,7 +6,7 @@ from itertools import pairwise
 from typing import Any
 
 from echomq import Context, EchoMQ, MisfirePolicy, Worker
-from echomq.protocol import StoredJob
+from echomq.protocol.queries.records import StoredJob
 from tests.support.workers import eventually, fast_options, running_worker, wait_for_counts
 
 __all__ = ["PERIOD_MS", "Releases", "until"]

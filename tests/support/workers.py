@@ -12,8 +12,8 @@ from typing import Any, Final
 import pytest
 
 from echomq import EchoMQ, Worker
-from echomq.client import JobDetails
 from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client.records.inspection import JobDetails
 from echomq.protocol.ids import JobId
 from echomq.worker import ShutdownReport, WorkerOptions
 from tests.support.subprocesses import WAIT_TIMEOUT_S, Subprocess

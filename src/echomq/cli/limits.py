@@ -8,7 +8,7 @@ import typer
 
 from echomq._utils.validation import parse_duration_ms
 from echomq.cli.output import JsonValue, Record, format_limit, format_timestamp
-from echomq.client import LaneLimitInfo, QueueLimitInfo
+from echomq.client.records.limits import LaneLimitInfo, QueueLimitInfo
 from echomq.errors import InvalidOptionError
 from echomq.tasks.limits import LimitValue, parse_limit
 

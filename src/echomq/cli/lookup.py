@@ -14,8 +14,8 @@ from echomq.cli.exit_codes import CommandError
 from echomq.cli.output import notice
 from echomq.client.records.audit import Actor, acting_as
 from echomq.errors import EchoMQError
-from echomq.protocol import LaneInfo
 from echomq.protocol.ids import JobId
+from echomq.protocol.lanes.records import LaneInfo
 from echomq.tasks.filters import ListedState
 
 __all__ = ["job_not_found", "open_app", "suggestion", "warn_if_lane_unknown", "warn_if_queue_unknown"]

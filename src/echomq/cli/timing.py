@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 from echomq._utils.text import format_duration_ms, pluralize
 from echomq.cli.output import Record, format_timestamp
 from echomq.errors import InvalidOptionError
-from echomq.protocol import StoredSchedule
+from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.timing.cron import next_offset_change, offset_at
 from echomq.protocol.timing.misfire import MisfireMode
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Trigger

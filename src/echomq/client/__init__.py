@@ -26,89 +26,29 @@ from echomq.client._sync.queue.schedules import Schedules
 from echomq.client._sync.queue.workflows import Workflows
 from echomq.client._sync.shared import SharedState
 from echomq.client._sync.workers import Workers
-from echomq.client.events import AsyncSubscription, EventGap, Subscription
-from echomq.client.records.activity import MinuteStats, OutboxStatus, RunningJob, TaskStats, Timing, WorkerInfo
-from echomq.client.records.audit import AuditAction, AuditEntry, AuditPage
-from echomq.client.records.bulk import BulkAction, BulkOptions, BulkPhase, BulkProgress
-from echomq.client.records.control import ControlOutcome, JobStack, StackDump
-from echomq.client.records.health import HealthFinding
-from echomq.client.records.inspection import (
-    Backlog,
-    JobDetails,
-    LaneStats,
-    LaneStatsPage,
-    QueueInfo,
-    WaitReason,
-)
-from echomq.client.records.limits import LaneLimitInfo, QueueLimitInfo, TaskLimitInfo
-from echomq.client.records.outline import Stage, WorkflowOutline
-from echomq.client.records.search import ErrorGroup, ErrorSummary, JobScan, ListedJob
-from echomq.protocol.events import EventType, QueueEvent
-from echomq.protocol.retention.records import QueueMemory
-from echomq.protocol.shared.records import Election
+from echomq.client.events import AsyncSubscription, Subscription
+from echomq.client.records.search import ListedJob
+from echomq.protocol.events import EventType
 
 __all__ = [
     "AsyncAuditLog",
     "AsyncBulk",
     "AsyncConsumerClient",
-    "AsyncHistory",
     "AsyncInspector",
     "AsyncJobs",
     "AsyncLanes",
     "AsyncSchedules",
-    "AsyncSharedState",
-    "AsyncSubscription",
     "AsyncWorkers",
-    "AsyncWorkflows",
-    "AuditAction",
-    "AuditEntry",
     "AuditLog",
-    "AuditPage",
-    "Backlog",
     "Bulk",
-    "BulkAction",
-    "BulkOptions",
-    "BulkPhase",
-    "BulkProgress",
     "ConsumerClient",
-    "ControlOutcome",
-    "Election",
-    "ErrorGroup",
-    "ErrorSummary",
-    "EventGap",
     "EventType",
-    "HealthFinding",
-    "History",
     "Inspector",
-    "JobDetails",
-    "JobScan",
-    "JobStack",
     "Jobs",
-    "LaneLimitInfo",
-    "LaneStats",
-    "LaneStatsPage",
     "Lanes",
     "ListedJob",
-    "MinuteStats",
-    "OutboxStatus",
-    "QueueEvent",
-    "QueueInfo",
-    "QueueLimitInfo",
-    "QueueMemory",
-    "RunningJob",
     "Schedules",
-    "SharedState",
-    "StackDump",
-    "Stage",
-    "Subscription",
-    "TaskLimitInfo",
-    "TaskStats",
-    "Timing",
-    "WaitReason",
-    "WorkerInfo",
     "Workers",
-    "WorkflowOutline",
-    "Workflows",
 ]
 
 blocking_client(AuditLog, AsyncAuditLog, "aaudit_log")

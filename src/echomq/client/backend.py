@@ -31,8 +31,11 @@ from echomq.errors import EchoMQError
 from echomq.protocol import Waiting
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.tasks import JobChanged, JobEvent, JobHandle, JobStatus, Message, ResolvedOptions, TaskDefinition
+from echomq.tasks import JobChanged, JobHandle, JobStatus, Message
+from echomq.tasks.definition import TaskDefinition
+from echomq.tasks.message import ResolvedOptions
 from echomq.tasks.output import Chunk
+from echomq.tasks.status import JobEvent
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
 
 __all__ = ["ClientBackend"]

@@ -15,8 +15,8 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from echomq.errors import CANCELLED, COMPENSATED, EXPIRED
-from echomq.protocol import HistoryBatch
 from echomq.protocol.call import Call
+from echomq.protocol.results.records import HistoryBatch
 from echomq.protocol.steps.records import RecordKind
 from echomq.tasks.history import convert_batch
 from echomq.tasks.serialization.encryption import Keyring, escape_marker

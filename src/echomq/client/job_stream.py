@@ -15,11 +15,13 @@ from echomq.client.events import Subscription
 from echomq.client.results.common import TerminalState
 from echomq.client.session import Session, SessionManager
 from echomq.errors import EchoMQError
-from echomq.protocol import Failed, Finished, Gone, Removed
+from echomq.protocol import Failed, Finished, Gone
 from echomq.protocol.events import EventType, QueueEvent, decode_event
+from echomq.protocol.jobs.records import Removed
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.states import JobState
-from echomq.tasks import JobChanged, JobEvent, JobHandle, JobProgressed, JobStatus
+from echomq.tasks import JobChanged, JobHandle, JobProgressed, JobStatus
+from echomq.tasks.status import JobEvent
 
 __all__ = ["astream_events", "stream_events"]
 

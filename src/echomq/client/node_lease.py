@@ -30,10 +30,10 @@ from echomq.errors import (
     EchoMQError,
     ReentrantCallError,
 )
-from echomq.protocol import NodeLeased, NodeNotHeld, NodeReturned, NoNodeAvailable
 from echomq.protocol.call import Call
 from echomq.protocol.ids import MAX_ID_TIMESTAMP_MS, MAX_NODE_ID, JobId, Minter
 from echomq.protocol.nodes.calls import lease_node, return_node
+from echomq.protocol.nodes.records import NodeLeased, NodeNotHeld, NodeReturned, NoNodeAvailable
 
 __all__ = [
     "CLUSTER_LEASE_TIMEOUT_MS",

@@ -44,9 +44,9 @@ from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.shards import ShardLayout
-from echomq.tasks import TaskRegistry
 from echomq.tasks.limits import DeclaredLimits
 from echomq.tasks.middleware import MiddlewareStack
+from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.serialization.encryption import NO_KEYS, Keyring
 from echomq.tasks.status import TEST_SERVER
 

@@ -10,10 +10,11 @@ from echomq._utils.aio import BlockingCallGuard
 from echomq.client._async.tasks.graphs import AsyncChildWorkflows, AsyncGraphClient
 from echomq.client._sync.tasks.graphs import SyncChildWorkflows, SyncGraphClient
 from echomq.protocol.ids import JobId
-from echomq.tasks import JobHandle, TaskRegistry
+from echomq.tasks import JobHandle
 from echomq.tasks.handle import DeferredHandle
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.output import Chunk
+from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.transactions import Transactions
 from echomq.tasks.workflows.empty import EMPTY_WORKFLOW_ID, empty_handle

@@ -5,9 +5,9 @@ and Chart.js draws the charts. The build downloads both into the wheel.
 """
 
 try:
-    from echomq._utils.redaction import REDACTED, RedactHook
+    from echomq._utils.redaction import REDACTED
     from echomq.dashboard.app import Dashboard
-    from echomq.dashboard.auth import AuthCallback, AuthResult, BasicAuth, User
+    from echomq.dashboard.auth import BasicAuth, User
 except ImportError as error:
     error.add_note(
         'The dashboard requires the "dashboard" extra.'
@@ -15,4 +15,4 @@ except ImportError as error:
     )
     raise
 
-__all__ = ["REDACTED", "AuthCallback", "AuthResult", "BasicAuth", "Dashboard", "RedactHook", "User"]
+__all__ = ["REDACTED", "BasicAuth", "Dashboard", "User"]

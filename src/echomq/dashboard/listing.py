@@ -8,7 +8,9 @@ from typing import Final, NamedTuple, TypeVar
 from starlette.requests import Request
 
 from echomq._utils.redaction import Redactor
-from echomq.client import ErrorSummary, ListedJob, QueueInfo
+from echomq.client import ListedJob
+from echomq.client.records.inspection import QueueInfo
+from echomq.client.records.search import ErrorSummary
 from echomq.dashboard.formatting import clip
 from echomq.dashboard.job_data import summarize_arguments
 from echomq.dashboard.scans import Scans

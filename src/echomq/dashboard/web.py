@@ -20,9 +20,9 @@ from starlette.staticfiles import StaticFiles
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.app import EchoMQ
-from echomq.client import Backlog
 from echomq.client.records.audit import MAX_TARGET_FIELDS, within_action
 from echomq.client.records.bulk import suitable_actions
+from echomq.client.records.inspection import Backlog
 from echomq.dashboard import audit
 from echomq.dashboard.formatting import FILTERS, clip
 from echomq.dashboard.scans import Scans

@@ -15,13 +15,14 @@ from prometheus_client.utils import floatToGoString
 
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.app import EchoMQ
-from echomq.client import OutboxStatus
+from echomq.client.records.activity import OutboxStatus
 from echomq.errors import InvalidOptionError
 from echomq.observability.queue_reader import QueueReader, QueueReading, Reading
 from echomq.protocol.keys import check_queue
 from echomq.protocol.retention.records import RETAINED_KINDS
 from echomq.protocol.series import BUCKET_BOUNDS
-from echomq.worker import Histogram, Worker
+from echomq.worker import Worker
+from echomq.worker.monitoring.metrics import Histogram
 from echomq.worker.runtime.metrics_report import MetricsReport
 
 __all__ = ["QueueCollector", "WorkerCollector"]

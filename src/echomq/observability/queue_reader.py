@@ -17,8 +17,11 @@ from echomq._utils.locks import ForkSafeLock
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.loop_thread import LoopThread
 from echomq.app import EchoMQ
-from echomq.client import Backlog, HealthFinding, QueueInfo, QueueMemory, WorkerInfo
+from echomq.client.records.activity import WorkerInfo
+from echomq.client.records.health import HealthFinding
+from echomq.client.records.inspection import Backlog, QueueInfo
 from echomq.errors import DisconnectedError, EchoMQError
+from echomq.protocol.retention.records import QueueMemory
 
 __all__ = ["QueueReader", "QueueReading", "Reading"]
 

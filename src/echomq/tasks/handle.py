@@ -9,8 +9,9 @@ from echomq._utils.blocking import blocking, blocking_wait
 from echomq._utils.text import AttributeHint
 from echomq._utils.validation import Duration, to_ms, to_timeout_ms
 from echomq.errors import JobFailedError, ResultNotFoundError
-from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Deferred, Failed, Finished, Gone, Locked, Removed
+from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Deferred, Failed, Finished, Gone, Locked
 from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.records import Removed
 from echomq.protocol.output.calls import check_cursor
 from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.output import Chunk

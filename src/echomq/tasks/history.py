@@ -16,9 +16,11 @@ from echomq._utils.clock import from_unix_ms
 from echomq._utils.redaction import Redactor
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import COMPENSATED, DecodeError
-from echomq.protocol import Finished, HistoryBatch, StoredJob
+from echomq.protocol import Finished
 from echomq.protocol.ids import JobId
+from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.results.calls import MAX_FAILURES_BYTES
+from echomq.protocol.results.records import HistoryBatch
 from echomq.protocol.states import JobState
 from echomq.protocol.steps.records import Journal, Record, RecordKind
 from echomq.protocol.waits import WaitKind

@@ -11,23 +11,8 @@ With pytest, use the `echomq_app`, `echomq_real_app` and `echomq_server` fixture
 """
 
 from echomq.testing.app import AppUnderTest, MemoryApp, memory_app, server_app
-from echomq.testing.assertions import EnqueuedJob
-from echomq.testing.clock import ManualClock
 from echomq.testing.context import FakeJob
-from echomq.testing.drain import AttemptOutcome, DrainedAttempt, DrainReport
-from echomq.testing.server.private import PrivateServer, private_server
+from echomq.testing.drain import AttemptOutcome
+from echomq.testing.server.private import private_server
 
-__all__ = [
-    "AppUnderTest",
-    "AttemptOutcome",
-    "DrainReport",
-    "DrainedAttempt",
-    "EnqueuedJob",
-    "FakeJob",
-    "ManualClock",
-    "MemoryApp",
-    "PrivateServer",
-    "memory_app",
-    "private_server",
-    "server_app",
-]
+__all__ = ["AppUnderTest", "AttemptOutcome", "FakeJob", "MemoryApp", "memory_app", "private_server", "server_app"]

@@ -10,10 +10,11 @@ from msgspec.structs import asdict
 from echomq.app import EchoMQ
 from echomq.client._sync.tasks.graphs import load_inputs
 from echomq.errors import EchoMQError
-from echomq.protocol import BrowsedJob, StoredJob
 from echomq.protocol.ids import JobId
+from echomq.protocol.queries.records import BrowsedJob, StoredJob
 from echomq.protocol.states import SetName
-from echomq.tasks import Task, TaskRegistry, TaskRequest
+from echomq.tasks import Task
+from echomq.tasks.registry import TaskRegistry, TaskRequest
 from echomq.tasks.serialization.arguments import Arguments
 from echomq.tasks.serialization.envelope import peek_step, peek_task_name
 

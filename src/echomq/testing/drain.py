@@ -20,8 +20,10 @@ from echomq._utils.clock import Clock, RandomSource
 from echomq.app import EchoMQ
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.errors import EchoMQError
-from echomq.protocol import Claimed, Completed, Completion, Dead, Delayed, Paused, Released, Scheduled, Token
+from echomq.protocol import Claimed, Completed, Completion, Dead, Paused, Scheduled
+from echomq.protocol.ack.records import Delayed, Released
 from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
 from echomq.protocol.validation import MAX_LEASE_MS
 from echomq.tasks import Task
 from echomq.tasks.retry import ControlFlow

@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from echomq.protocol import Token
 from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
 from echomq.worker.attempt.state import Phase
 from echomq.worker.consumer import QueueConsumer
 from echomq.worker.fetch.prefetch import PrefetchLimit

@@ -14,11 +14,12 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client.records.limits import rule_of
 from echomq.errors import InvalidArgumentsError
-from echomq.protocol import Stale, Token
+from echomq.protocol import Stale
 from echomq.protocol.gates.calls import MAX_GATES_PER_CALL, admit, advance_gates, sweep_gates
 from echomq.protocol.gates.records import Admitted, GatesAdvanced, Refused
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import split_pair
+from echomq.protocol.records import Token
 from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.limits import hash_gate
 from echomq.tasks.registry import TaskRegistry, TaskRequest

@@ -21,9 +21,10 @@ from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client.records.replay import JournalReply, Replay
 from echomq.errors import DecodeError
-from echomq.protocol import Claimed, Token
+from echomq.protocol import Claimed
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Token
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.steps.records import Journal, NewRecord, Record, RecordKind
 from echomq.tasks.batch import BatchItem

@@ -15,8 +15,8 @@ import tempfile
 from enum import IntEnum
 from typing import Final, NamedTuple, Self
 
-from echomq.protocol import Token
 from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
 
 __all__ = ["NO_POSITION", "JobTable", "RecordState", "TableField", "TableRecord", "create_anonymous_file"]
 

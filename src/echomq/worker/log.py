@@ -23,7 +23,8 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.redaction import NO_SECRETS, Redactor, SecretValues, redact, redact_for_log
 from echomq._utils.text import truncate
 from echomq.errors import CANCELLED, parse_dead_reason
-from echomq.protocol import Completed, Dead, Delayed, Released, Scheduled
+from echomq.protocol import Completed, Dead, Scheduled
+from echomq.protocol.ack.records import Delayed, Released
 from echomq.protocol.keys import QueueKeys
 from echomq.tasks.retry import Retry
 from echomq.worker.attempt.outcome import AckAction, BlockAction, BuryAction, DeferAction, RetryAction

@@ -21,12 +21,12 @@ from echomq.client._async.runner import AsyncCallRunner
 from echomq.client._sync.runner import SyncCallRunner
 from echomq.client.records.output import OutputChange
 from echomq.errors import EchoMQError, OutOfMemoryError
-from echomq.protocol import Token, Updated
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.output.calls import append_output
 from echomq.protocol.output.records import LOG, RESET, pack_chunk
+from echomq.protocol.records import Token, Updated
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.attempt.lease import Lease
 

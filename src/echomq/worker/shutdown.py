@@ -5,7 +5,8 @@ from dataclasses import dataclass, fields
 from enum import IntEnum, auto
 from typing import Literal, get_args
 
-from echomq.protocol import Completed, Corrupt, Dead, Delayed, Gone, Released, Scheduled, Stale
+from echomq.protocol import Completed, Corrupt, Dead, Gone, Scheduled, Stale
+from echomq.protocol.ack.records import Delayed, Released
 from echomq.protocol.ids import JobId
 from echomq.worker.log import LOG
 

@@ -21,9 +21,9 @@ from echomq.app import EchoMQ, Lifespan
 from echomq.client.records.control import DesiredState, ReportedControl
 from echomq.client.results.diagnostics import DEADLOCK_CHECK
 from echomq.errors import AlreadyRunningError, InvalidOptionError, ShardCountError
-from echomq.protocol import Token
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
+from echomq.protocol.records import Token
 from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.worker.consumer import QueueConsumer

@@ -10,7 +10,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
-from echomq.protocol import JobState, StoredJob
+from echomq.protocol import JobState
+from echomq.protocol.queries.records import StoredJob
 from echomq.workflows import chain, group
 from tests.chaos.clients import Worker
 from tests.chaos.deploy.application import MAX_MEMORY_BYTES, Application

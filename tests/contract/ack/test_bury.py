@@ -2,9 +2,10 @@
 
 import pytest
 
-from echomq.protocol import Dead, Gone, Stale, Token
+from echomq.protocol import Dead, Gone, Stale
 from echomq.protocol.ack.calls import bury
 from echomq.protocol.maintenance.calls import reap
+from echomq.protocol.records import Token
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, PARENT, RED
 

@@ -2,10 +2,11 @@
 
 import pytest
 
-from echomq.protocol import Completed, Gone, Stale, Token
+from echomq.protocol import Completed, Gone, Stale
 from echomq.protocol.ack.calls import complete
 from echomq.protocol.maintenance.calls import reap
 from echomq.protocol.queries.calls import overview
+from echomq.protocol.records import Token
 from tests.support.case import Case, with_args
 from tests.support.jobs import BLUE, J1, J2, J3, PARENT, RED
 from tests.support.state import HOUR

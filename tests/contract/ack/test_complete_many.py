@@ -4,8 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from echomq.errors import ValidationError
-from echomq.protocol import Completed, Completion, Corrupt, Gone, Stale, Token
+from echomq.protocol import Completed, Completion, Corrupt, Gone, Stale
 from echomq.protocol.ack.calls import complete_many
+from echomq.protocol.records import Token
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, J5, J6, PARENT, RED
 from tests.support.state import HOUR, make_job_id

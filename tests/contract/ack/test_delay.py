@@ -3,10 +3,12 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol import Delayed, Gone, Stale, Token
+from echomq.protocol import Gone, Stale
 from echomq.protocol.ack.calls import delay
+from echomq.protocol.ack.records import Delayed
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.maintenance.calls import reap
+from echomq.protocol.records import Token
 from tests.support.case import Case, with_args
 from tests.support.jobs import BLUE, J1, J2, J3, RED
 from tests.support.state import HOUR

@@ -2,9 +2,11 @@
 
 import pytest
 
-from echomq.protocol import Gone, Released, Stale, Token
+from echomq.protocol import Gone, Stale
 from echomq.protocol.ack.calls import release
+from echomq.protocol.ack.records import Released
 from echomq.protocol.maintenance.calls import reap
+from echomq.protocol.records import Token
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, RED
 

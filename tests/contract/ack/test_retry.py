@@ -3,13 +3,14 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol import Dead, Scheduled, Stale, Token
+from echomq.protocol import Dead, Scheduled, Stale
 from echomq.protocol.ack.calls import retry
 from echomq.protocol.call import Call, ErrorReply
 from echomq.protocol.claim.calls import claim
 from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.maintenance.calls import reap
+from echomq.protocol.records import Token
 from echomq.protocol.validation import MAX_ATTEMPTS_LIMIT
 from tests.support.case import Case, with_args
 from tests.support.jobs import BLUE, GRANDPARENT, J1, J2, J3, PARENT, RED

@@ -3,8 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from echomq.protocol import AttemptInfo, Corrupt, Gone
+from echomq.protocol import Corrupt, Gone
 from echomq.protocol.attempt.calls import get_attempt_info
+from echomq.protocol.attempt.records import AttemptInfo
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, J5
 from tests.support.state import make_job_id

@@ -3,9 +3,11 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol import Extended, Gone, Stale, Token
+from echomq.protocol import Gone, Stale
 from echomq.protocol.attempt.calls import extend
+from echomq.protocol.attempt.records import Extended
 from echomq.protocol.maintenance.calls import reap
+from echomq.protocol.records import Token
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2
 from tests.support.state import HOUR

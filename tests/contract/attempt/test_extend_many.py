@@ -3,8 +3,9 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol import NotExtended, Token
 from echomq.protocol.attempt.calls import extend_many
+from echomq.protocol.attempt.records import NotExtended
+from echomq.protocol.records import Token
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2, J3, J4, J5, J6
 from tests.support.state import HOUR, make_job_id

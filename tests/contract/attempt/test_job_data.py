@@ -5,10 +5,13 @@ import json
 import pytest
 
 from echomq.errors import PayloadTooLargeError, ValidationError
-from echomq.protocol import Gone, Logged, Logs, Stale, Token, Updated
+from echomq.protocol import Gone, Stale
 from echomq.protocol.attempt.calls import add_log, update_progress
+from echomq.protocol.attempt.records import Logged
 from echomq.protocol.jobs.calls import update_data
 from echomq.protocol.queries.calls import logs
+from echomq.protocol.queries.records import Logs
+from echomq.protocol.records import Token, Updated
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2
 

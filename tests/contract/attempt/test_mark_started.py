@@ -1,8 +1,9 @@
 """Marking attempts as started, after which `reap` counts their lease expiry."""
 
-from echomq.protocol import Reaped, Token
 from echomq.protocol.attempt.calls import mark_started
 from echomq.protocol.maintenance.calls import reap
+from echomq.protocol.maintenance.records import Reaped
+from echomq.protocol.records import Token
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, PARENT
 

@@ -2,10 +2,12 @@
 
 import pytest
 
-from echomq.protocol import Reaped, Taken, Token
+from echomq.protocol import Taken
 from echomq.protocol.attempt.calls import mark_started
 from echomq.protocol.claim.calls import take
 from echomq.protocol.maintenance.calls import greap_group, reap
+from echomq.protocol.maintenance.records import Reaped
+from echomq.protocol.records import Token
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, RED
 from tests.support.state import HOUR

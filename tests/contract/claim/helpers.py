@@ -2,9 +2,10 @@
 
 from collections.abc import Iterable
 
-from echomq.protocol import Claimed, Taken, Token
+from echomq.protocol import Claimed, Taken
 from echomq.protocol.claim.calls import take
 from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
 from tests.support.case import Case
 from tests.support.state import HOUR, Seed
 

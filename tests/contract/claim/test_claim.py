@@ -3,9 +3,10 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol import Claimed, Empty, Token
+from echomq.protocol import Claimed, Empty
 from echomq.protocol.claim.calls import claim
 from echomq.protocol.queues.calls import is_paused
+from echomq.protocol.records import Token
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2, J3, RED
 from tests.support.state import HOUR, make_job_id

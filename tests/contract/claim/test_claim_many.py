@@ -3,9 +3,11 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol import Claimed, ClaimedMany, Paused, Token
+from echomq.protocol import Claimed, Paused
 from echomq.protocol.claim.calls import claim_many
+from echomq.protocol.claim.records import ClaimedMany
 from echomq.protocol.queries.calls import browse
+from echomq.protocol.records import Token
 from echomq.protocol.states import SetName
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, RED

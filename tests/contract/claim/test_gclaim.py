@@ -4,10 +4,11 @@ from collections.abc import Callable
 
 import pytest
 
-from echomq.protocol import Claimed, Empty, Paused, Token
+from echomq.protocol import Claimed, Empty, Paused
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import gbclaim, gclaim, gwclaim
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Token
 from tests.support.base_protocol import without_extensions
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, J6, RED

@@ -3,9 +3,10 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol import Claimed, Paused, Taken, Token
+from echomq.protocol import Claimed, Paused, Taken
 from echomq.protocol.claim.calls import take
 from echomq.protocol.queries.calls import browse
+from echomq.protocol.records import Token
 from echomq.protocol.states import SetName
 from tests.contract.claim.helpers import mark_leased, run_take, take_jobs, taken_ids
 from tests.support.case import Case

@@ -3,9 +3,10 @@
 import pytest
 
 from echomq.errors import InvalidNameError, ValidationError
-from echomq.protocol import Duplicate, PromotedMany, Scheduled
+from echomq.protocol import Duplicate, Scheduled
 from echomq.protocol.enqueue.calls import enqueue_at, enqueue_in
 from echomq.protocol.maintenance.calls import promote
+from echomq.protocol.maintenance.records import PromotedMany
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2, RED
 from tests.support.state import HOUR

@@ -5,29 +5,22 @@ from collections.abc import Callable
 import pytest
 
 from echomq.errors import QueueFullError
-from echomq.protocol import (
-    Duplicate,
-    Enqueued,
-    OccurrenceOutcome,
-    Reprocessed,
-    Scheduled,
-    ScheduleFired,
-    Token,
-    UniqueKey,
-    UniqueRule,
-)
+from echomq.protocol import Duplicate, Enqueued, Scheduled, UniqueKey, UniqueRule
 from echomq.protocol.ack.calls import bury, complete, release
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import take
 from echomq.protocol.enqueue.calls import enqueue_unique, sweep_unique
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule
+from echomq.protocol.jobs.records import Reprocessed
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import gdrain
 from echomq.protocol.maintenance.calls import promote, purge
 from echomq.protocol.queries.calls import get_state
 from echomq.protocol.queues.calls import drain
+from echomq.protocol.records import Token
 from echomq.protocol.schedules.calls import fire_schedule, run_schedule
+from echomq.protocol.schedules.records import OccurrenceOutcome, ScheduleFired
 from echomq.protocol.states import JobState
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, RED

@@ -1,7 +1,7 @@
 """`due_schedules`: list the schedules that should fire."""
 
-from echomq.protocol import DueSchedule, DueSchedules, ScheduleCursor
 from echomq.protocol.schedules.calls import due_schedules
+from echomq.protocol.schedules.records import DueSchedule, DueSchedules, ScheduleCursor
 from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfirePolicy
 from tests.support.case import Case
 from tests.support.state import HOUR, NEVER

@@ -3,10 +3,10 @@
 import pytest
 
 from echomq.errors import IdNamespaceError, ValidationError
-from echomq.protocol import RepeatsFired
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.schedules.calls import fire_repeats
+from echomq.protocol.schedules.records import RepeatsFired
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2, J3, J4
 from tests.support.state import HOUR, make_job_id

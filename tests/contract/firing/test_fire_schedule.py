@@ -6,10 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from echomq.errors import IdNamespaceError, ServerError, ValidationError
-from echomq.protocol import Occurrence, OccurrenceOutcome, ScheduleEarly, ScheduleFired, ScheduleGone, ScheduleMoved
+from echomq.protocol import ScheduleGone
 from echomq.protocol.call import Arg, Call, ErrorReply
 from echomq.protocol.ids import JobId
 from echomq.protocol.schedules.calls import fire_schedule, register_schedule, remove_schedule
+from echomq.protocol.schedules.records import Occurrence, OccurrenceOutcome, ScheduleEarly, ScheduleFired, ScheduleMoved
 from echomq.protocol.timing import FiringPlan
 from tests.contract.schedules.test_register_schedule import hourly
 from tests.support.case import Case

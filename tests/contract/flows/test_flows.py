@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from echomq.protocol import Children, Duplicate, Enqueued, Gone, Token
+from echomq.protocol import Children, Duplicate, Enqueued, Gone
 from echomq.protocol.ack.calls import bury, complete
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import take
@@ -17,6 +17,7 @@ from echomq.protocol.lanes.calls import gdrain
 from echomq.protocol.maintenance.calls import promote, reap
 from echomq.protocol.queries.calls import get_state
 from echomq.protocol.queues.calls import drain
+from echomq.protocol.records import Token
 from echomq.protocol.states import JobState
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, PARENT, RED

@@ -4,8 +4,9 @@ from collections.abc import Callable
 
 import pytest
 
-from echomq.protocol import Claimed, Delayed, Duplicate, NewJob, Stale, StoredJob, Taken, Token, UniqueKey, UniqueRule
+from echomq.protocol import Claimed, Duplicate, NewJob, Stale, Taken, UniqueKey, UniqueRule
 from echomq.protocol.ack.calls import bury, complete, release, retry
+from echomq.protocol.ack.records import Delayed
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import take
 from echomq.protocol.enqueue.calls import enqueue_job, enqueue_unique
@@ -19,7 +20,9 @@ from echomq.protocol.limits.calls import set_limits
 from echomq.protocol.limits.records import RateLimit
 from echomq.protocol.maintenance.calls import reap, repair
 from echomq.protocol.queries.calls import get_job, get_state, overview
+from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.queues.calls import obliterate, pause
+from echomq.protocol.records import Token
 from echomq.protocol.states import JobState
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, RED

@@ -5,27 +5,17 @@ from collections.abc import Sequence
 import pytest
 from msgspec.structs import replace
 
-from echomq.protocol import (
-    AttemptInfo,
-    Completed,
-    Completion,
-    Corrupt,
-    Finished,
-    Gone,
-    HistoryBatch,
-    HistoryBatches,
-    Retention,
-    Stale,
-    Token,
-    Updated,
-    Waiting,
-)
+from echomq.protocol import Completed, Completion, Corrupt, Finished, Gone, Stale, Waiting
 from echomq.protocol.ack.calls import complete_recorded
+from echomq.protocol.ack.records import Retention
 from echomq.protocol.attempt.calls import get_attempt_info
+from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.ids import JobId
 from echomq.protocol.queues.calls import obliterate, pause
+from echomq.protocol.records import Token, Updated
 from echomq.protocol.results.calls import get_result, read_history, save_failures, watch_many
+from echomq.protocol.results.records import HistoryBatch, HistoryBatches
 from echomq.protocol.states import JobState
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2, J3, J4, J5

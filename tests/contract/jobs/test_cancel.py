@@ -6,10 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from echomq.errors import ServerError
-from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Dead, Gone, Locked, Reprocessed, Token
+from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Dead, Gone, Locked
 from echomq.protocol.ack.calls import bury
 from echomq.protocol.jobs.calls import MAX_REASON_BYTES, cancel, reprocess
+from echomq.protocol.jobs.records import Reprocessed
 from echomq.protocol.maintenance.calls import reap
+from echomq.protocol.records import Token
 from tests.support.case import Case
 from tests.support.features import needs
 from tests.support.jobs import BLUE, GRANDPARENT, J1, J2, J3, PARENT, RED

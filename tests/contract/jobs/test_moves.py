@@ -4,17 +4,18 @@ import re
 
 import pytest
 
-from echomq.protocol import Cancelled, Locked, Removed, Stale, Token
+from echomq.protocol import Cancelled, Locked, Stale
 from echomq.protocol.ack.calls import complete
 from echomq.protocol.claim.calls import claim
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, cancel_in_state, remove, remove_in_state
-from echomq.protocol.jobs.records import StateChanged
+from echomq.protocol.jobs.records import Removed, StateChanged
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import list_features, repair
 from echomq.protocol.moves.calls import MOVABLE, accept_move, begin_move, finish_move, list_move_targets, read_move
 from echomq.protocol.moves.records import JobCopy
 from echomq.protocol.queries.calls import get_state
+from echomq.protocol.records import Token
 from echomq.protocol.states import JobState
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, PARENT, RED

@@ -1,7 +1,8 @@
 """`promote_now`: make one scheduled job ready ahead of time."""
 
-from echomq.protocol import Gone, NotScheduled, Promoted
+from echomq.protocol import Gone, NotScheduled
 from echomq.protocol.jobs.calls import promote_now
+from echomq.protocol.jobs.records import Promoted
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, RED
 

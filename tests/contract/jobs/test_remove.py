@@ -3,10 +3,11 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol import Gone, Locked, Removed
+from echomq.protocol import Gone, Locked
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.jobs.calls import remove
+from echomq.protocol.jobs.records import Removed
 from tests.support.case import Case
 from tests.support.features import needs
 from tests.support.jobs import BLUE, J1, J2, J3, RED

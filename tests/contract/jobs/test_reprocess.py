@@ -1,8 +1,9 @@
 """`reprocess`: requeue one dead job."""
 
-from echomq.protocol import Gone, NotDead, Reprocessed
+from echomq.protocol import Gone, NotDead
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.jobs.calls import reprocess
+from echomq.protocol.jobs.records import Reprocessed
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2, J3, RED
 

@@ -3,8 +3,9 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol import Gone, NotScheduled, Rescheduled
+from echomq.protocol import Gone, NotScheduled
 from echomq.protocol.jobs.calls import reschedule
+from echomq.protocol.jobs.records import Rescheduled
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4
 from tests.support.state import HOUR

@@ -3,8 +3,8 @@
 import pytest
 
 from echomq.errors import ValidationError, WrongTypeError
-from echomq.protocol import Drained
 from echomq.protocol.lanes.calls import gdrain
+from echomq.protocol.records import Drained
 from tests.support.base_protocol import without_extensions
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, RED

@@ -3,8 +3,8 @@
 import pytest
 
 from echomq.errors import InvalidNameError, ServerError, ValidationError, WrongTypeError
-from echomq.protocol import LaneUpdated
 from echomq.protocol.lanes.calls import glimit
+from echomq.protocol.lanes.records import LaneUpdated
 from echomq.protocol.validation import MAX_ATTEMPTS_LIMIT
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, J6, RED

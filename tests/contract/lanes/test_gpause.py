@@ -3,8 +3,8 @@
 import pytest
 
 from echomq.errors import InvalidNameError, WrongTypeError
-from echomq.protocol import LaneUpdated
 from echomq.protocol.lanes.calls import gpause, gresume
+from echomq.protocol.lanes.records import LaneUpdated
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, RED
 from tests.support.state import Seed

@@ -3,8 +3,9 @@
 import pytest
 
 from echomq.errors import InvalidNameError, ServerError, WrongTypeError
-from echomq.protocol import AlreadyInLane, Gone, NotInLane, Reassigned
+from echomq.protocol import AlreadyInLane, Gone, NotInLane
 from echomq.protocol.lanes.calls import greassign
+from echomq.protocol.lanes.records import Reassigned
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, RED
 

@@ -3,8 +3,8 @@
 import pytest
 
 from echomq.errors import InvalidNameError, ValidationError
-from echomq.protocol import LaneUpdated
 from echomq.protocol.lanes.calls import gweight
+from echomq.protocol.lanes.records import LaneUpdated
 from tests.support.case import Case
 from tests.support.jobs import BLUE, RED
 

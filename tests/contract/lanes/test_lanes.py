@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from echomq.errors import EchoMQError, InvalidNameError, ValidationError
-from echomq.protocol import LaneInfo, LanePage
 from echomq.protocol.lanes.calls import IDLE_LANES, depth, get_lane, lanes
+from echomq.protocol.lanes.records import LaneInfo, LanePage
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, RED
 from tests.support.state import Seed, make_job_id

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from echomq.protocol import LaneInfo, WaitingJobs, WaitingLane
 from echomq.protocol.lanes.calls import waiting
+from echomq.protocol.lanes.records import LaneInfo, WaitingJobs, WaitingLane
 from echomq.protocol.limits.calls import pause_for, set_limits
 from echomq.protocol.limits.records import RateLimit
 from tests.support.case import Case

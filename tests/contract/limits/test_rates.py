@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from echomq.protocol import Claimed, NewJob, Taken, Token
+from echomq.protocol import Claimed, NewJob, Taken
 from echomq.protocol.ack.calls import complete, release
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
@@ -15,6 +15,7 @@ from echomq.protocol.limits.calls import pause_for, reserve_start, set_lane_limi
 from echomq.protocol.limits.records import RateLimit
 from echomq.protocol.maintenance.calls import sweep_expired
 from echomq.protocol.queues.calls import pause, resume
+from echomq.protocol.records import Token
 from tests.contract.claim.helpers import mark_leased, run_take, take_jobs
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, J6, RED

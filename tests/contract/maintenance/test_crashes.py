@@ -2,11 +2,13 @@
 
 import pytest
 
-from echomq.protocol import AttemptInfo, Reaped, Token
 from echomq.protocol.ack.calls import release, retry
 from echomq.protocol.attempt.calls import get_attempt_info
+from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.jobs.calls import reprocess
 from echomq.protocol.maintenance.calls import reap
+from echomq.protocol.maintenance.records import Reaped
+from echomq.protocol.records import Token
 from tests.support.case import Case
 from tests.support.jobs import J1, RED
 

@@ -3,8 +3,8 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol import PromotedMany
 from echomq.protocol.maintenance.calls import promote
+from echomq.protocol.maintenance.records import PromotedMany
 from tests.support.case import Case, with_args
 from tests.support.jobs import BLUE, J1, J2, J3, J4, RED
 from tests.support.state import make_job_id

@@ -3,9 +3,9 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol import Purged
 from echomq.protocol.ids import JobId
 from echomq.protocol.maintenance.calls import purge
+from echomq.protocol.maintenance.records import Purged
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4
 from tests.support.state import HOUR

@@ -3,8 +3,8 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol import Reaped
 from echomq.protocol.maintenance.calls import reap
+from echomq.protocol.maintenance.records import Reaped
 from tests.support.case import Case, with_args
 from tests.support.jobs import BLUE, GRANDPARENT, J1, J2, J3, J4, J5, PARENT, RED
 from tests.support.state import make_job_id

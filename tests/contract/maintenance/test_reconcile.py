@@ -2,8 +2,8 @@
 
 import pytest
 
-from echomq.protocol import LanesIndexed, MiscountedLane
 from echomq.protocol.maintenance.calls import index_lanes, recount_lanes
+from echomq.protocol.maintenance.records import LanesIndexed, MiscountedLane
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, RED
 from tests.support.state import Seed, make_job_id

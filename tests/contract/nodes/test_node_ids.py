@@ -3,10 +3,10 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol import NodeLeased, NodeNotHeld, NodeReturned, NoNodeAvailable
 from echomq.protocol.ids import MAX_ID_TIMESTAMP_MS
 from echomq.protocol.keys import NODE_OWNERS_KEY, NODES_KEY
 from echomq.protocol.nodes.calls import lease_node, return_node
+from echomq.protocol.nodes.records import NodeLeased, NodeNotHeld, NodeReturned, NoNodeAvailable
 from tests.support.case import Case
 from tests.support.state import HOUR, Seed
 

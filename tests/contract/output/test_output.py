@@ -5,11 +5,13 @@ import pytest
 from echomq import JobId
 from echomq.client.records.output import OutputPosition
 from echomq.errors import ServerError
-from echomq.protocol import Gone, Removed, Stale, Token, Updated
+from echomq.protocol import Gone, Stale
 from echomq.protocol.call import Call
 from echomq.protocol.jobs.calls import remove
+from echomq.protocol.jobs.records import Removed
 from echomq.protocol.output.calls import append_output, read_output, sweep_output
 from echomq.protocol.output.records import START, OutputPage, StoredChunk
+from echomq.protocol.records import Token, Updated
 from echomq.protocol.retention.calls import drop_records, measure_records
 from echomq.protocol.retention.records import Dropped
 from echomq.tasks.serialization.tags import TypeRegistry

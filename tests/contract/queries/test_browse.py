@@ -3,9 +3,9 @@
 import pytest
 
 from echomq.errors import InvalidOptionError, ValidationError
-from echomq.protocol import BrowsedJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.calls import browse
+from echomq.protocol.queries.records import BrowsedJob
 from echomq.protocol.states import SetName
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, RED

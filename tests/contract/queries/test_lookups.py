@@ -3,9 +3,11 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol import Absent, Counts, Failed, Finished, Gone, Metrics, Paused, Resumed, StoredJob, Waiting
+from echomq.protocol import Absent, Failed, Finished, Gone, Paused, Waiting
 from echomq.protocol.queries.calls import counts, get_job, get_state, metrics
+from echomq.protocol.queries.records import Counts, Metrics, StoredJob
 from echomq.protocol.queues.calls import pause, resume
+from echomq.protocol.queues.records import Resumed
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.states import CountName, JobState
 from tests.support.case import Case

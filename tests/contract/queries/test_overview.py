@@ -1,9 +1,10 @@
 """`overview` and `get_position`: the sizes of a queue, and where a job is in it."""
 
-from echomq.protocol import Gone, Overview, Position
+from echomq.protocol import Gone
 from echomq.protocol.limits.calls import pause_for, set_limits
 from echomq.protocol.limits.records import RateLimit
 from echomq.protocol.queries.calls import get_position, overview
+from echomq.protocol.queries.records import Overview, Position
 from echomq.protocol.states import SetName
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, RED

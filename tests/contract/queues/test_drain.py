@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from echomq.errors import ValidationError
-from echomq.protocol import Drained
 from echomq.protocol.queues.calls import drain
+from echomq.protocol.records import Drained
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, J5, J6, RED
 from tests.support.state import make_job_id

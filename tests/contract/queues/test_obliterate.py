@@ -5,11 +5,12 @@ from typing import cast
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol import HasActiveJobs, MoreToObliterate, NotPaused, Obliterated
+from echomq.protocol import HasActiveJobs, MoreToObliterate, NotPaused
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.enqueue.calls import enqueue, enqueue_in
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queues.calls import obliterate
+from echomq.protocol.queues.records import Obliterated
 from tests.support.case import Case, with_args
 from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, J6, PARENT, RED
 from tests.support.state import HOUR, Seed, State, make_job_id

@@ -3,8 +3,8 @@
 import pytest
 
 from echomq.errors import ValidationError
-from echomq.protocol import ConcurrencyUpdated, Resumed
 from echomq.protocol.queues.calls import resume, set_concurrency
+from echomq.protocol.queues.records import ConcurrencyUpdated, Resumed
 from echomq.protocol.validation import MAX_ATTEMPTS_LIMIT
 from tests.support.base_protocol import without_extensions
 from tests.support.case import Case

@@ -6,12 +6,13 @@ import pytest
 from msgspec import structs
 from msgspec.structs import replace
 
-from echomq.protocol import Completion, Corrupt, Failed, Finished, Gone, Token, Waiting
+from echomq.protocol import Completion, Corrupt, Failed, Finished, Gone, Waiting
 from echomq.protocol.ack.calls import bury, complete, complete_many, release, retry
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, remove
 from echomq.protocol.maintenance.calls import greap_group, reap
+from echomq.protocol.records import Token
 from echomq.protocol.results.calls import decode_notification, watch_job, watch_many
 from echomq.protocol.states import JobState
 from tests.support.case import Case

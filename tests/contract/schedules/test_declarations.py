@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from echomq.protocol import NewSchedule, ScheduleChange, ScheduleGone, StoredSchedule
+from echomq.protocol import NewSchedule, ScheduleGone
 from echomq.protocol.declarations.calls import declare
 from echomq.protocol.declarations.records import Declared, InEffect
 from echomq.protocol.schedules.calls import (
@@ -11,7 +11,7 @@ from echomq.protocol.schedules.calls import (
     hand_over_schedule,
     register_schedule,
 )
-from echomq.protocol.schedules.records import ScheduleRegistered, ScheduleVersion
+from echomq.protocol.schedules.records import ScheduleChange, ScheduleRegistered, ScheduleVersion, StoredSchedule
 from echomq.protocol.timing import Every
 from tests.support.case import Case
 from tests.support.state import HOUR

@@ -1,8 +1,9 @@
 """`list_schedules` and `get_schedule`: read stored schedules."""
 
-from echomq.protocol import ScheduleGone, SchedulePage, StoredSchedule
+from echomq.protocol import ScheduleGone
 from echomq.protocol.call import Arg
 from echomq.protocol.schedules.calls import get_schedule, list_schedules
+from echomq.protocol.schedules.records import SchedulePage, StoredSchedule
 from echomq.protocol.timing import Cron, Every, MisfirePolicy
 from tests.support.case import Case
 from tests.support.jobs import J1

@@ -4,9 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from echomq.errors import ServerError, ValidationError, WrongTypeError
-from echomq.protocol import Duplicate, Occurrence, ScheduleGone, SchedulePaused, ScheduleResumed, StaleReferenceTime
+from echomq.protocol import Duplicate, ScheduleGone
 from echomq.protocol.call import Call
 from echomq.protocol.schedules.calls import pause_schedule, resume_schedule, run_schedule
+from echomq.protocol.schedules.records import Occurrence, SchedulePaused, ScheduleResumed, StaleReferenceTime
 from echomq.protocol.timing import Cron
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2, J3, RED

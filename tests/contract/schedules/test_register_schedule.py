@@ -5,17 +5,16 @@ from msgspec import structs
 from msgspec.structs import replace
 
 from echomq.errors import InvalidNameError, ServerError, ValidationError
-from echomq.protocol import (
-    NewSchedule,
+from echomq.protocol import NewSchedule, ScheduleGone
+from echomq.protocol.call import Call, ErrorReply
+from echomq.protocol.schedules.calls import pause_schedule, register_schedule, remove_schedule, resume_schedule
+from echomq.protocol.schedules.records import (
     ScheduleChange,
-    ScheduleGone,
     ScheduleRegistered,
     ScheduleRemoved,
     ScheduleResumed,
     StaleReferenceTime,
 )
-from echomq.protocol.call import Call, ErrorReply
-from echomq.protocol.schedules.calls import pause_schedule, register_schedule, remove_schedule, resume_schedule
 from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfirePolicy
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, RED

@@ -3,13 +3,14 @@
 import pytest
 from msgspec.structs import replace
 
-from echomq.protocol import Gone, Stale, Token, Updated
+from echomq.protocol import Gone, Stale
 from echomq.protocol.ack.calls import delay, retry
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import reap
+from echomq.protocol.records import Token, Updated
 from echomq.protocol.steps.calls import save_step
 from echomq.protocol.steps.records import NewRecord, RecordKind
 from echomq.protocol.validation import MAX_CHECKPOINT_BYTES

@@ -4,8 +4,9 @@ from collections.abc import Callable
 
 import pytest
 
-from echomq.protocol import Claimed, Delayed, Duplicate, Gone, JournalFull, Locked, SignalSent, Stale, StoredJob, Token
+from echomq.protocol import Claimed, Duplicate, Gone, JournalFull, Locked, Stale
 from echomq.protocol.ack.calls import complete, delay, release
+from echomq.protocol.ack.records import Delayed
 from echomq.protocol.attempt.calls import get_attempt_info
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import gclaim
@@ -13,9 +14,11 @@ from echomq.protocol.enqueue.calls import genqueue
 from echomq.protocol.jobs.calls import cancel, promote_now, remove
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queries.calls import get_job, get_state
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.records import Token
 from echomq.protocol.states import JobState
 from echomq.protocol.steps.calls import load_journal, save_step, send_signal, suspend
-from echomq.protocol.steps.records import MAX_RECORDS, Journal, NewRecord, RecordKind, Suspension
+from echomq.protocol.steps.records import MAX_RECORDS, Journal, NewRecord, RecordKind, SignalSent, Suspension
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, RED
 from tests.support.state import HOUR

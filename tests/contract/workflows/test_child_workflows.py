@@ -2,13 +2,16 @@
 
 import pytest
 
-from echomq.protocol import AttemptInfo, Claimed, Delayed, Gone, Stale, Token
+from echomq.protocol import Claimed, Gone, Stale
 from echomq.protocol.ack.calls import bury, complete
+from echomq.protocol.ack.records import Delayed
 from echomq.protocol.attempt.calls import get_attempt_info
+from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.claim.calls import claim, gclaim
 from echomq.protocol.enqueue.calls import genqueue
 from echomq.protocol.jobs.calls import cancel, remove
 from echomq.protocol.queries.calls import get_state
+from echomq.protocol.records import Token
 from echomq.protocol.states import JobState
 from echomq.protocol.steps.calls import load_journal, suspend
 from echomq.protocol.steps.records import RecordKind, Suspension

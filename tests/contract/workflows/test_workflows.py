@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from echomq.protocol import Claimed, Finished, Gone, NewJob, Token, Waiting
+from echomq.protocol import Claimed, Finished, Gone, NewJob, Waiting
 from echomq.protocol.ack.calls import bury, complete
 from echomq.protocol.claim.calls import claim, gclaim
 from echomq.protocol.enqueue.calls import enqueue_many
@@ -12,6 +12,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, remove, reprocess
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import promote, purge, reap
+from echomq.protocol.records import Token
 from echomq.protocol.results.calls import decode_notification, get_result, watch_job
 from echomq.protocol.workflows.calls import (
     cancel_workflow,

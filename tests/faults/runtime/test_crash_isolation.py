@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from echomq import JobFailedError, JobHandle
-from echomq.protocol import StoredJob
+from echomq.protocol.queries.records import StoredJob
 from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, WorkerCommand, children_of, start_worker
 from tests.support.servers import RealServer
 from tests.support.workers import eventually, wait_for_counts

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from echomq import JobState
-from echomq.protocol import StoredJob
+from echomq.protocol.queries.records import StoredJob
 from tests.faults.runtime.helpers import (
     WAIT_TIMEOUT_S,
     children_of,

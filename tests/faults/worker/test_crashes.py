@@ -6,8 +6,10 @@ import time
 import pytest
 
 from echomq import Context, EchoMQ, Worker
-from echomq.protocol import Failed, Finished, StoredJob, Token
+from echomq.protocol import Failed, Finished
 from echomq.protocol.ids import JobId
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.records import Token
 from echomq.protocol.states import JobState
 from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker, wait_for_counts, worker_process

@@ -14,7 +14,7 @@ import pytest
 from echomq import Context, EchoMQ, Worker
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.connector.dispatch import MODULE_VERSION
-from echomq.protocol import StoredJob
+from echomq.protocol.queries.records import StoredJob
 from echomq.worker import WorkerOptions
 from tests.support.connection import RawConnection
 from tests.support.server_probe import ServerProbe, open_probe

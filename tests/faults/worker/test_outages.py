@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from echomq import Backoff, Context, EchoMQ, Every, MisfirePolicy, Worker
-from echomq.protocol import StoredSchedule
+from echomq.protocol.schedules.records import StoredSchedule
 from tests.support.proxy import fault_proxy
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts

@@ -15,8 +15,9 @@ from msgspec.structs import replace
 
 from echomq import Backoff, Context, EchoMQ, Worker
 from echomq.errors import ServerError
-from echomq.protocol import ClaimedMany, NewJob
+from echomq.protocol import NewJob
 from echomq.protocol.claim.calls import claim_many
+from echomq.protocol.claim.records import ClaimedMany
 from echomq.protocol.enqueue.calls import enqueue
 from echomq.worker import WorkerOptions
 from tests.support.server_probe import ServerProbe, open_probe, record_commands

@@ -11,12 +11,12 @@ import pytest
 
 from echomq import EchoMQ, Unique
 from echomq.errors import JobFailedError, NoPermissionError
-from echomq.protocol import SignalSent
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
 from echomq.protocol.moves.calls import begin_move
 from echomq.protocol.states import CountName, JobState
-from echomq.tasks import LaneLimitOptions
+from echomq.protocol.steps.records import SignalSent
+from echomq.tasks.limits import LaneLimitOptions
 from tests.faults.runtime.helpers import start_worker
 from tests.integration.acl.tasks import create_app
 from tests.support.acl import SERVER_NAME

@@ -1,7 +1,8 @@
 """Sample tasks, and helpers that stand in for a worker."""
 
 from echomq import EchoMQ
-from echomq.protocol import Claimed, Completion, Retention, Taken
+from echomq.protocol import Claimed, Completion, Taken
+from echomq.protocol.ack.records import Retention
 from echomq.tasks import Task
 
 LEASE_MS = 60_000

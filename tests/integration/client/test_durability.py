@@ -13,7 +13,8 @@ import pytest
 from echomq import ConnectionOptions, Context, Durability, EchoMQ, OutcomeUnknownError, Worker
 from echomq.client import registrar
 from echomq.errors import DurabilityError, InvalidOptionError, NotEnoughReplicasError
-from echomq.protocol import Completed, Finished, Gone, Stale, StoredJob
+from echomq.protocol import Completed, Finished, Gone, Stale
+from echomq.protocol.queries.records import StoredJob
 from echomq.testing import memory_app, server_app
 from tests.integration.client.helpers import LEASE_MS, claim_one, define_double
 from tests.integration.client.test_enqueue_retry import PATIENT, both, call

@@ -12,7 +12,8 @@ import pytest
 from echomq import Context, EchoMQ, Fail, Limit, Unique
 from echomq.protocol import Duplicate
 from echomq.tasks.serialization.encryption import NO_KEYS
-from echomq.testing import AppUnderTest, ManualClock, MemoryApp, server_app
+from echomq.testing import AppUnderTest, MemoryApp, server_app
+from echomq.testing.clock import ManualClock
 from echomq.testing.errors import DrainLimitError
 from echomq.testing.fakes import MemoryAsyncConnector, MemorySyncConnector
 from echomq.testing.server.memory import MemoryServer

@@ -8,7 +8,8 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.errors import ClosedError, JobFailedError, ResultTimeoutError, TaskMismatchError
-from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Gone, Token
+from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Gone
+from echomq.protocol.records import Token
 from echomq.protocol.states import JobState
 from echomq.tasks import JobChanged, JobHandle, JobProgressed
 from tests.integration.client.helpers import claim_one, define_double, define_no_result

@@ -18,17 +18,15 @@ from echomq.protocol import (
     Empty,
     Enqueued,
     Gone,
-    LaneInfo,
-    LaneUpdated,
     NewJob,
     NotInLane,
     Paused,
-    Reassigned,
     Scheduled,
-    StoredJob,
     Taken,
     UniqueKey,
 )
+from echomq.protocol.lanes.records import LaneInfo, LaneUpdated, Reassigned
+from echomq.protocol.queries.records import StoredJob
 from tests.support.servers import RealServer
 
 

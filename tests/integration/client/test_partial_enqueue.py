@@ -11,7 +11,8 @@ import pytest
 
 from echomq import ConnectionOptions, EchoMQ, OutcomeUnknownError, PartialEnqueueError
 from echomq.errors import WrongTypeError
-from echomq.protocol import NewJob, StoredJob
+from echomq.protocol import NewJob
+from echomq.protocol.queries.records import StoredJob
 from echomq.tasks import Task
 from tests.faults.connector.scripted_server import Script, ScriptedConnection, scripted_server
 from tests.support.servers import RealServer

@@ -16,7 +16,8 @@ from echomq.client.results import async_waiter, sync_waiter
 from echomq.client.results.async_waiter import AsyncResultWaiter
 from echomq.client.results.sync_waiter import SyncResultWaiter
 from echomq.errors import ResultNotFoundError, ResultTimeoutError
-from echomq.protocol import Finished, StoredJob
+from echomq.protocol import Finished
+from echomq.protocol.queries.records import StoredJob
 from echomq.tasks import JobHandle
 from tests.integration.client.helpers import define_double, define_no_result, run_ready_jobs
 from tests.support.servers import RealServer, valkey_server

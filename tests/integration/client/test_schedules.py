@@ -17,24 +17,22 @@ from echomq.client._sync.queue.schedules import Schedules
 from echomq.client._sync.runner import SyncSessionRunner
 from echomq.client.node_lease import NodeIdLease
 from echomq.errors import InvalidNameError, PayloadTooLargeError, WrongTypeError
-from echomq.protocol import (
+from echomq.protocol import Duplicate, NewSchedule, ScheduleGone
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.schedules.calls import fire_schedule
+from echomq.protocol.schedules.records import (
     DueSchedule,
-    Duplicate,
     FireDueResult,
-    NewSchedule,
     Occurrence,
     OccurrenceOutcome,
     ScheduleChange,
     ScheduleFired,
-    ScheduleGone,
     SchedulePaused,
     ScheduleRegistered,
     ScheduleRemoved,
     ScheduleResumed,
-    StoredJob,
     StoredSchedule,
 )
-from echomq.protocol.schedules.calls import fire_schedule
 from echomq.protocol.timing import plan_firing
 from tests.support.lua_body import _DATABASE, LuaBody
 from tests.support.servers import RealServer

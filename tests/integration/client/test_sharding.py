@@ -20,14 +20,14 @@ from echomq.protocol import (
     MoreToObliterate,
     NewJob,
     NotPaused,
-    Obliterated,
-    Reassigned,
     ScheduleGone,
-    StoredJob,
     Taken,
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.lanes.records import Reassigned
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.queues.records import Obliterated
 from echomq.protocol.shards import job_shard
 from echomq.protocol.states import JobState
 from echomq.protocol.timing import Every

@@ -12,8 +12,8 @@ from echomq import EchoMQ
 from echomq.client._sync.queue.enqueue import SyncEnqueuer
 from echomq.client.connections import AsyncConnectionManager
 from echomq.errors import InvalidArgumentsError, InvalidOptionError, OutcomeUnknownError, PayloadTooLargeError
-from echomq.protocol import StoredJob
 from echomq.protocol.call import Call
+from echomq.protocol.queries.records import StoredJob
 from echomq.tasks import JobHandle, Task
 from tests.support.servers import RealServer, valkey_server
 

@@ -15,8 +15,10 @@ from echomq import ConnectionOptions, EchoMQ, Every, JobId, JobState, Retry, Wor
 from echomq.client import AsyncBulk
 from echomq.dashboard import REDACTED, Dashboard
 from echomq.dashboard.bulk import BulkRun, BulkRuns
-from echomq.protocol import NewSchedule, StoredJob, Taken, Token, UniqueKey
+from echomq.protocol import NewSchedule, Taken, UniqueKey
 from echomq.protocol.moves.calls import begin_move
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.records import Token
 from tests.support.connection import execute
 from tests.support.output import store_chunks, store_log_lines
 from tests.support.servers import RealServer, free_port

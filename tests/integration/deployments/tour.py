@@ -11,11 +11,14 @@ import pytest
 
 from echomq import Context, EchoMQ, Worker
 from echomq.errors import QueueFullError
-from echomq.protocol import Completion, Counts, FlowJob, NewSchedule, Retention, Token, UniqueKey
+from echomq.protocol import Completion, FlowJob, NewSchedule, UniqueKey
 from echomq.protocol.ack.calls import complete
+from echomq.protocol.ack.records import Retention
 from echomq.protocol.gates.calls import admit, advance_gates, block, sweep_gates
 from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
+from echomq.protocol.queries.records import Counts
+from echomq.protocol.records import Token
 from echomq.protocol.results.calls import save_failures, watch_job, watch_many
 from echomq.protocol.steps.calls import load_journal, suspend
 from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension

@@ -4,9 +4,10 @@ from collections import Counter
 
 import pytest
 
-from echomq.protocol import Claimed, LaneUpdated
+from echomq.protocol import Claimed
 from echomq.protocol.claim.calls import gwclaim
 from echomq.protocol.lanes.calls import glimit, gweight
+from echomq.protocol.lanes.records import LaneUpdated
 from tests.integration.fairness.harness import MemoryRunner, TenantQueue
 from tests.integration.fairness.metrics import longest_wait, worst_jain
 

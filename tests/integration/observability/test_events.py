@@ -11,9 +11,10 @@ import pytest
 
 from echomq import Context, EchoMQ, Task, Worker
 from echomq.cli.permissions import Role
-from echomq.client import AsyncSubscription, EventGap, QueueEvent, Subscription
+from echomq.client.events import AsyncSubscription, EventGap, Subscription
 from echomq.errors import ServerError
 from echomq.protocol import Claimed
+from echomq.protocol.events import QueueEvent
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.states import JobState
 from echomq.worker.monitoring import events as worker_events

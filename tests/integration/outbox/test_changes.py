@@ -15,7 +15,9 @@ from echomq import JobHandle, Limit
 from echomq.client.outbox import database as guard
 from echomq.client.outbox.producer import OutboxProducer
 from echomq.errors import InvalidNameError
-from echomq.protocol import Deferred, SignalSent, StoredSchedule
+from echomq.protocol import Deferred
+from echomq.protocol.schedules.records import StoredSchedule
+from echomq.protocol.steps.records import SignalSent
 from tests.integration.outbox.shop import OpenShop, Shop, sqlite_only, with_async_driver
 
 Request = tuple[Callable[[], object], Callable[[], object]]

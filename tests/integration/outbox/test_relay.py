@@ -29,12 +29,12 @@ from echomq.connector.options import ConnectionOptions
 from echomq.contrib.sqlalchemy import install
 from echomq.errors import ConnectionFailedError, InvalidOptionError, ShardCountError
 from echomq.observability.prometheus import QueueCollector
-from echomq.protocol import StoredJob
 from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.enqueue.calls import ENQUEUE
 from echomq.protocol.keys import shared_key
 from echomq.protocol.outbox.calls import RELAY, SEND_WINDOW_MS
 from echomq.protocol.outbox.records import NotRelayed
+from echomq.protocol.queries.records import StoredJob
 from echomq.worker.services import outbox as outbox_service
 from echomq.workflows import chain
 from tests.integration.outbox.shop import ROWS, Base, OpenShop, Order, Recorder, Shop, sqlite_only

@@ -8,7 +8,8 @@ import pytest
 from echomq import EchoMQ, Worker
 from echomq.errors import NotUnderTestError
 from echomq.tasks import Task
-from echomq.testing import PrivateServer, memory_app, private_server, server_app
+from echomq.testing import memory_app, private_server, server_app
+from echomq.testing.server.private import PrivateServer
 from tests.support.servers import RealServer
 
 QUEUE = "isolation"

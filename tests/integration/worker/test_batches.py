@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import pytest
 
 from echomq import Context, Depends, EchoMQ, JobFailedError, JobHandle, JobState, Middleware, Snooze, Worker
-from echomq.protocol import Token
+from echomq.protocol.records import Token
 from echomq.tasks import BatchItem
 from tests.integration.worker.helpers import poll_until
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts

@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 
 from echomq import Context, EchoMQ, JobFailedError
-from echomq.protocol import CancelRequested, Claimed, Failed, Token
+from echomq.protocol import CancelRequested, Claimed, Failed
 from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
 from echomq.worker import Worker
 from echomq.worker.attempt.state import Event
 from echomq.worker.job import ActiveJob

@@ -14,7 +14,8 @@ import pytest
 from echomq import ConnectionOptions, EchoMQ, Worker, WorkerOptions
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.permissions import Role
-from echomq.client import ControlOutcome, WorkerInfo
+from echomq.client.records.activity import WorkerInfo
+from echomq.client.records.control import ControlOutcome
 from echomq.errors import InvalidOptionError, NoPermissionError
 from echomq.protocol.keys import worker_key
 from echomq.protocol.monitoring.calls import read_control, report_worker

@@ -10,8 +10,8 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.cli.permissions import Role
-from echomq.protocol import StoredSchedule
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.schedules.records import StoredSchedule
 from echomq.worker.services import declarations
 from tests.support.acl import role_rules
 from tests.support.releases import PERIOD_MS, Releases, until

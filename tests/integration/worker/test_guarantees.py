@@ -6,7 +6,8 @@ import threading
 import pytest
 
 from echomq import Context, EchoMQ, JobFailedError, JobState, Rate, Worker
-from echomq.protocol import Failed, Token
+from echomq.protocol import Failed
+from echomq.protocol.records import Token
 from echomq.tasks import BatchItem
 from tests.faults.worker import task_samples as samples
 from tests.integration.worker.helpers import enqueue, poll_until

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from echomq import Backoff, Context, EchoMQ, Worker
-from echomq.protocol import Failed, Finished, StoredJob
+from echomq.protocol import Failed, Finished
+from echomq.protocol.queries.records import StoredJob
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
 
 

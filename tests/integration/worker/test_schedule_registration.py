@@ -7,8 +7,9 @@ import pytest
 
 from echomq import Context, EchoMQ, Every, Worker, WorkerOptions
 from echomq.errors import InvalidArgumentsError
-from echomq.protocol import NewSchedule, StoredSchedule
+from echomq.protocol import NewSchedule
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.schedules.records import StoredSchedule
 from tests.support.server_probe import ServerProbe
 from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker

@@ -10,8 +10,9 @@ from typing import Final
 import pytest
 
 from echomq import Context, EchoMQ, Every, JobId, MisfirePolicy, Worker
-from echomq.protocol import Failed, StoredSchedule
+from echomq.protocol import Failed
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.schedules.records import StoredSchedule
 from echomq.worker import WorkerOptions
 from tests.support.server_probe import ServerProbe, record_commands
 from tests.support.servers import RealServer

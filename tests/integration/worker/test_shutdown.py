@@ -14,9 +14,11 @@ import pytest
 
 from echomq import Context, EchoMQ, Worker
 from echomq.errors import AlreadyRunningError, ClosedError
-from echomq.protocol import Failed, StoredJob
+from echomq.protocol import Failed
+from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.states import JobState
-from echomq.worker import ShutdownPhase, ShutdownReport, WorkerOptions
+from echomq.worker import ShutdownReport, WorkerOptions
+from echomq.worker.shutdown import ShutdownPhase
 from tests.support.servers import RealServer
 from tests.support.workers import (
     WAIT_TIMEOUT_S,

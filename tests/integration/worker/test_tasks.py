@@ -13,7 +13,8 @@ import pytest
 
 from echomq import Context, EchoMQ, JobFailedError
 from echomq.errors import ServerError
-from echomq.protocol import Claimed, Failed, Finished, StoredJob
+from echomq.protocol import Claimed, Failed, Finished
+from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.states import JobState
 from echomq.tasks import Fail, Task
 from echomq.worker import Worker

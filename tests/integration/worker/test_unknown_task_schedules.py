@@ -6,7 +6,7 @@ import logging
 import pytest
 
 from echomq import Context, EchoMQ, Every, MisfirePolicy, Worker, WorkerOptions
-from echomq.protocol import StoredSchedule
+from echomq.protocol.schedules.records import StoredSchedule
 from tests.support.server_probe import ServerProbe, record_commands
 from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker

@@ -3,7 +3,8 @@
 from typing import assert_never
 
 from echomq import EchoMQ, JobId
-from echomq.protocol import Claimed, Completed, Duplicate, Empty, Enqueued, Gone, Paused, Stale, Token
+from echomq.protocol import Claimed, Completed, Duplicate, Empty, Enqueued, Gone, Paused, Stale
+from echomq.protocol.records import Token
 
 
 async def enqueue_and_claim(app: EchoMQ) -> JobId | None:

@@ -4,20 +4,9 @@ from typing import assert_never
 
 from echomq import EchoMQ, JobId
 from echomq.client import Lanes
-from echomq.protocol import (
-    AlreadyInLane,
-    Claimed,
-    Empty,
-    Gone,
-    LaneInfo,
-    LaneUpdated,
-    NewJob,
-    NotInLane,
-    Page,
-    Paused,
-    Reassigned,
-    Taken,
-)
+from echomq.protocol import AlreadyInLane, Claimed, Empty, Gone, NewJob, NotInLane, Paused, Taken
+from echomq.protocol.lanes.records import LaneInfo, LaneUpdated, Reassigned
+from echomq.protocol.queries.records import Page
 
 
 async def serve(app: EchoMQ) -> list[str | None]:

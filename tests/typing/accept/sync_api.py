@@ -2,7 +2,8 @@
 
 from echomq import EchoMQ
 from echomq.client import Jobs
-from echomq.protocol import Claimed, NewJob, Page
+from echomq.protocol import Claimed, NewJob
+from echomq.protocol.queries.records import Page
 
 
 def use(app: EchoMQ) -> int:

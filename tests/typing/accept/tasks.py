@@ -6,12 +6,12 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, assert_never, assert_type
 
 from echomq import EchoMQ, MisfirePolicy
-from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Deferred, Gone, Locked, ScheduleRegistered
+from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Deferred, Gone, Locked
+from echomq.protocol.schedules.records import ScheduleRegistered
 from echomq.protocol.states import JobState
 from echomq.tasks import (
     Backoff,
     BatchItem,
-    CancelResult,
     Context,
     Fail,
     JobChanged,
@@ -21,8 +21,9 @@ from echomq.tasks import (
     Message,
     Retry,
     Task,
-    TaskDecorator,
 )
+from echomq.tasks.decorator import TaskDecorator
+from echomq.tasks.handle import CancelResult
 
 
 def strategy(error: BaseException, attempt: int) -> Retry | Fail | None:

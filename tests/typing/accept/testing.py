@@ -3,7 +3,9 @@
 from typing import assert_type
 
 from echomq import Context, EchoMQ
-from echomq.testing import AppUnderTest, DrainReport, EnqueuedJob, MemoryApp, memory_app
+from echomq.testing import AppUnderTest, MemoryApp, memory_app
+from echomq.testing.assertions import EnqueuedJob
+from echomq.testing.drain import DrainReport
 
 app = EchoMQ()
 

@@ -3,7 +3,8 @@
 from typing import assert_never
 
 from echomq import EchoMQ, JobId
-from echomq.protocol import Reassigned, Taken
+from echomq.protocol import Taken
+from echomq.protocol.lanes.records import Reassigned
 
 
 async def misuse(app: EchoMQ, job_id: JobId) -> None:

@@ -1,6 +1,7 @@
 """Misuse of tasks and job handles."""
 
-from echomq.tasks import BatchItem, BatchTaskDecorator, Context, JobHandle, Task, TaskDecorator
+from echomq.tasks import BatchItem, Context, JobHandle, Task
+from echomq.tasks.decorator import BatchTaskDecorator, TaskDecorator
 
 
 async def misuse(task: TaskDecorator, context: Context) -> None:

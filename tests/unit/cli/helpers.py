@@ -19,11 +19,12 @@ from echomq.client._sync.tasks.references import SyncReferenceChecker
 from echomq.client.node_lease import NodeIdLease
 from echomq.client.records.stored_output import StoredOutput
 from echomq.errors import EchoMQError, NoPermissionError, OutcomeUnknownError
-from echomq.protocol import Claimed, Taken, Token
+from echomq.protocol import Claimed, Taken
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import register_queues
+from echomq.protocol.records import Token
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 from tests.support.memory_body import MemoryBody
 

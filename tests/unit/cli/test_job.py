@@ -8,9 +8,11 @@ from echomq.cli.exit_codes import ExitCode
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
 from echomq.client.node_lease import NodeIdLease
-from echomq.protocol import AttemptInfo, Token, UniqueKey
+from echomq.protocol import UniqueKey
+from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.ids import JobId
 from echomq.protocol.moves.calls import begin_move
+from echomq.protocol.records import Token
 from echomq.protocol.states import JobState
 from tests.support.cli import cli
 from tests.support.output import store_chunks, store_log_lines

@@ -9,8 +9,9 @@ from echomq.cli.exit_codes import ExitCode
 from echomq.cli.timing import parse_timestamp_ms
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.errors import InvalidOptionError
-from echomq.protocol import NewSchedule, StoredSchedule
+from echomq.protocol import NewSchedule
 from echomq.protocol.declarations.calls import declare
+from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every
 from echomq.tasks.limits import declare_limited_task
 from tests.support.cli import cli

@@ -11,9 +11,10 @@ from echomq.client.results import async_waiter
 from echomq.client.results.async_waiter import AsyncResultWaiter
 from echomq.connector.aio.pubsub import MessageHandler
 from echomq.errors import ClosedError, EchoMQError, NoPermissionError, OutcomeUnknownError, WrongTypeError
-from echomq.protocol import Failed, Finished, Gone, Removed
+from echomq.protocol import Failed, Finished, Gone
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.records import Removed
 from echomq.protocol.keys import QueueKeys
 
 T = TypeVar("T")

@@ -12,9 +12,10 @@ from echomq.client._sync.queue.lanes import Lanes
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.client.node_lease import NodeIdLease
 from echomq.errors import EchoMQError, InvalidIdError, WrongTypeError
-from echomq.protocol import Completed, Completion, Gone, Token
+from echomq.protocol import Completed, Completion, Gone
 from echomq.protocol.call import Call, Reply
 from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
 
 T = TypeVar("T")
 IDS = [JobId.from_snowflake(number) for number in range(1, 2_501)]

@@ -6,11 +6,12 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, JobHandle, JobId, JobState, Task
-from echomq.client import BulkPhase, BulkProgress
+from echomq.client.records.bulk import BulkPhase, BulkProgress
 from echomq.errors import OutcomeUnknownError, ResultNotFoundError, ValidationError
-from echomq.protocol import Cancelled, Duplicate, SignalSent, Taken
+from echomq.protocol import Cancelled, Duplicate, Taken
 from echomq.protocol.call import Call
 from echomq.protocol.moves.calls import begin_move
+from echomq.protocol.steps.records import SignalSent
 from echomq.testing import MemoryApp, memory_app
 from echomq.workflows import chain
 

@@ -7,11 +7,13 @@ import pytest
 from echomq import EchoMQ
 from echomq.client.records.search import ErrorGrouper, ListedJob
 from echomq.errors import InvalidOptionError
-from echomq.protocol import Taken, Token
+from echomq.protocol import Taken
 from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
 from echomq.protocol.states import JobState
 from echomq.protocol.timing import Every
-from echomq.tasks import JobRecord, ListedState
+from echomq.tasks import JobRecord
+from echomq.tasks.filters import ListedState
 from echomq.testing import MemoryApp, memory_app
 
 QUEUE = "mail"

@@ -9,8 +9,8 @@ import pytest
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client.node_lease import LEASE_WAIT_MS, LeaseRequest, NodeIdLease
 from echomq.errors import ClockOutOfRangeError, DisconnectedError, NodeLeaseExpiredError
-from echomq.protocol import NoNodeAvailable
 from echomq.protocol.ids import EPOCH_MS, MAX_ID_TIMESTAMP_MS, JobId
+from echomq.protocol.nodes.records import NoNodeAvailable
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 from tests.support.fakes import FakeClock
 from tests.support.memory_body import MemoryDatabase

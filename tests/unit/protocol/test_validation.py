@@ -15,7 +15,7 @@ from echomq.errors import (
     PayloadTooLargeError,
     ValidationError,
 )
-from echomq.protocol import BrowsedJob, Completion, NewJob, NewSchedule, ScheduleCursor, Token
+from echomq.protocol import Completion, NewJob, NewSchedule
 from echomq.protocol.ack.calls import MAX_ERROR_BYTES, bury, complete, complete_many, delay, release, retry
 from echomq.protocol.attempt.calls import (
     add_log,
@@ -46,7 +46,9 @@ from echomq.protocol.lanes.calls import (
 from echomq.protocol.maintenance.calls import greap_group, promote, purge, reap, repair
 from echomq.protocol.nodes.calls import lease_node, return_node
 from echomq.protocol.queries.calls import browse, counts, logs, metrics
+from echomq.protocol.queries.records import BrowsedJob
 from echomq.protocol.queues.calls import drain, obliterate, set_concurrency
+from echomq.protocol.records import Token
 from echomq.protocol.results.calls import watch_job, watch_many
 from echomq.protocol.schedules.calls import (
     due_schedules,
@@ -56,6 +58,7 @@ from echomq.protocol.schedules.calls import (
     resume_schedule,
     run_schedule,
 )
+from echomq.protocol.schedules.records import ScheduleCursor
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import SetName
 from echomq.protocol.steps.calls import save_step

@@ -5,8 +5,12 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from echomq.protocol.ids import JobId
-from echomq.tasks import JobHandle, Message, ResolvedOptions, Task, TaskDecorator, TaskDefinition, TaskRegistry
+from echomq.tasks import JobHandle, Message, Task
+from echomq.tasks.decorator import TaskDecorator
+from echomq.tasks.definition import TaskDefinition
+from echomq.tasks.message import ResolvedOptions
 from echomq.tasks.middleware import MiddlewareStack
+from echomq.tasks.registry import TaskRegistry
 
 __all__ = ["JOB_ID", "FakeApp", "FakeBackend", "make_app", "round_trip"]
 

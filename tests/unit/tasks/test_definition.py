@@ -16,8 +16,9 @@ from echomq.errors import (
     UnknownOptionError,
     ValidationError,
 )
-from echomq.tasks import Backoff, Retry, RetryPolicy, Task, TaskKind
-from echomq.tasks.definition import DEFAULT_RESULT_TTL_MS, TaskOptions, define_task
+from echomq.tasks import Backoff, Retry, Task
+from echomq.tasks.definition import DEFAULT_RESULT_TTL_MS, TaskKind, TaskOptions, define_task
+from echomq.tasks.retry import RetryPolicy
 from tests.unit.tasks.helpers import make_app
 
 T = TypeVar("T")

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from echomq.errors import DecodeError, InvalidOptionError
-from echomq.tasks import ControlFlow, Fail, Retry, RetryPolicy, Snooze, decide_retry
-from echomq.tasks.retry import RetryDecision, RetryStrategy, find_control_flow
+from echomq.tasks import Fail, Retry, Snooze
+from echomq.tasks.retry import ControlFlow, RetryDecision, RetryPolicy, RetryStrategy, decide_retry, find_control_flow
 from echomq.testing import FakeJob
 
 

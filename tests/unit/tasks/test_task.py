@@ -12,7 +12,8 @@ import pytest
 from echomq import EchoMQ
 from echomq.errors import InvalidArgumentsError, InvalidIdError, InvalidNameError, InvalidOptionError
 from echomq.protocol.ids import JobId
-from echomq.tasks import Context, JobHandle, ResolvedOptions, Task
+from echomq.tasks import Context, JobHandle, Task
+from echomq.tasks.message import ResolvedOptions
 from tests.unit.tasks.helpers import JOB_ID, make_app
 
 OTHER_ID = JobId.from_snowflake(8)

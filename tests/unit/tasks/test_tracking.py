@@ -20,9 +20,9 @@ from echomq.errors import (
 )
 from echomq.protocol.notices.calls import take_notices
 from echomq.testing import MemoryApp, memory_app
-from echomq.worker import WorkerStats
 from echomq.worker.features.notices import NoticeReader
 from echomq.worker.services.scheduler import Scheduler
+from echomq.worker.stats import WorkerStats
 from echomq.workflows import chain
 from tests.support.tracking import Tracking
 from tests.unit.tasks.test_enqueue_hooks import Enqueue, Hook, every_path

@@ -8,7 +8,8 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.errors import InvalidArgumentsError, InvalidOptionError
-from echomq.testing import ManualClock, MemoryApp, memory_app
+from echomq.testing import MemoryApp, memory_app
+from echomq.testing.clock import ManualClock
 
 NOON = datetime(2030, 5, 1, 12, tzinfo=UTC)
 

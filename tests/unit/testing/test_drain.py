@@ -12,10 +12,12 @@ import pytest
 
 from echomq import Context, Depends, EchoMQ, JobFailedError, Worker, WorkerOptions
 from echomq.errors import DecodeError, InvalidOptionError, RunningLoopError
-from echomq.protocol import CancelRequested, Claimed, Removed
+from echomq.protocol import CancelRequested, Claimed
+from echomq.protocol.jobs.records import Removed
 from echomq.protocol.states import JobState
 from echomq.tasks import Middleware
-from echomq.testing import AttemptOutcome, ManualClock, MemoryApp, memory_app
+from echomq.testing import AttemptOutcome, MemoryApp, memory_app
+from echomq.testing.clock import ManualClock
 from echomq.testing.errors import DrainLimitError
 
 NOON = datetime(2030, 5, 1, 12, tzinfo=UTC)

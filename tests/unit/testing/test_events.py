@@ -7,9 +7,12 @@ from typing import Any
 import pytest
 
 from echomq import Context, EchoMQ, Fail
-from echomq.client import EventGap, EventType, QueueEvent, Subscription
+from echomq.client import EventType
+from echomq.client.events import EventGap, Subscription
 from echomq.errors import ClosedError, InvalidOptionError
-from echomq.protocol import Claimed, NewJob, Occurrence
+from echomq.protocol import Claimed, NewJob
+from echomq.protocol.events import QueueEvent
+from echomq.protocol.schedules.records import Occurrence
 from echomq.testing import MemoryApp, memory_app
 
 app = EchoMQ(queue="mail", events=True, shards={"wide": 4})

@@ -15,7 +15,8 @@ from echomq.protocol import Cancelled, Duplicate, Enqueued
 from echomq.protocol.call import Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
-from echomq.testing import ManualClock, MemoryApp, memory_app
+from echomq.testing import MemoryApp, memory_app
+from echomq.testing.clock import ManualClock
 from echomq.testing.errors import RequiresServerError
 from echomq.testing.server import commands, lua
 from echomq.testing.server.store import Store

@@ -18,7 +18,7 @@ from echomq.client._sync.tasks.steps import SyncStepRunner
 from echomq.client.records.output import OutputOwners
 from echomq.errors import InvalidOptionError, PayloadTooLargeError, ValidationError
 from echomq.protocol.output.calls import sweep_output
-from echomq.tasks import Chunk
+from echomq.tasks.output import Chunk
 from echomq.testing import FakeJob, MemoryApp, memory_app
 from echomq.workflows import InvalidWorkflowError, chain, group
 from tests.support.output import shown

@@ -5,8 +5,9 @@ from collections.abc import Iterator
 import pytest
 
 from echomq import EchoMQ
-from echomq.client import Election
-from echomq.testing import ManualClock, MemoryApp, memory_app
+from echomq.protocol.shared.records import Election
+from echomq.testing import MemoryApp, memory_app
+from echomq.testing.clock import ManualClock
 
 
 @pytest.fixture

@@ -10,10 +10,11 @@ import pytest
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.errors import EchoMQError
-from echomq.protocol import Claimed, Paused, Taken, Token
+from echomq.protocol import Claimed, Paused, Taken
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import MAX_PARK_MS
 from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
 from echomq.tasks.registry import TaskRegistry
 from echomq.worker.gates import GateKeeper
 from echomq.worker.job import ActiveJob, QueueResources

@@ -12,21 +12,15 @@ import pytest
 from echomq import Context, Worker
 from echomq.app import EchoMQ
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError
-from echomq.protocol import (
-    Claimed,
-    Completed,
-    Completion,
-    FireDueResult,
-    NotExtended,
-    PromotedMany,
-    Reaped,
-    Released,
-    Taken,
-    Token,
-)
+from echomq.protocol import Claimed, Completed, Completion, Taken
+from echomq.protocol.ack.records import Released
+from echomq.protocol.attempt.records import NotExtended
 from echomq.protocol.call import Call, Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.maintenance.records import PromotedMany, Reaped
+from echomq.protocol.records import Token
+from echomq.protocol.schedules.records import FireDueResult
 from echomq.tasks.registry import TaskRegistry
 from echomq.worker import ShutdownReport, WorkerOptions
 from echomq.worker.execution.executor import Executor

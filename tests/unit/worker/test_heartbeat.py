@@ -10,8 +10,8 @@ from unittest.mock import Mock
 import pytest
 
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError, SlotMigratingError, WrongTypeError
-from echomq.protocol import NotExtended
 from echomq.protocol.attempt.calls import EXTEND_MANY
+from echomq.protocol.attempt.records import NotExtended
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys

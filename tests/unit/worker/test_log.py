@@ -11,7 +11,9 @@ from typing import Any
 import pytest
 
 from echomq import JobId, Retry
-from echomq.protocol import Completed, Completion, Dead, Delayed, Released, Scheduled, Token
+from echomq.protocol import Completed, Completion, Dead, Scheduled
+from echomq.protocol.ack.records import Delayed, Released
+from echomq.protocol.records import Token
 from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction
 from echomq.worker.attempt.state import Event
 from echomq.worker.job import ActiveJob

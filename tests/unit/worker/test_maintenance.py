@@ -12,10 +12,10 @@ from echomq._utils.clock import RandomSource
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client.session import Session
 from echomq.errors import ClosedError, DisconnectedError, ReadOnlyError, WrongTypeError
-from echomq.protocol import LanesIndexed, PromotedMany, Purged, Reaped
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.maintenance.records import LanesIndexed, PromotedMany, Purged, Reaped
 from echomq.worker.features.cleanup import Cleanup, LaneReconciler
 from echomq.worker.options import WorkerOptions
 from echomq.worker.service import BatchResult, OutageLogger, ServiceContext

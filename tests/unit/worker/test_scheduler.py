@@ -8,8 +8,15 @@ import pytest
 
 from echomq.client._async.queue.schedules import AsyncSchedules
 from echomq.errors import WrongTypeError
-from echomq.protocol import FireDueResult, Occurrence, OccurrenceOutcome, RepeatsFired, ScheduleFired, StoredSchedule
 from echomq.protocol.ids import JobId
+from echomq.protocol.schedules.records import (
+    FireDueResult,
+    Occurrence,
+    OccurrenceOutcome,
+    RepeatsFired,
+    ScheduleFired,
+    StoredSchedule,
+)
 from echomq.worker.service import BatchResult
 from echomq.worker.services.scheduler import ScheduleFilter, Scheduler
 from echomq.worker.stats import WorkerStats

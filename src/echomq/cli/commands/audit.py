@@ -5,8 +5,7 @@ from typing import Final
 from echomq.cli.lookup import open_app
 from echomq.cli.options import JsonOption, LimitOption, NamespaceOption, UrlOption
 from echomq.cli.output import Record, format_datetime, notice, notice_truncated, print_table
-from echomq.client import AuditEntry
-from echomq.client.records.audit import MAX_ENTRIES
+from echomq.client.records.audit import MAX_ENTRIES, AuditEntry
 
 __all__ = ["EXAMPLES", "audit"]
 

@@ -47,11 +47,12 @@ from echomq.cli.output import (
     print_record,
     print_table,
 )
-from echomq.client import LaneLimitInfo
 from echomq.client._sync.queue.lanes import Lanes
-from echomq.protocol import Gone, LaneInfo, NotInLane, Reassigned
+from echomq.client.records.limits import LaneLimitInfo
+from echomq.protocol import Gone, NotInLane
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import is_lane_name
+from echomq.protocol.lanes.records import LaneInfo, Reassigned
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState
 from echomq.tasks.filters import JobFilter

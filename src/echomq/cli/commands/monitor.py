@@ -23,8 +23,8 @@ from echomq.cli.output import (
     print_json,
     terminal_width,
 )
-from echomq.client import HealthFinding, RunningJob, WorkerInfo
-from echomq.client.records.health import group_problems
+from echomq.client.records.activity import RunningJob, WorkerInfo
+from echomq.client.records.health import HealthFinding, group_problems
 from echomq.errors import EchoMQError, ValidationError
 
 __all__ = ["TOP_EXAMPLES", "top"]

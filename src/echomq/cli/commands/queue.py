@@ -28,7 +28,7 @@ from echomq.cli.output import (
     print_record,
     print_table,
 )
-from echomq.client import Backlog, QueueInfo
+from echomq.client.records.inspection import Backlog, QueueInfo
 from echomq.errors import InvalidOptionError
 from echomq.protocol import HasActiveJobs, MoreToObliterate, NotPaused
 from echomq.protocol.retention.records import RETAINED_KINDS

@@ -39,8 +39,9 @@ from echomq.cli.output import (
 from echomq.cli.timing import describe_policies, describe_runs, parse_timestamp_ms
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.errors import DecodeError, InvalidOptionError, ValidationError
-from echomq.protocol import Deferred, Duplicate, NewSchedule, ScheduleGone, StoredSchedule
+from echomq.protocol import Deferred, Duplicate, NewSchedule, ScheduleGone
 from echomq.protocol.ids import JobId
+from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.timing.misfire import MisfireMode, MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger

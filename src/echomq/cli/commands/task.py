@@ -10,7 +10,7 @@ from echomq.cli.limits import format_limit_value, parse_limits
 from echomq.cli.lookup import open_app, suggestion, warn_if_queue_unknown
 from echomq.cli.options import JsonOption, NamespaceOption, QueueArgument, UrlOption
 from echomq.cli.output import Record, notice, print_record, print_table
-from echomq.client import TaskLimitInfo
+from echomq.client.records.limits import TaskLimitInfo
 from echomq.tasks.limits import check_task_limits
 from echomq.tasks.naming import check_task_name
 

@@ -27,8 +27,9 @@ from echomq.cli.output import (
     print_lines,
     print_table,
 )
-from echomq.client import ControlOutcome, StackDump, WorkerInfo, Workers
-from echomq.client.records.control import describe_outcomes
+from echomq.client import Workers
+from echomq.client.records.activity import WorkerInfo
+from echomq.client.records.control import ControlOutcome, StackDump, describe_outcomes
 from echomq.errors import InvalidOptionError
 
 __all__ = [

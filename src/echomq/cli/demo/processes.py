@@ -21,8 +21,8 @@ import msgspec
 from echomq.cli.demo.errors import DemoFailedError
 from echomq.cli.demo.worker import DemoWorkerConfig, JournalEntry, JournalReader
 from echomq.client._sync.queue.jobs import Jobs
-from echomq.protocol import BrowsedJob, StoredJob
 from echomq.protocol.ids import JobId
+from echomq.protocol.queries.records import BrowsedJob, StoredJob
 from echomq.protocol.states import JobState, SetName
 
 __all__ = ["WORKER_COMMAND", "DemoProcess", "KillRecord", "ProcessManager"]

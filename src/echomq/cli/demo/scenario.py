@@ -41,8 +41,10 @@ from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
 from echomq.embedded.locks import FileLock
 from echomq.errors import EmbeddedServerError
-from echomq.protocol import Counts, Finished, HasActiveJobs, MoreToObliterate, NotPaused, Obliterated
+from echomq.protocol import Finished, HasActiveJobs, MoreToObliterate, NotPaused
 from echomq.protocol.ids import JobId
+from echomq.protocol.queries.records import Counts
+from echomq.protocol.queues.records import Obliterated
 from echomq.protocol.states import CountName
 
 __all__ = ["DemoOptions", "defer_signals", "remove_stale_directories", "run_demo", "scratch_directory"]

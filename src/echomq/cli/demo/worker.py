@@ -20,8 +20,8 @@ import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq.app import EchoMQ
-from echomq.protocol import Token
 from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
 from echomq.worker import Worker, WorkerOptions
 
 __all__ = [

@@ -27,12 +27,13 @@ from echomq.errors import (
     OverloadedError,
     ReadOnlyError,
 )
-from echomq.protocol import Duplicate, Finished, Gone, StoredJob
+from echomq.protocol import Duplicate, Finished, Gone
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import ENQUEUE_UNIQUE, jobs_in, select_jobs, verdict_for
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import register_queues
 from echomq.protocol.queries.calls import get_job
+from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.queues.calls import shard_count
 from echomq.protocol.queues.records import ShardCount
 from echomq.protocol.results.calls import get_result

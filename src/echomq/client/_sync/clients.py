@@ -41,20 +41,22 @@ from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.client.waits import SyncWaits
 from echomq.errors import EchoMQError, ResultTimeoutError, TaskMismatchError, WorkflowNotFoundError
-from echomq.protocol import Cancelled, Deferred, Finished, Gone, JournalFull, Locked, Removed, StoredJob
+from echomq.protocol import Cancelled, Deferred, Finished, Gone, JournalFull, Locked
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel
+from echomq.protocol.jobs.records import Removed
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.notices.records import DiscardReason
+from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.schedules.records import NewSchedule, ScheduleGone, ScheduleRegistered
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import check_size
 from echomq.protocol.states import JobState
 from echomq.protocol.steps.calls import SignalResult, check_signal
-from echomq.tasks import CancelResult, HandleBackend, JobHandle, JobStatus, Message
+from echomq.tasks import JobHandle, JobStatus, Message
 from echomq.tasks.definition import define_reference
-from echomq.tasks.handle import unwrap_result
+from echomq.tasks.handle import CancelResult, HandleBackend, unwrap_result
 from echomq.tasks.middleware import DiscardedJob
 from echomq.tasks.serialization.envelope import check_task
 from echomq.tasks.serialization.steps import encode_signal

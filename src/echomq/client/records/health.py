@@ -12,8 +12,8 @@ from echomq.client.records.activity import MinuteStats, RunningJob, WorkerInfo
 from echomq.client.records.inspection import Backlog, JobDetails, QueueInfo
 from echomq.client.records.limits import QueueLimitInfo
 from echomq.client.records.retention import ServerMemory
-from echomq.protocol import StoredSchedule
 from echomq.protocol.monitoring.calls import Mark
+from echomq.protocol.schedules.records import StoredSchedule
 
 __all__ = [
     "MAX_OUTBOX_LAG_S",

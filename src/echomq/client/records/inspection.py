@@ -13,8 +13,8 @@ from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
 from echomq.client.records.activity import WorkerInfo
 from echomq.errors import InvalidIdError
-from echomq.protocol import LaneInfo, WaitingLane
 from echomq.protocol.ids import JobId
+from echomq.protocol.lanes.records import LaneInfo, WaitingLane
 from echomq.protocol.limits.calls import UNLIMITED_CONCURRENCY
 from echomq.protocol.states import JobState
 from echomq.tasks.history import JobRecord

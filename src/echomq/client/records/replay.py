@@ -26,8 +26,8 @@ from echomq.errors import (
     MissingKeyError,
     StepFailedError,
 )
-from echomq.protocol import Token
 from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
 from echomq.protocol.steps.records import (
     MAX_RECORDS,
     SMALL_VALUE_BYTES,

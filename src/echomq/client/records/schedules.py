@@ -2,10 +2,7 @@
 
 from collections.abc import Sequence
 
-from echomq.protocol import (
-    DueSchedule,
-    ScheduleCursor,
-)
+from echomq.protocol.schedules.records import DueSchedule, ScheduleCursor
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.timing import FiringPlan
 

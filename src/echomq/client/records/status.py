@@ -3,8 +3,8 @@
 from dataclasses import replace
 from typing import Final
 
-from echomq.protocol import Position, StoredJob
 from echomq.protocol.limits.records import QueueLimits
+from echomq.protocol.queries.records import Position, StoredJob
 from echomq.protocol.states import JobState
 from echomq.protocol.steps.records import Suspension, parse_journal
 from echomq.protocol.waits import Wait, WaitKind

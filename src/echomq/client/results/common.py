@@ -6,8 +6,9 @@ from echomq.errors import (
     EchoMQError,
     WrongTypeError,
 )
-from echomq.protocol import Failed, Finished, Gone, Removed
+from echomq.protocol import Failed, Finished, Gone
 from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.records import Removed
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.results.calls import decode_notification
 

@@ -66,8 +66,7 @@ from echomq.contrib.celery.ipc import (
 from echomq.contrib.celery.jobs import CHORD_POLLER, read_arguments
 from echomq.contrib.celery.revocation import EXPORTED, REPORTED, RevocationChecker
 from echomq.errors import TaskProcessExitedError, UnknownTaskError
-from echomq.tasks import ControlFlow
-from echomq.worker import ShutdownPhase
+from echomq.integration import ControlFlow, ShutdownPhase
 
 __all__ = ["main"]
 

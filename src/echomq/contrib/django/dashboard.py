@@ -9,9 +9,10 @@ from django.http import HttpRequest, HttpResponse, HttpResponseBase
 from django.urls import NoReverseMatch, URLPattern, path, re_path, reverse
 from django.views.decorators.csrf import csrf_exempt
 
+from echomq._utils.redaction import RedactHook
 from echomq.app import EchoMQ
 from echomq.contrib.django.conf import get_app
-from echomq.dashboard import Dashboard, RedactHook, User
+from echomq.dashboard import Dashboard, User
 from echomq.dashboard.security import MAX_BODY_BYTES
 from echomq.dashboard.wsgi import build_scope
 from echomq.errors import ValidationError

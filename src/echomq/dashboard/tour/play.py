@@ -12,7 +12,7 @@ from echomq.connector.options import ConnectionOptions
 from echomq.dashboard.tour import marks
 from echomq.dashboard.tour.scratch import ScratchQueue, Snapshot, open_scratch_queue
 from echomq.dashboard.tour.steps import Step
-from echomq.protocol import Claimed, Duplicate, Gone, Stale, Token
+from echomq.protocol import Claimed, Duplicate, Gone, Stale
 from echomq.protocol.ack.calls import complete
 from echomq.protocol.attempt.calls import extend
 from echomq.protocol.claim.calls import claim
@@ -20,6 +20,7 @@ from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import reap
+from echomq.protocol.records import Token
 
 __all__ = ["ACTIONS", "MAX_ACTIONS", "Action", "PlayState", "advance"]
 

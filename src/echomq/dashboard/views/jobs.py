@@ -12,7 +12,8 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
-from echomq.client import AsyncJobs, JobDetails
+from echomq.client import AsyncJobs
+from echomq.client.records.inspection import JobDetails
 from echomq.client.records.stored_output import StoredOutput
 from echomq.client.records.timeline import describe_journal
 from echomq.dashboard.formatting import split_error
@@ -30,15 +31,12 @@ from echomq.protocol import (
     Locked,
     NotDead,
     NotScheduled,
-    Promoted,
-    Removed,
-    Reprocessed,
-    SignalSent,
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import remove_in_state
-from echomq.protocol.jobs.records import StateChanged
+from echomq.protocol.jobs.records import Promoted, Removed, Reprocessed, StateChanged
 from echomq.protocol.states import JobState
+from echomq.protocol.steps.records import SignalSent
 from echomq.tasks.filters import ListedState
 from echomq.tasks.history import error_group, summarize_error
 from echomq.tasks.serialization.secrets import redactor_for

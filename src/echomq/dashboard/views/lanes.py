@@ -9,7 +9,8 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
-from echomq.client import AsyncInspector, LaneStats
+from echomq.client import AsyncInspector
+from echomq.client.records.inspection import LaneStats
 from echomq.dashboard.limits import LIMIT_LABELS, describe_limits, limit_params
 from echomq.dashboard.web import (
     ActionResult,
@@ -25,7 +26,7 @@ from echomq.dashboard.web import (
 )
 from echomq.protocol.keys import is_lane_name, lane_name
 from echomq.protocol.validation import MAX_LANE_WEIGHT
-from echomq.tasks import LaneLimitOptions
+from echomq.tasks.limits import LaneLimitOptions
 
 __all__ = ["routes"]
 

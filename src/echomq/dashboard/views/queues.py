@@ -21,7 +21,8 @@ from echomq.dashboard.web import (
     text_param,
     url,
 )
-from echomq.tasks import JobFilter, LimitOptions
+from echomq.tasks import JobFilter
+from echomq.tasks.limits import LimitOptions
 
 __all__ = ["routes"]
 

@@ -14,7 +14,8 @@ from echomq.client import AsyncSchedules
 from echomq.client.records.health import assess_schedule
 from echomq.dashboard.web import ActionResult, action, get_app, paginate, read_each, render, text_param, url
 from echomq.errors import InvalidOptionError
-from echomq.protocol import Duplicate, ScheduleCursor, ScheduleGone, SchedulePage
+from echomq.protocol import Duplicate, ScheduleGone
+from echomq.protocol.schedules.records import ScheduleCursor, SchedulePage
 from echomq.tasks.serialization.celery_calls import BEAT_INDEX, BeatEntry, read_beat_entries
 from echomq.tasks.serialization.envelope import peek_task_name
 

@@ -10,7 +10,7 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
-from echomq.client import ErrorGroup
+from echomq.client.records.search import ErrorGroup
 from echomq.dashboard.listing import read_errors, read_jobs
 from echomq.dashboard.web import get_app, paginate, read_each, render, text_param, url
 from echomq.errors import ValidationError

@@ -8,7 +8,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from echomq.client import TaskStats
+from echomq.client.records.activity import TaskStats
 from echomq.dashboard.charts import PERIODS, activity_charts, period_param
 from echomq.dashboard.limits import LIMIT_LABELS, describe_limits, limit_params
 from echomq.dashboard.web import (
@@ -22,7 +22,7 @@ from echomq.dashboard.web import (
     text_param,
     url,
 )
-from echomq.tasks import TaskLimitOptions
+from echomq.tasks.limits import TaskLimitOptions
 from echomq.tasks.naming import check_task_name
 
 __all__ = ["routes"]

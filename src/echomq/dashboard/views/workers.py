@@ -11,8 +11,8 @@ from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.validation import MAX_CONCURRENCY
-from echomq.client import AsyncWorkers, ControlOutcome
-from echomq.client.records.control import describe_outcomes
+from echomq.client import AsyncWorkers
+from echomq.client.records.control import ControlOutcome, describe_outcomes
 from echomq.dashboard.web import ActionResult, action, get_app, int_param, paginate, render, text_param, url
 
 __all__ = ["routes"]

@@ -10,7 +10,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
-from echomq.client import AsyncWorkflows
+from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.dashboard.formatting import split_error
 from echomq.dashboard.graph import draw
 from echomq.dashboard.web import (

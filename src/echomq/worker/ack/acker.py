@@ -35,8 +35,9 @@ from echomq.errors import (
     ValidationError,
     WrongTypeError,
 )
-from echomq.protocol import Completed, Completion, Corrupt, Dead, Delayed, Gone, Released, Scheduled, Stale
+from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Scheduled, Stale
 from echomq.protocol.ack.calls import complete
+from echomq.protocol.ack.records import Delayed, Released
 from echomq.protocol.gates.calls import block
 from echomq.protocol.ids import JobId
 from echomq.protocol.results.calls import save_failures

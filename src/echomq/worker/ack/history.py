@@ -7,7 +7,7 @@ from typing import Final, Protocol, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.validation import to_ms
-from echomq.protocol import Retention
+from echomq.protocol.ack.records import Retention
 from echomq.tasks.definition import DEFAULT_RESULT_TTL_MS
 from echomq.tasks.history import (
     HistoryOptions,

@@ -10,9 +10,9 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client.results import diagnostics
 from echomq.errors import DeadlockError
-from echomq.protocol import StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import split_pair
+from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.states import JobState
 from echomq.worker.job import CURRENT_JOB, ActiveJob, ActiveJobSet
 

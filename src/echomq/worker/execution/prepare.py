@@ -27,8 +27,9 @@ from echomq.errors import (
     UnknownTaskError,
     ValidationError,
 )
-from echomq.protocol import AttemptInfo, StoredJob
+from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.gates.records import Admitted, Refused
+from echomq.protocol.queries.records import StoredJob
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.limits import BY_NAME_ERROR, BY_NAME_HINT
 from echomq.tasks.retry import Backoff

@@ -31,8 +31,8 @@ from echomq._utils.signals import CONTROL_SIGNALS, STACK_SIGNALS, handle_signals
 from echomq.client.results.diagnostics import DEADLOCK_CHECK
 from echomq.client.session import keep_sessions_open
 from echomq.errors import DeadlockError, InvalidResultError, InvalidTaskError, JobTimeoutError, UnknownTaskError
-from echomq.protocol import Token
 from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
 from echomq.tasks.context import Context
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.registry import TaskRegistry

@@ -5,9 +5,9 @@ from functools import partial
 from typing import Final
 
 from echomq.client._sync.queue.jobs import Jobs
-from echomq.protocol import StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.notices.calls import take_notices
+from echomq.protocol.queries.records import StoredJob
 from echomq.tasks.message import check_headers
 from echomq.tasks.middleware import DiscardedJob, EnqueueRequest
 from echomq.tasks.serialization.envelope import decode_envelope, peek_task_name, replace_headers

@@ -14,7 +14,8 @@ from echomq.app import EchoMQ
 from echomq.client._async.events import publish
 from echomq.client._async.runner import AsyncCallRunner
 from echomq.errors import CANCELLED, EXPIRED, parse_dead_reason
-from echomq.protocol import Completed, Dead, Delayed, Released, Scheduled
+from echomq.protocol import Completed, Dead, Scheduled
+from echomq.protocol.ack.records import Delayed, Released
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys

@@ -29,8 +29,8 @@ from echomq.client.records.control import ReportedControl
 from echomq.connector.credentials import fetch_credentials
 from echomq.connector.options import ConnectionOptions
 from echomq.errors import CredentialsError, EchoMQError, InvalidOptionError
-from echomq.protocol import Token
 from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
 from echomq.worker.execution.fork_server import ForkServer
 from echomq.worker.execution.isolation import Replacement
 from echomq.worker.job_table import NO_POSITION, JobTable, TableField

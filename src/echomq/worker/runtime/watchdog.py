@@ -16,11 +16,12 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.errors import EchoMQError
-from echomq.protocol import Released, Token
 from echomq.protocol.ack.calls import bury, release, retry
+from echomq.protocol.ack.records import Released
 from echomq.protocol.attempt.calls import extend_many, mark_started
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Token
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.job_table import JobTable, RecordState, TableField, TableRecord
 from echomq.worker.runtime.control import TimedOutJob, WorkerReady

@@ -16,7 +16,7 @@ from echomq.client.session import Session
 from echomq.connector.address import Address
 from echomq.connector.aio.pubsub import AsyncPubSub
 from echomq.errors import EchoMQError, RequiresResp3Error, ServerError
-from echomq.protocol import AttemptInfo
+from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.events import decode_event
 from echomq.protocol.ids import JobId
 from echomq.worker.attempt.outcome import action_for_cancellation

@@ -24,13 +24,13 @@ from echomq._utils.clock import SYSTEM_RANDOM, RandomSource
 from echomq.app import EchoMQ
 from echomq.client.encryption import encrypt_call
 from echomq.errors import EchoMQError, NoPermissionError, ShardCountError, WrongTypeError
-from echomq.protocol import NewSchedule, ScheduleChange
+from echomq.protocol import NewSchedule
 from echomq.protocol.declarations.calls import declare, digest
 from echomq.protocol.declarations.records import Declared, InEffect
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queues.calls import declared_limits
 from echomq.protocol.schedules.calls import confirm_schedules, hand_over_schedule, register_schedule
-from echomq.protocol.schedules.records import ScheduleVersion
+from echomq.protocol.schedules.records import ScheduleChange, ScheduleVersion
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks.limits import DeclaredLimits, declare_limited_task
 from echomq.tasks.periodic import PeriodicTask

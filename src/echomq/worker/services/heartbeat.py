@@ -22,8 +22,8 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq.client.session import Session
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.errors import EchoMQError, SlotMigratingError
-from echomq.protocol import NotExtended
 from echomq.protocol.attempt.calls import extend_many
+from echomq.protocol.attempt.records import NotExtended
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queues.calls import is_paused
 from echomq.protocol.sizes import MAX_BATCH_SIZE

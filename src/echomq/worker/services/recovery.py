@@ -8,8 +8,9 @@ from typing import Final
 
 from echomq._utils.clock import Clock
 from echomq.errors import EchoMQError, JobFailedError
-from echomq.protocol import StoredJob, Token
 from echomq.protocol.ids import JobId
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.records import Token
 from echomq.tasks.serialization.envelope import peek_task_name
 from echomq.worker.ack.acker import Acker, PendingAck
 from echomq.worker.attempt.outcome import AckAction, BuryAction, EndAttempt, describe_timeout

@@ -12,7 +12,7 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq.client._async.queue.schedules import AsyncSchedules
-from echomq.protocol import (
+from echomq.protocol.schedules.records import (
     FireDueResult,
     Occurrence,
     OccurrenceOutcome,

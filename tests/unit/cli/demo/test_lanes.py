@@ -8,9 +8,9 @@ import pytest
 from echomq.cli.demo.report import MIN_WINDOW_STARTS, Fairness, LaneStats, jain_index, lane_stats, measure_fairness
 from echomq.cli.demo.worker import JournalEntry
 from echomq.cli.demo.workload import lane_for_folder, largest_first, top_level_folder
-from echomq.protocol import Token
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_lane
+from echomq.protocol.records import Token
 
 FIRST_SNOWFLAKE = 1 << 40
 

@@ -19,8 +19,9 @@ from echomq.cli.demo.worker import (
     digest_file,
     encode_job,
 )
-from echomq.protocol import Failed, Finished, Gone, Token, Waiting
+from echomq.protocol import Failed, Finished, Gone, Waiting
 from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
 from echomq.protocol.states import JobState
 
 JOB, OTHER = JobId.parse("JOB0NgWefAEJfs"), JobId.parse("JOB0NgWefAEJft")

@@ -1,26 +1,8 @@
 """Cases for claiming, renewing and acknowledging jobs."""
 
-from echomq.protocol import (
-    AttemptInfo,
-    Claimed,
-    ClaimedMany,
-    Completed,
-    Completion,
-    Corrupt,
-    Dead,
-    Delayed,
-    Empty,
-    Extended,
-    Gone,
-    NotExtended,
-    Paused,
-    Released,
-    Scheduled,
-    Stale,
-    Taken,
-    Token,
-)
+from echomq.protocol import Claimed, Completed, Completion, Corrupt, Dead, Empty, Gone, Paused, Scheduled, Stale, Taken
 from echomq.protocol.ack.calls import bury, complete, complete_many, delay, release, retry
+from echomq.protocol.ack.records import Delayed, Released
 from echomq.protocol.attempt.calls import (
     extend,
     extend_many,
@@ -28,7 +10,10 @@ from echomq.protocol.attempt.calls import (
     has_dependents,
     mark_started,
 )
+from echomq.protocol.attempt.records import AttemptInfo, Extended, NotExtended
 from echomq.protocol.claim.calls import claim, claim_many, take, wake
+from echomq.protocol.claim.records import ClaimedMany
+from echomq.protocol.records import Token
 from tests.unit.protocol.cases.base import BASE, JOB, JOB_GONE, KEYS, OTHER_JOB, STALE, TOKEN, CallCase, call_case
 
 __all__ = ["CASES"]

@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass
 
-from echomq.protocol import Token
 from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Token
 
 __all__ = ["BASE", "JOB", "JOB_GONE", "KEYS", "OTHER_JOB", "STALE", "TOKEN", "CallCase", "call_case"]
 

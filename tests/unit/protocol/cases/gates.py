@@ -1,6 +1,7 @@
 """Sample calls of the handles for gates."""
 
-from echomq.protocol import Delayed, Duplicate, Enqueued, Gone, NewJob, Stale
+from echomq.protocol import Duplicate, Enqueued, Gone, NewJob, Stale
+from echomq.protocol.ack.records import Delayed
 from echomq.protocol.enqueue.calls import enqueue_job
 from echomq.protocol.gates import calls
 from echomq.protocol.gates.records import Admitted, Blocker, GateMode, GateRule, GatesAdvanced, Refused, StoredRule

@@ -1,8 +1,11 @@
 """Cases for the job history."""
 
-from echomq.protocol import Completed, Completion, Gone, HistoryBatch, HistoryBatches, Retention, Stale, Updated
+from echomq.protocol import Completed, Completion, Gone, Stale
 from echomq.protocol.ack.calls import complete_recorded
+from echomq.protocol.ack.records import Retention
+from echomq.protocol.records import Updated
 from echomq.protocol.results.calls import read_history, save_failures
+from echomq.protocol.results.records import HistoryBatch, HistoryBatches
 from tests.unit.protocol.cases.base import JOB, KEYS, OTHER_JOB, STALE, TOKEN, CallCase, call_case
 
 _RETENTION = Retention(receipt_ttl_ms=4, max_jobs=5, max_bytes=6, max_age_ms=7)

@@ -1,25 +1,8 @@
 """Cases for job data, queries and results."""
 
-from echomq.protocol import (
-    Absent,
-    BrowsedJob,
-    Corrupt,
-    Counts,
-    Failed,
-    Finished,
-    Gone,
-    Logged,
-    Logs,
-    Metrics,
-    Overview,
-    Page,
-    Position,
-    Stale,
-    StoredJob,
-    Updated,
-    Waiting,
-)
+from echomq.protocol import Absent, Corrupt, Failed, Finished, Gone, Stale, Waiting
 from echomq.protocol.attempt.calls import add_log, update_progress
+from echomq.protocol.attempt.records import Logged
 from echomq.protocol.jobs.calls import update_data
 from echomq.protocol.output.calls import append_output, read_output, sweep_output
 from echomq.protocol.output.records import OutputPage, StoredChunk
@@ -33,6 +16,8 @@ from echomq.protocol.queries.calls import (
     metrics,
     overview,
 )
+from echomq.protocol.queries.records import BrowsedJob, Counts, Logs, Metrics, Overview, Page, Position, StoredJob
+from echomq.protocol.records import Updated
 from echomq.protocol.results.calls import get_result, watch_job, watch_many
 from echomq.protocol.states import CountName, JobState, SetName
 from tests.unit.protocol.cases.base import BASE, JOB, KEYS, OTHER_JOB, STALE, TOKEN, CallCase, call_case

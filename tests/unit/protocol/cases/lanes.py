@@ -1,20 +1,6 @@
 """Cases for lane transitions."""
 
-from echomq.protocol import (
-    AlreadyInLane,
-    Claimed,
-    Drained,
-    Empty,
-    Gone,
-    LaneInfo,
-    LanePage,
-    LaneUpdated,
-    NotInLane,
-    Paused,
-    Reassigned,
-    WaitingJobs,
-    WaitingLane,
-)
+from echomq.protocol import AlreadyInLane, Claimed, Empty, Gone, NotInLane, Paused
 from echomq.protocol.claim.calls import gbclaim, gclaim, gwclaim
 from echomq.protocol.lanes.calls import (
     depth,
@@ -28,7 +14,9 @@ from echomq.protocol.lanes.calls import (
     lanes,
     waiting,
 )
+from echomq.protocol.lanes.records import LaneInfo, LanePage, LaneUpdated, Reassigned, WaitingJobs, WaitingLane
 from echomq.protocol.maintenance.calls import greap_group
+from echomq.protocol.records import Drained
 from tests.unit.protocol.cases.base import BASE, JOB, KEYS, OTHER_JOB, TOKEN, CallCase, call_case
 
 __all__ = ["CASES"]

@@ -1,6 +1,6 @@
 """Sample calls of the handles for limits."""
 
-from echomq.protocol import LaneUpdated
+from echomq.protocol.lanes.records import LaneUpdated
 from echomq.protocol.limits.calls import (
     UNLIMITED_CONCURRENCY,
     get_limits,

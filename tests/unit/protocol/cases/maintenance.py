@@ -1,27 +1,10 @@
 """Cases for maintenance and job management."""
 
-from echomq.protocol import (
-    AlreadyDead,
-    Cancelled,
-    CancelRequested,
-    Gone,
-    LanesIndexed,
-    Locked,
-    MiscountedLane,
-    NotDead,
-    NotScheduled,
-    Promoted,
-    PromotedMany,
-    Purged,
-    Reaped,
-    Removed,
-    Repaired,
-    Reprocessed,
-    Rescheduled,
-)
+from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Gone, Locked, NotDead, NotScheduled
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule
+from echomq.protocol.jobs.records import Promoted, Removed, Reprocessed, Rescheduled
 from echomq.protocol.maintenance.calls import (
     find_due,
     index_lanes,
@@ -34,6 +17,7 @@ from echomq.protocol.maintenance.calls import (
     repair,
     sweep_expired,
 )
+from echomq.protocol.maintenance.records import LanesIndexed, MiscountedLane, PromotedMany, Purged, Reaped, Repaired
 from echomq.protocol.retention.calls import drop_records, index_results, measure_records
 from echomq.protocol.retention.records import Dropped, QueueMemory
 from tests.unit.protocol.cases.base import BASE, JOB, KEYS, OTHER_JOB, CallCase, call_case

@@ -1,8 +1,8 @@
 """Cases for moves, and for the actions that require a state."""
 
-from echomq.protocol import Cancelled, Removed
+from echomq.protocol import Cancelled
 from echomq.protocol.jobs.calls import cancel_in_state, remove_in_state
-from echomq.protocol.jobs.records import StateChanged
+from echomq.protocol.jobs.records import Removed, StateChanged
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.moves.calls import accept_move, begin_move, finish_move, list_move_targets, read_move
 from echomq.protocol.moves.records import JobCopy, Move

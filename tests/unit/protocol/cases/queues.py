@@ -1,24 +1,12 @@
 """Cases for queue control and node id leases."""
 
-from echomq.protocol import (
-    ConcurrencyUpdated,
-    Drained,
-    HasActiveJobs,
-    MoreToObliterate,
-    NodeLeased,
-    NodeNotHeld,
-    NodeReturned,
-    NoNodeAvailable,
-    NotPaused,
-    Obliterated,
-    Paused,
-    Resumed,
-)
+from echomq.protocol import HasActiveJobs, MoreToObliterate, NotPaused, Paused
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.limits.calls import get_max_backlog, set_max_backlog
 from echomq.protocol.limits.records import BacklogLimits
 from echomq.protocol.monitoring.calls import publish_events
 from echomq.protocol.nodes.calls import lease_node, return_node
+from echomq.protocol.nodes.records import NodeLeased, NodeNotHeld, NodeReturned, NoNodeAvailable
 from echomq.protocol.queues.calls import (
     declared_limits,
     drain,
@@ -29,7 +17,8 @@ from echomq.protocol.queues.calls import (
     set_concurrency,
     shard_count,
 )
-from echomq.protocol.queues.records import ShardCount
+from echomq.protocol.queues.records import ConcurrencyUpdated, Obliterated, Resumed, ShardCount
+from echomq.protocol.records import Drained
 from tests.unit.protocol.cases.base import KEYS, CallCase, call_case
 
 __all__ = ["CASES"]

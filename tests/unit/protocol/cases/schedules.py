@@ -1,29 +1,6 @@
 """Cases for schedule transitions."""
 
-from echomq.protocol import (
-    DueSchedule,
-    DueSchedules,
-    Duplicate,
-    NewSchedule,
-    Occurrence,
-    OccurrenceOutcome,
-    RepeatsFired,
-    ScheduleChange,
-    ScheduleCursor,
-    ScheduleEarly,
-    ScheduleFired,
-    ScheduleGone,
-    ScheduleMoved,
-    SchedulePage,
-    SchedulePaused,
-    ScheduleRegistered,
-    ScheduleRemoved,
-    ScheduleResumed,
-    StaleReferenceTime,
-    StoredSchedule,
-    UniqueKey,
-    UniqueRule,
-)
+from echomq.protocol import Duplicate, NewSchedule, ScheduleGone, UniqueKey, UniqueRule
 from echomq.protocol.ids import JobId
 from echomq.protocol.schedules.calls import (
     confirm_schedules,
@@ -38,6 +15,25 @@ from echomq.protocol.schedules.calls import (
     remove_schedule,
     resume_schedule,
     run_schedule,
+)
+from echomq.protocol.schedules.records import (
+    DueSchedule,
+    DueSchedules,
+    Occurrence,
+    OccurrenceOutcome,
+    RepeatsFired,
+    ScheduleChange,
+    ScheduleCursor,
+    ScheduleEarly,
+    ScheduleFired,
+    ScheduleMoved,
+    SchedulePage,
+    SchedulePaused,
+    ScheduleRegistered,
+    ScheduleRemoved,
+    ScheduleResumed,
+    StaleReferenceTime,
+    StoredSchedule,
 )
 from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, FiringPlan, MisfirePolicy
 from tests.unit.protocol.cases.base import JOB, KEYS, OTHER_JOB, CallCase, call_case

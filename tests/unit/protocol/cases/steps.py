@@ -1,8 +1,10 @@
 """Cases for durable steps and signals."""
 
-from echomq.protocol import Delayed, Duplicate, Gone, JournalFull, Locked, SignalSent, Stale, Updated
+from echomq.protocol import Duplicate, Gone, JournalFull, Locked, Stale
+from echomq.protocol.ack.records import Delayed
+from echomq.protocol.records import Updated
 from echomq.protocol.steps.calls import load_journal, save_step, send_signal, suspend
-from echomq.protocol.steps.records import Journal, NewRecord, Record, RecordKind, Suspension
+from echomq.protocol.steps.records import Journal, NewRecord, Record, RecordKind, SignalSent, Suspension
 from tests.unit.protocol.cases.base import JOB, JOB_GONE, KEYS, STALE, TOKEN, CallCase, call_case
 
 __all__ = ["CASES"]

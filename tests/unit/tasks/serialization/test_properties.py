@@ -8,8 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from echomq.errors import DecodeError, InvalidArgumentsError, UnknownTaskError
-from echomq.tasks import Context, TaskFunction, TaskRegistry
+from echomq.tasks import Context
+from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.serialization.codecs import Encoding
+from echomq.tasks.task import TaskFunction
 from echomq.testing import FakeJob
 from tests.unit.tasks.helpers import FakeApp, make_app, round_trip
 from tests.unit.tasks.strategies import ANYTHING, Case, cases, is_same

@@ -244,7 +244,8 @@ def test_accepts_descriptive_field_metadata() -> None:
 def test_pydantic_is_not_imported_by_tasks_without_models() -> None:
     program = """
 import sys
-from echomq.tasks import TaskRegistry, TaskDecorator
+from echomq.tasks.registry import TaskRegistry
+from echomq.tasks.decorator import TaskDecorator
 @TaskDecorator(TaskRegistry(), None)
 def welcome(user_id: int) -> None: ...
 welcome.message(1).payload()

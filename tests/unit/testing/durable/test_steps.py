@@ -18,9 +18,10 @@ from echomq.client._sync.queue.workflows import Workflows
 from echomq.client.records.audit import Actor, acting_as
 from echomq.client.records.timeline import describe_journal
 from echomq.errors import DisconnectedError, InvalidNameError, InvalidOptionError, InvalidTaskError, WorkflowFailedError
-from echomq.protocol import Duplicate, Gone, SignalSent
+from echomq.protocol import Duplicate, Gone
 from echomq.protocol.states import JobState
 from echomq.protocol.steps.calls import load_journal
+from echomq.protocol.steps.records import SignalSent
 from echomq.tasks.handle import DeferredHandle
 from echomq.testing import FakeJob, MemoryApp, memory_app
 from tests.support.durable import DAY, enqueue

@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 
 from echomq import EchoMQ
 from echomq.protocol.call import Call, ErrorReply, Transition
-from echomq.testing import ManualClock, memory_app
+from echomq.testing import memory_app
+from echomq.testing.clock import ManualClock
 from echomq.testing.errors import LuaUnavailableError
 from echomq.testing.server import lua, memory
 from echomq.testing.server.memory import MemoryServer

@@ -19,8 +19,10 @@ from echomq.errors import (
     ServerError,
     WrongTypeError,
 )
-from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Released, Scheduled, Stale, Token
+from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Scheduled, Stale
+from echomq.protocol.ack.records import Released
 from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
 from echomq.tasks.serialization.encryption import NO_KEYS
 from echomq.worker.ack.acker import MAX_ACK_BATCH_BYTES, Acker, AckRecorder, AckVerdict, PendingAck
 from echomq.worker.ack.delay import AckDelay

@@ -11,18 +11,20 @@ import pytest
 
 from echomq import Backoff, Context, EchoMQ, JobId, Middleware, Task, WorkerOptions
 from echomq.client import AsyncJobs
-from echomq.protocol import AttemptInfo, Completion, Token
-from echomq.worker import RawHandler, WorkerStats
+from echomq.protocol import Completion
+from echomq.protocol.attempt.records import AttemptInfo
+from echomq.protocol.records import Token
 from echomq.worker.attempt.lease import Lease
 from echomq.worker.attempt.outcome import (
     AckAction,
 )
 from echomq.worker.execution.executor import Executor, WorkerResources
-from echomq.worker.execution.invoke import RawInvoker, TaskResolver
+from echomq.worker.execution.invoke import RawHandler, RawInvoker, TaskResolver
 from echomq.worker.execution.isolation import Isolation
 from echomq.worker.execution.process_pool import ProcessPool
 from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.job import ActiveJob
+from echomq.worker.stats import WorkerStats
 from tests.support.fakes import FixedRandom
 from tests.unit.worker.helpers import make_job_id, make_resources
 

@@ -13,7 +13,8 @@ import pytest
 from echomq import JobId
 from echomq.client import AsyncConsumerClient
 from echomq.errors import DisconnectedError
-from echomq.protocol import Completion, Token
+from echomq.protocol import Completion
+from echomq.protocol.records import Token
 from echomq.worker.attempt.lease import Lease
 from echomq.worker.attempt.outcome import DeferAction, ReleaseAction, RetryAction
 from echomq.worker.attempt.state import Event

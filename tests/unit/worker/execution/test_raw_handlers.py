@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from echomq import Context, current_job
-from echomq.worker import RawHandler
 from echomq.worker.attempt.outcome import (
     AckAction,
     BuryAction,
@@ -18,6 +17,7 @@ from echomq.worker.attempt.outcome import (
     RetryAction,
 )
 from echomq.worker.attempt.state import Event
+from echomq.worker.execution.invoke import RawHandler
 from tests.unit.worker.execution.harness import (
     ExecutorHarness,
     completion,

@@ -8,10 +8,12 @@ from unittest.mock import AsyncMock, Mock
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.errors import EchoMQError
-from echomq.protocol import Claimed, NotExtended, Paused, Taken, Token
+from echomq.protocol import Claimed, Paused, Taken
+from echomq.protocol.attempt.records import NotExtended
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Token
 from echomq.worker.fetch.batching import Capacity
 from echomq.worker.fetch.slots import ExclusiveSlots
 from echomq.worker.fetcher import Fetcher

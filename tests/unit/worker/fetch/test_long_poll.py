@@ -5,7 +5,8 @@ import logging
 import pytest
 
 from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError
-from echomq.protocol import NotExtended, Paused, Taken
+from echomq.protocol import Paused, Taken
+from echomq.protocol.attempt.records import NotExtended
 from echomq.protocol.call import Call
 from tests.unit.worker.fetch.harness import FetchHarness, taken
 from tests.unit.worker.helpers import make_claimed, make_job_id, wait_until

@@ -11,9 +11,9 @@ from typer.testing import CliRunner
 from echomq import WorkerOptions
 from echomq.cli.commands.run.worker import worker
 from echomq.errors import InvalidNameError, InvalidOptionError, ValidationError
-from echomq.worker import ShutdownPhase
 from echomq.worker.runtime.config import RuntimeConfig, parse_queues, parse_size
 from echomq.worker.runtime.supervisor import Supervisor
+from echomq.worker.shutdown import ShutdownPhase
 
 
 def test_queue_weight_defaults_to_one() -> None:

@@ -1,7 +1,7 @@
 """Adding up the metrics of processes."""
 
 from echomq.protocol.series import BUCKET_BOUNDS, MAX_TASKS, OTHER_TASKS
-from echomq.worker import Histogram, TaskMetrics
+from echomq.worker.monitoring.metrics import Histogram, TaskMetrics
 from echomq.worker.runtime.metrics_report import ExitCause, MetricsAggregator, MetricsReport
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from echomq.protocol import Token
+from echomq.protocol.records import Token
 from echomq.worker.job import ActiveJobSet
 from echomq.worker.job_table import NO_POSITION, JobTable, TableField, TableRecord
 from echomq.worker.runtime.watchdog import find_timed_out

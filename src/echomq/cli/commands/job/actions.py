@@ -18,19 +18,9 @@ from echomq.cli.output import Record, confirm, notice, print_record, progress_ba
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client.records.bulk import BulkAction, BulkPhase, BulkProgress, BulkRequest, parse_selection
 from echomq.errors import CANCELLED, InvalidIdError, ValidationError
-from echomq.protocol import (
-    AlreadyDead,
-    Cancelled,
-    CancelRequested,
-    Compensated,
-    Duplicate,
-    Finished,
-    Gone,
-    Locked,
-    Promoted,
-    Reprocessed,
-)
+from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Compensated, Duplicate, Finished, Gone, Locked
 from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.records import Promoted, Reprocessed
 from echomq.protocol.states import JobState
 from echomq.tasks.filters import JobFilter
 from echomq.tasks.serialization.celery_calls import is_celery_id

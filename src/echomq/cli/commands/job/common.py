@@ -5,14 +5,15 @@ from collections.abc import Sequence
 from echomq.app import EchoMQ
 from echomq.cli.base import command_group
 from echomq.cli.lookup import job_not_found
-from echomq.client import JobDetails
 from echomq.client._sync.inspection.history import find_completed
 from echomq.client._sync.queue.jobs import Jobs
+from echomq.client.records.inspection import JobDetails
 from echomq.errors import ValidationError
 from echomq.protocol import Finished
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
-from echomq.tasks import Attempt, JobFilter
+from echomq.tasks import JobFilter
+from echomq.tasks.history import Attempt
 from echomq.tasks.serialization.celery_calls import is_celery_id
 
 __all__ = ["duration_s", "find_job", "get_state", "group", "has_completed", "locate", "resolve_target"]

@@ -25,9 +25,11 @@ from echomq.cli.output import (
     print_record,
 )
 from echomq.client.records.timeline import TimelineEntry, describe_journal
-from echomq.protocol import Gone, StoredJob
+from echomq.protocol import Gone
+from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.states import JobState
-from echomq.tasks import Attempt, JobRecord
+from echomq.tasks import JobRecord
+from echomq.tasks.history import Attempt
 from echomq.tasks.serialization.secrets import redactor_for
 
 __all__ = ["logs", "show", "state", "why"]

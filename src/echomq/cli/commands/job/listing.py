@@ -27,7 +27,8 @@ from echomq.cli.output import (
     print_table,
     progress_bar,
 )
-from echomq.client import ErrorGroup, ErrorSummary, JobScan, ListedJob
+from echomq.client import ListedJob
+from echomq.client.records.search import ErrorGroup, ErrorSummary, JobScan
 from echomq.protocol.keys import is_lane_name
 from echomq.tasks.filters import JobFilter, ListedState
 from echomq.tasks.serialization.secrets import redactor_for

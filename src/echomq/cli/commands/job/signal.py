@@ -11,7 +11,8 @@ from echomq.cli.lookup import open_app
 from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
 from echomq.cli.output import Record, notice, print_record
 from echomq.errors import ValidationError
-from echomq.protocol import Duplicate, Gone, JournalFull, Locked, SignalSent
+from echomq.protocol import Duplicate, Gone, JournalFull, Locked
+from echomq.protocol.steps.records import SignalSent
 from echomq.tasks.serialization.steps import signal_from_json
 
 __all__ = ["signal"]

@@ -8,8 +8,10 @@ from echomq.client._async.outbox import find_or_send
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client.deferred import Outbox
 from echomq.errors import InvalidOptionError
-from echomq.protocol import Finished, HistoryBatches, StoredJob
+from echomq.protocol import Finished
 from echomq.protocol.ids import JobId
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.results.records import HistoryBatches
 from echomq.protocol.shards import ShardLayout
 from echomq.tasks.history import (
     JobRecord,

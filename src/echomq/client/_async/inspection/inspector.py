@@ -40,9 +40,9 @@ from echomq.client.records.outline import OutlineBuilder, WorkflowOutline
 from echomq.client.records.retention import ServerMemory
 from echomq.client.records.search import ErrorGrouper, ErrorSummary, JobScan, ListedJob, ScanCursor
 from echomq.errors import EchoMQError, InvalidIdError
-from echomq.protocol import MiscountedLane
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
+from echomq.protocol.maintenance.records import MiscountedLane
 from echomq.protocol.retention.calls import measure_records
 from echomq.protocol.retention.records import QueueMemory
 from echomq.protocol.schedules.calls import list_schedules

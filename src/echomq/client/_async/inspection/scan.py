@@ -26,12 +26,12 @@ from echomq.client.records.search import (
     sort_key,
 )
 from echomq.errors import InvalidOptionError
-from echomq.protocol import HistoryBatch, HistoryBatches
 from echomq.protocol.call import MalformedReplyError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queries.calls import decode_row
 from echomq.protocol.results.calls import read_history
+from echomq.protocol.results.records import HistoryBatch, HistoryBatches
 from echomq.protocol.search.calls import estimate_jobs, scan_jobs
 from echomq.protocol.search.records import ScannedBatch, ScannedJob, ScanPosition, ScanSource
 from echomq.protocol.sizes import MAX_BATCH_SIZE

@@ -6,27 +6,7 @@ from echomq.client._async.base import AsyncQueueBase
 from echomq.client._async.runner import AsyncCallRunner
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.errors import EchoMQError
-from echomq.protocol import (
-    Claimed,
-    Completed,
-    Completion,
-    Corrupt,
-    Dead,
-    Delayed,
-    Empty,
-    Extended,
-    Gone,
-    Logged,
-    NotExtended,
-    Paused,
-    Released,
-    Retention,
-    Scheduled,
-    Stale,
-    Taken,
-    Token,
-    Updated,
-)
+from echomq.protocol import Claimed, Completed, Completion, Corrupt, Dead, Empty, Gone, Paused, Scheduled, Stale, Taken
 from echomq.protocol.ack.calls import (
     bury,
     complete,
@@ -36,6 +16,7 @@ from echomq.protocol.ack.calls import (
     release,
     retry,
 )
+from echomq.protocol.ack.records import Delayed, Released, Retention
 from echomq.protocol.attempt.calls import (
     add_log,
     extend,
@@ -43,11 +24,13 @@ from echomq.protocol.attempt.calls import (
     mark_started,
     update_progress,
 )
+from echomq.protocol.attempt.records import Extended, Logged, NotExtended
 from echomq.protocol.claim.calls import claim, take, wake
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import is_lane_name
 from echomq.protocol.limits.calls import pause_for, reserve_start
 from echomq.protocol.queues.calls import is_paused
+from echomq.protocol.records import Token, Updated
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, split_batches
 from echomq.protocol.steps.calls import save_step
 from echomq.protocol.steps.records import MIN_STEP_BYTES, Journal, JournalFull, NewRecord

@@ -10,13 +10,14 @@ from collections.abc import Sequence
 from echomq.client._async.base import PIPELINE_SIZE
 from echomq.client._async.queue.workflows import pump_change
 from echomq.client._async.runner import AsyncCallRunner, run_or_raise
-from echomq.protocol import Drained, Removed
 from echomq.protocol.call import Call
 from echomq.protocol.jobs.calls import remove_in_state
+from echomq.protocol.jobs.records import Removed
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import depth, gdrain, lanes
 from echomq.protocol.queries.calls import overview
 from echomq.protocol.queues.calls import drain
+from echomq.protocol.records import Drained
 from echomq.protocol.search.calls import scan_jobs
 from echomq.protocol.search.records import ScanPosition, ScanSource
 from echomq.protocol.sizes import MAX_BATCH_SIZE

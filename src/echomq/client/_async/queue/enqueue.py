@@ -24,9 +24,10 @@ from echomq.errors import (
     PartialEnqueueError,
     QueueFullError,
 )
-from echomq.protocol import Duplicate, Enqueued, JobOptions, NewJob, Scheduled, UniqueKey
+from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled, UniqueKey
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import enqueue_job, enqueue_many, enqueue_uniform, select_jobs
+from echomq.protocol.enqueue.records import JobOptions
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.shards import ShardLayout, placement

@@ -19,68 +19,55 @@ from echomq.errors import EchoMQError, UnexpectedReplyError, WrongTypeError
 from echomq.protocol import (
     Absent,
     AlreadyDead,
-    AttemptInfo,
-    BrowsedJob,
     Cancelled,
     CancelRequested,
     Compensated,
     Corrupt,
-    Counts,
     Duplicate,
     Failed,
     Finished,
     Gone,
     HasActiveJobs,
-    HistoryBatches,
     Locked,
-    Logs,
-    Metrics,
     MoreToObliterate,
     NotDead,
     NotPaused,
     NotScheduled,
-    Obliterated,
-    Page,
     Paused,
-    Promoted,
-    PromotedMany,
-    Purged,
-    Reaped,
-    Removed,
-    Repaired,
-    Reprocessed,
-    Rescheduled,
-    Resumed,
-    SignalSent,
     Stale,
-    StoredJob,
-    Token,
-    Updated,
     Waiting,
 )
 from echomq.protocol.attempt.calls import (
     get_attempt_info,
 )
+from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import sweep_unique
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule, update_data
+from echomq.protocol.jobs.records import Promoted, Removed, Reprocessed, Rescheduled
 from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.limits.calls import pause_for
 from echomq.protocol.limits.records import PausedUntil
 from echomq.protocol.maintenance.calls import promote, purge, reap, repair
+from echomq.protocol.maintenance.records import PromotedMany, Purged, Reaped, Repaired
 from echomq.protocol.monitoring.calls import register_queues, unregister_queue
 from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
 from echomq.protocol.queries.calls import browse, counts, get_job, get_state, logs, metrics
+from echomq.protocol.queries.records import BrowsedJob, Counts, Logs, Metrics, Page, StoredJob
 from echomq.protocol.queues.calls import is_paused, obliterate, pause, resume
+from echomq.protocol.queues.records import Obliterated, Resumed
+from echomq.protocol.records import Token, Updated
 from echomq.protocol.results.calls import get_result, read_history
+from echomq.protocol.results.records import HistoryBatches
 from echomq.protocol.retention.records import RetainedKind
 from echomq.protocol.shards import ShardLayout, merge_pages
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.protocol.states import COUNT_NAMES, CountName, JobState, SetName
 from echomq.protocol.steps.calls import SignalResult, send_signal
+from echomq.protocol.steps.records import SignalSent
 from echomq.tasks.limits import LimitOptions, TaskLimitOptions, check_queue_limits, check_task_limits
 from echomq.tasks.naming import check_task_name
 
@@ -415,7 +402,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
         A change outlasts restarts, even if `EchoMQ.limits` declares another value, until that declaration changes.
 
         Args:
-            **limits: See `echomq.tasks.LimitOptions`.
+            **limits: See `LimitOptions`.
 
         Raises:
             InvalidOptionError: A limit is invalid. Nothing was changed.
@@ -453,7 +440,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
 
         Args:
             task: The name of the task.
-            **limits: See `echomq.tasks.TaskLimitOptions`.
+            **limits: See `TaskLimitOptions`.
 
         Raises:
             ValidationError: The name or a limit is invalid. Nothing was changed.

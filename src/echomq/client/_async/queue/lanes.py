@@ -10,28 +10,17 @@ from echomq.client._async.queue.limits import AsyncLimitStore
 from echomq.client._async.queue.reconcile import AsyncLaneIndexer
 from echomq.client.records.limits import LaneLimitInfo
 from echomq.errors import InvalidOptionError
-from echomq.protocol import (
-    AlreadyInLane,
-    BrowsedJob,
-    Claimed,
-    Empty,
-    Gone,
-    LaneInfo,
-    LanePage,
-    LaneUpdated,
-    NotInLane,
-    Page,
-    Paused,
-    Reassigned,
-)
+from echomq.protocol import AlreadyInLane, Claimed, Empty, Gone, NotInLane, Paused
 from echomq.protocol.claim.calls import gbclaim, gclaim, gwclaim
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, lane_name
 from echomq.protocol.lanes.calls import depth, get_lane, gpause, greassign, gresume, gweight, lanes, waiting
+from echomq.protocol.lanes.records import LaneInfo, LanePage, LaneUpdated, Reassigned
 from echomq.protocol.limits.calls import pause_for
 from echomq.protocol.limits.records import PausedUntil
 from echomq.protocol.maintenance.calls import greap_group
 from echomq.protocol.queries.calls import browse
+from echomq.protocol.queries.records import BrowsedJob, Page
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import SetName
@@ -66,7 +55,7 @@ class AsyncLanes(AsyncQueueBase):
 
         Args:
             lane: The lane, which need not have jobs yet.
-            **limits: See `echomq.tasks.LaneLimitOptions`. None restores the queue's default for lanes.
+            **limits: See `LaneLimitOptions`. None restores the queue's default for lanes.
 
         Raises:
             InvalidOptionError: A limit is invalid. Nothing was changed.

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from echomq.client._async.runner import AsyncCallRunner, run_or_raise
-from echomq.protocol import MiscountedLane
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import index_lanes, recount_lanes
+from echomq.protocol.maintenance.records import MiscountedLane
 
 __all__ = ["AsyncLaneIndexer", "correct_counts", "find_miscounts"]
 

@@ -27,14 +27,15 @@ from echomq.errors import (
     WorkflowNotFoundError,
     WrongTypeError,
 )
-from echomq.protocol import StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.sizes import check_sizes
 from echomq.protocol.workflows.calls import cancel_workflow, commit_workflow, draft_workflow
 from echomq.protocol.workflows.records import NewStep, StepInfo, StepState, Trigger, WorkflowInfo, WorkflowState
-from echomq.tasks import Message, TaskRegistry
+from echomq.tasks import Message
 from echomq.tasks.middleware import MiddlewareStack, id_of
+from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.serialization.encryption import check_decrypted, is_encrypted
 from echomq.tasks.serialization.envelope import StepLink
 from echomq.tasks.serialization.results import decode_stored_result

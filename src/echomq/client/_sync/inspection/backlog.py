@@ -22,10 +22,11 @@ from echomq.client.records.inspection import (
     seconds_since,
 )
 from echomq.errors import InvalidOptionError, ServerError
-from echomq.protocol import LaneInfo, Overview, WaitingLane
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane
 from echomq.protocol.lanes.calls import IDLE_LANES, get_lane, lanes, waiting
+from echomq.protocol.lanes.records import LaneInfo, WaitingLane
 from echomq.protocol.queries.calls import overview
+from echomq.protocol.queries.records import Overview
 from echomq.protocol.shards import ShardLayout
 
 __all__ = ["SyncBacklogReader"]

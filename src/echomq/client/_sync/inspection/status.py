@@ -11,7 +11,7 @@ from echomq.client._sync.queue.reconcile import find_miscounts
 from echomq.client._sync.runner import SyncCallRunner
 from echomq.client.records.status import add_limits, add_position, status_from_row
 from echomq.errors import NoPermissionError
-from echomq.protocol import Absent, Failed, Finished, Position
+from echomq.protocol import Absent, Failed, Finished
 from echomq.protocol.call import Reply
 from echomq.protocol.gates.calls import get_blocker, get_task_rules
 from echomq.protocol.gates.records import GateMode
@@ -20,6 +20,7 @@ from echomq.protocol.keys import QueueKeys, is_lane_name
 from echomq.protocol.lanes.calls import get_lane
 from echomq.protocol.limits.calls import get_limits
 from echomq.protocol.queries.calls import get_position, overview
+from echomq.protocol.queries.records import Position
 from echomq.protocol.states import JobState, SetName
 from echomq.protocol.waits import WaitKind
 from echomq.protocol.workflows.calls import get_workflow

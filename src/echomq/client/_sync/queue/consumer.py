@@ -7,27 +7,7 @@ from echomq.client._sync.base import SyncQueueBase
 from echomq.client._sync.runner import SyncCallRunner
 from echomq.client._sync.shards import SyncShardDirectory
 from echomq.errors import EchoMQError
-from echomq.protocol import (
-    Claimed,
-    Completed,
-    Completion,
-    Corrupt,
-    Dead,
-    Delayed,
-    Empty,
-    Extended,
-    Gone,
-    Logged,
-    NotExtended,
-    Paused,
-    Released,
-    Retention,
-    Scheduled,
-    Stale,
-    Taken,
-    Token,
-    Updated,
-)
+from echomq.protocol import Claimed, Completed, Completion, Corrupt, Dead, Empty, Gone, Paused, Scheduled, Stale, Taken
 from echomq.protocol.ack.calls import (
     bury,
     complete,
@@ -37,6 +17,7 @@ from echomq.protocol.ack.calls import (
     release,
     retry,
 )
+from echomq.protocol.ack.records import Delayed, Released, Retention
 from echomq.protocol.attempt.calls import (
     add_log,
     extend,
@@ -44,11 +25,13 @@ from echomq.protocol.attempt.calls import (
     mark_started,
     update_progress,
 )
+from echomq.protocol.attempt.records import Extended, Logged, NotExtended
 from echomq.protocol.claim.calls import claim, take, wake
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import is_lane_name
 from echomq.protocol.limits.calls import pause_for, reserve_start
 from echomq.protocol.queues.calls import is_paused
+from echomq.protocol.records import Token, Updated
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, split_batches
 from echomq.protocol.steps.calls import save_step
 from echomq.protocol.steps.records import MIN_STEP_BYTES, Journal, JournalFull, NewRecord

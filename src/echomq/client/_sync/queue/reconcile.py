@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from echomq.client._sync.runner import SyncCallRunner, run_or_raise
-from echomq.protocol import MiscountedLane
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import index_lanes, recount_lanes
+from echomq.protocol.maintenance.records import MiscountedLane
 
 __all__ = ["SyncLaneIndexer", "correct_counts", "find_miscounts"]
 

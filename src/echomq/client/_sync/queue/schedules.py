@@ -22,29 +22,7 @@ from echomq.client.node_lease import NodeIdLease
 from echomq.client.records.outbox import Action, Change
 from echomq.client.records.schedules import first_batch, skip_cursor
 from echomq.errors import EchoMQError, ServerError, UnexpectedReplyError
-from echomq.protocol import (
-    Deferred,
-    DueSchedule,
-    DueSchedules,
-    Duplicate,
-    FireDueResult,
-    NewSchedule,
-    Occurrence,
-    OccurrenceOutcome,
-    RepeatsFired,
-    ScheduleCursor,
-    ScheduleEarly,
-    ScheduleFired,
-    ScheduleGone,
-    ScheduleMoved,
-    SchedulePage,
-    SchedulePaused,
-    ScheduleRegistered,
-    ScheduleRemoved,
-    ScheduleResumed,
-    StaleReferenceTime,
-    StoredSchedule,
-)
+from echomq.protocol import Deferred, Duplicate, NewSchedule, ScheduleGone
 from echomq.protocol.call import Call
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
@@ -61,6 +39,25 @@ from echomq.protocol.schedules.calls import (
     remove_schedule,
     resume_schedule,
     run_schedule,
+)
+from echomq.protocol.schedules.records import (
+    DueSchedule,
+    DueSchedules,
+    FireDueResult,
+    Occurrence,
+    OccurrenceOutcome,
+    RepeatsFired,
+    ScheduleCursor,
+    ScheduleEarly,
+    ScheduleFired,
+    ScheduleMoved,
+    SchedulePage,
+    SchedulePaused,
+    ScheduleRegistered,
+    ScheduleRemoved,
+    ScheduleResumed,
+    StaleReferenceTime,
+    StoredSchedule,
 )
 from echomq.protocol.shards import merge_schedule_pages
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size

@@ -15,7 +15,10 @@ from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled
 from echomq.protocol.ids import JobId
 from echomq.protocol.shards import job_shard, placement
 from echomq.protocol.sizes import check_sizes
-from echomq.tasks import HandleBackend, JobHandle, Message, ResolvedOptions, TaskDefinition
+from echomq.tasks import JobHandle, Message
+from echomq.tasks.definition import TaskDefinition
+from echomq.tasks.handle import HandleBackend
+from echomq.tasks.message import ResolvedOptions
 
 __all__ = ["SyncProducer", "shard_of"]
 

@@ -12,7 +12,7 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._sync.runner import SyncCallRunner
 from echomq.errors import EchoMQError, InvalidTaskError
 from echomq.protocol.declarations.calls import declare
-from echomq.tasks import TaskDefinition
+from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.limits import BY_NAME_HINT, declare_limited_task
 from echomq.tasks.serialization.envelope import peek_task_name
 

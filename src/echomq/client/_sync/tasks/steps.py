@@ -16,8 +16,8 @@ from echomq.client.records.iteration import create_iteration, identify_item
 from echomq.client.records.replay import JournalReply, Replay, RunningAttempt
 from echomq.client.waits import SyncWaits
 from echomq.errors import EchoMQError, MissingKeyError, OutOfMemoryError, WorkflowFailedError
-from echomq.protocol import Updated
 from echomq.protocol.ids import JobId
+from echomq.protocol.records import Updated
 from echomq.protocol.steps.calls import load_journal
 from echomq.protocol.steps.records import (
     SMALL_VALUE_BYTES,
