@@ -27,67 +27,58 @@ from echomq.connector.address import select_url
 from echomq.connector.credentials import CredentialsCallback, select_callback
 from echomq.connector.options import ConnectionOptions, Durability, DurabilityLevel, select_version
 from echomq.errors import InvalidOptionError
-from echomq.protocol import Deferred, NewSchedule, ScheduleRegistered
+from echomq.protocol import Deferred, NewSchedule
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys, check_namespace, check_queue
+from echomq.protocol.schedules.records import ScheduleRegistered
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, DstFoldPolicy, DstGapPolicy, MisfirePolicy
-from echomq.tasks import (
-    BatchTaskDecorator,
-    Message,
-    Middleware,
-    PeriodicRegistry,
-    ScheduleDecorator,
-    ScheduleOptions,
-    Task,
-    TaskBackend,
-    TaskDecorator,
-    TaskRegistry,
-    TriggerOptions,
-)
+from echomq.tasks import Message, Middleware, Task
+from echomq.tasks.decorator import BatchTaskDecorator, TaskDecorator
 from echomq.tasks.definition import TaskDefaults
 from echomq.tasks.limits import DeclaredLimits, LaneLimitOptions, LimitOptions
 from echomq.tasks.middleware import MiddlewareStack
-from echomq.tasks.periodic import build_schedule, build_trigger
-from echomq.tasks.registry import check_import_path
+from echomq.tasks.periodic import (
+    PeriodicRegistry,
+    ScheduleDecorator,
+    ScheduleOptions,
+    TriggerOptions,
+    build_schedule,
+    build_trigger,
+)
+from echomq.tasks.registry import TaskRegistry, check_import_path
 from echomq.tasks.serialization.encryption import Keyring
 from echomq.tasks.serialization.secrets import check_registered_class
+from echomq.tasks.task import TaskBackend
 
 if TYPE_CHECKING:
     from echomq.client import (
         AsyncAuditLog,
         AsyncBulk,
-        AsyncHistory,
         AsyncInspector,
         AsyncJobs,
         AsyncLanes,
         AsyncSchedules,
-        AsyncSharedState,
-        AsyncSubscription,
         AsyncWorkers,
-        AsyncWorkflows,
         AuditLog,
         Bulk,
-        EventGap,
-        History,
         Inspector,
         Jobs,
         Lanes,
         Schedules,
-        SharedState,
-        Subscription,
         Workers,
-        Workflows,
     )
-    from echomq.client._async.clients import AsyncClients
-    from echomq.client._sync.clients import SyncClients
+    from echomq.client._async.inspection.history import AsyncHistory
+    from echomq.client._async.queue.workflows import AsyncWorkflows
+    from echomq.client._async.shared import AsyncSharedState
+    from echomq.client._sync.inspection.history import History
+    from echomq.client._sync.queue.workflows import Workflows
+    from echomq.client._sync.shared import SharedState
     from echomq.client.backend import ClientBackend
-    from echomq.client.deferred import DeferredSends
-    from echomq.client.outbox.producer import OutboxProducer
-    from echomq.client.outbox.relay import Relay
+    from echomq.client.events import AsyncSubscription, EventGap, Subscription
     from echomq.client.session import Session, SessionManager
-    from echomq.tasks import HistoryOptions, JobStatus
-    from echomq.tasks.workflows.handle import WorkflowBackend, WorkflowHandle
+    from echomq.tasks import HistoryOptions
+    from echomq.tasks.workflows.handle import WorkflowHandle
 
 __all__ = ["EchoMQ", "Lifespan"]
 
@@ -260,7 +251,7 @@ class EchoMQ:
         self._backend_lock = ForkSafeLock()
         # A fixed node id belongs to the process that creates the application, not to a child that uses it first.
         self._existing_backend = None if node_id is None else create_backend()
-        self._task_backend = backend = cast("TaskBackend", _LazyBackend(lambda: self._backend))
+        self._task_backend = backend = cast("TaskBackend", _LazyBackend(lambda: self.backend))
         self._default_queue = queue
         self._task = TaskDecorator(self._registry, backend, {"queue": check_queue(queue)})
         self._batch_task = BatchTaskDecorator(self._registry, backend, {"queue": queue})
@@ -270,7 +261,8 @@ class EchoMQ:
         self._registry.on_replace = self._periodic_registry.replace_task
 
     @property
-    def _backend(self) -> ClientBackend:
+    def backend(self) -> ClientBackend:
+        """The sessions, clients and outbox behind this application, created on first use. Internal."""
         if self._existing_backend is None:
             with self._backend_lock:
                 self._existing_backend = self._existing_backend or self._create_backend()
@@ -278,7 +270,7 @@ class EchoMQ:
 
     @property
     def _sessions(self) -> SessionManager:
-        return self._backend.sessions
+        return self.backend.sessions
 
     @property
     def task(self) -> TaskDecorator:
@@ -292,7 +284,7 @@ class EchoMQ:
     def batch_task(self) -> BatchTaskDecorator:
         """The decorator that defines a task whose function handles many jobs in one call.
 
-        See `echomq.tasks.BatchTaskDecorator` for the options.
+        See `BatchTaskDecorator` for the options.
         """
         return self._batch_task
 
@@ -365,8 +357,8 @@ class EchoMQ:
 
         Args:
             queue: The queue name.
-            lanes: Limits for individual lanes, by lane. See `echomq.tasks.LaneLimitOptions`.
-            **options: See `echomq.tasks.LimitOptions`.
+            lanes: Limits for individual lanes, by lane. See `LaneLimitOptions`.
+            **options: See `LimitOptions`.
 
         Raises:
             InvalidNameError: The name of the queue or of a lane is invalid.
@@ -386,15 +378,6 @@ class EchoMQ:
     def declared_limits(self) -> Mapping[str, DeclaredLimits]:
         """The limits declared with `limits`, by queue."""
         return self._declared_limits
-
-    @blocking
-    def store_limits(self, queue: str, shard: int | None = None) -> None:
-        """Store the declared limits of a queue, if any, on one shard or on all. Internal: used by workers."""
-        self._backend.sync.limits.store(queue, shard)
-
-    async def astore_limits(self, queue: str, shard: int | None = None) -> None:
-        """Asynchronous version of `store_limits`."""
-        await self._backend.aio.limits.store(queue, shard)
 
     def cron(
         self,
@@ -419,7 +402,7 @@ class EchoMQ:
             tz: The IANA time zone in which the expression is evaluated.
             dst_gap: What to do with times that are skipped when the clocks go forward.
             dst_fold: What to do with times that occur twice when the clocks go back.
-            **options: See `echomq.tasks.ScheduleOptions`.
+            **options: See `ScheduleOptions`.
 
         Returns:
             A decorator to place above `@app.task`.
@@ -439,7 +422,7 @@ class EchoMQ:
             period: The interval, in seconds or as a timedelta.
             offset: Align runs to multiples of `period` in UTC, plus this offset. By default, the first run is one
                 period after registration.
-            **options: See `echomq.tasks.ScheduleOptions`.
+            **options: See `ScheduleOptions`.
 
         Returns:
             A decorator to place above `@app.task`.
@@ -474,7 +457,7 @@ class EchoMQ:
             message: The job to enqueue, from `task.message(...)`.
             misfire: What to do with ticks that were missed.
             overlaps: If False, skip a tick while the previous job is unfinished.
-            **trigger: Either `every` or `cron`. See `echomq.tasks.TriggerOptions`.
+            **trigger: Either `every` or `cron`. See `TriggerOptions`.
 
         Returns:
             The registration, including the time of the next run, or `Deferred` if it waits for a database transaction
@@ -485,7 +468,7 @@ class EchoMQ:
             InvalidOptionError: The trigger or an option is invalid.
         """
         schedule = self._build_schedule(name, message, trigger, misfire=misfire, overlaps=overlaps)
-        return self.sync_clients.register_schedule(message, schedule)
+        return self.backend.sync.register_schedule(message, schedule)
 
     async def aschedule(
         self,
@@ -498,7 +481,7 @@ class EchoMQ:
     ) -> ScheduleRegistered | Deferred:
         """Asynchronous version of `schedule`."""
         schedule = self._build_schedule(name, message, trigger, misfire=misfire, overlaps=overlaps)
-        return await self.async_clients.register_schedule(message, schedule)
+        return await self.backend.aio.register_schedule(message, schedule)
 
     def _build_schedule(self, name: str, message: Message[Any], trigger: TriggerOptions, **options: Any) -> NewSchedule:
         shards = self._declared_shards(message.definition.queue) if isinstance(message, Message) else 1
@@ -514,12 +497,12 @@ class EchoMQ:
 
     @property
     def history_options(self) -> HistoryOptions | None:
-        """The limits of the job history, or None if it is disabled."""
+        """The limits of the job history, or None if it is disabled. Internal."""
         return task_types.HistoryOptions() if self._history is True else self._history or None
 
     @property
     def publishes_events(self) -> bool:
-        """Whether this application's producers and workers publish life-cycle events."""
+        """Whether this application's producers and workers publish life-cycle events. Internal."""
         return self._publishes_events
 
     @property
@@ -542,47 +525,13 @@ class EchoMQ:
         """The current session. Internal: used by workers and the command line."""
         return self._sessions.current
 
-    @property
-    def session_manager(self) -> SessionManager:
-        """The owner of the current session. Internal: used by workers and `echomq.testing`."""
-        return self._sessions
-
-    @property
-    def sync_clients(self) -> SyncClients:
-        """The synchronous counterpart of `async_clients`. Internal: for the command line."""
-        return self._backend.sync
-
-    @property
-    def async_clients(self) -> AsyncClients:
-        """The runner and the shard directory behind the asyncio clients. Internal: for workers and the dashboard."""
-        return self._backend.aio
-
-    @property
-    def workflow_backend(self) -> WorkflowBackend:
-        """Performs the I/O for workflows. Internal: used by workers."""
-        return self._backend.workflow_backend
-
-    @property
-    def deferred_jobs(self) -> DeferredSends[JobStatus]:
-        """The jobs that wait for a commit. Internal: used by the `django.tasks` backend."""
-        return self._backend.deferred_jobs
-
-    @property
-    def outbox_producer(self) -> OutboxProducer | None:
-        """Stores jobs in the transactional outbox, if one is in use. Internal: used by the integrations."""
-        return self._backend.get_outbox()
-
-    def outbox_relays(self) -> list[Relay]:
-        """Return a new relay for each outbox table. Internal: used by workers and the command line."""
-        return self._backend.create_relays()
-
     def with_stored_shards(self) -> Self:
         """Return a view that can manage any queue, by following the server's shard counts. Internal: for the dashboard.
 
         The view shares this application's connections. Do not open or close it.
         """
         view = copy(self)
-        view._existing_backend = self._backend.with_stored_shards()  # noqa: SLF001 - same class
+        view._existing_backend = self.backend.with_stored_shards()  # noqa: SLF001 - same class
         return view
 
     def lifespan(self, function: L) -> L:
@@ -666,7 +615,7 @@ class EchoMQ:
 
     @property
     def lifespans(self) -> tuple[Lifespan, ...]:
-        """The registered lifespans, in the order they are entered."""
+        """The registered lifespans, in the order they are entered. Internal."""
         return tuple(lifespan for lifespan, _ in self._lifespans)
 
     @property
@@ -675,45 +624,45 @@ class EchoMQ:
         return self._middleware
 
     def shard_count(self, queue: str) -> int:
-        """Return the declared number of shards of `queue`, which is 1 by default. Does not contact the server.
+        """Return the declared number of shards of `queue`, without contacting the server. Internal.
 
         Raises:
             InvalidOptionError: The application was created with `shards="stored"`.
         """
-        return self._backend.aio.directory.require_count(queue)
+        return self.backend.aio.directory.require_count(queue)
 
     def jobs(self, queue: str) -> Jobs:
         """Return the low-level client for the jobs in `queue`. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.sync.jobs(queue)
+        return self.backend.sync.jobs(queue)
 
     def ajobs(self, queue: str) -> AsyncJobs:
         """Asynchronous version of `jobs`."""
-        return self._backend.aio.jobs(queue)
+        return self.backend.aio.jobs(queue)
 
     def history(self) -> History:
         """Return the client for finding jobs and listing finished ones. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.sync.history()
+        return self.backend.sync.history()
 
     def ahistory(self) -> AsyncHistory:
         """Asynchronous version of `history`."""
-        return self._backend.aio.history()
+        return self.backend.aio.history()
 
     def bulk(self) -> Bulk:
         """Return the client that changes all jobs that match a filter. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.sync.bulk()
+        return self.backend.sync.bulk()
 
     def abulk(self) -> AsyncBulk:
         """Asynchronous version of `bulk`."""
-        return self._backend.aio.bulk()
+        return self.backend.aio.bulk()
 
     def events(
         self, *queues: str, types: Iterable[str] | None = None, on_gap: Callable[[EventGap], object] | None = None
@@ -739,7 +688,7 @@ class EchoMQ:
             InvalidNameError: A queue name is invalid.
             InvalidOptionError: There is no queue.
         """
-        return self._backend.subscription([self.jobs(queue) for queue in queues], types=types, on_gap=on_gap)
+        return self.backend.subscription([self.jobs(queue) for queue in queues], types=types, on_gap=on_gap)
 
     def aevents(
         self,
@@ -750,40 +699,40 @@ class EchoMQ:
     ) -> AsyncSubscription:
         """Asynchronous version of `events`. It keeps up to `max_buffered` unread events, and drops the oldest first."""
         clients = [self.ajobs(queue) for queue in queues]
-        return self._backend.asubscription(clients, types=types, on_gap=on_gap, max_buffered=max_buffered)
+        return self.backend.asubscription(clients, types=types, on_gap=on_gap, max_buffered=max_buffered)
 
     def lanes(self, queue: str) -> Lanes:
         """Return the client for the lanes of `queue`. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.sync.lanes(queue)
+        return self.backend.sync.lanes(queue)
 
     def alanes(self, queue: str) -> AsyncLanes:
         """Asynchronous version of `lanes`."""
-        return self._backend.aio.lanes(queue)
+        return self.backend.aio.lanes(queue)
 
     def shared(self) -> SharedState:
-        """Return the client for shared markers, rate limits and elections. Does not contact the server.
+        """Return the client for shared markers, rate limits and elections. Provisional.
 
-        The client is thread-safe.
+        The client is thread-safe, and getting it does not contact the server.
         """
-        return self._backend.sync.shared
+        return self.backend.sync.shared
 
     def ashared(self) -> AsyncSharedState:
         """Asynchronous version of `shared`."""
-        return self._backend.aio.shared
+        return self.backend.aio.shared
 
     def audit_log(self) -> AuditLog:
         """Return the client for the log of operators' actions. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.sync.audit_log
+        return self.backend.sync.audit_log
 
     def aaudit_log(self) -> AsyncAuditLog:
         """Asynchronous version of `audit_log`."""
-        return self._backend.aio.audit_log
+        return self.backend.aio.audit_log
 
     def workflow_handle(self, workflow_id: JobId | str, *, queue: str | None = None) -> WorkflowHandle[Any]:
         """Return a handle for an existing workflow. Does not contact the server.
@@ -797,51 +746,51 @@ class EchoMQ:
             InvalidNameError: The queue name is invalid.
         """
         home = None if queue is None else check_queue(queue)
-        return self._backend.workflow_backend.handle(JobId.parse(workflow_id), home)
+        return self.backend.workflow_backend.handle(JobId.parse(workflow_id), home)
 
     def workflows(self, queue: str) -> Workflows:
         """Return the low-level client for the workflows stored on `queue`. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.sync.workflows(queue)
+        return self.backend.sync.workflows(queue)
 
     def aworkflows(self, queue: str) -> AsyncWorkflows:
         """Asynchronous version of `workflows`."""
-        return self._backend.aio.workflows(queue)
+        return self.backend.aio.workflows(queue)
 
     def inspector(self) -> Inspector:
         """Return the client for inspecting queues, workers and jobs. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.sync.inspector()
+        return self.backend.sync.inspector()
 
     def ainspector(self) -> AsyncInspector:
         """Asynchronous version of `inspector`."""
-        return self._backend.aio.inspector()
+        return self.backend.aio.inspector()
 
     def workers(self) -> Workers:
         """Return the client for pausing, draining and inspecting running workers. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.sync.workers()
+        return self.backend.sync.workers()
 
     def aworkers(self) -> AsyncWorkers:
         """Asynchronous version of `workers`."""
-        return self._backend.aio.workers()
+        return self.backend.aio.workers()
 
     def schedules(self, queue: str) -> Schedules:
         """Return the client for the schedules of `queue`. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self._backend.sync.schedules(queue)
+        return self.backend.sync.schedules(queue)
 
     def aschedules(self, queue: str) -> AsyncSchedules:
         """Asynchronous version of `schedules`."""
-        return self._backend.aio.schedules(queue)
+        return self.backend.aio.schedules(queue)
 
     @blocking
     def is_ready(self, timeout: Duration = 1) -> bool:

@@ -8,11 +8,13 @@ import msgspec
 import pytest
 
 from echomq import Context, Limit, Unique
-from echomq.client import AsyncBulk, AsyncJobs, AsyncLanes, AsyncSchedules, AsyncWorkers, AsyncWorkflows
+from echomq.client import AsyncBulk, AsyncJobs, AsyncLanes, AsyncSchedules, AsyncWorkers
+from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.client.records.bulk import BulkAction
-from echomq.tasks import LaneLimitOptions, LimitOptions, TaskLimitOptions, TriggerOptions
 from echomq.tasks.decorator import BatchTaskOptions
+from echomq.tasks.limits import LaneLimitOptions, LimitOptions, TaskLimitOptions
 from echomq.tasks.message import EnqueueOptions
+from echomq.tasks.periodic import TriggerOptions
 from echomq.workflows import Workflow
 from tests.simulator.actions import ACTIONS
 from tests.simulator.application import OUTCOMES
@@ -77,8 +79,7 @@ OPTIONS: dict[type, tuple[Callable[[], list[Options]], Exclusions]] = {
 CLIENTS: dict[type, Exclusions] = {
     AsyncJobs: {
         READS: "browse counts is_paused locate logs metrics read_history",
-        WORKERS: "finish_move finish_moves promote reap register"
-        " subscribe_to_notices sweep_unique take_notices watch_job watch_many",
+        WORKERS: "finish_move finish_moves promote reap register subscribe_to_notices sweep_unique",
         LOW_LEVEL: "update_data",
         "Ends every promise about the queue, so it can only end a plan": "obliterate",
     },

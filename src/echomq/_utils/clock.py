@@ -44,7 +44,7 @@ def format_unix_ms(unix_ms: int | None) -> str:
 
 
 class Clock(Protocol):
-    """A source of time."""
+    """A source of time. Internal."""
 
     def unix_ms(self) -> int:
         """Return the wall-clock time in Unix milliseconds."""
@@ -56,7 +56,7 @@ class Clock(Protocol):
 
 
 class RandomSource(Protocol):
-    """A source of randomness for jitter."""
+    """A source of randomness for jitter. Internal."""
 
     def fraction(self) -> float:
         """Return a random number in the range [0, 1)."""

@@ -15,16 +15,17 @@ from prometheus_client.utils import floatToGoString
 
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.app import EchoMQ
-from echomq.client import OutboxStatus
+from echomq.client.records.activity import OutboxStatus
 from echomq.errors import InvalidOptionError
 from echomq.observability.queue_reader import QueueReader, QueueReading, Reading
 from echomq.protocol.keys import check_queue
 from echomq.protocol.retention.records import RETAINED_KINDS
 from echomq.protocol.series import BUCKET_BOUNDS
-from echomq.worker import Histogram, Worker
+from echomq.worker import Worker
+from echomq.worker.monitoring.metrics import Histogram
 from echomq.worker.runtime.metrics_report import MetricsReport
 
-__all__ = ["QueueCollector", "WorkerCollector", "worker_families"]
+__all__ = ["QueueCollector", "WorkerCollector"]
 
 _BUCKET_LABELS: Final = (*map(floatToGoString, BUCKET_BOUNDS), "+Inf")
 _OTHER_QUEUES: Final = "(other)"  # Not a valid queue name.

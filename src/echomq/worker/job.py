@@ -21,9 +21,10 @@ from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client.records.replay import JournalReply, Replay
 from echomq.errors import DecodeError
-from echomq.protocol import Claimed, Token
+from echomq.protocol import Claimed
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Token
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.steps.records import Journal, NewRecord, Record, RecordKind
 from echomq.tasks.batch import BatchItem
@@ -527,8 +528,10 @@ class QueueResources:
         sync_jobs = cache(lambda: app.jobs(queue).shard(shard))
         jobs, fetch = app.ajobs(queue).shard(shard), FetchStatus()
         gates = GateKeeper(jobs.consumer, fetch, app.registry)
-        output = OutputChannel(jobs.keys, lambda: app.async_clients.runner, lambda: app.sync_clients.runner)
-        return cls(jobs, sync_jobs, workflows, app.workflow_backend, gates, output, active, fetch, app.registry.keyring)
+        output = OutputChannel(jobs.keys, lambda: app.backend.aio.runner, lambda: app.backend.sync.runner)
+        return cls(
+            jobs, sync_jobs, workflows, app.backend.workflow_backend, gates, output, active, fetch, app.registry.keyring
+        )
 
 
 CURRENT_JOB: Final[ContextVar[ActiveJob | None]] = ContextVar("echomq_job", default=None)

@@ -21,9 +21,9 @@ from echomq.app import EchoMQ, Lifespan
 from echomq.client.records.control import DesiredState, ReportedControl
 from echomq.client.results.diagnostics import DEADLOCK_CHECK
 from echomq.errors import AlreadyRunningError, InvalidOptionError, ShardCountError
-from echomq.protocol import Token
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
+from echomq.protocol.records import Token
 from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.worker.consumer import QueueConsumer
@@ -73,7 +73,7 @@ _MAX_LOGGED_TASKS: Final = 20
 
 @dataclass(frozen=True, slots=True)
 class Supervision:
-    """Connects a worker to the supervisor of `echomq worker`.
+    """Connects a worker to the supervisor of `echomq worker`. Internal.
 
     Attributes:
         table: Shows the worker's jobs to the supervisor.
@@ -247,7 +247,7 @@ class Worker:
 
     @property
     def is_stopped_by_operator(self) -> bool:
-        """Whether an operator has drained or stopped the worker's latest run."""
+        """Whether an operator has drained or stopped the worker's latest run. Internal."""
         return self._desired.is_ending
 
     @property
@@ -257,7 +257,7 @@ class Worker:
 
     @property
     def reached_max_jobs(self) -> bool:
-        """Whether the worker has started `max_jobs` jobs."""
+        """Whether the worker has started `max_jobs` jobs. Internal."""
         return self._job_limit is not None and not self._job_limit.remaining
 
     def health(self) -> Sequence[ConsumerHealth]:
@@ -427,7 +427,7 @@ class Worker:
 
     async def _open_resources(self, stack: contextlib.AsyncExitStack, *, ctrl_c_raises: bool) -> WorkerResources:
         app, options = self._app, self._options
-        stack.enter_context(app.session_manager.keep_open())  # A task that uses `with app:` must not close it.
+        stack.enter_context(app.backend.sessions.keep_open())  # A task that uses `with app:` must not close it.
         stack.enter_context(default_signals_in_forks())
         enable_loggers()
         middleware = app.middleware if self._raw_invoker is None else MiddlewareStack()
@@ -532,7 +532,7 @@ class Worker:
             resources.threads.size = hook_threads.size = deadlocks.concurrency = concurrency
             consumers.set_capacity(concurrency, is_paused=is_paused)
 
-        relays = await stack.enter_async_context(OutboxRelays(app.outbox_relays(), self._rng))
+        relays = await stack.enter_async_context(OutboxRelays(app.backend.create_relays(), self._rng))
         status, series = self._create_reporters(consumers, weights, relays)
         initial = ReportedControl(status.id, self._initial_state) if supervision is None else supervision.control
         self._desired = initial.applied

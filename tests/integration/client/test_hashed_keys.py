@@ -12,7 +12,8 @@ import pytest
 from echomq import Context, EchoMQ, Fail, Limit, Unique
 from echomq.protocol import Duplicate
 from echomq.tasks.serialization.encryption import NO_KEYS
-from echomq.testing import AppUnderTest, ManualClock, MemoryApp, server_app
+from echomq.testing import AppUnderTest, MemoryApp, server_app
+from echomq.testing.clock import ManualClock
 from echomq.testing.errors import DrainLimitError
 from echomq.testing.fakes import MemoryAsyncConnector, MemorySyncConnector
 from echomq.testing.server.memory import MemoryServer
@@ -79,7 +80,7 @@ def start(request: pytest.FixtureRequest, server: RealServer, ran: list[Any]) ->
                 process.test = stack.enter_context(server_app(server.url, process.app))
             else:
                 fakes = MemoryAsyncConnector(memory), MemorySyncConnector(memory)
-                stack.enter_context(process.app.session_manager.override(fakes=fakes, clock=clock))
+                stack.enter_context(process.app.backend.sessions.override(fakes=fakes, clock=clock))
                 process.test = MemoryApp(process.app, clock)
             return process
 

@@ -17,24 +17,22 @@ from echomq.client._sync.queue.schedules import Schedules
 from echomq.client._sync.runner import SyncSessionRunner
 from echomq.client.node_lease import NodeIdLease
 from echomq.errors import InvalidNameError, PayloadTooLargeError, WrongTypeError
-from echomq.protocol import (
+from echomq.protocol import Duplicate, NewSchedule, ScheduleGone
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.schedules.calls import fire_schedule
+from echomq.protocol.schedules.records import (
     DueSchedule,
-    Duplicate,
     FireDueResult,
-    NewSchedule,
     Occurrence,
     OccurrenceOutcome,
     ScheduleChange,
     ScheduleFired,
-    ScheduleGone,
     SchedulePaused,
     ScheduleRegistered,
     ScheduleRemoved,
     ScheduleResumed,
-    StoredJob,
     StoredSchedule,
 )
-from echomq.protocol.schedules.calls import fire_schedule
 from echomq.protocol.timing import plan_firing
 from tests.support.lua_body import _DATABASE, LuaBody
 from tests.support.servers import RealServer
@@ -148,7 +146,7 @@ def test_register_and_resume_ignore_client_clock_skew(app: EchoMQ, time: LuaBody
     jobs = app.jobs("mail")
     schedules = Schedules(
         jobs,
-        SyncSessionRunner(app.session_manager),
+        SyncSessionRunner(app.backend.sessions),
         lambda: app.session.node_lease,
         max_payload_bytes=10,
         clock=SkewedClock(skew_ms, time),
@@ -289,8 +287,8 @@ def test_id_collision_does_not_lose_a_tick(app: EchoMQ, schedules: Schedules, ti
 
     minted: list[JobId] = []
     lease = NodeIdLease(node_id=7)
-    colliding = CollidingJobs("mail", SyncSessionRunner(app.session_manager), lambda: lease, max_payload_bytes=10)
-    other = Schedules(colliding, SyncSessionRunner(app.session_manager), lambda: lease, max_payload_bytes=10)
+    colliding = CollidingJobs("mail", SyncSessionRunner(app.backend.sessions), lambda: lease, max_payload_bytes=10)
+    other = Schedules(colliding, SyncSessionRunner(app.backend.sessions), lambda: lease, max_payload_bytes=10)
     other.register("hourly", Every.from_ms(HOUR), b"")
     time.advance(1)
     (fired,) = other.fire_due().fired

@@ -15,7 +15,9 @@ from echomq import JobHandle, Limit
 from echomq.client.outbox import database as guard
 from echomq.client.outbox.producer import OutboxProducer
 from echomq.errors import InvalidNameError
-from echomq.protocol import Deferred, SignalSent, StoredSchedule
+from echomq.protocol import Deferred
+from echomq.protocol.schedules.records import StoredSchedule
+from echomq.protocol.steps.records import SignalSent
 from tests.integration.outbox.shop import OpenShop, Shop, sqlite_only, with_async_driver
 
 Request = tuple[Callable[[], object], Callable[[], object]]
@@ -153,7 +155,7 @@ async def test_ordered_jobs_do_not_overtake_those_that_an_outage_has_stored(shop
 @pytest.mark.postgres
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 def test_relay_replaces_a_connection_that_has_gone_silent(shop: Shop) -> None:
-    [relay] = shop.app.outbox_relays()
+    [relay] = shop.app.backend.create_relays()
     with contextlib.closing(relay):
         relay.step()
         with shop.crashing_transaction() as session:

@@ -19,11 +19,12 @@ from echomq.client._sync.tasks.references import SyncReferenceChecker
 from echomq.client.node_lease import NodeIdLease
 from echomq.client.records.stored_output import StoredOutput
 from echomq.errors import EchoMQError, NoPermissionError, OutcomeUnknownError
-from echomq.protocol import Claimed, Taken, Token
+from echomq.protocol import Claimed, Taken
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import register_queues
+from echomq.protocol.records import Token
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 from tests.support.memory_body import MemoryBody
 
@@ -45,9 +46,8 @@ class FakeApp:
         self.round_trips: list[str] = []  # The transition or command name of each request.
         self.lose_replies_to: set[str] = set()
         self.denied: set[str] = set()
-        self.sync_clients = SimpleNamespace(
-            references=SyncReferenceChecker(self, None, dict), stored_output=self._stored_output
-        )
+        clients = SimpleNamespace(references=SyncReferenceChecker(self, None, dict), stored_output=self._stored_output)
+        self.backend = SimpleNamespace(sync=clients)
 
     def _stored_output(self, queue: str, job_id: JobId) -> StoredOutput:
         return read_stored_output(self, self.jobs(queue), job_id)
@@ -92,7 +92,7 @@ class FakeApp:
             self.jobs,
             self.inspector(),
             self.history(),
-            references=self.sync_clients.references,
+            references=self.backend.sync.references,
             registry=EchoMQ().registry,
             namespace=None,
             publishes_events=False,

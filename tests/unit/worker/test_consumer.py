@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Sequence
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
@@ -11,21 +12,15 @@ import pytest
 from echomq import Context, Worker
 from echomq.app import EchoMQ
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError
-from echomq.protocol import (
-    Claimed,
-    Completed,
-    Completion,
-    FireDueResult,
-    NotExtended,
-    PromotedMany,
-    Reaped,
-    Released,
-    Taken,
-    Token,
-)
+from echomq.protocol import Claimed, Completed, Completion, Taken
+from echomq.protocol.ack.records import Released
+from echomq.protocol.attempt.records import NotExtended
 from echomq.protocol.call import Call, Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.maintenance.records import PromotedMany, Reaped
+from echomq.protocol.records import Token
+from echomq.protocol.schedules.records import FireDueResult
 from echomq.tasks.registry import TaskRegistry
 from echomq.worker import ShutdownReport, WorkerOptions
 from echomq.worker.execution.executor import Executor
@@ -124,13 +119,14 @@ class FakeApp:
     def session(self) -> "FakeApp":
         return self
 
-    session_manager = async_clients = directory = consumer = session
-    history_options = workflow_backend = None
+    @property
+    def backend(self) -> SimpleNamespace:
+        return SimpleNamespace(sessions=self, aio=self, workflow_backend=None, create_relays=tuple)
+
+    directory = consumer = session
+    history_options = None
     publishes_events = False
     registry = TaskRegistry()
-
-    def outbox_relays(self) -> tuple[()]:
-        return ()
 
     async def create_pubsub(self, _key: bytes) -> None:
         raise ClosedError("the fake has no pub/sub")

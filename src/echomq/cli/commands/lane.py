@@ -31,11 +31,11 @@ from echomq.cli.output import (
     print_record,
     print_table,
 )
-from echomq.client import LaneLimitInfo
 from echomq.client._sync.queue.lanes import Lanes
+from echomq.client.records.limits import LaneLimitInfo
 from echomq.errors import ValidationError
-from echomq.protocol import LaneInfo
 from echomq.protocol.keys import is_lane_name
+from echomq.protocol.lanes.records import LaneInfo
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks.filters import JobFilter
 from echomq.tasks.limits import check_lane_limits

@@ -40,8 +40,9 @@ from echomq.cli.output import (
 from echomq.cli.timing import describe_policies, describe_runs, parse_timestamp_ms
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.errors import DecodeError, InvalidOptionError, ValidationError
-from echomq.protocol import Deferred, Duplicate, NewSchedule, ScheduleGone, StoredSchedule
+from echomq.protocol import Deferred, Duplicate, NewSchedule, ScheduleGone
 from echomq.protocol.ids import JobId
+from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.timing.misfire import MisfireMode, MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
@@ -226,7 +227,7 @@ def add(
         open_app(url, namespace, adds_jobs=True) as app,
         app.audit_log().action("add_schedule", queue=queue, name=name),
     ):
-        app.sync_clients.references.check_payload(schedule.payload, queue)
+        app.backend.sync.references.check_payload(schedule.payload, queue)
         (verdict,) = app.schedules(queue).register_many([schedule])
     next_at = format_timestamp(verdict.next_at_ms)
     print_record({"queue": queue, "schedule": name, "status": str(verdict.change), "next_at": next_at}, json=json)

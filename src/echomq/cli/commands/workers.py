@@ -27,8 +27,9 @@ from echomq.cli.output import (
     print_lines,
     print_table,
 )
-from echomq.client import ControlOutcome, StackDump, WorkerInfo, Workers
-from echomq.client.records.control import describe_outcomes
+from echomq.client import Workers
+from echomq.client.records.activity import WorkerInfo
+from echomq.client.records.control import ControlOutcome, StackDump, describe_outcomes
 from echomq.errors import InvalidOptionError
 
 __all__ = [
@@ -282,7 +283,7 @@ def worker_fields(worker: WorkerInfo) -> Record:
 
 def server_time(app: EchoMQ) -> datetime:
     """Return the time on the server's clock."""
-    return datetime.fromtimestamp(app.session_manager.now_ms() / 1000, UTC)
+    return datetime.fromtimestamp(app.backend.sessions.now_ms() / 1000, UTC)
 
 
 def format_age(moment: datetime, now: datetime) -> str:

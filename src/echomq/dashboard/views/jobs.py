@@ -12,7 +12,8 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
-from echomq.client import AsyncJobs, JobDetails
+from echomq.client import AsyncJobs
+from echomq.client.records.inspection import JobDetails
 from echomq.client.records.stored_output import StoredOutput
 from echomq.client.records.timeline import describe_journal
 from echomq.dashboard.formatting import split_error
@@ -30,15 +31,12 @@ from echomq.protocol import (
     Locked,
     NotDead,
     NotScheduled,
-    Promoted,
-    Removed,
-    Reprocessed,
-    SignalSent,
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import remove_in_state
-from echomq.protocol.jobs.records import StateChanged
+from echomq.protocol.jobs.records import Promoted, Removed, Reprocessed, StateChanged
 from echomq.protocol.states import JobState
+from echomq.protocol.steps.records import SignalSent
 from echomq.tasks.filters import ListedState
 from echomq.tasks.history import error_group, summarize_error
 from echomq.tasks.serialization.secrets import redactor_for
@@ -75,10 +73,10 @@ async def _job_page(request: Request) -> Response:
     log_start = int_param(params, "log", minimum=0, maximum=_MAX_LOG_START)
     details = await _find(request, request.path_params["job_id"], text_param(params, "queue"))
     try:
-        output, output_error = await app.async_clients.stored_output(details.record.queue, details.record.job_id), None
+        output, output_error = await app.backend.aio.stored_output(details.record.queue, details.record.job_id), None
     except ServerError as error:
         output, output_error = StoredOutput(), str(error)
-    now = from_unix_ms(await app.session_manager.anow_ms())
+    now = from_unix_ms(await app.backend.sessions.anow_ms())
     # Decoding and redacting a large job takes too long for the event loop.
     return await run_in_threadpool(_render_job, request, details, output, log_start, now=now, output_error=output_error)
 
@@ -169,7 +167,7 @@ async def _delete_job(request: Request, form: FormData) -> ActionResult:
     """Delete a dead job. One that was retried since its page was shown is kept."""
     jobs, job_id = _target(request, form)
     call = remove_in_state((await jobs.locate(job_id)).keys, job_id, JobState.DEAD)
-    verdict = await get_app(request).async_clients.runner.run(call)
+    verdict = await get_app(request).backend.aio.runner.run(call)
     if isinstance(verdict, Removed):
         return _changed(request, jobs, f"Deleted job {job_id}.", state="dead")
     return _no_effect(request, jobs, verdict)

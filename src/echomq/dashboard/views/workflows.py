@@ -10,7 +10,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
-from echomq.client import AsyncWorkflows
+from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.dashboard.formatting import split_error
 from echomq.dashboard.graph import draw
 from echomq.dashboard.web import (
@@ -53,7 +53,7 @@ async def _workflows(request: Request) -> Response:
     return render(
         request,
         "workflows.html",
-        now=from_unix_ms(await app.session_manager.anow_ms()),
+        now=from_unix_ms(await app.backend.sessions.anow_ms()),
         queue=queue,
         queues=queues,
         is_partial=queue is None and len(queues) > _MAX_QUEUES,
@@ -81,7 +81,7 @@ async def _workflow(request: Request) -> Response:
     return render(
         request,
         "workflow.html",
-        now=from_unix_ms(await app.session_manager.anow_ms()),
+        now=from_unix_ms(await app.backend.sessions.anow_ms()),
         workflow=WorkflowStatus.from_info(info),
         cancel_reason=info.cancel_reason,
         failed=failed[0] if failed else None,

@@ -14,7 +14,8 @@ from echomq.app import EchoMQ
 from echomq.client._async.events import publish
 from echomq.client._async.runner import AsyncCallRunner
 from echomq.errors import CANCELLED, EXPIRED, parse_dead_reason
-from echomq.protocol import Completed, Dead, Delayed, Released, Scheduled
+from echomq.protocol import Completed, Dead, Scheduled
+from echomq.protocol.ack.records import Delayed, Released
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -46,7 +47,7 @@ class EventPublisher:
     @classmethod
     def for_app(cls, app: EchoMQ, keys: QueueKeys) -> Self | None:
         """Return a publisher for a queue or shard, or None if the application does not publish events."""
-        return cls(app.async_clients.runner, keys) if app.publishes_events else None
+        return cls(app.backend.aio.runner, keys) if app.publishes_events else None
 
     def record_started(self, job: ActiveJob) -> None:
         """Record the start of an attempt."""

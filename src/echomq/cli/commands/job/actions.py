@@ -28,11 +28,10 @@ from echomq.protocol import (
     Gone,
     Locked,
     NotInLane,
-    Promoted,
-    Reassigned,
-    Reprocessed,
 )
 from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.records import Promoted, Reprocessed
+from echomq.protocol.lanes.records import Reassigned
 from echomq.protocol.states import JobState
 from echomq.tasks.filters import JobFilter
 from echomq.tasks.serialization.celery_calls import is_celery_id

@@ -26,11 +26,13 @@ from echomq.cli.output import (
     print_record,
 )
 from echomq.client.records.timeline import TimelineEntry, describe_journal
-from echomq.protocol import Gone, StoredJob
+from echomq.protocol import Gone
 from echomq.protocol.ids import JobId
+from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.states import JobState
-from echomq.tasks import Attempt, JobRecord
+from echomq.tasks import JobRecord
 from echomq.tasks.filters import ListedState
+from echomq.tasks.history import Attempt
 from echomq.tasks.serialization.secrets import redactor_for
 
 __all__ = ["show", "why"]
@@ -190,7 +192,7 @@ def why(
 def _print_logs(app: EchoMQ, queue: str | None, job_id: JobId, *, limit: int, reveal: bool, json: bool) -> None:
     """Print a job's most recent log lines, oldest first, and then those of each type that it has emitted."""
     queue = queue or find_job(app, None, job_id).record.queue
-    output = app.sync_clients.stored_output(queue, job_id)
+    output = app.backend.sync.stored_output(queue, job_id)
     lines, task, redactor = output.log_lines(), None, None
     total, lines = len(lines), lines[-limit:]
     if not (total or output.types):

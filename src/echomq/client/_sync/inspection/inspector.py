@@ -41,9 +41,9 @@ from echomq.client.records.outline import OutlineBuilder, WorkflowOutline
 from echomq.client.records.retention import ServerMemory
 from echomq.client.records.search import ErrorGrouper, ErrorSummary, JobScan, ListedJob, ScanCursor
 from echomq.errors import EchoMQError, InvalidIdError
-from echomq.protocol import MiscountedLane
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
+from echomq.protocol.maintenance.records import MiscountedLane
 from echomq.protocol.retention.calls import measure_records
 from echomq.protocol.retention.records import QueueMemory
 from echomq.protocol.schedules.calls import list_schedules
@@ -193,7 +193,7 @@ class Inspector(SyncActivityReader):
         return [*obstacles, describe_backlog(reader.queue_info(), lane, has_obstacles=bool(obstacles))]
 
     def miscounted_lanes(self, queue: str) -> list[MiscountedLane]:
-        """Return lanes whose count of active jobs is wrong, which other client implementations can cause.
+        """Return lanes whose count of active jobs is wrong, which other client implementations can cause. Internal.
 
         Workers and `repair` correct the counts. This returns at most 500 lanes per shard, and skips shards with more
         than 10,000 active jobs.

@@ -20,68 +20,55 @@ from echomq.errors import EchoMQError, UnexpectedReplyError, WrongTypeError
 from echomq.protocol import (
     Absent,
     AlreadyDead,
-    AttemptInfo,
-    BrowsedJob,
     Cancelled,
     CancelRequested,
     Compensated,
     Corrupt,
-    Counts,
     Duplicate,
     Failed,
     Finished,
     Gone,
     HasActiveJobs,
-    HistoryBatches,
     Locked,
-    Logs,
-    Metrics,
     MoreToObliterate,
     NotDead,
     NotPaused,
     NotScheduled,
-    Obliterated,
-    Page,
     Paused,
-    Promoted,
-    PromotedMany,
-    Purged,
-    Reaped,
-    Removed,
-    Repaired,
-    Reprocessed,
-    Rescheduled,
-    Resumed,
-    SignalSent,
     Stale,
-    StoredJob,
-    Token,
-    Updated,
     Waiting,
 )
 from echomq.protocol.attempt.calls import (
     get_attempt_info,
 )
+from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import sweep_unique
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule, update_data
+from echomq.protocol.jobs.records import Promoted, Removed, Reprocessed, Rescheduled
 from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.limits.calls import pause_for
 from echomq.protocol.limits.records import PausedUntil
 from echomq.protocol.maintenance.calls import promote, purge, reap, repair
+from echomq.protocol.maintenance.records import PromotedMany, Purged, Reaped, Repaired
 from echomq.protocol.monitoring.calls import register_queues, unregister_queue
 from echomq.protocol.notices.calls import take_notices
-from echomq.protocol.notices.records import Notices, Subscription
+from echomq.protocol.notices.records import Subscription
 from echomq.protocol.queries.calls import browse, counts, get_job, get_state, logs, metrics
+from echomq.protocol.queries.records import BrowsedJob, Counts, Logs, Metrics, Page, StoredJob
 from echomq.protocol.queues.calls import is_paused, obliterate, pause, resume
-from echomq.protocol.results.calls import get_result, read_history, watch_job, watch_many
+from echomq.protocol.queues.records import Obliterated, Resumed
+from echomq.protocol.records import Token, Updated
+from echomq.protocol.results.calls import get_result, read_history
+from echomq.protocol.results.records import HistoryBatches
 from echomq.protocol.retention.records import RetainedKind
 from echomq.protocol.shards import ShardLayout, merge_pages
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.protocol.states import COUNT_NAMES, CountName, JobState, SetName
 from echomq.protocol.steps.calls import SignalResult, send_signal
+from echomq.protocol.steps.records import SignalSent
 from echomq.tasks.limits import LimitOptions, TaskLimitOptions, check_queue_limits, check_task_limits
 from echomq.tasks.naming import check_task_name
 
@@ -102,7 +89,7 @@ class Jobs(SyncFlowEnqueuer):
     reply arrived) or `ServerError` (the server rejected it).
 
     For a sharded queue, methods that take a job id find its shard, and the queries and queue controls cover all shards.
-    `promote`, `reap`, `watch_many`, `trim_dead` and `read_history` need the client of one shard; see
+    `promote`, `reap`, `trim_dead` and `read_history` need the client of one shard; see
     `shard` and `shards`.
     """
 
@@ -125,7 +112,7 @@ class Jobs(SyncFlowEnqueuer):
         return client
 
     def locate(self, job_id: JobId | str) -> Self:
-        """Return a client for the shard that has a job or its result. If no shard does, the choice is arbitrary."""
+        """Return a client for the shard that has a job or its result, or else for any shard. Internal."""
         keys = self._locate_job(JobId.parse(job_id))
         return self if (self._layout()).only else self.with_layout(ShardLayout([keys]))
 
@@ -171,22 +158,6 @@ class Jobs(SyncFlowEnqueuer):
             job_ids,
             lambda keys, ids: self._run_all([get_result(keys, job_id) for job_id in ids], pipeline_size=MAX_BATCH_SIZE),
         )
-
-    def watch_job(self, job_id: JobId | str, *, listener: str) -> Finished | Failed | Waiting | Gone | Corrupt:
-        """Like `watch_many`, for one job."""
-        return self._run_for_job(lambda keys, parsed: watch_job(keys, listener, parsed), job_id)
-
-    def watch_many(
-        self, job_ids: Sequence[JobId | str], *, listener: str
-    ) -> list[Finished | Failed | Waiting | Gone | Corrupt]:
-        """Like `get_results`, but also request a notification when each unfinished job ends.
-
-        Subscribe to `keys.done(listener)` first, and parse its messages with
-        `echomq.protocol.results.calls.decode_notification`. Messages can be lost, so repeat the call
-        periodically.
-        """
-        keys = self._only_shard()
-        return self._run_per_job(job_ids, lambda batch: watch_many(keys, listener, batch))
 
     # Managing jobs
 
@@ -253,12 +224,8 @@ class Jobs(SyncFlowEnqueuer):
         return verdict
 
     def subscribe_to_notices(self, subscription: Subscription) -> None:
-        """Have every shard keep the notices that workers pass to middleware. The subscription expires by itself."""
+        """Have every shard keep the notices that workers pass to middleware, for a limited time. Internal."""
         self._run_on_shards(lambda keys: take_notices(keys, subscription, limit=0))
-
-    def take_notices(self, subscription: Subscription, *, limit: int) -> Notices:
-        """Renew the subscription of one shard, and take up to `limit` notices of each kind. Workers do this."""
-        return self._run_on_only_shard(take_notices, subscription, limit=limit)
 
     @audited("retry_job", routine=True)
     def reprocess(
@@ -295,7 +262,7 @@ class Jobs(SyncFlowEnqueuer):
             shrink(self._runner.run, shard.keys, kind, 0)
 
     def sweep_unique(self, *, recheck_ms: int = 600_000, limit: int = 100) -> int:
-        """Free the unique keys of finished jobs, as workers do. Idempotent.
+        """Free the unique keys of finished jobs, as workers do. Idempotent. Internal.
 
         Args:
             recheck_ms: When to check a key again that is still held.
@@ -307,11 +274,11 @@ class Jobs(SyncFlowEnqueuer):
         return self._run_on_only_shard(sweep_unique, recheck_ms=recheck_ms, limit=limit)
 
     def finish_moves(self) -> int:
-        """Complete interrupted moves to other queues, as workers do, and return the number of jobs. Idempotent."""
+        """Complete interrupted moves to other queues, and return the number of jobs. Idempotent. Internal."""
         return sum([finish_moves(self._runner, keys) for keys in (self._layout()).shards])
 
     def finish_move(self, job_id: JobId | str) -> str:
-        """Complete the move of a job if it is moving, which locks it, and return the queue that the job is then in."""
+        """Complete the move of a job, which is locked until then, and return the queue that it is in. Internal."""
         if self.get_state(job_id) is not JobState.MOVING:
             return self.queue
         self.finish_moves()
@@ -432,7 +399,7 @@ class Jobs(SyncFlowEnqueuer):
         A change outlasts restarts, even if `EchoMQ.limits` declares another value, until that declaration changes.
 
         Args:
-            **limits: See `echomq.tasks.LimitOptions`.
+            **limits: See `LimitOptions`.
 
         Raises:
             InvalidOptionError: A limit is invalid. Nothing was changed.
@@ -470,7 +437,7 @@ class Jobs(SyncFlowEnqueuer):
 
         Args:
             task: The name of the task.
-            **limits: See `echomq.tasks.TaskLimitOptions`.
+            **limits: See `TaskLimitOptions`.
 
         Raises:
             ValidationError: The name or a limit is invalid. Nothing was changed.
@@ -503,7 +470,7 @@ class Jobs(SyncFlowEnqueuer):
 
     @audited("register_queue", routine=True)
     def register(self) -> bool:
-        """Add the queue to the registry, from which `queues` of the inspector, the CLI and the dashboard list it.
+        """Add the queue to the registry, from which the inspector, the CLI and the dashboard list it. Internal.
 
         Jobs, schedules, settings and workers register a queue by themselves. Call this for a queue that only other
         implementations of the protocol use.
