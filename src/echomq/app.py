@@ -170,7 +170,7 @@ class EchoMQ:
         environ: The mapping to read environment variables from. Defaults to `os.environ`.
 
     Raises:
-        InvalidUrlError: The URL is empty or invalid, or it is missing and `embedded` is False.
+        ValidationError: The URL is empty or invalid, or it is missing and `embedded` is False.
         InvalidOptionError: An option is invalid.
         InvalidNameError: The queue name or namespace is invalid.
     """
@@ -793,7 +793,7 @@ class EchoMQ:
             queue: The `queue` of its original handle. By default, every call on the handle searches the queues.
 
         Raises:
-            InvalidIdError: The value is not a workflow id.
+            ValidationError: The value is not a workflow id.
             InvalidNameError: The queue name is invalid.
         """
         home = None if queue is None else check_queue(queue)

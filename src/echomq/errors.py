@@ -39,17 +39,11 @@ __all__ = [
     "EmbeddedUnavailableError",
     "HandshakeError",
     "IdNamespaceError",
-    "InvalidAppError",
     "InvalidArgumentsError",
-    "InvalidIdError",
     "InvalidNameError",
     "InvalidOptionError",
-    "InvalidPayloadError",
     "InvalidResultError",
     "InvalidTaskError",
-    "InvalidTokenError",
-    "InvalidUrlError",
-    "InvalidWorkflowError",
     "JobFailedError",
     "JobTimeoutError",
     "LifespanError",
@@ -58,7 +52,6 @@ __all__ = [
     "NodeLeaseExpiredError",
     "NotCommittedError",
     "NotEnoughReplicasError",
-    "NotUnderTestError",
     "OutOfMemoryError",
     "OutcomeUnknownError",
     "OverloadedError",
@@ -81,11 +74,9 @@ __all__ = [
     "SignatureMismatchError",
     "SlotMigratingError",
     "StepFailedError",
-    "TaskMismatchError",
     "TaskProcessExitedError",
     "UnexpectedHelloError",
     "UnexpectedReplyError",
-    "UnknownOptionError",
     "UnknownTaskError",
     "ValidationError",
     "WorkflowFailedError",
@@ -125,16 +116,7 @@ def _restore_error(cls: type[EchoMQError], args: tuple[Any, ...]) -> EchoMQError
 
 
 class ValidationError(EchoMQError, ValueError):
-    """Base class for invalid input. Nothing was sent to the server."""
-
-
-class InvalidIdError(ValidationError):
-    """The value is not a branded id, or belongs to the wrong namespace."""
-
-    def __init__(self, value: object, reason: str) -> None:
-        super().__init__(f"{value!r:.200} is not a valid id: {reason}")
-        self.value = value
-        self.reason = reason
+    """The input is invalid. Nothing was sent to the server."""
 
 
 class InvalidNameError(ValidationError):
@@ -152,22 +134,6 @@ class InvalidNameError(ValidationError):
         self.expected = expected
 
 
-class InvalidTokenError(ValidationError):
-    """The fencing token is not a positive integer."""
-
-    def __init__(self, value: object) -> None:
-        super().__init__(f"token must be the positive integer returned by the claim, got {value!r:.200}")
-        self.value = value
-
-
-class InvalidPayloadError(ValidationError):
-    """A payload, result, progress value or log line is not `bytes`."""
-
-    def __init__(self, kind: str, value: object) -> None:
-        super().__init__(f"{kind} must be bytes, not {type(value).__name__}. Encode it first.")
-        self.kind = kind
-
-
 class PayloadTooLargeError(ValidationError):
     """A payload, result or progress value exceeds its size limit."""
 
@@ -183,7 +149,7 @@ class PayloadTooLargeError(ValidationError):
 
 
 class InvalidOptionError(ValidationError):
-    """An option or argument has an invalid value.
+    """An option or argument has an invalid value, or the option does not exist.
 
     Attributes:
         name: The name of the option.
@@ -197,38 +163,6 @@ class InvalidOptionError(ValidationError):
         self.name = name
         self.value = value
         self.expected = expected
-
-
-class InvalidUrlError(ValidationError):
-    """The server URL is missing or invalid. The error never quotes the URL, which may contain a password.
-
-    Attributes:
-        reason: What is wrong and how to fix it.
-        source: Where the URL came from: `url` or `ECHOMQ_URL`.
-    """
-
-    def __init__(self, reason: str, source: str = "url") -> None:
-        super().__init__(f"Invalid {'server URL' if source == 'url' else source}: {reason}")
-        self.reason = reason
-        self.source = source
-
-
-class UnknownOptionError(InvalidOptionError):
-    """The option does not exist.
-
-    Attributes:
-        owner: What the option was passed to, such as "task" or "schedule".
-        valid_names: The options that are accepted there.
-    """
-
-    def __init__(self, owner: str, name: str, value: object, valid_names: tuple[str, ...], *, hint: str = "") -> None:
-        sentences = (f"Unknown {owner} option `{name:.100}`.", hint, f"Valid options: {', '.join(valid_names)}")
-        ValidationError.__init__(self, " ".join(filter(None, sentences)))
-        self.owner = owner
-        self.name = name
-        self.value = value
-        self.expected = f"one of {', '.join(valid_names)}"
-        self.valid_names = valid_names
 
 
 class ShardCountError(ValidationError):
@@ -251,23 +185,6 @@ class ShardCountError(ValidationError):
         self.queue = queue
         self.declared = declared
         self.stored = stored
-
-
-class NotUnderTestError(ValidationError):
-    """A test used an application other than the one under test, which would have reached a real server.
-
-    Attributes:
-        task: The task passed to a test helper, or None if the application tried to connect.
-    """
-
-    def __init__(self, task: str | None = None) -> None:
-        subject = "This EchoMQ instance is not" if task is None else f"Task {task} does not belong to"
-        super().__init__(
-            f"{subject} the application under test. Override the `echomq_application` fixture to return your"
-            " application, or use `memory_app(app)`. Each additional application needs its own `memory_app` or"
-            " `server_app`."
-        )
-        self.task = task
 
 
 # Id generation
@@ -635,17 +552,6 @@ class InvalidArgumentsError(ValidationError):
         self.index = index
 
 
-class InvalidWorkflowError(ValidationError):
-    """A workflow has a cycle, too many steps, or a result that does not fit its parameter. Nothing was submitted.
-
-    `WorkflowHandle.output` also raises it, for a workflow that ends in a group.
-    """
-
-    def __init__(self, reason: str) -> None:
-        super().__init__(f"Invalid workflow: {reason}")
-        self.reason = reason
-
-
 class InvalidResultError(EchoMQError):
     """A task returned or yielded a value that cannot be serialized or does not match its annotation.
 
@@ -809,16 +715,6 @@ class WorkflowNotFoundError(EchoMQError):
         self.queue = queue
 
 
-class TaskMismatchError(ValidationError):
-    """The id passed to `Task.handle` belongs to a job of a different task."""
-
-    def __init__(self, job_id: str, task: str, actual_task: str) -> None:
-        super().__init__(f"Job {job_id} belongs to task {actual_task:.200}, not {task}. Call `handle()` on that task.")
-        self.job_id = job_id
-        self.task = task
-        self.actual_task = actual_task
-
-
 class ResultTimeoutError(EchoMQError, TimeoutError):
     """The job did not finish within the timeout. The job itself is not affected.
 
@@ -910,15 +806,6 @@ class TaskProcessExitedError(EchoMQError):
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"The task's subprocess exited unexpectedly: {reason}")
-        self.reason = reason
-
-
-class InvalidAppError(ValidationError):
-    """The `module:attribute` target passed to `echomq worker` is not a usable application."""
-
-    def __init__(self, target: str, reason: str) -> None:
-        super().__init__(f"Cannot load application {target!r:.200}: {reason}")
-        self.target = target
         self.reason = reason
 
 

@@ -7,10 +7,11 @@ from typing import Any, Never
 
 import pytest
 
+from echomq._utils.errors import InvalidIdError
 from echomq.client import ConsumerClient
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client.node_lease import NodeIdLease
-from echomq.errors import InvalidIdError, InvalidNameError, ValidationError
+from echomq.errors import InvalidNameError, ValidationError
 from echomq.protocol import Completion, NewJob, Token, UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys

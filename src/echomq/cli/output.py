@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Final, TextIO, TypeAlias
 
 import msgspec
 
+from echomq._utils.errors import InvalidIdError
 from echomq._utils.text import ellipsize, format_rough_duration
 from echomq.cli.exit_codes import CommandError, ExitCode
-from echomq.errors import InvalidIdError
 from echomq.protocol.ids import JobId
 
 if TYPE_CHECKING:

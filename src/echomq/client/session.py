@@ -399,7 +399,7 @@ class SessionManager:
         """Temporarily use a test server or fake connectors. The previous session stays open and is restored on exit.
 
         Closing the application has no effect meanwhile, because the code under test may do so before the test has made
-        its assertions. Applications that are not overridden raise `NotUnderTestError`.
+        its assertions. Applications that are not overridden raise `ValidationError`.
         """
         address = ServerAddress(url, home=None, environ={})
         node_lease = NodeIdLease(node_id=self._node_id, clock=clock)

@@ -25,10 +25,11 @@ from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 from msgspec import Struct
 
+from echomq._utils.errors import InvalidUrlError
 from echomq._utils.lazy import LazyModule
 from echomq._utils.validation import read_flag
 from echomq.connector.options import DEFAULT_URL, MAX_DURATION_S, ConnectionOptions
-from echomq.errors import InvalidOptionError, InvalidUrlError
+from echomq.errors import InvalidOptionError
 
 if TYPE_CHECKING:
     import ssl

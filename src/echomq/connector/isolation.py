@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from echomq.errors import NotUnderTestError
+from echomq._utils.errors import not_under_test_error
 
 __all__ = [
     "ACTIVE_OVERRIDES",
@@ -61,6 +61,6 @@ def allow_test_server(url: str) -> Iterator[None]:
 
 
 def check_server_allowed(url: str | None) -> None:
-    """Raise `NotUnderTestError` if the server is blocked. None stands for the embedded server."""
+    """Raise `ValidationError` if the server is blocked. None stands for the embedded server."""
     if url not in _test_servers and (ACTIVE_OVERRIDES or is_test_detected()):
-        raise NotUnderTestError
+        raise not_under_test_error()

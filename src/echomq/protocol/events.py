@@ -9,7 +9,7 @@ from uuid import UUID
 import msgspec
 from msgspec import Struct
 
-from echomq.errors import InvalidIdError
+from echomq._utils.errors import InvalidIdError
 from echomq.protocol.ids import JobId
 
 __all__ = ["EventType", "QueueEvent", "decode_event", "encode_event"]

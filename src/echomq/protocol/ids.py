@@ -16,7 +16,8 @@ from functools import lru_cache
 from typing import Final, Self, cast
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
-from echomq.errors import ClockOutOfRangeError, InvalidIdError, InvalidOptionError, NodeLeaseExpiredError
+from echomq._utils.errors import InvalidIdError
+from echomq.errors import ClockOutOfRangeError, InvalidOptionError, NodeLeaseExpiredError
 
 __all__ = [
     "EPOCH_MS",

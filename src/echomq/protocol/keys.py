@@ -18,8 +18,9 @@ from itertools import count
 from typing import Final, Literal, Self
 from uuid import UUID
 
+from echomq._utils.errors import InvalidIdError
 from echomq._utils.validation import check_number
-from echomq.errors import InvalidIdError, InvalidNameError
+from echomq.errors import InvalidNameError
 from echomq.protocol.ids import JobId
 
 __all__ = [

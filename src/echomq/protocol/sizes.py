@@ -6,12 +6,8 @@ A script blocks the server while it runs, so batches are limited both in items a
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, TypeVar, cast
 
-from echomq.errors import (
-    EchoMQError,
-    InvalidPayloadError,
-    PayloadTooLargeError,
-    QueueFullError,
-)
+from echomq._utils.errors import not_bytes_error
+from echomq.errors import EchoMQError, PayloadTooLargeError, QueueFullError
 
 __all__ = [
     "MAX_BATCH_BYTES",
@@ -38,9 +34,9 @@ MAX_BATCH_BYTES: Final = 4 * 1024 * 1024
 
 
 def check_size(name: str, value: bytes, limit_bytes: int) -> None:
-    """Raise `InvalidPayloadError` if `value` is not bytes, or `PayloadTooLargeError` if it is too large."""
+    """Raise `ValidationError` if `value` is not bytes, or `PayloadTooLargeError` if it is too large."""
     if not isinstance(value, bytes):
-        raise InvalidPayloadError(name, value)
+        raise not_bytes_error(name, value)
     if len(value) > limit_bytes:
         raise PayloadTooLargeError(name, len(value), limit_bytes)
 

@@ -4,14 +4,9 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
+from echomq._utils.errors import not_bytes_error
 from echomq._utils.validation import MAX_SAFE_INTEGER, check_number
-from echomq.errors import (
-    InvalidNameError,
-    InvalidOptionError,
-    InvalidPayloadError,
-    InvalidTokenError,
-    PayloadTooLargeError,
-)
+from echomq.errors import InvalidNameError, InvalidOptionError, PayloadTooLargeError
 from echomq.protocol.records import Token
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
@@ -85,7 +80,7 @@ def truncate_utf8(name: str, text: str, max_bytes: int) -> bytes:
 def check_bytes(name: str, value: bytes) -> bytes:
     """Validate that a value is bytes."""
     if not isinstance(value, bytes):
-        raise InvalidPayloadError(name, value)
+        raise not_bytes_error(name, value)
     return value
 
 
@@ -152,7 +147,7 @@ def check_weight(weight: int | None) -> bytes | int:
 def check_token(token: int) -> Token:
     """Validate a fencing token."""
     if not isinstance(token, int) or isinstance(token, bool) or not 1 <= token <= MAX_SAFE_INTEGER:
-        raise InvalidTokenError(token)
+        raise InvalidOptionError("token", token, "the positive integer returned by the claim")
     return Token(token)
 
 

@@ -609,7 +609,7 @@ class Context:
         Raises:
             WorkflowFailedError: The workflow failed or was cancelled.
             WorkflowNotFoundError: The workflow was deleted.
-            InvalidWorkflowError: The workflow is invalid.
+            ValidationError: The workflow is invalid.
         """
         return cast("T", self._backend.steps(self._job).wait_for(name, workflow))
 

@@ -9,11 +9,12 @@ from functools import partial
 from types import FunctionType, MethodType
 from typing import Any, Final, Literal, TypedDict, cast
 
+from echomq._utils.errors import unknown_option_error
 from echomq._utils.introspection import get_signature, is_async_callable, wraps_async_callable
 from echomq._utils.redaction import ALL_ARGUMENTS
 from echomq._utils.text import did_you_mean
 from echomq._utils.validation import Duration, check_number, to_ms
-from echomq.errors import DecodeError, InvalidOptionError, InvalidTaskError, UnknownOptionError, UnknownTaskError
+from echomq.errors import DecodeError, InvalidOptionError, InvalidTaskError, UnknownTaskError
 from echomq.protocol.keys import LaneName, check_queue, lane_name
 from echomq.protocol.validation import check_priority
 from echomq.tasks.batch import BATCH_OPTIONS, BatchPolicy
@@ -548,7 +549,7 @@ def _remote_function(*args: Any, **kwargs: Any) -> Any:
 
 
 def check_options(options: Mapping[str, object], *, extra_names: Sequence[str] = ()) -> None:
-    """Raise `UnknownOptionError` if a name is not a task option."""
+    """Raise `InvalidOptionError` if a name is not a task option."""
     valid_names = (*extra_names, *sorted(TaskOptions.__annotations__))
     for name, value in options.items():
         if name in valid_names:
@@ -559,7 +560,7 @@ def check_options(options: Mapping[str, object], *, extra_names: Sequence[str] =
             hint = f"Set it when enqueueing: `task.options({name}=...).enqueue(...)`."
         else:
             hint = _CELERY_OPTION_HINTS.get(name) or did_you_mean(name, valid_names)
-        raise UnknownOptionError("task", name, value, valid_names, hint=hint)
+        raise unknown_option_error("task", name, value, valid_names, hint=hint)
 
 
 def _check_limit(options: TaskOptions, batch: BatchPolicy | None) -> Limit | None:

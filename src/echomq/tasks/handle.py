@@ -34,7 +34,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
     """A reference to an enqueued job, returned by `Task.enqueue` and `Task.handle`.
 
     Handles are equal if they refer to the same job in the same queue. Methods that contact the server can raise
-    `ConnectionFailedError`, `OutcomeUnknownError` and `ServerError`. They raise `TaskMismatchError` if the job belongs
+    `ConnectionFailedError`, `OutcomeUnknownError` and `ServerError`. They raise `ValidationError` if the job belongs
     to a different task, which can only be detected until the job completes.
 
     Attributes:

@@ -7,9 +7,10 @@ from uuid import UUID
 
 import msgspec
 
+from echomq._utils.errors import InvalidIdError, unknown_option_error
 from echomq._utils.text import closest_name, did_you_mean
 from echomq._utils.validation import MAX_SAFE_INTEGER, Duration, to_ms, to_unix_ms
-from echomq.errors import InvalidArgumentsError, InvalidIdError, InvalidOptionError, UnknownOptionError
+from echomq.errors import InvalidArgumentsError, InvalidOptionError
 from echomq.protocol import NewJob, UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, lane_name
@@ -261,7 +262,7 @@ def resolve_options(base: ResolvedOptions, options: Mapping[str, Any]) -> Resolv
             changes["timeout_ms"], changes["grace_ms"] = timeouts_ms(options)
         elif name != "queue":  # The queue is part of the definition; see `TaskDefinition.on_queue`.
             hint = _task_option_hint(name) if name in _TASK_ONLY_OPTIONS else did_you_mean(name, _OPTION_NAMES)
-            raise UnknownOptionError("enqueue", name, value, _OPTION_NAMES, hint=_CELERY_HINTS.get(name, hint))
+            raise unknown_option_error("enqueue", name, value, _OPTION_NAMES, hint=_CELERY_HINTS.get(name, hint))
     if base.tag_templates and len(changes.get("tags", ())) > (room := MAX_TAGS - len(base.tag_templates)):
         raise InvalidOptionError("tags", options["tags"], f"at most {room} tags in addition to those of the task")
     return msgspec.structs.replace(base, **changes)

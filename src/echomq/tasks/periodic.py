@@ -10,9 +10,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from echomq._utils.declaration import Declaration
+from echomq._utils.errors import unknown_option_error
 from echomq._utils.text import did_you_mean
 from echomq._utils.validation import Duration, to_ms
-from echomq.errors import InvalidArgumentsError, InvalidOptionError, InvalidTaskError, UnknownOptionError
+from echomq.errors import InvalidArgumentsError, InvalidOptionError, InvalidTaskError
 from echomq.protocol import NewSchedule
 from echomq.protocol.keys import LaneName, check_schedule
 from echomq.protocol.timing.misfire import DEFAULT_MISFIRE_POLICY, MisfirePolicy
@@ -304,7 +305,7 @@ def _check_schedule_options(options: Mapping[str, object]) -> None:
         if name not in valid_names:
             is_task_option = name in TaskOptions.__annotations__
             hint = "Pass it to `@app.task` instead." if is_task_option else did_you_mean(name, valid_names)
-            raise UnknownOptionError("schedule", name, value, valid_names, hint=hint)
+            raise unknown_option_error("schedule", name, value, valid_names, hint=hint)
     args, kwargs = options.get("args", ()), options.get("kwargs", {})
     if not isinstance(args, Sequence) or isinstance(args, str | bytes):
         raise InvalidOptionError("args", args, "a tuple or list")
@@ -316,7 +317,7 @@ def _check_trigger_options(options: Mapping[str, object]) -> None:
     valid_names = tuple(TriggerOptions.__annotations__)
     for name, value in options.items():
         if name not in valid_names:
-            raise UnknownOptionError("trigger", name, value, valid_names, hint=did_you_mean(name, valid_names))
+            raise unknown_option_error("trigger", name, value, valid_names, hint=did_you_mean(name, valid_names))
     every, cron = options.get("every"), options.get("cron")
     if (every is None) == (cron is None):
         raise InvalidOptionError("exactly one of every and cron", (every, cron), "set")

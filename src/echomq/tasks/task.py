@@ -216,7 +216,7 @@ class Task(Generic[P, R]):
 
         Raises:
             InvalidArgumentsError: The arguments do not match the function's signature or cannot be serialized.
-            InvalidWorkflowError: The result of another step does not match the type of its parameter.
+            ValidationError: The result of another step does not match the type of its parameter.
             InvalidOptionError: The task is unique or expires, or an option from `options()` does not apply to steps.
         """
         resolved = self.resolved_options
@@ -287,7 +287,7 @@ class Task(Generic[P, R]):
             queue: The job's queue, which saves a search if it is not the task's. See `JobHandle.queue`.
 
         Raises:
-            InvalidIdError: The value is not a job id.
+            ValidationError: The value is not a job id.
             InvalidNameError: The queue name is invalid.
         """
         definition = self.definition if queue is None else self.definition.on_queue(queue)

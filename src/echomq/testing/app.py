@@ -6,10 +6,11 @@ from typing import Any, Final, ParamSpec, overload
 
 from echomq._utils.aio import run_coroutine
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
+from echomq._utils.errors import not_under_test_error
 from echomq._utils.validation import Duration, to_ms
 from echomq.app import EchoMQ
 from echomq.connector.isolation import allow_test_server
-from echomq.errors import InvalidTaskError, NotUnderTestError
+from echomq.errors import InvalidTaskError
 from echomq.protocol.states import SetName
 from echomq.tasks import Task
 from echomq.tasks.context import DependencyOverrides
@@ -109,7 +110,7 @@ class AppUnderTest:
             queue: Return only jobs in this queue. Defaults to the same queues as `drain`.
 
         Raises:
-            NotUnderTestError: The task belongs to another application.
+            ValidationError: The task belongs to another application.
         """
         if task is not None:
             self._check_registered(task)
@@ -134,7 +135,7 @@ class AppUnderTest:
 
         Raises:
             AssertionError: No job matches. The message lists the jobs that are enqueued.
-            NotUnderTestError: The task belongs to another application.
+            ValidationError: The task belongs to another application.
         """
         __tracebackhide__ = True
         return self._assert_matches(task, args, kwargs, "a job", lambda count: count > 0)
@@ -181,7 +182,7 @@ class AppUnderTest:
         if not issubclass(type(task), Task):
             raise TypeError(f"Expected an echomq task, got {task!r}. Use `enqueued()` to list all jobs.")
         if not self.app.registry.owns(task.definition):
-            raise NotUnderTestError(task.name)
+            raise not_under_test_error(task.name)
 
     async def _drain(
         self, queues: tuple[str, ...], *, raise_errors: bool, limit: int, options: WorkerOptions
@@ -288,7 +289,7 @@ def memory_app(app: EchoMQ | None = None, *, clock: ManualClock | None = None) -
     """Run an application against an empty in-memory server for the duration of a `with` block.
 
     Existing tasks, handles and clients are redirected too, in all threads and event loops. Other applications raise
-    `NotUnderTestError` instead of reaching a real server. Blocks can be nested.
+    `ValidationError` instead of reaching a real server. Blocks can be nested.
 
     Args:
         app: The application. Defaults to a new one.

@@ -2,7 +2,7 @@
 
 import pytest
 
-from echomq.errors import InvalidOptionError, InvalidPayloadError
+from echomq.errors import InvalidOptionError, ValidationError
 from echomq.protocol import Duplicate, Enqueued
 from echomq.protocol.enqueue.calls import enqueue
 from tests.support.base_protocol import without_extensions
@@ -80,7 +80,7 @@ def test_corrupt_row_raises(case: Case) -> None:
 
 
 def test_rejects_invalid_arguments(case: Case) -> None:
-    with pytest.raises(InvalidPayloadError):
+    with pytest.raises(ValidationError, match="must be bytes"):
         enqueue(case.keys, J1, "text")  # type: ignore[arg-type]  # deliberately invalid
     with pytest.raises(InvalidOptionError):
         enqueue(case.keys, J1, b"x", max_attempts=0)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from echomq.errors import InvalidNameError, InvalidOptionError, InvalidPayloadError
+from echomq.errors import InvalidNameError, InvalidOptionError, ValidationError
 from echomq.protocol import Duplicate, Enqueued
 from echomq.protocol.enqueue.calls import genqueue
 from tests.support.base_protocol import without_extensions
@@ -111,7 +111,7 @@ def test_accepts_arbitrary_lane_names(case: Case, lane: str) -> None:
 
 
 def test_rejects_invalid_arguments(case: Case) -> None:
-    with pytest.raises(InvalidPayloadError):
+    with pytest.raises(ValidationError, match="must be bytes"):
         genqueue(case.keys, J1, "text", lane=RED)  # type: ignore[arg-type]  # deliberately invalid
     with pytest.raises(InvalidOptionError):
         genqueue(case.keys, J1, b"x", lane=RED, max_attempts=0)

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, Worker
+from echomq._utils.errors import InvalidUrlError
 from echomq.errors import (
     ClosedError,
     ConnectionFailedError,
     DisconnectedError,
     InvalidOptionError,
-    InvalidUrlError,
     ProtocolVersionError,
     ResultTimeoutError,
 )

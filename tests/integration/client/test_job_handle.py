@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ
-from echomq.errors import ClosedError, JobFailedError, ResultTimeoutError, TaskMismatchError
+from echomq.errors import ClosedError, JobFailedError, ResultTimeoutError, ValidationError
 from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Gone, Token
 from echomq.protocol.states import JobState
 from echomq.tasks import JobChanged, JobHandle, JobProgressed
@@ -133,10 +133,10 @@ async def test_handle_for_wrong_task_raises_without_side_effects(app: EchoMQ, qu
     for state in (JobState.PENDING, JobState.DEAD):
         assert (await double.handle(job_id).astatus()).state is state
         for method in (wrong.astatus, wrong.aresult, wrong.acancel, wrong.aevents().__anext__):
-            with pytest.raises(TaskMismatchError, match=message):
+            with pytest.raises(ValidationError, match=message):
                 await method()
         for sync_method in (wrong.status, wrong.result, wrong.cancel):
-            with pytest.raises(TaskMismatchError, match=message):
+            with pytest.raises(ValidationError, match=message):
                 await asyncio.to_thread(sync_method)
         if state is JobState.PENDING:
             claimed = claim_one(app, queue)
@@ -149,7 +149,7 @@ async def test_duplicate_id_of_another_task_raises_on_result(app: EchoMQ, queue:
     job_id = (await double.aenqueue(1)).job_id
     duplicate = await no_result.options(job_id=job_id).aenqueue(1)
     assert not duplicate.is_new
-    with pytest.raises(TaskMismatchError, match="belongs to task double"):
+    with pytest.raises(ValidationError, match="belongs to task double"):
         await duplicate.aresult(timeout=10)
 
 

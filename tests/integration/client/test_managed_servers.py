@@ -13,7 +13,7 @@ from echomq import ConnectionOptions, EchoMQ
 from echomq.client import job_stream
 from echomq.connector.dispatch import AnyCall
 from echomq.connector.sync.connection import SyncConnection
-from echomq.errors import ConnectionFailedError, DisconnectedError, TaskMismatchError
+from echomq.errors import ConnectionFailedError, DisconnectedError, ValidationError
 from echomq.protocol import Cancelled, Enqueued
 from tests.support.servers import RealServer, valkey_server
 from tests.support.topologies import wait_until
@@ -87,7 +87,7 @@ def test_handle_from_an_id_finds_a_job_on_another_queue(server: RealServer, queu
         send, other = (app.task(name=name)(do_nothing) for name in ("send", "other"))
         job_id = send.options(queue="urgent").enqueue().job_id
         assert (send.handle(job_id).status().state, send.handle(job_id).status().queue) == ("pending", "urgent")
-        with pytest.raises(TaskMismatchError):
+        with pytest.raises(ValidationError, match="belongs to task"):
             other.handle(job_id).cancel()
         assert send.handle(job_id).cancel() == Cancelled(job_id)
         assert send.handle(job_id).status().state == "absent"

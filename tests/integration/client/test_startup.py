@@ -13,13 +13,8 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, Worker
-from echomq.errors import (
-    AuthenticationError,
-    DisconnectedError,
-    InvalidOptionError,
-    InvalidUrlError,
-    ProtocolVersionError,
-)
+from echomq._utils.errors import InvalidUrlError
+from echomq.errors import AuthenticationError, DisconnectedError, InvalidOptionError, ProtocolVersionError
 from echomq.protocol import NewSchedule
 from echomq.protocol.timing import Cron
 from echomq.worker.services.maintenance import warn_about_eviction

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from echomq import EchoMQ
-from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError, InvalidUrlError
+from echomq._utils.errors import InvalidUrlError
+from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError
 from echomq.protocol import Enqueued
 from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.ids import JobId

@@ -62,9 +62,9 @@ with asyncio.Runner() as runner:
         try:
             call()
         except Exception as error:
-            print(type(error).__name__)
+            print(type(error).__name__, "under test" in str(error))
 """
-    assert project.shell(source).split() == ["NotUnderTestError"] * 2
+    assert project.shell(source).split() == ["ValidationError", "True"] * 2
 
 
 def test_worker_runs_orm_jobs_without_django_in_the_supervisor(project: Project) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from echomq import JobHandle, Unique, Worker
 from echomq.client.outbox.table import OutboxTable
-from echomq.errors import ResultNotFoundError, ResultTimeoutError, TaskMismatchError
+from echomq.errors import ResultNotFoundError, ResultTimeoutError, ValidationError
 from echomq.protocol import Cancelled, Gone, Locked, SignalSent
 from echomq.workflows import chain
 from tests.integration.outbox.shop import OpenShop, Order, Recorder, Shop, sqlite_only
@@ -98,7 +98,7 @@ def test_request_is_repeated_if_a_relay_has_just_deleted_the_row(shop: Shop) -> 
 def test_handle_of_another_task_does_not_cancel_the_row(shop: Shop) -> None:
     [job] = leave_rows(shop)
 
-    with pytest.raises(TaskMismatchError):
+    with pytest.raises(ValidationError, match="belongs to task"):
         shop.app.task_by_name("refund").handle(job.job_id).cancel()
 
     assert shop.complete_jobs() == [0]

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from echomq import EchoMQ, Worker
-from echomq.errors import NotUnderTestError
+from echomq.errors import ValidationError
 from echomq.tasks import Task
 from echomq.testing import PrivateServer, memory_app, private_server, server_app
 from tests.support.servers import RealServer
@@ -41,15 +41,15 @@ def private() -> Iterator[PrivateServer]:
 def test_other_application_cannot_enqueue(production_app: EchoMQ, send_mail: Task[[int], None]) -> None:
     async def check_async() -> None:
         await send_mail.aenqueue(1)
-        with memory_app(), pytest.raises(NotUnderTestError):
+        with memory_app(), pytest.raises(ValidationError, match="the application under test"):
             await send_mail.aenqueue(2)
 
     send_mail.enqueue(1)
     with memory_app():
         for call in (lambda: send_mail.enqueue(2), lambda: send_mail.enqueue_many([(3,), (4,)])):
-            with pytest.raises(NotUnderTestError, match="echomq_application"):
+            with pytest.raises(ValidationError, match="echomq_application"):
                 call()
-        with pytest.raises(NotUnderTestError):
+        with pytest.raises(ValidationError, match="the application under test"):
             production_app.session.create_sync_connector()
     asyncio.run(check_async())
     assert production_app.jobs(QUEUE).counts()["pending"] == 2, "only the calls outside memory_app() succeed"
@@ -57,12 +57,12 @@ def test_other_application_cannot_enqueue(production_app: EchoMQ, send_mail: Tas
 
 def test_other_application_cannot_connect() -> None:
     async def check_async() -> None:
-        with pytest.raises(NotUnderTestError):
+        with pytest.raises(ValidationError, match="the application under test"):
             async with EchoMQ("unix:///nowhere/at/all.sock"):
                 pass
 
     with memory_app():
-        with pytest.raises(NotUnderTestError), EchoMQ("unix:///nowhere/at/all.sock"):
+        with pytest.raises(ValidationError, match="the application under test"), EchoMQ("unix:///nowhere/at/all.sock"):
             pass
         asyncio.run(check_async())
 
@@ -78,7 +78,7 @@ def test_guard_lasts_until_outermost_scope_exits(send_mail: Task[[int], None]) -
     with memory_app():
         with memory_app():
             pass
-        with pytest.raises(NotUnderTestError):
+        with pytest.raises(ValidationError, match="the application under test"):
             send_mail.enqueue(1)
 
 
@@ -122,5 +122,5 @@ def test_helpers_reject_task_of_another_application(send_mail: Task[[int], None]
         same_name.enqueue(1)
         test.assert_enqueued(same_name.options(lane="a").options(lane=None), 1)
         for helper in (test.enqueued, test.assert_enqueued, test.assert_not_enqueued):
-            with pytest.raises(NotUnderTestError, match=r"send_mail .* `echomq_application`"):
+            with pytest.raises(ValidationError, match=r"send_mail .* `echomq_application`"):
                 helper(send_mail)

@@ -8,10 +8,10 @@ import redis
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from echomq._utils.errors import InvalidUrlError
 from echomq.connector.address import Address, TlsConfig, apply_url, parse_endpoint, tls_context
 from echomq.connector.commands import handshake_settings
 from echomq.connector.options import ConnectionOptions
-from echomq.errors import InvalidUrlError
 
 
 def parse_address(url: str) -> Address:

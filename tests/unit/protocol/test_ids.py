@@ -13,7 +13,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq.errors import InvalidIdError, InvalidOptionError, NodeLeaseExpiredError
+from echomq._utils.errors import InvalidIdError
+from echomq.errors import InvalidOptionError, NodeLeaseExpiredError
 from echomq.protocol.ids import EPOCH_MS, MAX_SNOWFLAKE, BrandedId, JobId, Minter
 from tests.support.fakes import FakeClock
 

@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq.errors import InvalidIdError, InvalidNameError
+from echomq._utils.errors import InvalidIdError
+from echomq.errors import InvalidNameError
 from echomq.protocol.ids import BrandedId, JobId
 from echomq.protocol.keys import (
     NODE_OWNERS_KEY,

@@ -5,16 +5,9 @@ from typing import cast
 
 import pytest
 
+from echomq._utils.errors import InvalidIdError
 from echomq.connector.resp import pack
-from echomq.errors import (
-    InvalidIdError,
-    InvalidNameError,
-    InvalidOptionError,
-    InvalidPayloadError,
-    InvalidTokenError,
-    PayloadTooLargeError,
-    ValidationError,
-)
+from echomq.errors import InvalidNameError, InvalidOptionError, PayloadTooLargeError, ValidationError
 from echomq.protocol import BrowsedJob, Completion, NewJob, NewSchedule, ScheduleCursor, Token
 from echomq.protocol.ack.calls import MAX_ERROR_BYTES, bury, complete, complete_many, delay, release, retry
 from echomq.protocol.attempt.calls import (
@@ -70,6 +63,7 @@ from echomq.protocol.validation import (
     MAX_PROGRESS_BYTES,
     MAX_TIMESTAMP_MS,
 )
+from tests.support.errors import raises
 from tests.unit.protocol.cases.catalog import JOB, KEYS, TOKEN
 
 CallBuilder = Callable[[int], Call[object]]
@@ -218,7 +212,7 @@ def as_params(table: dict[str, object]) -> list[object]:
 def test_rejects_invalid_token(build: Callable[[object], object]) -> None:
     build(1)
     for token in (0, -1, 2**53, True, 1.0, "1", b"1"):
-        with pytest.raises(InvalidTokenError):
+        with raises(InvalidOptionError, name="token"):
             build(token)
 
 
@@ -239,7 +233,7 @@ def test_enforces_integer_range(build: CallBuilder, minimum: int, maximum: int) 
 )
 def test_rejects_non_bytes_values(build: Callable[[object], object], value: object) -> None:
     build(b"x")
-    with pytest.raises(InvalidPayloadError):
+    with pytest.raises(ValidationError, match="must be bytes"):
         build(value)
 
 

@@ -14,7 +14,7 @@ from echomq.errors import (
     NotCommittedError,
     ResultNotFoundError,
     ResultTimeoutError,
-    TaskMismatchError,
+    ValidationError,
     WorkflowFailedError,
     WorkflowNotFoundError,
 )
@@ -101,7 +101,7 @@ def test_job_awaits_the_commit_until_it_is_rolled_back(call: Invoke) -> None:
     assert (status.state, status.lane, status.reasons[0].code) == (JobState.PENDING, "acme", "awaiting_commit")
     with pytest.raises(NotCommittedError):
         call(job, "result")
-    with pytest.raises(TaskMismatchError):
+    with pytest.raises(ValidationError, match="belongs to task"):
         call(clean_up.handle(job.job_id), "cancel")
     transaction.sends.clear()
     assert (call(job, "status").state, call(job, "cancel")) == (JobState.ABSENT, Gone(job.job_id))

@@ -8,14 +8,7 @@ from typing import Any, TypeVar
 import pytest
 
 from echomq import EchoMQ
-from echomq.errors import (
-    InvalidArgumentsError,
-    InvalidNameError,
-    InvalidOptionError,
-    InvalidTaskError,
-    UnknownOptionError,
-    ValidationError,
-)
+from echomq.errors import InvalidArgumentsError, InvalidNameError, InvalidOptionError, InvalidTaskError, ValidationError
 from echomq.tasks import Backoff, Retry, RetryPolicy, Task, TaskKind
 from echomq.tasks.definition import DEFAULT_RESULT_TTL_MS, TaskOptions, define_task
 from tests.unit.tasks.helpers import make_app
@@ -209,7 +202,7 @@ def test_rejects_invalid_function(function: Any, options: Any, expected: str) ->
 def test_unknown_option_error_suggests_valid_options(name: str, expected: str) -> None:
     task = make_app().task
     for declare in (lambda: define_task(sync_task, {name: 3}), lambda: task(**{name: 3})):  # type: ignore[misc,call-overload]
-        with pytest.raises(UnknownOptionError) as exc_info:
+        with pytest.raises(InvalidOptionError, match="Unknown task option") as exc_info:
             declare()
         assert expected in str(exc_info.value)
         assert str(exc_info.value).endswith(", ".join(sorted(TaskOptions.__annotations__)))

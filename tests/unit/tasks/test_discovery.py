@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ
-from echomq.errors import InvalidAppError, InvalidOptionError
+from echomq._utils.errors import InvalidAppError
+from echomq.errors import InvalidOptionError
 from echomq.testing import memory_app
 from echomq.worker.runtime.loader import load_app
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, Rate
-from echomq.errors import InvalidNameError, InvalidOptionError, UnknownOptionError
+from echomq.errors import InvalidNameError, InvalidOptionError
 
 
 @pytest.mark.parametrize(
@@ -67,6 +67,6 @@ def test_queue_can_only_be_declared_again_with_the_same_limits() -> None:
 )
 def test_limit_on_a_task_names_the_call_that_sets_it(option: str, replacement: str) -> None:
     options: dict[str, Any] = {option: 1}
-    with pytest.raises(UnknownOptionError) as caught:
+    with pytest.raises(InvalidOptionError, match="Unknown task option") as caught:
         EchoMQ().task(**options)
     assert replacement in str(caught.value)

@@ -9,13 +9,7 @@ import msgspec
 import pytest
 
 from echomq import EchoMQ
-from echomq.errors import (
-    InvalidArgumentsError,
-    InvalidNameError,
-    InvalidOptionError,
-    InvalidTaskError,
-    UnknownOptionError,
-)
+from echomq.errors import InvalidArgumentsError, InvalidNameError, InvalidOptionError, InvalidTaskError
 from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfirePolicy
 from echomq.tasks import Context, Task
 from echomq.tasks.periodic import build_schedule, build_trigger
@@ -137,7 +131,7 @@ def test_rejects_invalid_trigger_or_option(app: EchoMQ, declare: Callable[[EchoM
     ],
 )
 def test_unknown_option_error_suggests_the_fix(app: EchoMQ, options: Any, expected: str) -> None:
-    with pytest.raises(UnknownOptionError, match=re.escape(expected)):
+    with pytest.raises(InvalidOptionError, match=re.escape(expected)):
         app.every(60, **options)
 
 

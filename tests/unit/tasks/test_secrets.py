@@ -14,7 +14,7 @@ import pytest
 
 from echomq import BatchItem, Context, Depends, EchoMQ, JobId, Limit, Secret
 from echomq._utils.redaction import REDACTED, Redactor, SecretValues
-from echomq.errors import InvalidArgumentsError, InvalidOptionError, InvalidTaskError, InvalidWorkflowError
+from echomq.errors import InvalidArgumentsError, InvalidOptionError, InvalidTaskError, ValidationError
 from echomq.tasks.serialization.envelope import decode_envelope
 from echomq.tasks.serialization.secrets import redactor_for
 from echomq.testing import memory_app
@@ -116,7 +116,7 @@ def test_declaration_that_cannot_be_kept_is_rejected() -> None:
             app.task(**options)(function)
     with pytest.raises(InvalidOptionError):
         app.register_type(Login)
-    with pytest.raises(InvalidWorkflowError):
+    with pytest.raises(ValidationError, match="Invalid workflow"):
         app.task(run).step()
 
 

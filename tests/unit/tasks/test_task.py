@@ -10,7 +10,8 @@ from typing import Any, cast
 import pytest
 
 from echomq import EchoMQ
-from echomq.errors import InvalidArgumentsError, InvalidIdError, InvalidNameError, InvalidOptionError
+from echomq._utils.errors import InvalidIdError
+from echomq.errors import InvalidArgumentsError, InvalidNameError, InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.tasks import Context, JobHandle, ResolvedOptions, Task
 from tests.unit.tasks.helpers import JOB_ID, make_app

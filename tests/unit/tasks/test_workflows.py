@@ -8,7 +8,7 @@ from uuid import UUID
 
 import pytest
 
-from echomq.errors import DecodeError, InvalidArgumentsError, InvalidOptionError
+from echomq.errors import DecodeError, InvalidArgumentsError, InvalidOptionError, ValidationError
 from echomq.protocol.ids import JobId
 from echomq.protocol.workflows.records import NewStep, StepInfo, StepState, Trigger
 from echomq.tasks.serialization.envelope import decode_envelope
@@ -16,7 +16,7 @@ from echomq.tasks.workflows import graph
 from echomq.tasks.workflows.builder import build_graph
 from echomq.tasks.workflows.compatibility import describe_mismatch
 from echomq.tasks.workflows.inputs import bind_inputs
-from echomq.workflows import InvalidWorkflowError, StepFailure, Workflow, chain, group
+from echomq.workflows import StepFailure, Workflow, chain, group
 from tests.unit.tasks.helpers import JOB_ID, make_app
 
 app = make_app()
@@ -230,14 +230,14 @@ def other_application() -> Workflow[Any]:
     ],
 )
 def test_invalid_workflow_is_rejected(build: Callable[[], Workflow[Any]]) -> None:
-    with pytest.raises(InvalidWorkflowError):
+    with pytest.raises(ValidationError, match="Invalid workflow"):
         build_graph(build())
 
 
 def test_oversized_workflow_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(graph, "MAX_STEPS", 3)
     build_graph(chain(one(), one(), one()))
-    with pytest.raises(InvalidWorkflowError):
+    with pytest.raises(ValidationError, match="Invalid workflow"):
         build_graph(chain(one(), one(), one(), one()))
 
 
@@ -259,7 +259,7 @@ def test_empty_chain_passes_the_previous_result_on() -> None:
 
 def test_cleanup_must_be_one_step_that_accepts_missing_results() -> None:
     for cleanup in (group(one()), subtract.step(1), subtract.step(one(), 1)):
-        with pytest.raises(InvalidWorkflowError):
+        with pytest.raises(ValidationError, match="Invalid workflow"):
             one().always(cleanup)
 
 

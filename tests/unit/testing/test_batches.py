@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from echomq import Context, EchoMQ, Fail, InvalidArgumentsError, JobState, RateLimited, Retry
-from echomq.errors import InvalidOptionError, InvalidTaskError, SignatureMismatchError, UnknownOptionError
+from echomq.errors import InvalidOptionError, InvalidTaskError, SignatureMismatchError
 from echomq.tasks import BatchItem
 from echomq.testing import AttemptOutcome, MemoryApp, memory_app
 from echomq.workflows import group
@@ -56,7 +56,7 @@ def test_rejects_a_function_that_cannot_take_a_batch(test: MemoryApp, function: 
         ({"max_size": 1001}, InvalidOptionError),
         ({"max_wait": -1}, InvalidOptionError),
         ({"per_lane": "yes"}, InvalidOptionError),
-        ({"max_sizes": 5}, UnknownOptionError),
+        ({"max_sizes": 5}, InvalidOptionError),
         ({"executor": "process"}, InvalidTaskError),
     ],
 )

@@ -6,13 +6,7 @@ from typing import Any
 import pytest
 
 from echomq import BatchItem, Context, EchoMQ, Fail, JobState, Limit, Task
-from echomq.errors import (
-    InvalidOptionError,
-    InvalidTaskError,
-    InvalidWorkflowError,
-    PartialEnqueueError,
-    QueueFullError,
-)
+from echomq.errors import InvalidOptionError, InvalidTaskError, PartialEnqueueError, QueueFullError, ValidationError
 from echomq.protocol import Locked
 from echomq.protocol.workflows.records import WorkflowState
 from echomq.testing import MemoryApp, memory_app
@@ -122,7 +116,7 @@ def test_workflow_is_retried_although_its_cleanup_is_dead_too(ledger: Ledger) ->
 
 def test_ordered_step_may_receive_a_result_but_not_as_its_key(ledger: Ledger) -> None:
     apply = ledger.define(ORDERED)
-    with pytest.raises(InvalidWorkflowError):
+    with pytest.raises(ValidationError, match="Invalid workflow"):
         apply.step("b", account=apply.step("a"))
     chain(apply.step("a"), apply.step()).enqueue()
     assert ledger.run() == ["a", "a"]
@@ -130,7 +124,7 @@ def test_ordered_step_may_receive_a_result_but_not_as_its_key(ledger: Ledger) ->
 
 def test_parallel_steps_are_refused_only_if_they_could_block_each_other(ledger: Ledger) -> None:
     blocking, skipping = ledger.define(ORDERED), ledger.define(SKIPPING, name="skipping")
-    with pytest.raises(InvalidWorkflowError):
+    with pytest.raises(ValidationError, match="Invalid workflow"):
         group(blocking.step("a"), blocking.step("b")).enqueue()
     parallel = group(blocking.step("c"), blocking.step("d", "bolt"), skipping.step("e"), skipping.step("f"))
     chain(parallel, blocking.step("g")).enqueue()
@@ -146,7 +140,7 @@ def test_job_cannot_wait_for_a_step_of_its_own_key(test: MemoryApp, ledger: Ledg
         ctx.wait_for("own", apply.step("own", account))
 
     settle.enqueue("acme")
-    with pytest.raises(InvalidWorkflowError):
+    with pytest.raises(ValidationError, match="Invalid workflow"):
         test.drain()
     assert ledger.applied == ["other"]
 

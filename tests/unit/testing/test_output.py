@@ -20,7 +20,7 @@ from echomq.errors import InvalidOptionError, PayloadTooLargeError, ValidationEr
 from echomq.protocol.output.calls import sweep_output
 from echomq.tasks import Chunk
 from echomq.testing import FakeJob, MemoryApp, memory_app
-from echomq.workflows import InvalidWorkflowError, chain, group
+from echomq.workflows import chain, group
 from tests.support.output import shown
 
 
@@ -302,7 +302,7 @@ def test_workflow_output_waits_for_the_last_step(test: MemoryApp, ending: str, e
 @pytest.mark.parametrize("size", [0, 2])
 def test_workflow_that_ends_in_a_group_has_no_output(test: MemoryApp, size: int) -> None:
     task = test.app.task(name="task")(silent)
-    with pytest.raises(InvalidWorkflowError):
+    with pytest.raises(ValidationError, match="Invalid workflow"):
         next(group(task.step() for _ in range(size)).enqueue().output())
 
 

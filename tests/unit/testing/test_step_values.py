@@ -13,9 +13,9 @@ import pydantic
 import pytest
 
 from echomq import Context, EchoMQ, Fail, Task
-from echomq.errors import InvalidArgumentsError
+from echomq.errors import InvalidArgumentsError, ValidationError
 from echomq.testing import memory_app
-from echomq.workflows import InvalidWorkflowError, StepFailure, chain, group
+from echomq.workflows import StepFailure, chain, group
 
 NOON = datetime(2030, 1, 31, 12, tzinfo=UTC)
 
@@ -130,7 +130,7 @@ def test_class_that_needs_an_annotation_is_rejected_on_both_routes(value: object
     pair = Pair(value, returns, takes)
     with pytest.raises(InvalidArgumentsError):
         pair.consume.message(value)
-    with pytest.raises(InvalidWorkflowError):
+    with pytest.raises(ValidationError, match="Invalid workflow"):
         chain(pair.produce.step(), pair.consume.step())
 
 

@@ -8,6 +8,7 @@ from functools import cache, partial
 from typing import Any, Final, Protocol, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq._utils.errors import task_mismatch_error
 from echomq.client._sync.audit import AuditLog
 from echomq.client._sync.bulk import Bulk
 from echomq.client._sync.inspection.history import History, find_completed
@@ -40,7 +41,7 @@ from echomq.client.records.stored_output import StoredOutput
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.client.waits import SyncWaits
-from echomq.errors import EchoMQError, ResultTimeoutError, TaskMismatchError, WorkflowNotFoundError
+from echomq.errors import EchoMQError, ResultTimeoutError, WorkflowNotFoundError
 from echomq.protocol import Cancelled, Deferred, Finished, Gone, JournalFull, Locked, Removed, StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel
@@ -450,11 +451,11 @@ class SyncClients:
         if entry is None or entry.cancel_reason is not None:
             return None
         if entry.name not in handle.definition.names:
-            raise TaskMismatchError(str(handle.job_id), handle.definition.name, entry.name)
+            raise task_mismatch_error(str(handle.job_id), handle.definition.name, entry.name)
         return entry.status
 
     def check_task(self, handle: JobHandle[Any]) -> None:
-        """Raise `TaskMismatchError` if the handle was created from the id of another task's job."""
+        """Raise `ValidationError` if the handle was created from the id of another task's job."""
         if not handle.is_new and isinstance(row := self.jobs_for(handle).get_job(handle.job_id), StoredJob):
             check_task(row.payload, handle.job_id, handle.definition.names)
 

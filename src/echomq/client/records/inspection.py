@@ -9,10 +9,10 @@ from typing import Final
 from msgspec import Struct, structs
 
 from echomq._utils.clock import from_unix_ms
+from echomq._utils.errors import InvalidIdError
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
 from echomq.client.records.activity import WorkerInfo
-from echomq.errors import InvalidIdError
 from echomq.protocol import LaneInfo, WaitingLane
 from echomq.protocol.ids import JobId
 from echomq.protocol.limits.calls import UNLIMITED_CONCURRENCY

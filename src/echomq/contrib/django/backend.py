@@ -22,9 +22,9 @@ from django.conf import settings
 from django.core import checks
 from django.utils import timezone
 
+from echomq._utils.errors import InvalidIdError
 from echomq._utils.introspection import get_signature
 from echomq.contrib.django.conf import APP_NAME, get_app
-from echomq.errors import InvalidIdError
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
 from echomq.tasks import Context, JobRecord, Middleware, Task

@@ -14,8 +14,9 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta, Raw
 
+from echomq._utils.errors import task_mismatch_error
 from echomq._utils.validation import MAX_SAFE_INTEGER
-from echomq.errors import DecodeError, TaskMismatchError
+from echomq.errors import DecodeError
 from echomq.protocol.ids import JobId
 from echomq.protocol.tags import TAGS_FIELD
 from echomq.protocol.validation import MAX_PRIORITY
@@ -325,10 +326,10 @@ def peek_task_name(payload: bytes | None) -> str | None:
 
 
 def check_task(payload: bytes | None, job_id: JobId, names: Sequence[str]) -> None:
-    """Raise `TaskMismatchError` unless the payload is raw or for the task with this name and aliases."""
+    """Raise `ValidationError` unless the payload is raw or for the task with this name and aliases."""
     actual_task = peek_task_name(payload)
     if actual_task is not None and actual_task not in names:
-        raise TaskMismatchError(str(job_id), names[0], actual_task)
+        raise task_mismatch_error(str(job_id), names[0], actual_task)
 
 
 class EnvelopeWriter:

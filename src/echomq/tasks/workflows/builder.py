@@ -13,10 +13,10 @@ from types import GeneratorType, NoneType
 from typing import TYPE_CHECKING, Any, Final, Generic, Optional, TypeVar, Union, overload
 
 from echomq._utils.blocking import blocking
+from echomq._utils.errors import invalid_workflow_error
 from echomq._utils.redaction import ALL_ARGUMENTS
 from echomq._utils.text import AttributeHint
 from echomq._utils.validation import Duration
-from echomq.errors import InvalidWorkflowError
 from echomq.protocol.ids import JobId
 from echomq.protocol.workflows.records import Trigger
 from echomq.tasks.definition import TaskDefinition, TaskKind
@@ -118,7 +118,7 @@ class Workflow(Generic[R_co]):
             callback: Usually one step. If its call lacks an argument, it receives a `StepFailure`.
 
         Raises:
-            InvalidWorkflowError: The callback's parameter does not accept a `StepFailure`.
+            ValidationError: The callback's parameter does not accept a `StepFailure`.
         """
         return _Guarded(self, *_check_members("on_error", (callback,), allow_iterable=False))
 
@@ -134,10 +134,10 @@ class Workflow(Generic[R_co]):
                 any step among its arguments, has None in place of each missing result.
 
         Raises:
-            InvalidWorkflowError: `cleanup` is not a single step, or its parameters do not accept those values.
+            ValidationError: `cleanup` is not a single step, or its parameters do not accept those values.
         """
         if not isinstance(cleanup, Step):
-            raise InvalidWorkflowError(
+            raise invalid_workflow_error(
                 f"`always` expects one step, got {cleanup!r:.200}. Call it once for each `task.step(...)`."
             )
         return _WithCleanup(self, cleanup)
@@ -163,7 +163,7 @@ class Workflow(Generic[R_co]):
             completed already. It is not stored, and all such workflows have the same id.
 
         Raises:
-            InvalidWorkflowError: The workflow is too large, has a cycle, or a step lacks an argument.
+            ValidationError: The workflow is too large, has a cycle, or a step lacks an argument.
             ConnectionFailedError: The server is unreachable. The workflow was not submitted.
             OutcomeUnknownError: It may have been submitted. To retry, pass the error's `job_id` as `workflow_id`.
         """
@@ -263,7 +263,7 @@ class Step(Workflow[R_co]):
             _check_secret_inputs(definition, open_arguments)
         limit = definition.limit
         if limit is not None and limit.ordered and limit.parameters & {argument.name for argument in open_arguments}:
-            raise InvalidWorkflowError(
+            raise invalid_workflow_error(
                 f"the key of the ordered task {definition.name} cannot be the result of another step."
                 " Pass it as a value, or enqueue the job from that step."
             )
@@ -314,7 +314,7 @@ class Step(Workflow[R_co]):
                 builder.unfilled.pop(self._exit, None)
                 inputs = builder.inputs.setdefault(self._exit, {})
                 if inputs.setdefault(argument.key, result.source) is not result.source:
-                    raise InvalidWorkflowError(
+                    raise invalid_workflow_error(
                         f"{self.task}.step(...) follows two different steps. Call `step()` for each use."
                     )
 
@@ -336,7 +336,7 @@ class Step(Workflow[R_co]):
         if problem is not None:
             names = list(result.definitions)[:3]
             origin = f"the result of {', '.join(names)}" if names else "the value"
-            raise InvalidWorkflowError(f"cannot pass {origin} to `{argument.name}` of {definition.name}: {problem}")
+            raise invalid_workflow_error(f"cannot pass {origin} to `{argument.name}` of {definition.name}: {problem}")
 
 
 class _Group(Workflow[Any]):
@@ -344,7 +344,7 @@ class _Group(Workflow[Any]):
 
     def __init__(self, members: Sequence[Workflow[Any]]) -> None:
         if len({*map(id, members)}) < len(members):
-            raise InvalidWorkflowError("a group contains the same step twice. Call `step()` for each job.")
+            raise invalid_workflow_error("a group contains the same step twice. Call `step()` for each job.")
         results = [member._result for member in members]
         self._parts = members
         self._entries = [entry for member in members for entry in member._entries] if members else (self,)
@@ -483,14 +483,14 @@ class _GraphBuilder:
     def add_step(self, step: Step[Any]) -> None:
         self.backend = self.backend or step._backend
         if step._backend is not self.backend:
-            raise InvalidWorkflowError(
+            raise invalid_workflow_error(
                 f"{step.task}.step(...) belongs to another application. Use `app.task_by_name` for it."
             )
         self.add(step._exit)
 
     def build(self) -> Graph:
         for step, argument in self.unfilled.values():
-            raise InvalidWorkflowError(
+            raise invalid_workflow_error(
                 f"{step.task}.step(...) has no value for `{argument.name}`."
                 " Pass one, or put the step after another in a chain."
             )
@@ -518,7 +518,7 @@ def chain(*steps: Any) -> Workflow[Any]:
         *steps: Steps, chains or groups, or one iterable of them.
 
     Raises:
-        InvalidWorkflowError: A result does not match the type of the parameter that receives it.
+        ValidationError: A result does not match the type of the parameter that receives it.
     """
     members = [member for member in _check_members("chain", steps) if not isinstance(member, _EmptyChain)]
     return _Chain(members) if members else _EmptyChain(())
@@ -537,13 +537,13 @@ def group(*steps: Any) -> Workflow[list[Any]]:
         *steps: Steps, chains or groups, or one iterable of them.
 
     Raises:
-        InvalidWorkflowError: An item is not a workflow, or is repeated.
+        ValidationError: An item is not a workflow, or is repeated.
     """
     return _Group(_check_members("group", steps))
 
 
 def build_graph(workflow: Workflow[Any]) -> Graph:
-    """Return the steps of a workflow, or raise `InvalidWorkflowError`."""
+    """Return the steps of a workflow, or raise `ValidationError`."""
     return _GraphBuilder(*_check_members("wait_for", (workflow,), allow_iterable=False)).build()
 
 
@@ -552,7 +552,7 @@ def _check_secret_inputs(definition: TaskDefinition, inputs: Iterable[OpenArgume
     for argument in inputs:
         stored = (f"*.{argument.key[1:]}", "*") if argument.key.startswith("*") else (argument.key,)
         if any(path in paths for path in (*stored, ALL_ARGUMENTS)):
-            raise InvalidWorkflowError(
+            raise invalid_workflow_error(
                 f"`{argument.name}` of {definition.name} is a `Secret` and cannot be the result of another step,"
                 " because results are shown. Pass the secret's id, or enqueue the job from that step."
             )
@@ -579,7 +579,7 @@ def _check_members(function: str, items: Sequence[Any], *, allow_iterable: bool 
     members: list[Any] = list(items[0] if is_iterable else items)
     for member in members:
         if not isinstance(member, Workflow):
-            raise InvalidWorkflowError(
+            raise invalid_workflow_error(
                 f"`{function}` expects steps, got {type(member).__name__}. Create a step with `task.step(...)`."
             )
     return members

@@ -2,7 +2,7 @@
 
 from typing import Any, Final, NoReturn
 
-from echomq.errors import InvalidWorkflowError
+from echomq._utils.errors import invalid_workflow_error
 from echomq.protocol.ids import JobId
 from echomq.tasks.workflows.handle import NO_LAST_STEP, WorkflowHandle, WorkflowStatus
 from echomq.tasks.workflows.inputs import assemble, decode_output
@@ -39,7 +39,7 @@ class _EmptyBackend:
     retry = cancel
 
     def output(self, *_: object) -> NoReturn:
-        raise InvalidWorkflowError(NO_LAST_STEP)
+        raise invalid_workflow_error(NO_LAST_STEP)
 
     aoutput = output
 

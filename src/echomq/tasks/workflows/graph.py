@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
-from echomq.errors import InvalidWorkflowError
+from echomq._utils.errors import invalid_workflow_error
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import split_pair
 from echomq.protocol.workflows.calls import MAX_STEPS
@@ -48,7 +48,7 @@ class Graph:
         output: The encoded `StepInput` that describes the workflow's result.
 
     Raises:
-        InvalidWorkflowError: The graph has a cycle, too many steps, or parallel steps that could block each other.
+        ValidationError: The graph has a cycle, too many steps, or parallel steps that could block each other.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class Graph:
         if self._indexes[last] != len(self._steps) - 1:
             self._steps.append((Node(), (self._indexes[last],)))
         if len(self._steps) > MAX_STEPS:
-            raise InvalidWorkflowError(
+            raise invalid_workflow_error(
                 f"it has {len(self._steps):,} steps and the limit is {MAX_STEPS:,}."
                 " Give each step more items, or split the work with `ctx.wait_for`."
             )
@@ -144,7 +144,7 @@ class Graph:
                 continue
             if limit.on_dead == "block" and (gate := self._gates[node]) is not None:
                 if gate in latest and not self._depends_on(index, latest[gate]):
-                    raise InvalidWorkflowError(
+                    raise invalid_workflow_error(
                         f"{message.definition.name} shares its ordered key with a parallel step, which would block the"
                         ' workflow if it failed. Put the two in a chain, or use `Limit(..., on_dead="skip")`.'
                     )
@@ -190,6 +190,6 @@ def _sort(dependencies: dict[Node, list[Node]]) -> list[Node]:
         return list(TopologicalSorter(dependencies).static_order())
     except CycleError as error:
         names = [node.message.definition.name for node in error.args[1] if node.message is not None]
-        raise InvalidWorkflowError(
+        raise invalid_workflow_error(
             f"its steps form a cycle: {' -> '.join(names[:10])}. To run a task twice, call `step()` twice."
         ) from None

@@ -209,7 +209,7 @@ class WorkflowHandle(Generic[R_co]):
         It waits for the step to start, and ends without chunks if the step is skipped or cancelled before that.
 
         Raises:
-            InvalidWorkflowError: The workflow ends in a group. Expect this and `WorkflowNotFoundError` while iterating.
+            ValidationError: The workflow ends in a group. Expect this and `WorkflowNotFoundError` while iterating.
         """
         return self.backend.output(self, check_cursor(after), to_keepalive_ms(keepalive))
 

@@ -12,8 +12,9 @@ from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Final
 
+from echomq._utils.errors import InvalidAppError
 from echomq.app import EchoMQ, Lifespan
-from echomq.errors import InvalidAppError, LifespanError, ValidationError
+from echomq.errors import LifespanError, ValidationError
 from echomq.worker.runtime.log_config import LOG
 
 __all__ = ["check_queues", "import_target", "load_app", "select_queues", "wrap_lifespan"]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from echomq.errors import InvalidAppError
+from echomq._utils.errors import InvalidAppError
 from echomq.worker.runtime.loader import check_queues, load_app
 
 BARE = "from echomq import EchoMQ\napp = EchoMQ('valkey://x')\n"

@@ -6,6 +6,7 @@ from typing import Annotated, Any, Final, assert_never
 
 import typer
 
+from echomq._utils.errors import InvalidIdError
 from echomq._utils.text import pluralize
 from echomq.app import EchoMQ
 from echomq.cli.base import command
@@ -17,7 +18,7 @@ from echomq.cli.options import JsonOption, NamespaceOption, UrlOption, YesOption
 from echomq.cli.output import Record, confirm, notice, print_record, progress_bar
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client.records.bulk import BulkAction, BulkPhase, BulkProgress, BulkRequest, parse_selection
-from echomq.errors import CANCELLED, InvalidIdError, ValidationError
+from echomq.errors import CANCELLED, ValidationError
 from echomq.protocol import (
     AlreadyDead,
     Cancelled,

@@ -13,6 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from echomq._utils.errors import InvalidIdError
 from echomq._utils.redaction import Redactor
 from echomq._utils.validation import check_number
 from echomq.client._async.inspection.activity import AsyncActivityReader
@@ -39,7 +40,7 @@ from echomq.client.records.inspection import (
 from echomq.client.records.outline import OutlineBuilder, WorkflowOutline
 from echomq.client.records.retention import ServerMemory
 from echomq.client.records.search import ErrorGrouper, ErrorSummary, JobScan, ListedJob, ScanCursor
-from echomq.errors import EchoMQError, InvalidIdError
+from echomq.errors import EchoMQError
 from echomq.protocol import MiscountedLane
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
@@ -345,7 +346,7 @@ class AsyncInspector(AsyncActivityReader):
             The job, or None if it was removed, has been dropped from the history or never existed.
 
         Raises:
-            InvalidIdError: The id is malformed.
+            ValidationError: The id is malformed.
         """
         job_id = JobId.parse(job_id)
         if queue is None:

@@ -45,7 +45,7 @@ class AsyncStatusReader:
         """Return the status of a job in a queue or in one shard.
 
         Raises:
-            TaskMismatchError: The job is for a task that is not in `names`. Undetectable once it has completed.
+            ValidationError: The job is for a task that is not in `names`. Undetectable once it has completed.
         """
         jobs = await searched.locate(job_id)
         state = await jobs.get_state(job_id)

@@ -7,6 +7,7 @@ from typing import Any, Final
 from msgspec import structs
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq._utils.errors import invalid_workflow_error
 from echomq.client._async.outbox import AsyncChangeDeferrer, check_shard_counts, divert, find_or_send, mint_ids
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.workflows import AsyncWorkflows, find_workflow
@@ -18,7 +19,6 @@ from echomq.client.records.outbox import Action, Change, workflow_row
 from echomq.client.waits import AsyncWaits
 from echomq.errors import (
     DecodeError,
-    InvalidWorkflowError,
     NoPermissionError,
     OutcomeUnknownError,
     ResultTimeoutError,
@@ -242,7 +242,7 @@ class AsyncGraphClient:
             return StepInfo(0, "", StepState.WAITING, Trigger.SUCCESS, ()) if entry.cancel_reason is None else None
         info = await self.get(handle.queue, handle.workflow_id)
         if (index := decode_output(info.output).step) is None:
-            raise InvalidWorkflowError(NO_LAST_STEP)
+            raise invalid_workflow_error(NO_LAST_STEP)
         if (step := await _get_step(self._get_workflows(info.queue), str(info.workflow_id), index)) is None:
             raise WorkflowNotFoundError(str(info.workflow_id), info.queue)
         return None if step.state is StepState.WAITING and info.state is not WorkflowState.RUNNING else step
@@ -361,11 +361,11 @@ class AsyncChildWorkflows:
 
 
 async def _check_not_behind(jobs: AsyncJobs, job_id: JobId, graph: Graph) -> None:
-    """Raise `InvalidWorkflowError` if a step would wait behind the job that is about to wait for it."""
+    """Raise `ValidationError` if a step would wait behind the job that is about to wait for it."""
     tasks = graph.ordered_tasks
     job = await jobs.get_job(job_id) if tasks else None
     if isinstance(job, StoredJob) and (task := tasks.get(job.gate or "")):
-        raise InvalidWorkflowError(
+        raise invalid_workflow_error(
             f"{task} has the same ordered key as the job that waits for it, so it could never start."
             " Call its function with `ctx.step`, or enqueue it without waiting."
         )

@@ -59,7 +59,7 @@ class History:
             The job, or None if it was removed, has been dropped from the history or never existed.
 
         Raises:
-            InvalidIdError: The id is malformed.
+            ValidationError: The id is malformed.
         """
         job_id = JobId.parse(job_id)
         if isinstance(queues, str):

@@ -46,7 +46,7 @@ class SyncStatusReader:
         """Return the status of a job in a queue or in one shard.
 
         Raises:
-            TaskMismatchError: The job is for a task that is not in `names`. Undetectable once it has completed.
+            ValidationError: The job is for a task that is not in `names`. Undetectable once it has completed.
         """
         jobs = searched.locate(job_id)
         state = jobs.get_state(job_id)

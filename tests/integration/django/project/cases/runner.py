@@ -20,9 +20,9 @@ from echomq.errors import (
     InvalidArgumentsError,
     InvalidOptionError,
     NotCommittedError,
-    NotUnderTestError,
     PartialEnqueueError,
     QueueFullError,
+    ValidationError,
 )
 from echomq.protocol import Cancelled, Gone
 from echomq.testing import memory_app
@@ -285,5 +285,5 @@ class IsolationTests(SimpleTestCase):
         assert write.enqueue("a").status().state == "pending"
 
     def test_other_applications_cannot_connect(self):
-        with self.assertRaises(NotUnderTestError):
+        with self.assertRaisesRegex(ValidationError, "the application under test"):
             EchoMQ().open()

@@ -6,12 +6,12 @@ from django.db import transaction
 from demo.models import Note
 from demo.tasks import write, write_async
 from echomq.contrib.django import app
-from echomq.errors import NotUnderTestError
+from echomq.errors import ValidationError
 
 
 @pytest.mark.django_db
 def test_calls_other_than_enqueue_cannot_connect():
-    with pytest.raises(NotUnderTestError):
+    with pytest.raises(ValidationError, match="the application under test"):
         app.jobs("default").counts()
 
 

@@ -1,0 +1,78 @@
+"""Subclasses that only echomq's own code tells apart, and errors that several modules raise.
+
+Applications catch the base classes in `echomq.errors`.
+"""
+
+from echomq.errors import InvalidOptionError, ValidationError
+
+# Invalid input
+
+
+class InvalidIdError(ValidationError):
+    """The value is not a branded id, or belongs to the wrong namespace."""
+
+    def __init__(self, value: object, reason: str) -> None:
+        super().__init__(f"{value!r:.200} is not a valid id: {reason}")
+        self.value = value
+        self.reason = reason
+
+
+class InvalidUrlError(ValidationError):
+    """The server URL is missing or invalid. The error never quotes the URL, which may contain a password.
+
+    Attributes:
+        reason: What is wrong and how to fix it.
+        source: Where the URL came from: `url` or `ECHOMQ_URL`.
+    """
+
+    def __init__(self, reason: str, source: str = "url") -> None:
+        super().__init__(f"Invalid {'server URL' if source == 'url' else source}: {reason}")
+        self.reason = reason
+        self.source = source
+
+
+class InvalidAppError(ValidationError):
+    """The `module:attribute` target passed to `echomq worker` is not a usable application."""
+
+    def __init__(self, target: str, reason: str) -> None:
+        super().__init__(f"Cannot load application {target!r:.200}: {reason}")
+        self.target = target
+        self.reason = reason
+
+
+def not_bytes_error(kind: str, value: object) -> ValidationError:
+    """Return the error for a payload, result, progress value or log line that is not `bytes`."""
+    return ValidationError(f"{kind} must be bytes, not {type(value).__name__}. Encode it first.")
+
+
+def unknown_option_error(
+    owner: str, name: str, value: object, valid_names: tuple[str, ...], *, hint: str = ""
+) -> InvalidOptionError:
+    """Return the error for an option that does not exist. `owner` is what it was passed to, such as "task"."""
+    listed = ", ".join(valid_names)
+    sentences = (f"Unknown {owner} option `{name:.100}`.", hint, f"Valid options: {listed}")
+    error = InvalidOptionError(name, value, f"one of {listed}")
+    error.args = (" ".join(filter(None, sentences)),)
+    return error
+
+
+def not_under_test_error(task: str | None = None) -> ValidationError:
+    """Return the error for a test that uses another application than the one under test, or a task of it."""
+    subject = "This EchoMQ instance is not" if task is None else f"Task {task} does not belong to"
+    return ValidationError(
+        f"{subject} the application under test. Override the `echomq_application` fixture to return your"
+        " application, or use `memory_app(app)`. Each additional application needs its own `memory_app` or"
+        " `server_app`."
+    )
+
+
+def task_mismatch_error(job_id: str, task: str, actual_task: str) -> ValidationError:
+    """Return the error for an id that was passed to `Task.handle` and belongs to a job of another task."""
+    return ValidationError(
+        f"Job {job_id} belongs to task {actual_task:.200}, not {task}. Call `handle()` on that task."
+    )
+
+
+def invalid_workflow_error(reason: str) -> ValidationError:
+    """Return the error for a workflow that cannot be built, submitted or followed."""
+    return ValidationError(f"Invalid workflow: {reason}")
