@@ -26,7 +26,6 @@ __all__ = [
     "ClusterDownError",
     "ConnectTimeoutError",
     "ConnectionFailedError",
-    "CorruptCounterError",
     "CredentialsError",
     "DeadReason",
     "DeadlockError",
@@ -38,7 +37,6 @@ __all__ = [
     "EmbeddedServerError",
     "EmbeddedUnavailableError",
     "HandshakeError",
-    "IdNamespaceError",
     "InvalidArgumentsError",
     "InvalidNameError",
     "InvalidOptionError",
@@ -48,11 +46,9 @@ __all__ = [
     "JobTimeoutError",
     "LifespanError",
     "MissingKeyError",
-    "NoPermissionError",
     "NodeLeaseExpiredError",
     "NotCommittedError",
     "NotEnoughReplicasError",
-    "OutOfMemoryError",
     "OutcomeUnknownError",
     "OverloadedError",
     "PartialEnqueueError",
@@ -60,7 +56,6 @@ __all__ = [
     "ProtocolError",
     "ProtocolVersionError",
     "QueueFullError",
-    "ReadOnlyError",
     "ReentrantCallError",
     "ReplyTimeoutError",
     "RequiresResp3Error",
@@ -68,7 +63,6 @@ __all__ = [
     "ResultTimeoutError",
     "RunningLoopError",
     "ServerError",
-    "ServerLoadingError",
     "ServiceCrashedError",
     "ShardCountError",
     "SignatureMismatchError",
@@ -81,7 +75,6 @@ __all__ = [
     "ValidationError",
     "WorkflowFailedError",
     "WorkflowNotFoundError",
-    "WrongTypeError",
     "parse_dead_reason",
 ]
 
@@ -222,11 +215,11 @@ class ServerError(EchoMQError):
     """The server replied with an error.
 
     Transitions validate before they write, so a rejected argument or key changes nothing. If the server aborts a script
-    partway through, as it can with `NoPermissionError`, the earlier writes are not rolled back.
+    partway through, as it can with `NOPERM`, the earlier writes are not rolled back.
 
     Attributes:
         reply: The full error reply.
-        code: The first word of the reply, such as `WRONGTYPE`.
+        code: The first word of the reply, such as `WRONGTYPE` or `OOM`. Every ACL failure has the code `NOPERM`.
         operation: The transition and the job or key it was applied to.
         is_server_wide: The error describes the state of the server or the user, rather than a particular job.
     """
@@ -241,31 +234,6 @@ class ServerError(EchoMQError):
         self.is_transient |= self.code in _TRANSIENT_CODES
         self.is_server_wide |= self.is_transient or self.code in ("MISCONF", "NOAUTH")
         self.operation = operation
-
-
-class IdNamespaceError(ServerError):
-    """The job id does not start with `JOB` (error code `EMQKIND`)."""
-
-    advice = "Job ids must start with JOB; nothing was written."
-
-
-class WrongTypeError(ServerError):
-    """One of the queue's keys holds the wrong data type, usually because another application wrote to it."""
-
-    advice = "Another application may have overwritten this key. Inspect and delete it (for a job, use `remove`)."
-
-
-class CorruptCounterError(ServerError):
-    """A counter of a job or a queue, such as its attempts, is not an integer."""
-
-    advice = "Another application may have overwritten this value. Correct it, or delete the job with `remove`."
-
-
-class OutOfMemoryError(ServerError):
-    """The server has reached `maxmemory` and rejects writes that need more memory."""
-
-    is_server_wide = True
-    advice = "Raise maxmemory or let workers empty the queue, then retry; nothing was written."
 
 
 class QueueFullError(ServerError):
@@ -293,35 +261,6 @@ class QueueFullError(ServerError):
         self.max_backlog = max_backlog
         # For the call of one batch, which admits the jobs that fit: a verdict or None for each job.
         self.verdicts: Sequence[Any] = ()
-
-
-class ReadOnlyError(ServerError):
-    """The server is a read-only replica."""
-
-    is_transient = True
-    advice = "Connect to the primary; nothing was written."
-
-
-class ServerLoadingError(ServerError):
-    """The server is still loading its dataset after a restart."""
-
-    is_transient = True
-    advice = "Retry when the server has finished loading; nothing was written."
-
-
-class NoPermissionError(ServerError):
-    """The ACL user lacks permission for a command, key or channel.
-
-    After `NOPERM`, nothing was written. After `ACL failure in script`, the script's earlier writes remain.
-    """
-
-    is_server_wide = True
-    advice = "Use another user, or grant the ACL permissions that `echomq doctor` reports as missing."
-
-    def __init__(self, reply: str, *, operation: str, advice: str | None = None) -> None:
-        if advice is None and not reply.startswith("NOPERM"):
-            advice = f"{self.advice} Check the job with `get_state`, because the operation may be partially applied."
-        super().__init__(reply, operation=operation, advice=advice)
 
 
 # Connections

@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 
 import echomq
+from echomq._utils.errors import NoPermissionError
 from echomq.app import EchoMQ
 from echomq.cli.permissions import NEWER_COMMANDS, Role, role_commands
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
-from echomq.errors import NoPermissionError, ServerError
+from echomq.errors import ServerError
 from echomq.protocol import CancelRequested, Claimed, Completed, Token, Updated
 from echomq.protocol.attempt.calls import update_progress
 from echomq.protocol.call import Call, ErrorReply, Reply, Transition, reply_error
@@ -232,7 +233,9 @@ def test_job_finishes_when_publish_is_denied(
     ],
 )
 def test_acl_errors_are_recognized_inside_and_outside_scripts(text: str, kind: type[ServerError]) -> None:
-    assert type(reply_error(ENQUEUE, "q", ErrorReply(text))) is kind
+    error = reply_error(ENQUEUE, "q", ErrorReply(text))
+    assert type(error) is kind
+    assert error.code == ("NOPERM" if kind is NoPermissionError else "ERR")
 
 
 def test_application_works_with_admin_role(real_server: RealServer) -> None:

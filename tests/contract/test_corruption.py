@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from echomq.errors import CorruptCounterError
+from echomq._utils.errors import CorruptCounterError
 from echomq.protocol import (
     ClaimedMany,
     Completed,

@@ -5,7 +5,8 @@ from typing import cast
 import pytest
 from msgspec.structs import replace
 
-from echomq.errors import EchoMQError, ServerError, WrongTypeError
+from echomq._utils.errors import WrongTypeError
+from echomq.errors import EchoMQError, ServerError
 from echomq.protocol.call import Call, ErrorReply
 from echomq.protocol.catalog import TRANSITIONS
 from tests.contract.samples import ISOLATES_FAILURES, SAMPLES, TOLERATES_CORRUPT_ROWS, UNCHECKED_KEYS, Sample

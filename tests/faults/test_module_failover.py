@@ -10,11 +10,12 @@ import pytest
 from echomq.connector.dispatch import NATIVE_COMMANDS
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
-from echomq.errors import ReadOnlyError
+from echomq.errors import ServerError
 from echomq.protocol.keys import QueueKeys
 from tests.faults.workload import Workload
 from tests.fuzz.server import wait_for_replication
 from tests.support.connection import RawConnection
+from tests.support.errors import raises
 from tests.support.servers import RealServer, valkey_server
 
 STEPS = 1200
@@ -93,7 +94,7 @@ def test_failover_completes_every_job_exactly_once(keys: QueueKeys, seed: int, m
         while states(old, keys) != EVERY_STATE:
             workload.step()
         assert old.execute("FAILOVER") == b"OK"
-        with pytest.raises(ReadOnlyError):
+        with raises(ServerError, code="READONLY"):
             run_until_error(workload)
         assert any(role(new) == b"master" for _ in range(POLLS))
 

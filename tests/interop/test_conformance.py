@@ -6,7 +6,7 @@ import pytest
 
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
-from echomq.errors import IdNamespaceError, ValidationError
+from echomq.errors import ServerError, ValidationError
 from echomq.protocol import (
     Claimed,
     ClaimedMany,
@@ -87,7 +87,7 @@ def test_duplicate_id_is_ignored(case: Case) -> None:
 
 def test_non_job_id_is_rejected(case: Case) -> None:
     call = enqueue(case.keys, J1, b"p")
-    case.assert_raises(with_args(call, b"ORD" + J1.encode()[3:], b"p"), IdNamespaceError)
+    case.assert_raises(with_args(call, b"ORD" + J1.encode()[3:], b"p"), ServerError, match="EMQKIND")
 
 
 def test_jobs_are_ordered_by_id(case: Case) -> None:

@@ -5,10 +5,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from echomq._utils.errors import NoPermissionError
 from echomq.connector.dispatch import NATIVE_COMMANDS
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
-from echomq.errors import NoPermissionError
 from echomq.protocol import Taken
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.claim.calls import claim, take

@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 
 from echomq import JobHandle, Task, errors
 from echomq._utils.aio import run_in_thread
+from echomq._utils.errors import OutOfMemoryError
 from echomq.contrib.sqlalchemy import outbox_table
 from echomq.workflows import Workflow, WorkflowHandle, chain, group
 from tests.simulator.application import Behavior, Release, schedule_options, task_arguments, to_arguments
@@ -168,7 +169,7 @@ class Producer:
             record.outcome = "refused"
         elif isinstance(error, errors.QueueFullError):
             record.outcome = "full"
-        elif isinstance(error, errors.ConnectionFailedError | errors.OutOfMemoryError):
+        elif isinstance(error, errors.ConnectionFailedError | OutOfMemoryError):
             record.outcome = "unsent"
         elif not isinstance(error, errors.OutcomeUnknownError):
             raise error

@@ -13,8 +13,9 @@ from typing import Any, TypeVar
 
 from echomq import Backoff, ConnectionFailedError, OutcomeUnknownError, Worker, WorkerOptions
 from echomq._utils.aio import run_in_thread, wait_event
+from echomq._utils.errors import OutOfMemoryError
 from echomq.contrib.sqlalchemy import install
-from echomq.errors import OutOfMemoryError, PartialEnqueueError, QueueFullError, ValidationError, WorkflowNotFoundError
+from echomq.errors import PartialEnqueueError, QueueFullError, ValidationError, WorkflowNotFoundError
 from echomq.protocol import MoreToObliterate
 from echomq.workflows import WorkflowState
 from tests.simulator import actions

@@ -5,7 +5,8 @@ from typing import TypeVar
 import pytest
 from msgspec.structs import replace
 
-from echomq.errors import EchoMQError, WrongTypeError
+from echomq._utils.errors import WrongTypeError
+from echomq.errors import EchoMQError
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply
 from echomq.protocol.keys import QueueKeys
 from tests.support.body import Body

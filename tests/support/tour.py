@@ -15,7 +15,7 @@ _TURN: Final = "gclaim Claimed: ~active ~g ~gactive ~job ~ring"
 
 EXPECTED_STEPS: Final = {
     "enqueue": [_ENQUEUED] * 5,
-    "verdicts": [_ENQUEUED, "enqueue Duplicate:", "enqueue IdNamespaceError:"],
+    "verdicts": [_ENQUEUED, "enqueue Duplicate:", "enqueue ServerError:"],
     "claim": [
         "enqueue Enqueued: +job ~pending",
         "claim Claimed: +active ~job ~pending",

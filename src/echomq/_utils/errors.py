@@ -3,7 +3,7 @@
 Applications catch the base classes in `echomq.errors`.
 """
 
-from echomq.errors import InvalidOptionError, ValidationError
+from echomq.errors import InvalidOptionError, ServerError, ValidationError
 
 # Invalid input
 
@@ -76,3 +76,41 @@ def task_mismatch_error(job_id: str, task: str, actual_task: str) -> ValidationE
 def invalid_workflow_error(reason: str) -> ValidationError:
     """Return the error for a workflow that cannot be built, submitted or followed."""
     return ValidationError(f"Invalid workflow: {reason}")
+
+
+# Error replies
+
+
+class WrongTypeError(ServerError):
+    """One of the queue's keys holds the wrong data type, usually because another application wrote to it."""
+
+    advice = "Another application may have overwritten this key. Inspect and delete it (for a job, use `remove`)."
+
+
+class CorruptCounterError(ServerError):
+    """A counter of a job or a queue, such as its attempts, is not an integer."""
+
+    advice = "Another application may have overwritten this value. Correct it, or delete the job with `remove`."
+
+
+class OutOfMemoryError(ServerError):
+    """The server has reached `maxmemory` and rejects writes that need more memory."""
+
+    is_server_wide = True
+    advice = "Raise maxmemory or let workers empty the queue, then retry; nothing was written."
+
+
+class NoPermissionError(ServerError):
+    """The ACL user lacks permission for a command, key or channel.
+
+    After `NOPERM`, nothing was written. After `ACL failure in script`, the script's earlier writes remain.
+    """
+
+    is_server_wide = True
+    advice = "Use another user, or grant the ACL permissions that `echomq doctor` reports as missing."
+
+    def __init__(self, reply: str, *, operation: str, advice: str | None = None) -> None:
+        if advice is None and not reply.startswith("NOPERM"):
+            advice = f"{self.advice} Check the job with `get_state`, because the operation may be partially applied."
+        super().__init__(reply, operation=operation, advice=advice)
+        self.code = "NOPERM"

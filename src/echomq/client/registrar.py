@@ -14,9 +14,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import NoPermissionError
 from echomq.client.connections import SyncConnectionManager
 from echomq.connector.sync.connector import SyncConnector
-from echomq.errors import NoPermissionError
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import register_queues

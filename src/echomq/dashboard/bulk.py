@@ -13,11 +13,12 @@ import msgspec
 
 from echomq._utils.aio import allow_abandoning, wait_event
 from echomq._utils.clock import SYSTEM_RANDOM
+from echomq._utils.errors import OutOfMemoryError
 from echomq.app import EchoMQ
 from echomq.client.records.bulk import BulkAction, BulkPhase, BulkProgress, BulkRequest
 from echomq.dashboard.formatting import clip
 from echomq.dashboard.scans import Scans
-from echomq.errors import EchoMQError, OutOfMemoryError
+from echomq.errors import EchoMQError
 from echomq.protocol.call import Reply
 from echomq.protocol.decoding import decode_int, decode_list
 from echomq.protocol.keys import shared_key

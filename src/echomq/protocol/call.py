@@ -10,18 +10,8 @@ from typing import Final, Generic, Literal, TypeAlias, TypeVar
 
 from msgspec import Struct
 
-from echomq.errors import (
-    CorruptCounterError,
-    EchoMQError,
-    IdNamespaceError,
-    NoPermissionError,
-    OutOfMemoryError,
-    ReadOnlyError,
-    ServerError,
-    ServerLoadingError,
-    UnexpectedReplyError,
-    WrongTypeError,
-)
+from echomq._utils.errors import CorruptCounterError, NoPermissionError, OutOfMemoryError, WrongTypeError
+from echomq.errors import EchoMQError, ServerError, UnexpectedReplyError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 
@@ -70,11 +60,8 @@ Verdict_co = TypeVar("Verdict_co", covariant=True)
 Arg = bytes | int | JobId
 
 _ERRORS_BY_CODE: dict[str, type[ServerError]] = {
-    "EMQKIND": IdNamespaceError,
     "WRONGTYPE": WrongTypeError,
     "OOM": OutOfMemoryError,
-    "READONLY": ReadOnlyError,
-    "LOADING": ServerLoadingError,
     "NOPERM": NoPermissionError,
 }
 
@@ -92,6 +79,11 @@ _ERRORS_BY_TEXT: Final = (
     (re.compile(r"^ERR .* is not a valid integer"), CorruptCounterError),
 )
 
+_ADVICE_BY_CODE: Final = {
+    "EMQKIND": "Job ids must start with JOB; nothing was written.",
+    "READONLY": "Connect to the primary; nothing was written.",
+    "LOADING": "Retry when the server has finished loading; nothing was written.",
+}
 _RETRY_ADVICE: Final = "Fix the problem that the server reports. The call is safe to retry."
 
 
@@ -227,4 +219,4 @@ def reply_error(transition: Transition, subject: object, reply: Reply) -> EchoMQ
     by_text = (error_type for pattern, error_type in _ERRORS_BY_TEXT if pattern.search(reply.text))
     error_type = next(by_text, None) or _ERRORS_BY_CODE.get(reply.code, ServerError)
     advice = _RETRY_ADVICE if error_type is ServerError and transition.idempotent else None
-    return error_type(reply.text, operation=operation, advice=advice)
+    return error_type(reply.text, operation=operation, advice=_ADVICE_BY_CODE.get(reply.code, advice))

@@ -17,10 +17,11 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq._utils.errors import OutOfMemoryError
 from echomq.client._async.runner import AsyncCallRunner
 from echomq.client._sync.runner import SyncCallRunner
 from echomq.client.records.output import OutputChange
-from echomq.errors import EchoMQError, OutOfMemoryError
+from echomq.errors import EchoMQError
 from echomq.protocol import Token, Updated
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId

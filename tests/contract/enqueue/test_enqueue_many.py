@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from echomq.errors import IdNamespaceError, ServerError, ValidationError
+from echomq.errors import ServerError, ValidationError
 from echomq.protocol import Duplicate, Enqueued, NewJob
 from echomq.protocol.enqueue.calls import enqueue_many
 from tests.support.case import Case
@@ -37,7 +37,7 @@ def test_non_job_id_rejects_batch(case: Case) -> None:
     call = enqueue_many(case.keys, [NewJob(J1, b"1"), NewJob(J2, b"2")])
     non_job_id = b"ORD" + J2.encode()[3:]
     mixed = replace(call, args=[non_job_id if arg == J2.encode() else arg for arg in call.args])
-    case.assert_raises(mixed, IdNamespaceError, match=f"EMQKIND {non_job_id.decode()} is not a job id")
+    case.assert_raises(mixed, ServerError, match=f"EMQKIND {non_job_id.decode()} is not a job id")
 
 
 def test_replaces_partial_row(case: Case) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from echomq.errors import IdNamespaceError, ValidationError
+from echomq.errors import ServerError, ValidationError
 from echomq.protocol import RepeatsFired
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
@@ -82,7 +82,7 @@ def test_invalid_entries_alone_do_not_report_more(case: Case) -> None:
 
 def test_rejected_call_changes_nothing(case: Case) -> None:
     case.given(case.seed().repeat("a", due=-1))
-    case.assert_raises(with_args(fire(case, J1, J2), J1, b"ORD" + J2.encode()[3:]), IdNamespaceError)
+    case.assert_raises(with_args(fire(case, J1, J2), J1, b"ORD" + J2.encode()[3:]), ServerError, match="EMQKIND")
     case.given(case.seed().repeat("a", due=-1).string(case.keys.pending, b"x"))
     case.assert_wrong_type(fire(case, J1))
     with pytest.raises(ValidationError):

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import pytest
 from msgspec.structs import replace
 
-from echomq.errors import IdNamespaceError, ServerError, ValidationError
+from echomq.errors import ServerError, ValidationError
 from echomq.protocol import Occurrence, OccurrenceOutcome, ScheduleEarly, ScheduleFired, ScheduleGone, ScheduleMoved
 from echomq.protocol.call import Arg, Call, ErrorReply
 from echomq.protocol.ids import JobId
@@ -301,7 +301,7 @@ def test_non_job_id_rejects_call(case: Case) -> None:
     case.given(case.seed().schedule("s", due=-1, missed=b"all"))
     call = fire_interval(case, -1, J1, J2)
     other = replace(call, args=[*call.args[:-2], b"ORD" + J2.encode()[3:], b""])
-    case.assert_raises(other, IdNamespaceError)
+    case.assert_raises(other, ServerError, match="EMQKIND")
 
 
 def test_corrupt_record_raises(case: Case) -> None:

@@ -2,7 +2,8 @@
 
 import pytest
 
-from echomq.errors import ValidationError, WrongTypeError
+from echomq._utils.errors import WrongTypeError
+from echomq.errors import ValidationError
 from echomq.protocol import Drained
 from echomq.protocol.lanes.calls import gdrain
 from tests.support.base_protocol import without_extensions

@@ -2,7 +2,8 @@
 
 import pytest
 
-from echomq.errors import InvalidNameError, ServerError, ValidationError, WrongTypeError
+from echomq._utils.errors import WrongTypeError
+from echomq.errors import InvalidNameError, ServerError, ValidationError
 from echomq.protocol import LaneUpdated
 from echomq.protocol.lanes.calls import glimit
 from echomq.protocol.validation import MAX_ATTEMPTS_LIMIT

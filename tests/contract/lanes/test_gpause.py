@@ -2,7 +2,8 @@
 
 import pytest
 
-from echomq.errors import InvalidNameError, WrongTypeError
+from echomq._utils.errors import WrongTypeError
+from echomq.errors import InvalidNameError
 from echomq.protocol import LaneUpdated
 from echomq.protocol.lanes.calls import gpause, gresume
 from tests.support.case import Case

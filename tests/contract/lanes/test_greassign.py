@@ -2,7 +2,8 @@
 
 import pytest
 
-from echomq.errors import InvalidNameError, ServerError, WrongTypeError
+from echomq._utils.errors import WrongTypeError
+from echomq.errors import InvalidNameError, ServerError
 from echomq.protocol import AlreadyInLane, Gone, NotInLane, Reassigned
 from echomq.protocol.lanes.calls import greassign
 from tests.support.case import Case

@@ -3,7 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from echomq.errors import ServerError, ValidationError, WrongTypeError
+from echomq._utils.errors import WrongTypeError
+from echomq.errors import ServerError, ValidationError
 from echomq.protocol import Duplicate, Occurrence, ScheduleGone, SchedulePaused, ScheduleResumed, StaleReferenceTime
 from echomq.protocol.call import Call
 from echomq.protocol.schedules.calls import pause_schedule, resume_schedule, run_schedule

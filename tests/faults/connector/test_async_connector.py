@@ -13,8 +13,8 @@ from echomq.errors import (
     DisconnectedError,
     OutcomeUnknownError,
     OverloadedError,
-    ReadOnlyError,
     ReplyTimeoutError,
+    ServerError,
 )
 from tests.faults.connector.scripted_server import ScriptedConnection, scripted_server
 from tests.support.servers import RealServer, valkey_server
@@ -213,7 +213,8 @@ async def test_drains_connection_to_demoted_primary() -> None:
     with scripted_server(demoted, promoted) as peer:
         async with await AsyncConnector.connect(options(peer.url)) as client:
             results = await asyncio.gather(*(client.command("ECHO", "a") for _ in range(4)), return_exceptions=True)
-            assert [type(reply) for reply in results] == [ReadOnlyError, ReadOnlyError, int, ReadOnlyError]
+            codes = [reply.code if isinstance(reply, ServerError) else type(reply) for reply in results]
+            assert codes == ["READONLY", "READONLY", int, "READONLY"]
             assert await client.command("ECHO", "b") == b"b"
 
 

@@ -11,7 +11,6 @@ from echomq.errors import (
     OutcomeUnknownError,
     ReplyTimeoutError,
     ServerError,
-    ServerLoadingError,
     UnexpectedHelloError,
 )
 from echomq.protocol import Duplicate, Enqueued
@@ -21,6 +20,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from tests.faults.connector.scripted_server import HELLO, SHA1, VERSION, ScriptedConnection, scripted_server
 from tests.integration.connector.adapters import ConnectorFactory, open_connector
+from tests.support.errors import raises
 from tests.support.subprocesses import WAIT_TIMEOUT_S
 
 KEYS = QueueKeys("faults")
@@ -324,7 +324,7 @@ class TestServerStates:
 
         with scripted_server(load, serve) as peer:
             async with open_connector(factory, peer.url) as client:
-                with pytest.raises(ServerLoadingError):
+                with raises(ServerError, code="LOADING"):
                     await client.command("PING")
                 assert await client.command("PING") == b"PONG"
             assert peer.connections == 2

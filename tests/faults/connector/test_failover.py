@@ -14,7 +14,7 @@ import pytest
 
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.options import ConnectionOptions
-from echomq.errors import AuthenticationError, DisconnectedError, DiscoveryError, OutcomeUnknownError, ReadOnlyError
+from echomq.errors import AuthenticationError, DisconnectedError, DiscoveryError, OutcomeUnknownError, ServerError
 from tests.integration.connector.adapters import (
     CONNECTOR_FACTORIES,
     Connector,
@@ -23,6 +23,7 @@ from tests.integration.connector.adapters import (
     connect_error,
     open_connector,
 )
+from tests.support.errors import raises
 from tests.support.servers import RealServer, valkey_server
 from tests.support.tls import make_certificates
 from tests.support.topologies import SentinelDeployment, sentinel_deployment, wait_until
@@ -182,7 +183,7 @@ async def test_name_that_moves_to_a_new_primary(
                 old.kill()
             else:
                 old.execute("REPLICAOF", "127.0.0.1", str(new.port))
-                with pytest.raises(ReadOnlyError):
+                with raises(ServerError, code="READONLY"):
                     await write(client)
             await write(client)
             assert new.execute("GET", "writes") == b"$1\r\n1\r\n"

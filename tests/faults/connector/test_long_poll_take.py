@@ -7,11 +7,12 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
+from echomq._utils.errors import WrongTypeError
 from echomq.connector.aio import long_poll
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.connector.options import ConnectionOptions
-from echomq.errors import ClosedError, DisconnectedError, OutcomeUnknownError, ReplyTimeoutError, WrongTypeError
+from echomq.errors import ClosedError, DisconnectedError, OutcomeUnknownError, ReplyTimeoutError
 from echomq.protocol import Paused, Taken
 from echomq.protocol.call import Call
 from echomq.protocol.claim import calls

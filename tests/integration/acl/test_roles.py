@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from echomq import EchoMQ, Unique
-from echomq.errors import JobFailedError, NoPermissionError
+from echomq._utils.errors import NoPermissionError
+from echomq.errors import JobFailedError
 from echomq.protocol import SignalSent
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, PartialEnqueueError, Task, Worker
-from echomq.errors import InvalidOptionError, QueueFullError, WrongTypeError
+from echomq._utils.errors import WrongTypeError
+from echomq.errors import InvalidOptionError, QueueFullError
 from echomq.testing import memory_app
 from tests.support.servers import RealServer
 from tests.support.subprocesses import wait_until

@@ -12,11 +12,12 @@ import pytest
 
 from echomq import ConnectionOptions, EchoMQ, JobHandle, JobId, OutcomeUnknownError, PartialEnqueueError, Unique
 from echomq.connector.resp import pack
-from echomq.errors import DisconnectedError, OutOfMemoryError, ReadOnlyError
+from echomq.errors import DisconnectedError, ServerError
 from echomq.protocol import Duplicate, Enqueued, NewJob
 from echomq.tasks import Task
 from tests.faults.connector.scripted_server import Script, ScriptedConnection, scripted_server
 from tests.integration.client.helpers import define_double, define_no_result, run_ready_jobs
+from tests.support.errors import raises
 from tests.support.servers import RealServer, free_port
 from tests.support.workflows import WORKFLOW, step
 
@@ -209,13 +210,9 @@ def test_batch_outcome_stays_unknown_if_later_tries_are_rejected(server: RealSer
     assert len(caught.value.remaining) == 2
 
 
-@pytest.mark.parametrize(
-    ("code", "timeout", "error"), [("READONLY", 0.2, ReadOnlyError), ("OOM", 3600, OutOfMemoryError)]
-)
-def test_rejection_is_raised_as_it_is(
-    server: RealServer, queue: str, code: str, timeout: float, error: type[Exception]
-) -> None:
-    with app_behind(proxy(server, reject(code)), timeout=timeout) as producer, pytest.raises(error):
+@pytest.mark.parametrize(("code", "timeout"), [("READONLY", 0.2), ("OOM", 3600)])
+def test_rejection_is_raised_as_it_is(server: RealServer, queue: str, code: str, timeout: float) -> None:
+    with app_behind(proxy(server, reject(code)), timeout=timeout) as producer, raises(ServerError, code=code):
         define_double(producer, queue).enqueue(1)
 
 

@@ -10,7 +10,7 @@ import hiredis
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, OutcomeUnknownError, PartialEnqueueError
-from echomq.errors import WrongTypeError
+from echomq._utils.errors import WrongTypeError
 from echomq.protocol import NewJob, StoredJob
 from echomq.tasks import Task
 from tests.faults.connector.scripted_server import Script, ScriptedConnection, scripted_server

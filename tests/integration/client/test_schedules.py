@@ -12,11 +12,12 @@ from itertools import islice
 import pytest
 
 from echomq import ConnectionOptions, Cron, EchoMQ, Every, JobId, MisfirePolicy
+from echomq._utils.errors import WrongTypeError
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.client._sync.runner import SyncSessionRunner
 from echomq.client.node_lease import NodeIdLease
-from echomq.errors import InvalidNameError, PayloadTooLargeError, WrongTypeError
+from echomq.errors import InvalidNameError, PayloadTooLargeError
 from echomq.protocol import (
     DueSchedule,
     Duplicate,

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, PartialEnqueueError
+from echomq._utils.errors import WrongTypeError
 from echomq.client import Jobs, registrar
-from echomq.errors import InvalidOptionError, ShardCountError, WrongTypeError
+from echomq.errors import InvalidOptionError, ShardCountError
 from echomq.protocol import (
     Absent,
     Cancelled,

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from echomq._utils.errors import WrongTypeError
 from echomq.errors import (
     AuthenticationError,
     ClosedError,
@@ -14,11 +15,9 @@ from echomq.errors import (
     EchoMQError,
     HandshakeError,
     ProtocolVersionError,
-    ReadOnlyError,
     ReplyTimeoutError,
     RequiresResp3Error,
     ServerError,
-    WrongTypeError,
 )
 from echomq.protocol import Duplicate, Enqueued
 from echomq.protocol.call import Call
@@ -26,6 +25,7 @@ from echomq.protocol.enqueue.calls import ENQUEUE, enqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import VERSION_KEY, QueueKeys
 from tests.integration.connector.adapters import ConnectorFactory, connect_error, open_connector
+from tests.support.errors import raises
 from tests.support.servers import RealServer, free_port, valkey_server
 
 KEYS = QueueKeys("connector")
@@ -299,7 +299,7 @@ class TestReconnecting:
             await client.run(enqueue(KEYS, first, b"x"))
             before = await client.command("CLIENT", "ID")
             await client.command("REPLICAOF", "127.0.0.1", "1")
-            with pytest.raises(ReadOnlyError):
+            with raises(ServerError, code="READONLY"):
                 await client.run(enqueue(KEYS, second, b"x"))
             await client.command("REPLICAOF", "NO", "ONE")
             assert await client.command("CLIENT", "ID") != before
@@ -312,7 +312,7 @@ class TestReconnecting:
         async with open_connector(factory, fresh_server.url) as client:
             await client.command("REPLICAOF", "127.0.0.1", "1")
             results = await client.run_all([enqueue(KEYS, job_id, b"x") for job_id in job_ids])
-        assert [type(verdict) for verdict in results] == [ReadOnlyError] * 20
+        assert [verdict.code for verdict in results if isinstance(verdict, ServerError)] == ["READONLY"] * 20
 
     async def test_can_read_from_replica_without_version(
         self, factory: ConnectorFactory, fresh_server: RealServer

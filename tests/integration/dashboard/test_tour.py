@@ -332,7 +332,7 @@ def outcome_of(page: httpx.Response) -> tuple[str, str]:
 async def test_free_play_reports_the_verdict_and_leaves_no_keys(
     client: httpx.AsyncClient, server: RealServer, actions: str, titles: str
 ) -> None:
-    verdicts = {"Nothing to reap": "Reaped", "Wrong kind": "IdNamespaceError"}
+    verdicts = {"Nothing to reap": "Reaped", "Wrong kind": "ServerError"}
     page = await client.get("/play")
     for action, title in zip(actions.split(), titles.split(", "), strict=True):
         page = await press(client, page, action)

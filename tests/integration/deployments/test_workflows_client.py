@@ -6,7 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from echomq import EchoMQ
-from echomq.errors import InvalidOptionError, WrongTypeError
+from echomq._utils.errors import WrongTypeError
+from echomq.errors import InvalidOptionError
 from echomq.protocol import Claimed, Taken
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys

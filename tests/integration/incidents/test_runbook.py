@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, Task, Worker
-from echomq.errors import EchoMQError, JobFailedError, OutOfMemoryError
+from echomq._utils.errors import OutOfMemoryError
+from echomq.errors import EchoMQError, JobFailedError
 from echomq.workflows import chain
 from tests.support.cli import cli
 from tests.support.servers import RealServer, valkey_server

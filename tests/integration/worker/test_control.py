@@ -12,10 +12,11 @@ import msgspec
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, Worker, WorkerOptions
+from echomq._utils.errors import NoPermissionError
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.permissions import Role
 from echomq.client import ControlOutcome, WorkerInfo
-from echomq.errors import InvalidOptionError, NoPermissionError
+from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import worker_key
 from echomq.protocol.monitoring.calls import read_control, report_worker
 from echomq.testing import memory_app

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from typing import Any, Self, TypeVar
 
 from echomq import EchoMQ
+from echomq._utils.errors import NoPermissionError
 from echomq.client import Bulk
 from echomq.client._sync.audit import AuditLog
 from echomq.client._sync.inspection.history import History
@@ -18,7 +19,7 @@ from echomq.client._sync.queue.schedules import Schedules
 from echomq.client._sync.tasks.references import SyncReferenceChecker
 from echomq.client.node_lease import NodeIdLease
 from echomq.client.records.stored_output import StoredOutput
-from echomq.errors import EchoMQError, NoPermissionError, OutcomeUnknownError
+from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.protocol import Claimed, Taken, Token
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId

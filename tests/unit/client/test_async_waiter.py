@@ -7,10 +7,11 @@ from typing import Any, TypeVar, cast
 
 import pytest
 
+from echomq._utils.errors import NoPermissionError, WrongTypeError
 from echomq.client.results import async_waiter
 from echomq.client.results.async_waiter import AsyncResultWaiter
 from echomq.connector.aio.pubsub import MessageHandler
-from echomq.errors import ClosedError, EchoMQError, NoPermissionError, OutcomeUnknownError, WrongTypeError
+from echomq.errors import ClosedError, EchoMQError, OutcomeUnknownError
 from echomq.protocol import Failed, Finished, Gone, Removed
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId

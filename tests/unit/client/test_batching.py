@@ -7,12 +7,12 @@ from typing import TypeVar
 
 import pytest
 
-from echomq._utils.errors import InvalidIdError
+from echomq._utils.errors import InvalidIdError, WrongTypeError
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.client.node_lease import NodeIdLease
-from echomq.errors import EchoMQError, WrongTypeError
+from echomq.errors import EchoMQError
 from echomq.protocol import Completed, Completion, Gone, Token
 from echomq.protocol.call import Call, Reply
 from echomq.protocol.ids import JobId

@@ -2,16 +2,8 @@
 
 import pytest
 
-from echomq.errors import (
-    IdNamespaceError,
-    NoPermissionError,
-    OutOfMemoryError,
-    ReadOnlyError,
-    ServerError,
-    ServerLoadingError,
-    UnexpectedReplyError,
-    WrongTypeError,
-)
+from echomq._utils.errors import NoPermissionError, OutOfMemoryError, WrongTypeError
+from echomq.errors import ServerError, UnexpectedReplyError
 from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.catalog import TRANSITIONS
 from tests.support.state import to_reply
@@ -222,11 +214,11 @@ def test_partly_malformed_reply_is_rejected(name: str, reply: Reply) -> None:
 @pytest.mark.parametrize("case", [case for case in CASES if case.verdicts], ids=str)
 def test_error_code_selects_exception_type(case: CallCase) -> None:
     for text, error_type in (
-        ("EMQKIND x does not begin with JOB", IdNamespaceError),
+        ("EMQKIND x does not begin with JOB", ServerError),
         ("WRONGTYPE the row of x is not a hash", WrongTypeError),
         ("OOM command not allowed", OutOfMemoryError),
-        ("READONLY You can't write", ReadOnlyError),
-        ("LOADING the dataset", ServerLoadingError),
+        ("READONLY You can't write", ServerError),
+        ("LOADING the dataset", ServerError),
         ("NOPERM this user", NoPermissionError),
         ("ERR invalid argument", ServerError),
         ("EMQRATE unrecognized code", ServerError),
@@ -236,6 +228,10 @@ def test_error_code_selects_exception_type(case: CallCase) -> None:
         assert type(caught.value) is error_type
         assert caught.value.code == text.split(maxsplit=1)[0]
         assert text in str(caught.value)
+        assert caught.value.is_transient == text.startswith(("READONLY", "LOADING"))
+        assert ("nothing was written" in str(caught.value)) == text.startswith(
+            ("EMQKIND", "OOM", "READONLY", "LOADING")
+        )
 
 
 def test_description_names_the_job_or_queue() -> None:

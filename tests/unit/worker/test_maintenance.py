@@ -9,9 +9,10 @@ import pytest
 
 from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import RandomSource
+from echomq._utils.errors import WrongTypeError
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client.session import Session
-from echomq.errors import ClosedError, DisconnectedError, ReadOnlyError, WrongTypeError
+from echomq.errors import ClosedError, DisconnectedError, ServerError
 from echomq.protocol import LanesIndexed, PromotedMany, Purged, Reaped
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
@@ -297,7 +298,7 @@ async def test_retries_after_server_and_connection_errors(caplog: pytest.LogCapt
     harness = MaintenanceHarness()
     harness.queue.reaps = [
         DisconnectedError("not connected"),
-        ReadOnlyError("READONLY", operation="reap of q"),
+        ServerError("READONLY", operation="reap of q"),
         Reaped((make_job_id(1),), (), (), more=False),
     ]
     with caplog.at_level(logging.WARNING, "echomq.worker"):

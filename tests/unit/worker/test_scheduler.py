@@ -6,8 +6,8 @@ from typing import cast
 
 import pytest
 
+from echomq._utils.errors import WrongTypeError
 from echomq.client._async.queue.schedules import AsyncSchedules
-from echomq.errors import WrongTypeError
 from echomq.protocol import FireDueResult, Occurrence, OccurrenceOutcome, RepeatsFired, ScheduleFired, StoredSchedule
 from echomq.protocol.ids import JobId
 from echomq.worker.service import BatchResult

@@ -11,9 +11,8 @@ from echomq.errors import (
     ConnectTimeoutError,
     DisconnectedError,
     EchoMQError,
-    IdNamespaceError,
     OutcomeUnknownError,
-    ReadOnlyError,
+    ServerError,
 )
 from echomq.worker.service import OutageLogger, Service, wait_for_first_crash
 from tests.support.fakes import FakeClock
@@ -123,7 +122,7 @@ def test_is_fatal() -> None:
     assert ClosedError("x").is_fatal
     assert AuthenticationError("x").is_fatal
     assert not DisconnectedError("x").is_fatal
-    assert not IdNamespaceError("EMQKIND", operation="x").is_fatal
+    assert not ServerError("EMQKIND", operation="x").is_fatal
 
 
 def test_outage_is_logged_once_for_all_services_at_growing_intervals(caplog: pytest.LogCaptureFixture) -> None:
@@ -153,7 +152,7 @@ def test_outage_is_logged_once_for_all_services_at_growing_intervals(caplog: pyt
 @pytest.mark.parametrize(
     "error",
     [
-        ReadOnlyError("READONLY", operation="reap"),
+        ServerError("READONLY", operation="reap"),
         OutcomeUnknownError("take", idempotent=False, reason="connection lost"),
     ],
 )

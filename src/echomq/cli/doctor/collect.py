@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, Protocol
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import NoPermissionError
 from echomq.cli.doctor.snapshot import (
     AclPermissions,
     BundledModule,
@@ -23,7 +24,7 @@ from echomq.cli.permissions import DEPLOYMENT_PATTERN, SAMPLE_INVOCATIONS, Role
 from echomq.connector.dispatch import NATIVE_COMMANDS
 from echomq.connector.options import ConnectionOptions
 from echomq.embedded.binaries import missing_module_reason, module_path
-from echomq.errors import NoPermissionError, ServerError
+from echomq.errors import ServerError
 from echomq.protocol.call import Reply
 from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.ids import JobId

@@ -11,6 +11,7 @@ from functools import cache
 from itertools import product
 from typing import Any, Final, NamedTuple, Unpack
 
+from echomq._utils.errors import CorruptCounterError, WrongTypeError
 from echomq._utils.paths import parse_path
 from echomq.client._async.audit import AsyncAuditLog
 from echomq.client._async.events import publish
@@ -32,7 +33,7 @@ from echomq.client.records.bulk import (
     parse_selection,
 )
 from echomq.client.records.search import JobScan, ListedJob
-from echomq.errors import COMPENSATED, CorruptCounterError, EchoMQError, WrongTypeError
+from echomq.errors import COMPENSATED, EchoMQError
 from echomq.protocol import AlreadyDead, Cancelled, Compensated, Duplicate, Gone, Locked, NotDead, NotScheduled
 from echomq.protocol.call import Call
 from echomq.protocol.events import EventType, encode_event

@@ -5,10 +5,11 @@ from collections.abc import Callable, Sequence
 from copy import copy
 from typing import Concatenate, Final, ParamSpec, Self, TypeVar
 
+from echomq._utils.errors import WrongTypeError
 from echomq._utils.validation import check_number
 from echomq.client._sync.runner import SyncCallRunner, run_or_raise
 from echomq.client._sync.shards import SyncShardDirectory
-from echomq.errors import EchoMQError, InvalidOptionError, QueueFullError, WrongTypeError
+from echomq.errors import EchoMQError, InvalidOptionError, QueueFullError
 from echomq.protocol import Gone
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId

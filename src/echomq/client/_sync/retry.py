@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 
 from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq._utils.errors import OutOfMemoryError
 from echomq.client._sync.retention import SyncRetention
 from echomq.client.connections import SyncConnectionManager
 from echomq.client.node_lease import CLUSTER_LEASE_TIMEOUT_MS, LeaseUnreachableError
@@ -24,9 +25,8 @@ from echomq.errors import (
     DisconnectedError,
     EchoMQError,
     OutcomeUnknownError,
-    OutOfMemoryError,
     OverloadedError,
-    ReadOnlyError,
+    ServerError,
 )
 from echomq.protocol import Duplicate, Finished, Gone, StoredJob
 from echomq.protocol.call import Call
@@ -266,7 +266,7 @@ class SyncRetrier:
         if type(result) in (DisconnectedError, ConnectTimeoutError):
             is_starting = isinstance(result.__cause__, ServerNotReadyError)
             self._address.was_reached |= is_starting or self._connections.has_reached_server
-        elif not isinstance(result, ReadOnlyError):  # The URL may be that of a replica.
+        elif not (isinstance(result, ServerError) and result.code == "READONLY"):  # The URL may be that of a replica.
             self._address.was_reached = True
         return self._address.was_reached
 

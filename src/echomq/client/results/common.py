@@ -2,10 +2,8 @@
 
 from typing import Final
 
-from echomq.errors import (
-    EchoMQError,
-    WrongTypeError,
-)
+from echomq._utils.errors import WrongTypeError
+from echomq.errors import EchoMQError
 from echomq.protocol import Failed, Finished, Gone, Removed
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys

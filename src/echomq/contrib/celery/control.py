@@ -14,11 +14,11 @@ from kombu.exceptions import ContentDisallowed, DecodeError
 from kombu.utils.functional import maybe_list
 
 from echomq import EchoMQ
+from echomq._utils.errors import NoPermissionError
 from echomq.client import ListedJob
 from echomq.contrib.celery import internals
 from echomq.contrib.celery.jobs import decode_message, list_jobs, safe_name
 from echomq.contrib.celery.revocation import id_markers, revoke, stamp_markers
-from echomq.errors import NoPermissionError
 
 __all__ = ["extend_inspect_commands", "store_revocation"]
 

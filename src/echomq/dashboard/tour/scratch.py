@@ -16,7 +16,7 @@ from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.dispatch import AnyCall, ModuleDispatcher
 from echomq.connector.handshake import ServerInfo
 from echomq.connector.options import ConnectionOptions
-from echomq.errors import EchoMQError, IdNamespaceError
+from echomq.errors import EchoMQError, ServerError
 from echomq.protocol.call import Call, ErrorReply, Reply, Transition
 from echomq.protocol.decoding import decode_bytes, decode_int
 from echomq.protocol.ids import MAX_NODE_ID, JobId, Minter
@@ -152,13 +152,13 @@ class ScratchQueue:
 
     async def run(
         self, handle: Callable[Concatenate[QueueKeys, P], Call[T]], *args: P.args, **kwargs: P.kwargs
-    ) -> Exchange[T | IdNamespaceError]:
+    ) -> Exchange[T | ServerError]:
         """Run a transition as a Lua script."""
         return await self._run(self._lua, handle(self.keys, *args, **kwargs), _format_call(handle, args, kwargs))
 
     async def run_native(
         self, handle: Callable[Concatenate[QueueKeys, P], Call[T]], *args: P.args, **kwargs: P.kwargs
-    ) -> Exchange[T | IdNamespaceError]:
+    ) -> Exchange[T | ServerError]:
         """Run a transition as an application would: natively if the server allows it, and otherwise in Lua."""
         return await self._run(self._native, handle(self.keys, *args, **kwargs), _format_call(handle, args, kwargs))
 
@@ -189,16 +189,18 @@ class ScratchQueue:
         """Close the connections."""
         await asyncio.gather(self._lua.close(), self._native.close())
 
-    async def _run(self, connector: AsyncConnector, call: Call[T], python: str) -> Exchange[T | IdNamespaceError]:
+    async def _run(self, connector: AsyncConnector, call: Call[T], python: str) -> Exchange[T | ServerError]:
         for key in call.keys:
             name = _text(key.removeprefix(self.keys.base))
             if family := _KEY_FAMILIES.get(name.partition(":")[0]):
                 self._known_keys[name] = family
         reply = await connector.run(msgspec.structs.replace(call, decoder=lambda reply: reply))
-        verdict: T | IdNamespaceError
+        verdict: T | ServerError
         try:
             verdict = call.decode(reply)
-        except IdNamespaceError as error:
+        except ServerError as error:
+            if error.code != "EMQKIND":  # The only rejection that the tour provokes.
+                raise
             verdict = error
         return await self._record(call.transition, python, *_parse_command(self._sent[-1], call), reply, verdict)
 

@@ -22,13 +22,14 @@ from typing import Final, Protocol, TypeVar
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq._utils.errors import NoPermissionError, OutOfMemoryError
 from echomq._utils.log_throttle import LogThrottle
 from echomq.app import EchoMQ
 from echomq.client.records.activity import OutboxStatus, ReportedJob, WorkerReport
 from echomq.client.records.control import DesiredState, ReportedControl
 from echomq.client.records.health import describe_loss
 from echomq.client.session import Session
-from echomq.errors import EchoMQError, NoPermissionError, OutcomeUnknownError, OutOfMemoryError
+from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import (

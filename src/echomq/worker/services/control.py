@@ -15,11 +15,12 @@ from typing import Final
 
 import msgspec
 
+from echomq._utils.errors import NoPermissionError, WrongTypeError
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client.records.control import DesiredState, ReportedControl
 from echomq.client.session import Session
 from echomq.connector.aio.connector import AsyncConnector
-from echomq.errors import EchoMQError, NoPermissionError, WrongTypeError
+from echomq.errors import EchoMQError
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import read_control, store_stacks
 from echomq.worker.log import LOG

@@ -9,16 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from echomq._utils.errors import WrongTypeError
 from echomq.client._async.queue.consumer import AsyncConsumerClient
-from echomq.errors import (
-    DisconnectedError,
-    EchoMQError,
-    OutcomeUnknownError,
-    PayloadTooLargeError,
-    ReadOnlyError,
-    ServerError,
-    WrongTypeError,
-)
+from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError, PayloadTooLargeError, ServerError
 from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Released, Scheduled, Stale, Token
 from echomq.protocol.ids import JobId
 from echomq.tasks.serialization.encryption import NO_KEYS
@@ -364,7 +357,7 @@ async def test_rejected_acks_are_retried_until_they_succeed() -> None:
 
 async def test_server_wide_error_retries_batch_without_bisecting() -> None:
     harness = AckerHarness()
-    harness.queue.errors = [ReadOnlyError("READONLY", operation="x"), ServerError("BUSY a script runs", operation="x")]
+    harness.queue.errors = [ServerError("READONLY", operation="x"), ServerError("BUSY a script runs", operation="x")]
     harness.acker.start()
     for n in range(10):
         harness.add(n)

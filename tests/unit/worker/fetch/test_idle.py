@@ -6,14 +6,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from echomq.errors import (
-    AuthenticationError,
-    ClosedError,
-    DisconnectedError,
-    EchoMQError,
-    NoPermissionError,
-    OutcomeUnknownError,
-)
+from echomq._utils.errors import NoPermissionError
+from echomq.errors import AuthenticationError, ClosedError, DisconnectedError, EchoMQError, OutcomeUnknownError
 from echomq.protocol import Paused, Taken
 from echomq.protocol.claim.calls import take
 from echomq.protocol.keys import QueueKeys

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple, TypeVar, Unpack, cast
 
 from msgspec.structs import replace
 
+from echomq._utils.errors import OutOfMemoryError
 from echomq._utils.validation import check_number
 from echomq.client._async.base import PIPELINE_SIZE, AsyncQueueBase
 from echomq.client._async.events import publish_enqueued
@@ -20,7 +21,6 @@ from echomq.errors import (
     EchoMQError,
     NodeLeaseExpiredError,
     OutcomeUnknownError,
-    OutOfMemoryError,
     PartialEnqueueError,
     QueueFullError,
 )

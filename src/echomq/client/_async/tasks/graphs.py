@@ -7,7 +7,7 @@ from typing import Any, Final
 from msgspec import structs
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
-from echomq._utils.errors import invalid_workflow_error
+from echomq._utils.errors import NoPermissionError, WrongTypeError, invalid_workflow_error
 from echomq.client._async.outbox import AsyncChangeDeferrer, check_shard_counts, divert, find_or_send, mint_ids
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.workflows import AsyncWorkflows, find_workflow
@@ -19,13 +19,11 @@ from echomq.client.records.outbox import Action, Change, workflow_row
 from echomq.client.waits import AsyncWaits
 from echomq.errors import (
     DecodeError,
-    NoPermissionError,
     OutcomeUnknownError,
     ResultTimeoutError,
     UnknownTaskError,
     WorkflowFailedError,
     WorkflowNotFoundError,
-    WrongTypeError,
 )
 from echomq.protocol import StoredJob
 from echomq.protocol.ids import JobId

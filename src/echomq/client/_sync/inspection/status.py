@@ -5,12 +5,12 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from echomq._utils.errors import NoPermissionError
 from echomq.client._sync.inspection.history import find_completed
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.reconcile import find_miscounts
 from echomq.client._sync.runner import SyncCallRunner
 from echomq.client.records.status import add_limits, add_position, status_from_row
-from echomq.errors import NoPermissionError
 from echomq.protocol import Absent, Failed, Finished, Position
 from echomq.protocol.call import Reply
 from echomq.protocol.gates.calls import get_blocker, get_task_rules

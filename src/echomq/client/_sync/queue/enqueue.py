@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple, TypeVar, Unpack, cast
 
 from msgspec.structs import replace
 
+from echomq._utils.errors import OutOfMemoryError
 from echomq._utils.validation import check_number
 from echomq.client._sync.base import PIPELINE_SIZE, SyncQueueBase
 from echomq.client._sync.events import publish_enqueued
@@ -21,7 +22,6 @@ from echomq.errors import (
     EchoMQError,
     NodeLeaseExpiredError,
     OutcomeUnknownError,
-    OutOfMemoryError,
     PartialEnqueueError,
     QueueFullError,
 )
