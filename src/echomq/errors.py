@@ -20,18 +20,13 @@ __all__ = [
     "EXPIRED",
     "TIMED_OUT",
     "AlreadyRunningError",
-    "AuthenticationError",
     "ClockOutOfRangeError",
     "ClosedError",
-    "ClusterDownError",
-    "ConnectTimeoutError",
     "ConnectionFailedError",
-    "CredentialsError",
     "DeadReason",
     "DeadlockError",
     "DecodeError",
     "DisconnectedError",
-    "DiscoveryError",
     "DurabilityError",
     "EchoMQError",
     "EmbeddedServerError",
@@ -48,17 +43,13 @@ __all__ = [
     "MissingKeyError",
     "NodeLeaseExpiredError",
     "NotCommittedError",
-    "NotEnoughReplicasError",
     "OutcomeUnknownError",
-    "OverloadedError",
     "PartialEnqueueError",
     "PayloadTooLargeError",
     "ProtocolError",
     "ProtocolVersionError",
     "QueueFullError",
     "ReentrantCallError",
-    "ReplyTimeoutError",
-    "RequiresResp3Error",
     "ResultNotFoundError",
     "ResultTimeoutError",
     "RunningLoopError",
@@ -66,11 +57,8 @@ __all__ = [
     "ServiceCrashedError",
     "ShardCountError",
     "SignatureMismatchError",
-    "SlotMigratingError",
     "StepFailedError",
     "TaskProcessExitedError",
-    "UnexpectedHelloError",
-    "UnexpectedReplyError",
     "UnknownTaskError",
     "ValidationError",
     "WorkflowFailedError",
@@ -267,37 +255,13 @@ class QueueFullError(ServerError):
 
 
 class ConnectionFailedError(EchoMQError):
-    """Base class for connection errors. The request was not executed, so it is safe to retry."""
-
-
-class ConnectTimeoutError(ConnectionFailedError):
-    """The connection was not established within `connect_timeout`."""
-
-    is_transient = is_unreachable = True
+    """The request was not executed because of the connection. Unless `is_transient` is set, fix the cause first."""
 
 
 class DisconnectedError(ConnectionFailedError):
-    """The client is disconnected and could not reconnect in time."""
+    """The server, or the cluster node of the queue, could not be reached in time. The client keeps reconnecting."""
 
     is_transient = is_unreachable = True
-
-
-class ClusterDownError(DisconnectedError):
-    """No cluster node serves the queue's hash slot, because the slot is unassigned or a primary has failed."""
-
-
-class SlotMigratingError(DisconnectedError):
-    """The queue's hash slot is moving to another cluster node, and the move did not finish in time."""
-
-
-class DiscoveryError(ConnectionFailedError):
-    """The servers do not match the URL, such as sentinels that do not know its service. The client does not retry."""
-
-
-class OverloadedError(ConnectionFailedError):
-    """`max_in_flight` requests are already waiting for a reply."""
-
-    is_transient = True
 
 
 class ClosedError(ConnectionFailedError):
@@ -306,46 +270,18 @@ class ClosedError(ConnectionFailedError):
     is_fatal = True
 
 
-class RequiresResp3Error(ConnectionFailedError):
-    """Pub/sub requires RESP3, but the connection uses RESP2."""
-
-
-class AuthenticationError(ConnectionFailedError):
-    """The server rejected the username or password in the URL. The client does not retry."""
-
-    is_fatal = True
-
-
-class CredentialsError(DisconnectedError):
-    """The `credentials` callback failed, or the server rejected what it returned. The client calls it again."""
-
-
 class HandshakeError(ConnectionFailedError):
-    """The server rejected a handshake step, such as selecting the database. The client does not retry."""
+    """The server rejected the credentials or the connection settings, or is not Valkey. The client does not retry.
+
+    Attributes:
+        step: What failed: `hello`, `auth`, `select`, `setname`, or `fence` for the version check.
+    """
 
     is_fatal = True
 
-    def __init__(self, step: str, reply: str) -> None:
-        advice = "Check the connection settings."
-        if step == "select" and not reply.startswith("NOPERM"):
-            advice = "Check the database number in the URL. A cluster normally has only database 0."
-        super().__init__(f"The server rejected {step} during the handshake ({reply}). {advice}")
+    def __init__(self, step: str, message: str) -> None:
+        super().__init__(message)
         self.step = step
-        self.reply = reply
-
-
-class UnexpectedHelloError(ConnectionFailedError):
-    """The handshake reply did not come from a Valkey or Redis server. The client does not retry."""
-
-    is_fatal = True
-
-    def __init__(self, reply: object) -> None:
-        if isinstance(reply, bytes) and reply[:2] == b"\x15\x03":  # TLS alert record
-            advice = "The port expects TLS; use a valkeys:// URL."
-        else:
-            advice = "This is not a Valkey or Redis server; check the address."
-        super().__init__(f"Unexpected handshake reply {reply!r:.200}. {advice}")
-        self.reply = reply
 
 
 class ProtocolVersionError(ConnectionFailedError):
@@ -368,17 +304,13 @@ class DurabilityError(EchoMQError):
 
     Attributes:
         level: The durability level.
+        is_transient: Too few replicas are connected and up to date. This is normal for a while after a failover.
     """
 
-    def __init__(self, level: str, server: str, reason: str) -> None:
+    def __init__(self, level: str, server: str, reason: str, *, is_transient: bool = False) -> None:
         super().__init__(f"{server} cannot provide durability={level!r}: {reason}. Nothing was written.")
         self.level = level
-
-
-class NotEnoughReplicasError(DurabilityError):
-    """Too few replicas are connected and up to date. This is normal for a while after a failover."""
-
-    is_transient = True
+        self.is_transient = is_transient
 
 
 class ReentrantCallError(EchoMQError, RuntimeError):
@@ -397,7 +329,7 @@ class OutcomeUnknownError(EchoMQError):
     Attributes:
         operation: The transition and the job or key it was applied to.
         idempotent: Whether it is safe to send the same request again. If not, check the job's state first.
-        reason: What happened to the connection.
+        reason: What happened to the connection, such as a timeout.
         job_id: The id of the job, if the request was to enqueue one. Pass it as `job_id` to retry.
     """
 
@@ -410,10 +342,6 @@ class OutcomeUnknownError(EchoMQError):
         self.operation = operation
         self.idempotent = idempotent
         self.reason = reason
-
-
-class ReplyTimeoutError(OutcomeUnknownError):
-    """No reply arrived within `reply_timeout`. The connection is closed so that a late reply cannot be mismatched."""
 
 
 class PartialEnqueueError(EchoMQError):
@@ -440,18 +368,6 @@ class ProtocolError(EchoMQError):
     """The server sent malformed data. The client closes the connection and reconnects."""
 
     is_outcome_unknown = True
-
-
-class UnexpectedReplyError(ProtocolError):
-    """The reply is valid RESP, but not a valid reply to this transition."""
-
-    def __init__(self, operation: str, reply: object) -> None:
-        super().__init__(
-            f"{operation} received an unexpected reply: {reply!r:.200}. Check that all clients of this queue use"
-            " compatible versions."
-        )
-        self.operation = operation
-        self.reply = reply
 
 
 # Tasks

@@ -3,7 +3,15 @@
 Applications catch the base classes in `echomq.errors`.
 """
 
-from echomq.errors import InvalidOptionError, ServerError, ValidationError
+from echomq.errors import (
+    ConnectionFailedError,
+    DisconnectedError,
+    HandshakeError,
+    InvalidOptionError,
+    ProtocolError,
+    ServerError,
+    ValidationError,
+)
 
 # Invalid input
 
@@ -114,3 +122,53 @@ class NoPermissionError(ServerError):
             advice = f"{self.advice} Check the job with `get_state`, because the operation may be partially applied."
         super().__init__(reply, operation=operation, advice=advice)
         self.code = "NOPERM"
+
+
+# Connections
+
+
+class ConnectTimeoutError(DisconnectedError):
+    """The connection was not established within `connect_timeout`."""
+
+
+class ClusterDownError(DisconnectedError):
+    """No cluster node serves the queue's hash slot, because the slot is unassigned or a primary has failed."""
+
+
+class SlotMigratingError(DisconnectedError):
+    """The queue's hash slot is moving to another cluster node, and the move did not finish in time."""
+
+
+class CredentialsError(DisconnectedError):
+    """The `credentials` callback failed, or the server rejected what it returned. The client calls it again."""
+
+
+class OverloadedError(ConnectionFailedError):
+    """`max_in_flight` requests are already waiting for a reply."""
+
+    is_transient = True
+
+
+class RequiresResp3Error(ConnectionFailedError):
+    """Pub/sub requires RESP3, but the connection uses RESP2."""
+
+
+class UnexpectedReplyError(ProtocolError):
+    """The reply is valid RESP, but not a valid reply to this transition."""
+
+    def __init__(self, operation: str, reply: object) -> None:
+        super().__init__(
+            f"{operation} received an unexpected reply: {reply!r:.200}. Check that all clients of this queue use"
+            " compatible versions."
+        )
+        self.operation = operation
+        self.reply = reply
+
+
+def unexpected_hello_error(reply: object) -> HandshakeError:
+    """Return the error for a handshake reply that did not come from a Valkey or Redis server."""
+    if isinstance(reply, bytes) and reply[:2] == b"\x15\x03":  # TLS alert record
+        advice = "The port expects TLS; use a valkeys:// URL."
+    else:
+        advice = "This is not a Valkey or Redis server; check the address."
+    return HandshakeError("hello", f"Unexpected handshake reply {reply!r:.200}. {advice}")

@@ -91,8 +91,8 @@ class AsyncSubscription(_Subscription):
     `async with` returns once the server has confirmed the subscription. `async for` yields events until the
     subscription or the application is closed, and opens the subscription for the loop if it is not open yet.
 
-    Opening raises `ConnectionFailedError` if the server is unreachable, `ServerError` if the user may not subscribe,
-    and `RequiresResp3Error` on a RESP2 connection. After that, a lost connection is restored automatically.
+    Opening raises `ConnectionFailedError` if the server is unreachable or the connection uses RESP2, and `ServerError`
+    if the user may not subscribe. After that, a lost connection is restored automatically.
     """
 
     def __init__(

@@ -13,9 +13,10 @@ from typing import Final
 from msgspec import Struct
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
+from echomq._utils.errors import UnexpectedReplyError
 from echomq.client.connections import AsyncConnectionManager, SyncConnectionManager
 from echomq.connector.address import Address
-from echomq.errors import EchoMQError, UnexpectedReplyError
+from echomq.errors import EchoMQError
 from echomq.protocol.call import Reply
 
 __all__ = ["MAX_READING_AGE_MS", "ServerClock"]

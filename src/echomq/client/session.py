@@ -41,7 +41,7 @@ from echomq.connector.durability import durable_options
 from echomq.connector.isolation import block_real_servers
 from echomq.connector.options import ConnectionOptions, Durability
 from echomq.connector.sync.connector import SyncConnector
-from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError
+from echomq.errors import DisconnectedError, EchoMQError
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.shards import ShardLayout
 from echomq.tasks import TaskRegistry
@@ -73,7 +73,7 @@ def _tolerate_outage() -> Iterator[None]:
     """Log instead of raising if the server is unreachable. Errors that waiting cannot fix still propagate."""
     try:
         yield
-    except (DisconnectedError, ConnectTimeoutError) as error:
+    except DisconnectedError as error:
         if isinstance(error.__cause__, ssl.SSLCertVerificationError):
             raise
         _log.warning("Starting without a server connection, will connect later: %s", error)

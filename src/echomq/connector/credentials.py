@@ -11,7 +11,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias, cast
 
-from echomq.errors import CredentialsError, InvalidOptionError
+from echomq._utils.errors import CredentialsError
+from echomq.errors import InvalidOptionError
 
 __all__ = [
     "CREDENTIALS_VARIABLE",

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from echomq.connector.commands import command_call
 from echomq.connector.options import ConnectionOptions, Durability
-from echomq.errors import DurabilityError, NotEnoughReplicasError, OutcomeUnknownError
+from echomq.errors import DurabilityError, OutcomeUnknownError
 from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.keys import QueueKeys
 
@@ -138,7 +138,8 @@ def _check_available(durability: Durability, reply: Reply, server: str) -> Durab
     """Return an error if the reply to a wait shows that the server cannot provide the level."""
     if not isinstance(reply, ErrorReply):
         if durability.level == "replicated" and (problem := _check_confirmed(durability, reply)):
-            return NotEnoughReplicasError(durability.level, server, f"{problem}. Add a replica or repair replication")
+            reason = f"{problem}. Add a replica or repair replication"
+            return DurabilityError(durability.level, server, reason, is_transient=True)
         return None
     if _NOT_PRIMARY.match(reply.text):
         return None

@@ -3,17 +3,10 @@
 from collections.abc import Generator
 from dataclasses import dataclass, field, replace
 
+from echomq._utils.errors import CredentialsError, unexpected_hello_error
 from echomq.connector.credentials import fetch_credentials
 from echomq.connector.options import ConnectionOptions
-from echomq.errors import (
-    AuthenticationError,
-    CredentialsError,
-    DisconnectedError,
-    DiscoveryError,
-    HandshakeError,
-    ProtocolVersionError,
-    UnexpectedHelloError,
-)
+from echomq.errors import ConnectionFailedError, DisconnectedError, HandshakeError, ProtocolVersionError
 from echomq.protocol.call import CLUSTER_CODES, ErrorReply, Reply
 from echomq.protocol.keys import VERSION_KEY
 
@@ -98,10 +91,8 @@ def handshake(settings: HandshakeSettings) -> Handshake:
     Raises:
         ServerNotReadyError: The server is temporarily unavailable. Worth retrying.
         CredentialsError: The credentials from the callback were rejected. Worth retrying.
-        AuthenticationError: The credentials in the URL were rejected.
-        HandshakeError: Another step was rejected.
-        DiscoveryError: The peer is a sentinel, but the URL does not say so.
-        UnexpectedHelloError: The peer is not a Valkey or Redis server.
+        HandshakeError: The credentials in the URL or another step were rejected, or the peer is not Valkey or Redis.
+        ConnectionFailedError: The peer is a sentinel, but the URL does not say so.
         ProtocolVersionError: The stored protocol version is not accepted.
     """
     hello = (yield from _hello(settings)) if settings.options.resp == 3 else None
@@ -127,10 +118,10 @@ def handshake(settings: HandshakeSettings) -> Handshake:
     )
 
 
-def auth_error(settings: HandshakeSettings, reply: ErrorReply) -> AuthenticationError | CredentialsError:
+def auth_error(settings: HandshakeSettings, reply: ErrorReply) -> HandshakeError | CredentialsError:
     """Return the error for rejected credentials. It is only fatal if they cannot change."""
     if not settings.uses_callback:
-        return AuthenticationError(_auth_message(reply.text))
+        return HandshakeError("auth", _auth_message(reply.text))
     # Only the code is quoted, because a provider's message may repeat part of the token.
     return CredentialsError(
         f"The server rejected the credentials from the callback ({reply.code:.20})."
@@ -151,7 +142,7 @@ def _hello(settings: HandshakeSettings) -> Generator[Command, Reply, dict[Reply,
         return None
     if not isinstance(reply, dict) or reply.get(b"proto") != 3:
         # A peer that echoes the command would put the password into the error.
-        raise UnexpectedHelloError("an array" if settings.has_credentials and isinstance(reply, list) else reply)
+        raise unexpected_hello_error("an array" if settings.has_credentials and isinstance(reply, list) else reply)
     return reply
 
 
@@ -175,7 +166,7 @@ def _login(settings: HandshakeSettings) -> Step:
     if isinstance(reply, ErrorReply):
         _raise_if_rejected(reply)
     if reply != b"PONG":
-        raise UnexpectedHelloError(reply.text if isinstance(reply, ErrorReply) else reply)
+        raise unexpected_hello_error(reply.text if isinstance(reply, ErrorReply) else reply)
 
 
 def _select(database: int) -> Step:
@@ -211,8 +202,8 @@ def _check_version(options: ConnectionOptions) -> Generator[Command, Reply, byte
     return stored
 
 
-def _sentinel_error() -> DiscoveryError:
-    return DiscoveryError(
+def _sentinel_error() -> ConnectionFailedError:
+    return ConnectionFailedError(
         "The server is a sentinel. List the sentinels and name the service that they monitor, as in"
         " valkey+sentinel://host1:26379,host2:26379/mymaster"
     )
@@ -221,13 +212,16 @@ def _sentinel_error() -> DiscoveryError:
 def _raise_if_error(step: str, reply: Reply) -> None:
     if isinstance(reply, ErrorReply):
         _raise_if_rejected(reply)
-        raise HandshakeError(step, reply.text)
+        advice = "Check the connection settings."
+        if step == "select" and reply.code != "NOPERM":
+            advice = "Check the database number in the URL. A cluster normally has only database 0."
+        raise HandshakeError(step, f"The server rejected {step} during the handshake ({reply.text}). {advice}")
 
 
 def _raise_if_rejected(reply: ErrorReply) -> None:
     _raise_if_transient(reply)
     if reply.code in _AUTH_CODES:
-        raise AuthenticationError(_auth_message(reply.text))
+        raise HandshakeError("auth", _auth_message(reply.text))
 
 
 def _raise_if_transient(reply: ErrorReply) -> None:

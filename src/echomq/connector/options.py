@@ -68,7 +68,7 @@ class ConnectionOptions:
         reconnect_delay: Initial delay between connection attempts. Doubles each time, plus up to 50% jitter.
         max_reconnect_delay: Upper bound for that delay, before jitter.
         spin_us: Microseconds a synchronous call busy-waits for its reply before sleeping. 0 disables busy-waiting.
-        max_in_flight: Calls that may await a reply on one connection. Further calls raise `OverloadedError`.
+        max_in_flight: Calls that may await a reply on one connection. Further calls raise `ConnectionFailedError`.
         version: The protocol version to store on a server that has none. An existing version is never overwritten.
             Defaults to `ECHOMQ_PROTOCOL_VERSION`, and then to `echomq:3.0.0`.
         accepted_versions: Stored versions that this client accepts besides `version`. A trailing `*` is a wildcard.

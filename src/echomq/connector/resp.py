@@ -21,8 +21,9 @@ from typing import Final, Generic, TypeVar
 import hiredis
 from msgspec import Struct
 
+from echomq._utils.errors import OverloadedError, unexpected_hello_error
 from echomq.connector.handshake import Command, HandshakeSettings, ServerInfo, handshake
-from echomq.errors import ClosedError, EchoMQError, OverloadedError, ProtocolError, UnexpectedHelloError
+from echomq.errors import ClosedError, EchoMQError, ProtocolError
 from echomq.protocol.call import ErrorReply, Reply, encode_args
 
 __all__ = [
@@ -294,7 +295,7 @@ class RespProtocol(Generic[Entry]):
 
     def _parse_error(self, cause: Exception, data: bytes) -> EchoMQError:
         if self.state is _HANDSHAKE:
-            return UnexpectedHelloError(data)
+            return unexpected_hello_error(data)
         return ProtocolError(f"Received invalid RESP data {data!r:.80} ({cause})")
 
     def _state_error(self) -> EchoMQError:

@@ -19,6 +19,7 @@ from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import UnexpectedReplyError
 from echomq.app import EchoMQ
 from echomq.client import Backlog
 from echomq.client.records.audit import MAX_TARGET_FIELDS, within_action
@@ -26,7 +27,7 @@ from echomq.client.records.bulk import suitable_actions
 from echomq.dashboard import audit
 from echomq.dashboard.formatting import FILTERS, clip
 from echomq.dashboard.scans import Scans
-from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, UnexpectedReplyError, ValidationError
+from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ValidationError
 
 __all__ = [
     "ActionResult",

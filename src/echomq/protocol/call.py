@@ -10,8 +10,14 @@ from typing import Final, Generic, Literal, TypeAlias, TypeVar
 
 from msgspec import Struct
 
-from echomq._utils.errors import CorruptCounterError, NoPermissionError, OutOfMemoryError, WrongTypeError
-from echomq.errors import EchoMQError, ServerError, UnexpectedReplyError
+from echomq._utils.errors import (
+    CorruptCounterError,
+    NoPermissionError,
+    OutOfMemoryError,
+    UnexpectedReplyError,
+    WrongTypeError,
+)
+from echomq.errors import EchoMQError, ServerError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 

@@ -318,7 +318,7 @@ class Worker:
             InvalidArgumentsError: A periodic task's arguments do not match its signature.
             ShardCountError: The app's shard count for a queue differs from the server's. If the count changes while
                 the worker runs, it shuts down gracefully first.
-            EchoMQError: A fatal error occurred, such as `AuthenticationError` or `ClosedError`.
+            EchoMQError: A fatal error occurred, such as `HandshakeError` or `ClosedError`.
             RunningLoopError: This thread is running an event loop.
         """
         return run_coroutine(self.arun(ctrl_c_raises=ctrl_c_raises), "run")

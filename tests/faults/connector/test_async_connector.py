@@ -5,17 +5,11 @@ import threading
 
 import pytest
 
+from echomq._utils.errors import OverloadedError
 from echomq.connector.aio.connection import AsyncConnection
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.options import ConnectionOptions
-from echomq.errors import (
-    ClosedError,
-    DisconnectedError,
-    OutcomeUnknownError,
-    OverloadedError,
-    ReplyTimeoutError,
-    ServerError,
-)
+from echomq.errors import ClosedError, DisconnectedError, OutcomeUnknownError, ServerError
 from tests.faults.connector.scripted_server import ScriptedConnection, scripted_server
 from tests.support.servers import RealServer, valkey_server
 from tests.support.subprocesses import WAIT_TIMEOUT_S
@@ -120,10 +114,9 @@ async def test_timeout_fails_all_in_flight_calls() -> None:
             await asyncio.sleep(0)
             first = [asyncio.create_task(client.command("PING")) for _ in range(50)]
             results = await asyncio.gather(*first, return_exceptions=True)
-            assert type(results[0]) is ReplyTimeoutError
-            # On a slow machine, the later calls may not have reached their own deadlines yet.
-            assert {type(error) for error in results} <= {ReplyTimeoutError, OutcomeUnknownError}
-            assert type(await outcome(slow[0])) is OutcomeUnknownError, "its own deadline had not passed"
+            for error in (*results, await outcome(slow[0])):  # The deadline of the slow call has not passed.
+                assert isinstance(error, OutcomeUnknownError)
+                assert error.reason.startswith("Timed out")
 
 
 @pytest.mark.slow
@@ -233,7 +226,8 @@ async def test_close_times_out_on_unresponsive_server() -> None:
         task = asyncio.create_task(client.command("PING"))
         await asyncio.sleep(0)
         await client.close()
-        assert type(await outcome(task)) is ReplyTimeoutError
+        with pytest.raises(OutcomeUnknownError, match="Timed out"):
+            await task
 
 
 async def test_reconnects_while_idle() -> None:

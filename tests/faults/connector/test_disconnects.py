@@ -4,15 +4,8 @@ import threading
 
 import pytest
 
-from echomq.errors import (
-    AuthenticationError,
-    ConnectTimeoutError,
-    DisconnectedError,
-    OutcomeUnknownError,
-    ReplyTimeoutError,
-    ServerError,
-    UnexpectedHelloError,
-)
+from echomq._utils.errors import ConnectTimeoutError
+from echomq.errors import DisconnectedError, HandshakeError, OutcomeUnknownError, ServerError
 from echomq.protocol import Duplicate, Enqueued
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import enqueue
@@ -71,7 +64,7 @@ class TestDisconnects:
                     await client.run(CALLS[0])
                 assert caught.value.idempotent
                 assert caught.value.operation == f"enqueue of {JOBS[0]}"
-                assert not isinstance(caught.value, ReplyTimeoutError)
+                assert "Timed out" not in caught.value.reason
                 assert await client.run(CALLS[0]) == Enqueued(JOBS[0])
 
     async def test_raw_command_is_not_idempotent(self, factory: ConnectorFactory) -> None:
@@ -147,7 +140,7 @@ class TestTimeouts:
         with scripted_server(stop_replying, serve) as peer:
             async with open_connector(factory, peer.url, reply_timeout=0.05) as client:
                 await client.command("PING", reply_timeout_ms=10_000)
-                with pytest.raises(ReplyTimeoutError) as caught:
+                with pytest.raises(OutcomeUnknownError, match="Timed out") as caught:
                     await client.run(CALLS[0])
                 assert caught.value.idempotent
                 assert await client.run(CALLS[0], reply_timeout_ms=10_000) == Enqueued(JOBS[0])
@@ -165,7 +158,7 @@ class TestTimeouts:
             async with open_connector(factory, peer.url) as client:
                 await client.command("PING")
                 try:
-                    with pytest.raises(ReplyTimeoutError):
+                    with pytest.raises(OutcomeUnknownError, match="Timed out"):
                         await client.command("ECHO", b"x" * 2**22, reply_timeout_ms=50)
                 finally:
                     gave_up.set()
@@ -183,7 +176,8 @@ class TestTimeouts:
             async with open_connector(factory, peer.url, reply_timeout=1) as client:
                 results = await client.run_all(CALLS)
         assert results[:2] == [Enqueued(JOBS[0]), Enqueued(JOBS[1])]
-        assert [type(verdict) for verdict in results[2:]] == [ReplyTimeoutError] * 3
+        assert [type(verdict) for verdict in results[2:]] == [OutcomeUnknownError] * 3
+        assert all("Timed out" in str(verdict) for verdict in results[2:])
 
     async def test_handshake_is_retried_until_reply_timeout(self, factory: ConnectorFactory) -> None:
         def never_reply(conn: ScriptedConnection) -> None:
@@ -245,7 +239,7 @@ class TestProtocolErrors:
 
         with scripted_server(reply_with_http) as peer:
             async with open_connector(factory, peer.url) as client:
-                with pytest.raises(UnexpectedHelloError, match="HTTP"):
+                with raises(HandshakeError, match="HTTP", step="hello"):
                     await client.command("PING")
 
 
@@ -336,6 +330,6 @@ class TestServerStates:
 
         with scripted_server(reject) as peer:
             async with open_connector(factory, peer.url) as client:
-                with pytest.raises(AuthenticationError):
+                with raises(HandshakeError, step="auth"):
                     await client.command("PING")
             assert peer.connections == 1

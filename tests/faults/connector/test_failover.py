@@ -14,7 +14,7 @@ import pytest
 
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.options import ConnectionOptions
-from echomq.errors import AuthenticationError, DisconnectedError, DiscoveryError, OutcomeUnknownError, ServerError
+from echomq.errors import ConnectionFailedError, DisconnectedError, HandshakeError, OutcomeUnknownError, ServerError
 from tests.integration.connector.adapters import (
     CONNECTOR_FACTORIES,
     Connector,
@@ -30,6 +30,11 @@ from tests.support.topologies import SentinelDeployment, sentinel_deployment, wa
 
 NEVER_S = 600
 PATIENT: dict[str, Any] = {"reply_timeout": NEVER_S, "connect_timeout": NEVER_S, "ping_interval": NEVER_S}
+
+
+def assert_misconfigured(error: object) -> None:
+    assert type(error) is ConnectionFailedError
+    assert not error.is_transient
 
 
 def open_both(url: str) -> tuple[AbstractAsyncContextManager[Connector], AbstractAsyncContextManager[Connector]]:
@@ -71,14 +76,15 @@ class TestDiscovery:
 
     async def test_wrong_service_name(self, factory: ConnectorFactory, sentinels: SentinelDeployment) -> None:
         url = sentinels.url.replace(f"/{sentinels.service}", "/typo")
-        assert isinstance(await connect_error(factory, url), DiscoveryError)
+        assert_misconfigured(await connect_error(factory, url))
         async with open_connector(factory, url, reply_timeout=NEVER_S) as client:
-            with pytest.raises(DiscoveryError, match="typo"):
+            with raises(ConnectionFailedError, match="typo", is_transient=False, is_fatal=False):
                 await client.command("PING")
 
     async def test_wrong_sentinel_password(self, factory: ConnectorFactory, sentinels: SentinelDeployment) -> None:
         error = await connect_error(factory, sentinels.url.replace("=other", "=data"))
-        assert isinstance(error, AuthenticationError)
+        assert isinstance(error, HandshakeError)
+        assert error.step == "auth"
         assert "sentinel_password" in str(error)
 
     @pytest.mark.parametrize("resp", [2, 3])
@@ -86,12 +92,12 @@ class TestDiscovery:
         self, factory: ConnectorFactory, sentinels: SentinelDeployment, resp: int
     ) -> None:
         error = await connect_error(factory, f"valkey://watcher:other@{sentinels.sentinels[0].address}", resp=resp)
-        assert isinstance(error, DiscoveryError)
+        assert_misconfigured(error)
         assert "valkey+sentinel://" in str(error)
 
     async def test_sentinel_url_of_a_server(self, factory: ConnectorFactory, sentinels: SentinelDeployment) -> None:
         url = f"sentinel://{sentinels.primary.address}/main?sentinel_password=data"
-        assert isinstance(await connect_error(factory, url), DiscoveryError)
+        assert_misconfigured(await connect_error(factory, url))
 
     async def test_unreachable_sentinels(self, factory: ConnectorFactory) -> None:
         async with open_connector(factory, "sentinel://127.0.0.1:1,127.0.0.1:2/main", reply_timeout=0.5) as client:

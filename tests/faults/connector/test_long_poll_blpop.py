@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from echomq._utils.errors import NoPermissionError, WrongTypeError
+from echomq._utils.errors import NoPermissionError, UnexpectedReplyError, WrongTypeError
 from echomq.connector.aio import long_poll
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.connector.options import ConnectionOptions
-from echomq.errors import ClosedError, UnexpectedReplyError
+from echomq.errors import ClosedError
 from tests.faults.connector.scripted_server import ScriptedConnection, scripted_server
 from tests.faults.connector.waiting import wait_for_blocked_clients
 from tests.support.servers import RealServer, valkey_server

@@ -12,7 +12,7 @@ from echomq.connector.aio import long_poll
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.connector.options import ConnectionOptions
-from echomq.errors import ClosedError, DisconnectedError, OutcomeUnknownError, ReplyTimeoutError
+from echomq.errors import ClosedError, DisconnectedError, OutcomeUnknownError
 from echomq.protocol import Paused, Taken
 from echomq.protocol.call import Call
 from echomq.protocol.claim import calls
@@ -256,7 +256,7 @@ async def test_deadline_is_block_time_plus_reply_timeout(monkeypatch: pytest.Mon
             assert await poller.wait_until_ready(60_000)
             loop = asyncio.get_running_loop()
             started_at = loop.time()
-            with pytest.raises(ReplyTimeoutError):
+            with pytest.raises(OutcomeUnknownError, match="Timed out"):
                 await poller.run_blocking(take_call(), 200)
             assert loop.time() - started_at >= 0.5
 

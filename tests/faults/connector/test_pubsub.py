@@ -8,12 +8,13 @@ from itertools import count
 
 import pytest
 
+from echomq._utils.errors import RequiresResp3Error
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.aio.pubsub import AsyncPubSub
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.resp import PubSubMessage
 from echomq.connector.sync.connector import SyncConnector
-from echomq.errors import ClosedError, DisconnectedError, RequiresResp3Error, ServerError
+from echomq.errors import ClosedError, DisconnectedError, ServerError
 from tests.support.servers import RealServer, valkey_server
 
 _numbers = count()

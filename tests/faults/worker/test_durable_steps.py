@@ -11,11 +11,12 @@ from typing import Any
 import pytest
 
 from echomq import Context, Durability, EchoMQ, Worker
-from echomq.errors import NotEnoughReplicasError
+from echomq.errors import DurabilityError
 from echomq.protocol import Claimed, Finished
 from echomq.protocol.steps.records import NewRecord, RecordKind
 from tests.integration.worker.helpers import enqueue, poll_until, wait_for_result
 from tests.support.durable import as_sync
+from tests.support.errors import raises
 from tests.support.servers import RealServer, valkey_server
 from tests.support.workers import fast_options, running_worker, wait_for_counts
 
@@ -268,7 +269,7 @@ async def test_steps_and_signals_need_the_durability_level(scenario: Scenario) -
     assert isinstance(job, Claimed)
     durability = Durability("replicated", timeout=0.01)
     async with EchoMQ(scenario.server.url, durability=durability, enqueue_retry_timeout=0) as app:
-        with pytest.raises(NotEnoughReplicasError):
+        with raises(DurabilityError, is_transient=True):
             await app.ajobs("q").consumer.save_step(job.job_id, job.token, NewRecord("a", RecordKind.RESULT))
-        with pytest.raises(NotEnoughReplicasError):
+        with raises(DurabilityError, is_transient=True):
             await app.ajobs("q").signal(job.job_id, "go")

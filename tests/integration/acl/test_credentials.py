@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ
-from echomq.errors import CredentialsError, DisconnectedError, InvalidOptionError
+from echomq._utils.errors import CredentialsError
+from echomq.errors import DisconnectedError, InvalidOptionError
 from echomq.protocol.keys import QueueKeys
 from tests.faults.runtime.helpers import children_of, start_worker
 from tests.integration.acl import rotating

@@ -12,7 +12,7 @@ import pytest
 
 from echomq import ConnectionOptions, Context, Durability, EchoMQ, OutcomeUnknownError, Worker
 from echomq.client import registrar
-from echomq.errors import DurabilityError, InvalidOptionError, NotEnoughReplicasError
+from echomq.errors import DurabilityError, InvalidOptionError
 from echomq.protocol import Completed, Finished, Gone, Stale, StoredJob
 from echomq.testing import memory_app, server_app
 from tests.integration.client.helpers import LEASE_MS, claim_one, define_double
@@ -91,8 +91,12 @@ async def warm_up(app: EchoMQ, queue: str, *, is_sync: bool) -> Any:
     """Return a task whose connection has passed the availability check."""
     task = define_double(app, queue)
     while True:
-        with contextlib.suppress(NotEnoughReplicasError, OutcomeUnknownError):  # A short wait on a busy machine.
+        try:
             await call(task, "enqueue", 0, is_sync=is_sync)
+        except (DurabilityError, OutcomeUnknownError) as error:  # A short wait on a busy machine.
+            if not error.is_transient:
+                raise
+        else:
             return task
 
 
@@ -241,7 +245,7 @@ async def test_unavailable_level_is_rejected_before_writing(
         for method, argument in (("enqueue", 1), ("enqueue_many", [(1,), (2,)])):
             with pytest.raises(DurabilityError) as caught:
                 await call(task, method, argument, is_sync=is_sync)
-            assert isinstance(caught.value, NotEnoughReplicasError) == (problem == "no-replica")
+            assert caught.value.is_transient == (problem == "no-replica")
     assert (await app.ajobs(queue).counts())["pending"] == 0
 
 

@@ -20,7 +20,7 @@ PATCHES = {
 PROGRAM = """
 import sys
 from echomq import ConnectionOptions, EchoMQ
-from echomq.errors import ReplyTimeoutError, ResultTimeoutError
+from echomq.errors import ResultTimeoutError, OutcomeUnknownError
 
 # 100 threads wait for one connection, which takes longer than the default timeout on a busy machine.
 app = EchoMQ(sys.argv[1], connection=ConnectionOptions(connect_timeout=100, reply_timeout=100))
@@ -41,8 +41,8 @@ with app:
     print(sum(Pool(5).imap(wait_until_timeout, range(5))))
     try:
         app.session.sync.command("BLPOP", "missing", 0, reply_timeout_ms=100)
-    except ReplyTimeoutError:
-        print("timed out")
+    except OutcomeUnknownError as error:
+        print(error.reason[:9].lower())
 """
 
 

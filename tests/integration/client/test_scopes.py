@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from echomq import EchoMQ
-from echomq.errors import AuthenticationError, ClosedError
+from echomq.errors import ClosedError, HandshakeError
+from tests.support.errors import raises
 from tests.support.servers import RealServer
 from tests.support.subprocesses import run_python
 
@@ -102,7 +103,7 @@ def test_explicit_close_resets_the_count(app: EchoMQ, queue: str) -> None:
 def test_failed_enter_leaves_app_closed(server: RealServer) -> None:
     app = EchoMQ(f"{server.url}?username=nobody&password=wrong")
     for _ in range(2):
-        with pytest.raises(AuthenticationError), app:
+        with raises(HandshakeError, step="auth"), app:
             pass
     with pytest.raises(ClosedError):
         app.jobs("q").enqueue(b"x")

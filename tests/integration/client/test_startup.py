@@ -14,10 +14,11 @@ import pytest
 
 from echomq import EchoMQ, Worker
 from echomq._utils.errors import InvalidUrlError
-from echomq.errors import AuthenticationError, DisconnectedError, InvalidOptionError, ProtocolVersionError
+from echomq.errors import DisconnectedError, HandshakeError, InvalidOptionError, ProtocolVersionError
 from echomq.protocol import NewSchedule
 from echomq.protocol.timing import Cron
 from echomq.worker.services.maintenance import warn_about_eviction
+from tests.support.errors import raises
 from tests.support.servers import valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, wait_for_counts
 
@@ -128,15 +129,16 @@ def test_sync_scope_starts_while_server_is_down(caplog: pytest.LogCaptureFixture
 
 @pytest.mark.parametrize(
     ("setup", "error"),
-    [("CONFIG SET requirepass other", AuthenticationError), ("SET {emq}:version echomq:9.0.0", ProtocolVersionError)],
+    [("CONFIG SET requirepass other", HandshakeError), ("SET {emq}:version echomq:9.0.0", ProtocolVersionError)],
 )
 async def test_fatal_error_fails_the_start(setup: str, error: type[Exception]) -> None:
     with valkey_server() as server:
         server.execute(*setup.split())
         with pytest.raises(error), EchoMQ(server.url):
             pass
-        with pytest.raises(error):
+        with pytest.raises(error) as caught:
             await EchoMQ(server.url).__aenter__()
+        assert not isinstance(caught.value, HandshakeError) or caught.value.step == "auth"
         app = EchoMQ(server.url)
         assert not await app.ais_ready()
         assert not app.is_ready()
@@ -145,7 +147,7 @@ async def test_fatal_error_fails_the_start(setup: str, error: type[Exception]) -
 
 def test_server_that_quotes_the_password_does_not_expose_it() -> None:
     arguments = ("--rename-command", "AUTH", "", "--rename-command", "HELLO", "")
-    with valkey_server(*arguments) as server, pytest.raises(AuthenticationError) as caught:
+    with valkey_server(*arguments) as server, raises(HandshakeError, step="auth") as caught:
         EchoMQ(f"{server.url}?password=TopSecret").open()
     assert "TopSecret" not in repr(caught.value)
 

@@ -6,16 +6,15 @@ from pathlib import Path
 
 import pytest
 
+from echomq._utils.errors import ClusterDownError, SlotMigratingError
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.options import ConnectionOptions
 from echomq.errors import (
-    ClusterDownError,
+    ConnectionFailedError,
     DisconnectedError,
-    DiscoveryError,
     OutcomeUnknownError,
     ProtocolVersionError,
     ServerError,
-    SlotMigratingError,
 )
 from echomq.protocol import Enqueued
 from echomq.protocol.enqueue.calls import enqueue
@@ -240,7 +239,7 @@ async def test_error_names_every_unreachable_seed(factory: ConnectorFactory) -> 
 
 
 async def test_cluster_url_of_a_standalone_server_is_rejected(factory: ConnectorFactory, server: RealServer) -> None:
-    assert isinstance(await connect_error(factory, f"cluster://127.0.0.1:{server.port}"), DiscoveryError)
+    assert type(await connect_error(factory, f"cluster://127.0.0.1:{server.port}")) is ConnectionFailedError
 
 
 @pytest.mark.extended

@@ -7,16 +7,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from echomq._utils.errors import WrongTypeError
+from echomq._utils.errors import RequiresResp3Error, WrongTypeError
 from echomq.errors import (
-    AuthenticationError,
     ClosedError,
     DisconnectedError,
     EchoMQError,
     HandshakeError,
+    OutcomeUnknownError,
     ProtocolVersionError,
-    ReplyTimeoutError,
-    RequiresResp3Error,
     ServerError,
 )
 from echomq.protocol import Duplicate, Enqueued
@@ -186,7 +184,7 @@ class TestHandshake:
     async def test_invalid_database_is_fatal(self, factory: ConnectorFactory, server: RealServer) -> None:
         async with open_connector(factory, f"{server.url}?db=99") as client:
             for _ in range(2):
-                with pytest.raises(HandshakeError):
+                with raises(HandshakeError, step="select"):
                     await client.command("PING")
 
     async def test_first_client_stores_protocol_version(self, factory: ConnectorFactory, server: RealServer) -> None:
@@ -217,14 +215,14 @@ class TestHandshake:
                 assert await client.command("ACL", "WHOAMI") == b"ada"
             async with open_connector(factory, f"unix://ada:wrong@{path}", resp=resp) as client:
                 for _ in range(2):
-                    with pytest.raises(AuthenticationError):
+                    with raises(HandshakeError, step="auth"):
                         await client.command("PING")
 
     async def test_recovers_once_a_missing_user_exists(self, factory: ConnectorFactory, server: RealServer) -> None:
         server.execute("ACL", "DELUSER", "late")
         url = f"unix://late:secret@{server.unix_path}"
         async with open_connector(factory, url, reconnect_delay=0.01, max_reconnect_delay=0.01) as client:
-            with pytest.raises(AuthenticationError):
+            with raises(HandshakeError, step="auth"):
                 await client.command("PING")
             server.execute("ACL", "SETUSER", "late", "on", ">secret", "~*", "&*", "+@all")
             await asyncio.sleep(0.02)  # The rejection is remembered for max_reconnect_delay.
@@ -237,7 +235,7 @@ class TestHandshake:
             async with open_connector(factory, f"unix://open@{server.unix_path}", resp=resp) as client:
                 assert await client.command("ACL", "WHOAMI") == b"open"
             async with open_connector(factory, f"unix://shut@{server.unix_path}", resp=resp) as client:
-                with pytest.raises(AuthenticationError):
+                with raises(HandshakeError, step="auth"):
                     await client.command("PING")
 
     async def test_requirepass(self, factory: ConnectorFactory) -> None:
@@ -245,7 +243,7 @@ class TestHandshake:
         with valkey_server() as fresh_server:
             fresh_server.execute("CONFIG", "SET", "requirepass", "s3cret")
             async with open_connector(factory, fresh_server.url) as client:
-                with pytest.raises(AuthenticationError):
+                with raises(HandshakeError, step="auth"):
                     await client.command("PING")
             async with open_connector(factory, f"unix://:s3cret@{fresh_server.unix_path}") as client:
                 assert await client.command("PING") == b"PONG"
@@ -281,7 +279,7 @@ class TestReconnecting:
             await client.command("PING", reply_timeout_ms=10_000)
             fresh_server.freeze()
             try:
-                with pytest.raises(ReplyTimeoutError):
+                with pytest.raises(OutcomeUnknownError, match="Timed out"):
                     await client.command("PING")
             finally:
                 fresh_server.thaw()
@@ -328,8 +326,10 @@ class TestConnecting:
         assert isinstance(await connect_error(factory, f"valkey://127.0.0.1:{free_port()}"), DisconnectedError)
 
     async def test_connect_raises_handshake_errors(self, factory: ConnectorFactory, server: RealServer) -> None:
-        assert isinstance(await connect_error(factory, f"{server.url}?db=99"), HandshakeError)
-        assert isinstance(await connect_error(factory, f"unix://nobody:x@{server.unix_path}"), AuthenticationError)
+        for url, step in ((f"{server.url}?db=99", "select"), (f"unix://nobody:x@{server.unix_path}", "auth")):
+            error = await connect_error(factory, url)
+            assert isinstance(error, HandshakeError)
+            assert error.step == step
 
 
 class TestClosing:

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from echomq import EchoMQ
-from echomq._utils.errors import InvalidUrlError
-from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError
+from echomq._utils.errors import ConnectTimeoutError, InvalidUrlError
+from echomq.errors import DisconnectedError, EchoMQError
 from echomq.protocol import Enqueued
 from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.ids import JobId

@@ -6,8 +6,9 @@ import gc
 import pytest
 
 from echomq import EchoMQ
+from echomq._utils.errors import CredentialsError
 from echomq.connector.options import ConnectionOptions
-from echomq.errors import CredentialsError, HandshakeError
+from echomq.errors import HandshakeError
 from tests.support.topologies import ClusterDeployment
 
 

@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
+from echomq._utils.errors import UnexpectedReplyError
 from echomq.client.connections import AsyncConnectionManager, SyncConnectionManager
 from echomq.client.server_clock import MAX_READING_AGE_MS, ServerClock
 from echomq.connector.address import Address
-from echomq.errors import UnexpectedReplyError
 from echomq.protocol.call import Reply
 
 SERVER_MS = 1_900_000_000_123

@@ -7,15 +7,10 @@ import pytest
 
 from echomq.connector.handshake import Command, HandshakeSettings, ServerInfo, ServerNotReadyError, handshake
 from echomq.connector.options import ConnectionOptions
-from echomq.errors import (
-    AuthenticationError,
-    HandshakeError,
-    InvalidOptionError,
-    ProtocolVersionError,
-    UnexpectedHelloError,
-)
+from echomq.errors import HandshakeError, InvalidOptionError, ProtocolVersionError
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.keys import VERSION_KEY
+from tests.support.errors import raises
 
 HELLO = {b"server": b"valkey", b"proto": 3}
 VERSION = b"echomq:3.0.0"
@@ -76,7 +71,7 @@ def test_username_without_password_sends_empty_password() -> None:
 
 @pytest.mark.parametrize("text", ["NOAUTH HELLO must be called with the client already authenticated", "WRONGPASS no"])
 def test_rejected_credentials_raise(text: str) -> None:
-    with pytest.raises(AuthenticationError, match=text.split(maxsplit=1)[0]):
+    with raises(HandshakeError, match=text.split(maxsplit=1)[0], step="auth"):
         run_handshake(settings(), ErrorReply(text))
 
 
@@ -98,12 +93,12 @@ def test_resp2_fallback_authenticates_first() -> None:
 
 @pytest.mark.parametrize("text", ["WRONGPASS no", "ERR Client sent AUTH, but no password is set"])
 def test_rejected_resp2_auth_raises(text: str) -> None:
-    with pytest.raises(AuthenticationError):
+    with raises(HandshakeError, step="auth"):
         run_handshake(settings(password=b"pw"), ErrorReply("ERR no HELLO"), ErrorReply(text))
 
 
 def test_noauth_on_ping_is_an_authentication_error() -> None:
-    with pytest.raises(AuthenticationError):
+    with raises(HandshakeError, step="auth"):
         run_handshake(settings(), ErrorReply("ERR no HELLO"), ErrorReply("NOAUTH Authentication required."))
 
 
@@ -115,13 +110,13 @@ def test_forced_resp2_skips_hello() -> None:
 
 @pytest.mark.parametrize("reply", [{b"proto": 2}, {}, [b"proto", 3], b"OK", None, False, 3])
 def test_invalid_hello_reply_raises(reply: Reply) -> None:
-    with pytest.raises(UnexpectedHelloError):
+    with raises(HandshakeError, step="hello"):
         run_handshake(settings(), reply)
 
 
 @pytest.mark.parametrize("reply", [b"OK", None, ErrorReply("ERR what?")])
 def test_invalid_ping_reply_raises(reply: Reply) -> None:
-    with pytest.raises(UnexpectedHelloError):
+    with raises(HandshakeError, step="hello"):
         run_handshake(settings(), ErrorReply("ERR no HELLO"), reply)
 
 
@@ -216,7 +211,7 @@ class TestVersionCheck:
         assert caught.value.step == "fence"
 
     def test_unexpected_write_error_raises(self) -> None:
-        with pytest.raises(HandshakeError):
+        with raises(HandshakeError, step="fence"):
             run_handshake(settings(), HELLO, None, ErrorReply("ERR what?"))
 
 

@@ -7,18 +7,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from echomq._utils.errors import OverloadedError
 from echomq.connector.handshake import HandshakeSettings
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.resp import ConnectionState, RespProtocol, pack
-from echomq.errors import (
-    AuthenticationError,
-    ClosedError,
-    DisconnectedError,
-    OverloadedError,
-    ProtocolError,
-    UnexpectedHelloError,
-)
+from echomq.errors import ClosedError, DisconnectedError, HandshakeError, ProtocolError
 from echomq.protocol.call import ErrorReply, Reply
+from tests.support.errors import raises
 
 HELLO = b"%2\r\n$6\r\nserver\r\n$6\r\nvalkey\r\n$5\r\nproto\r\n:3\r\n"
 VERSION = b"$12\r\nechomq:2.4.2\r\n"
@@ -95,16 +90,18 @@ class TestHandshake:
     def test_non_resp_data_fails(self, data: bytes) -> None:
         protocol = new_protocol()
         protocol.receive(data)
-        assert isinstance(protocol.error, UnexpectedHelloError)
+        assert isinstance(protocol.error, HandshakeError)
+        assert protocol.error.step == "hello"
 
     def test_failure_is_permanent(self) -> None:
         protocol = new_protocol()
         protocol.receive(b"-WRONGPASS no\r\n")
-        assert isinstance(protocol.error, AuthenticationError)
+        assert isinstance(protocol.error, HandshakeError)
+        assert protocol.error.step == "auth"
         for _ in range(2):
-            with pytest.raises(AuthenticationError):
+            with raises(HandshakeError, step="auth"):
                 protocol.send("a", b"")
-            with pytest.raises(AuthenticationError):
+            with raises(HandshakeError, step="auth"):
                 protocol.receive(b"+OK\r\n")
 
     def test_tolerates_pushes(self) -> None:

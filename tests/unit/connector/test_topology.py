@@ -7,21 +7,16 @@ from typing import Any
 
 import pytest
 
+from echomq._utils.errors import ClusterDownError, ConnectTimeoutError, SlotMigratingError
 from echomq.connector.address import Address, parse_endpoint
 from echomq.connector.commands import command_call
 from echomq.connector.handshake import ServerInfo
 from echomq.connector.topology.delivery import Delivery, Hop
 from echomq.connector.topology.router import NotSentError, Router
-from echomq.errors import (
-    ClusterDownError,
-    ConnectTimeoutError,
-    DisconnectedError,
-    DiscoveryError,
-    OutcomeUnknownError,
-    SlotMigratingError,
-)
+from echomq.errors import ConnectionFailedError, DisconnectedError, OutcomeUnknownError
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.keys import key_slot
+from tests.support.errors import raises
 from tests.support.fakes import FixedRandom
 
 LOW, HIGH = b"b", b"a"  # Slots 3300 and 15495.
@@ -84,7 +79,7 @@ class TestSentinel:
         assert scenario.node().host == "primary"
 
     def test_wrong_service_is_reported_although_a_sentinel_is_down(self) -> None:
-        with pytest.raises(DiscoveryError):
+        with raises(ConnectionFailedError, is_transient=False, is_fatal=False):
             Scenario("sentinel://a,b/main").discover({"b": None})
 
     def test_cut_off_sentinel_is_left_once_its_primary_fails(self) -> None:

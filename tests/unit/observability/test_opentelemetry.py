@@ -181,7 +181,7 @@ async def test_failed_enqueue_is_an_error_of_the_producer_span() -> None:
             await traced.send.aenqueue()
     (send,) = traced.spans("send")
     assert send.status.status_code is StatusCode.ERROR
-    assert send.attributes["error.type"] == f"echomq.errors.{caught.type.__name__}"
+    assert send.attributes["error.type"] == f"{caught.type.__module__}.{caught.type.__name__}"
 
 
 def test_link_option_starts_a_new_trace_and_keeps_baggage(stack: ExitStack) -> None:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from echomq._utils.errors import NoPermissionError, OutOfMemoryError, WrongTypeError
-from echomq.errors import ServerError, UnexpectedReplyError
+from echomq._utils.errors import NoPermissionError, OutOfMemoryError, UnexpectedReplyError, WrongTypeError
+from echomq.errors import ServerError
 from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.catalog import TRANSITIONS
 from tests.support.state import to_reply

@@ -9,8 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from echomq._utils.errors import WrongTypeError
-from echomq.errors import ClosedError, DisconnectedError, EchoMQError, SlotMigratingError
+from echomq._utils.errors import SlotMigratingError, WrongTypeError
+from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol import NotExtended
 from echomq.protocol.attempt.calls import EXTEND_MANY
 from echomq.protocol.call import Call

@@ -5,15 +5,8 @@ import logging
 
 import pytest
 
-from echomq.errors import (
-    AuthenticationError,
-    ClosedError,
-    ConnectTimeoutError,
-    DisconnectedError,
-    EchoMQError,
-    OutcomeUnknownError,
-    ServerError,
-)
+from echomq._utils.errors import ConnectTimeoutError
+from echomq.errors import ClosedError, DisconnectedError, EchoMQError, HandshakeError, OutcomeUnknownError, ServerError
 from echomq.worker.service import OutageLogger, Service, wait_for_first_crash
 from tests.support.fakes import FakeClock
 
@@ -120,7 +113,7 @@ async def test_stopping_at_any_point_leaks_no_task() -> None:
 
 def test_is_fatal() -> None:
     assert ClosedError("x").is_fatal
-    assert AuthenticationError("x").is_fatal
+    assert HandshakeError("auth", "x").is_fatal
     assert not DisconnectedError("x").is_fatal
     assert not ServerError("EMQKIND", operation="x").is_fatal
 

@@ -3,17 +3,11 @@
 import re
 from typing import Final
 
+from echomq._utils.errors import CredentialsError
 from echomq._utils.text import pluralize
 from echomq.cli.doctor.snapshot import Facts, Finding, Permission, ServerSnapshot, join_words, note, ok, problem
 from echomq.connector.options import VERSION_VARIABLE
-from echomq.errors import (
-    AuthenticationError,
-    CredentialsError,
-    EchoMQError,
-    EmbeddedServerError,
-    EmbeddedUnavailableError,
-    HandshakeError,
-)
+from echomq.errors import EchoMQError, EmbeddedServerError, EmbeddedUnavailableError, HandshakeError
 
 __all__ = [
     "TESTED_SERVERS",
@@ -50,9 +44,9 @@ def _connection_advice(error: EchoMQError) -> list[str]:
     match error:
         case CredentialsError() | EmbeddedUnavailableError() | EmbeddedServerError():
             return []  # These errors already include advice.
-        case AuthenticationError():
+        case HandshakeError(step="auth"):
             return ["Check the credentials in valkey://user:password@host:port/db; percent-encode special characters"]
-        case HandshakeError():
+        case HandshakeError() if error.step != "hello":
             return ["Check that the database exists and that the user has the required ACL permissions"]
         case _:
             return [

@@ -5,14 +5,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, Literal
 
 from echomq.client._async.runner import AsyncSessionRunner
-from echomq.errors import (
-    ConnectTimeoutError,
-    DisconnectedError,
-    EchoMQError,
-    InvalidOptionError,
-    OutcomeUnknownError,
-    ShardCountError,
-)
+from echomq.errors import DisconnectedError, EchoMQError, InvalidOptionError, OutcomeUnknownError, ShardCountError
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queues.calls import shard_count
 from echomq.protocol.queues.records import ShardCount
@@ -107,7 +100,7 @@ class AsyncShardDirectory:
         for keys in {keys.shard: keys for keys in candidates}.values():
             try:
                 found = await self._runner.run(shard_count(keys))
-            except (DisconnectedError, ConnectTimeoutError, OutcomeUnknownError) as error:
+            except (DisconnectedError, OutcomeUnknownError) as error:
                 failure = failure or error
                 continue
             if found.count is not None:

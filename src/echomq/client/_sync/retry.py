@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
-from echomq._utils.errors import OutOfMemoryError
+from echomq._utils.errors import ConnectTimeoutError, OutOfMemoryError, OverloadedError
 from echomq.client._sync.retention import SyncRetention
 from echomq.client.connections import SyncConnectionManager
 from echomq.client.node_lease import CLUSTER_LEASE_TIMEOUT_MS, LeaseUnreachableError
@@ -20,14 +20,7 @@ from echomq.client.records.retries import PendingEnqueue, Presence
 from echomq.client.session import Session
 from echomq.client.waits import SyncWaits
 from echomq.connector.handshake import ServerNotReadyError
-from echomq.errors import (
-    ConnectTimeoutError,
-    DisconnectedError,
-    EchoMQError,
-    OutcomeUnknownError,
-    OverloadedError,
-    ServerError,
-)
+from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError, ServerError
 from echomq.protocol import Duplicate, Finished, Gone, StoredJob
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import ENQUEUE_UNIQUE, jobs_in, select_jobs, verdict_for

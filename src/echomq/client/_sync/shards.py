@@ -6,14 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, Literal
 
 from echomq.client._sync.runner import SyncSessionRunner
-from echomq.errors import (
-    ConnectTimeoutError,
-    DisconnectedError,
-    EchoMQError,
-    InvalidOptionError,
-    OutcomeUnknownError,
-    ShardCountError,
-)
+from echomq.errors import DisconnectedError, EchoMQError, InvalidOptionError, OutcomeUnknownError, ShardCountError
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queues.calls import shard_count
 from echomq.protocol.queues.records import ShardCount
@@ -106,7 +99,7 @@ class SyncShardDirectory:
         for keys in {keys.shard: keys for keys in candidates}.values():
             try:
                 found = self._runner.run(shard_count(keys))
-            except (DisconnectedError, ConnectTimeoutError, OutcomeUnknownError) as error:
+            except (DisconnectedError, OutcomeUnknownError) as error:
                 failure = failure or error
                 continue
             if found.count is not None:

@@ -94,7 +94,7 @@ class PendingEnqueue(Struct):
             error = OutcomeUnknownError(self.call.description, idempotent=True, reason=reason)
             error.__cause__ = self.result if isinstance(self.result, EchoMQError) else None
         elif isinstance(error, OutcomeUnknownError) and error.operation != self.call.description:  # From a lookup.
-            error = type(error)(self.call.description, idempotent=True, reason=error.reason)
+            error = OutcomeUnknownError(self.call.description, idempotent=True, reason=error.reason)
         if isinstance(error, OutcomeUnknownError) and not self.call.transition.more_args:
             error.job_id = str(self.call.subject)
         return error

@@ -22,6 +22,7 @@ from typing import Final
 
 from echomq._utils.aio import wait_event
 from echomq._utils.clock import SYSTEM_RANDOM
+from echomq._utils.errors import RequiresResp3Error
 from echomq.client.connections import AsyncConnectionManager
 from echomq.client.results.common import (
     MAX_PIPELINED_CALLS,
@@ -33,7 +34,7 @@ from echomq.client.results.common import (
     parse_notification,
 )
 from echomq.connector.aio.pubsub import AsyncPubSub
-from echomq.errors import EchoMQError, RequiresResp3Error, ServerError
+from echomq.errors import EchoMQError, ServerError
 from echomq.protocol import Corrupt, Waiting
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq._utils.errors import RequiresResp3Error
 from echomq.client.connections import SyncConnectionManager
 from echomq.client.results.common import (
     MAX_PIPELINED_CALLS,
@@ -26,7 +27,7 @@ from echomq.client.results.common import (
     parse_notification,
 )
 from echomq.connector.sync.pubsub import SyncPubSub
-from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, RequiresResp3Error, ServerError
+from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ServerError
 from echomq.protocol import Corrupt, Waiting
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys

@@ -18,14 +18,7 @@ from echomq.connector.dispatch import AnyCall, Dispatcher
 from echomq.connector.handshake import HandshakeSettings
 from echomq.connector.resp import ASKING, ConnectionState, RespProtocol, pack
 from echomq.connector.topology.router import NotSentError
-from echomq.errors import (
-    ClosedError,
-    DisconnectedError,
-    EchoMQError,
-    OutcomeUnknownError,
-    ProtocolError,
-    ReplyTimeoutError,
-)
+from echomq.errors import ClosedError, DisconnectedError, EchoMQError, OutcomeUnknownError, ProtocolError
 from echomq.protocol.call import ErrorReply, Reply, Transition
 
 __all__ = [
@@ -427,18 +420,14 @@ class AsyncConnection(asyncio.Protocol):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        now = self._loop.time()
         unanswered = self.protocol.abort(error)
         reason = str(error)
         for pending in unanswered.sent:
             if pending.call is not None:
-                error_type = (
-                    ReplyTimeoutError
-                    if isinstance(error, _ReadTimeoutError) and pending.deadline <= now
-                    else OutcomeUnknownError
-                )
                 call = pending.call
-                pending.fail(error_type(call.description, idempotent=call.transition.idempotent, reason=reason))
+                pending.fail(
+                    OutcomeUnknownError(call.description, idempotent=call.transition.idempotent, reason=reason)
+                )
         for pending in unanswered.unsent:
             if pending.call is not None:
                 pending.fail(NotSentError(f"{pending.call.description} was not sent: {error}"))
@@ -482,11 +471,7 @@ class AsyncConnection(asyncio.Protocol):
             self._in_grace_period = True
             self._set_timer(now + _LOOP_LAG_S)
         else:
-            self.abort(_ReadTimeoutError(f"Timed out waiting for a reply from {self._name}"))
-
-
-class _ReadTimeoutError(DisconnectedError):
-    """A reply did not arrive before its deadline."""
+            self.abort(DisconnectedError(f"Timed out waiting for a reply from {self._name}"))
 
 
 def _create_poller(transport: asyncio.Transport) -> "select.poll | None":

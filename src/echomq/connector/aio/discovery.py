@@ -6,12 +6,13 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 
 from echomq._utils.aio import allow_abandoning, wait_event
+from echomq._utils.errors import ConnectTimeoutError
 from echomq.connector.address import Address
 from echomq.connector.aio.connection import AsyncConnection, PendingCall
 from echomq.connector.aio.reconnect import ReconnectingConnection
 from echomq.connector.commands import command_call
 from echomq.connector.topology.router import Query, Router
-from echomq.errors import ClosedError, ConnectTimeoutError, DisconnectedError, EchoMQError
+from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol.call import Reply
 
 __all__ = ["AsyncDiscovery"]

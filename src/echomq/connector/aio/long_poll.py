@@ -18,13 +18,14 @@ from contextlib import suppress
 from typing import Final, Protocol, TypeVar
 
 from echomq._utils.clock import SYSTEM_RANDOM
+from echomq._utils.errors import UnexpectedReplyError
 from echomq.connector.address import Address
 from echomq.connector.aio.connection import AsyncConnection, PendingCall
 from echomq.connector.aio.reconnect import ConnectionFactory
 from echomq.connector.commands import CommandArg, command_call
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.resp import pack
-from echomq.errors import ClosedError, DisconnectedError, EchoMQError, UnexpectedReplyError
+from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol.call import CLUSTER_CODES, Call, ErrorReply, Reply
 
 __all__ = ["SERVER_TIMER_RESOLUTION_MS", "CommandRunner", "LongPollConnection"]

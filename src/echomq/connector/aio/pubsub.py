@@ -4,12 +4,13 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Self
 
+from echomq._utils.errors import RequiresResp3Error
 from echomq.connector.address import Address
 from echomq.connector.aio.connection import AsyncConnection
 from echomq.connector.aio.reconnect import ConnectionFactory
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.resp import PubSubMessage, parse_push
-from echomq.errors import ClosedError, DisconnectedError, RequiresResp3Error, ServerError
+from echomq.errors import ClosedError, DisconnectedError, ServerError
 from echomq.protocol.call import ErrorReply, Reply
 
 __all__ = ["AsyncPubSub", "MessageHandler"]

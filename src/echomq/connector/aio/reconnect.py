@@ -11,6 +11,7 @@ from typing import Final, Protocol
 
 from echomq._utils.aio import allow_abandoning, run_in_thread
 from echomq._utils.clock import RandomSource
+from echomq._utils.errors import ConnectTimeoutError, CredentialsError, OverloadedError
 from echomq.connector.address import Address, no_reply_hint, timeout_hint, tls_error_hint
 from echomq.connector.aio.connection import AsyncConnection
 from echomq.connector.aio.durable import AsyncDurableConnection
@@ -21,15 +22,7 @@ from echomq.connector.handshake import HandshakeSettings, auth_error
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.resp import pack
 from echomq.connector.topology.router import NotSentError, Router
-from echomq.errors import (
-    ClosedError,
-    ConnectTimeoutError,
-    CredentialsError,
-    DisconnectedError,
-    EchoMQError,
-    OverloadedError,
-    ProtocolError,
-)
+from echomq.errors import ClosedError, DisconnectedError, EchoMQError, ProtocolError
 from echomq.protocol.call import ErrorReply, Reply
 
 __all__ = ["ConnectionFactory", "ReconnectingConnection"]

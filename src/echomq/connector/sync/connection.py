@@ -10,20 +10,14 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import ConnectTimeoutError, CredentialsError
 from echomq.connector.address import Address, no_reply_hint, timeout_hint, tls_error_hint
 from echomq.connector.commands import handshake_settings
 from echomq.connector.dispatch import AnyCall, Dispatcher
 from echomq.connector.handshake import ServerInfo, auth_error
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.resp import ASKING, ConnectionState, RespProtocol, pack
-from echomq.errors import (
-    ConnectTimeoutError,
-    CredentialsError,
-    DisconnectedError,
-    EchoMQError,
-    OutcomeUnknownError,
-    ReplyTimeoutError,
-)
+from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError
 from echomq.protocol.call import ErrorReply, Reply, Transition
 
 __all__ = ["StaleConnectionError", "SyncConnection"]
@@ -342,13 +336,14 @@ class SyncConnection:
             if isinstance(error, EchoMQError)
             else DisconnectedError(f"Lost connection to {self.address} ({error})")
         )
-        error_type = ReplyTimeoutError if isinstance(error, _SocketTimeoutError) else OutcomeUnknownError
         unanswered = self._protocol.abort(cause)
         self._socket.close()
         for entry in (*unanswered.sent, *unanswered.unsent):
             if isinstance(entry, int):
                 call = calls[entry]
-                results[entry] = error_type(call.description, idempotent=call.transition.idempotent, reason=str(cause))
+                results[entry] = OutcomeUnknownError(
+                    call.description, idempotent=call.transition.idempotent, reason=str(cause)
+                )
 
     def _write(self, data: bytes, *, is_first: bool) -> None:
         """Write all data. Raises `StaleConnectionError` if the first write of an exchange sends nothing."""

@@ -6,12 +6,13 @@ from contextlib import closing, suppress
 from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import ConnectTimeoutError
 from echomq._utils.locks import NonReentrantLock
 from echomq.connector.address import Address
 from echomq.connector.commands import command_call
 from echomq.connector.sync.connection import StaleConnectionError, SyncConnection
 from echomq.connector.topology.router import Query, Router
-from echomq.errors import ClosedError, ConnectTimeoutError, DisconnectedError, EchoMQError
+from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol.call import Reply
 
 __all__ = ["SyncDiscovery"]

@@ -5,18 +5,11 @@ from collections.abc import Callable, Iterator
 from typing import Final, Self
 
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
+from echomq._utils.errors import RequiresResp3Error
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.resp import PubSubMessage, parse_push
 from echomq.connector.sync.connection import SyncConnection
-from echomq.errors import (
-    ClosedError,
-    ConnectTimeoutError,
-    DisconnectedError,
-    ProtocolError,
-    RequiresResp3Error,
-    ServerError,
-    ValidationError,
-)
+from echomq.errors import ClosedError, DisconnectedError, ProtocolError, ServerError, ValidationError
 from echomq.protocol.call import ErrorReply
 
 __all__ = ["SyncPubSub"]
@@ -96,7 +89,7 @@ class SyncPubSub:
                 return None
             try:
                 self._wait(remaining_s)
-            except (DisconnectedError, ConnectTimeoutError, ProtocolError):
+            except (DisconnectedError, ProtocolError):
                 if not self._was_subscribed:
                     raise
                 self._handle_disconnect()

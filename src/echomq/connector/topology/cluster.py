@@ -4,9 +4,10 @@ import ipaddress
 from dataclasses import replace
 from typing import Final
 
+from echomq._utils.errors import ClusterDownError
 from echomq.connector.address import Address, Endpoint
 from echomq.connector.topology.base import DynamicTopology
-from echomq.errors import ClusterDownError, DisconnectedError, DiscoveryError
+from echomq.errors import ConnectionFailedError, DisconnectedError
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.keys import SLOT_COUNT, key_slot
 
@@ -107,7 +108,7 @@ def _parse_ranges(source: Address, reply: Reply) -> list[tuple[range, list[_Node
             case [int(first), int(last), primary, *replicas] if 0 <= first <= last < SLOT_COUNT:
                 ranges.append((range(first, last + 1), [_parse_node(source, node) for node in (primary, *replicas)]))
             case _:
-                raise DiscoveryError(f"{source} sent an invalid reply to CLUSTER SLOTS: {entry!r:.200}")
+                raise ConnectionFailedError(f"{source} sent an invalid reply to CLUSTER SLOTS: {entry!r:.200}")
     return ranges
 
 
@@ -125,14 +126,18 @@ def _parse_node(source: Address, node: Reply) -> _Node:
             host = endpoint.decode(errors="replace") if endpoint else source.host or "127.0.0.1"
             return host, port, hostname.decode(errors="replace") if hostname else None
         case _:
-            raise DiscoveryError(f"{source} sent an invalid reply to CLUSTER SLOTS: {node!r:.200}")
+            raise ConnectionFailedError(f"{source} sent an invalid reply to CLUSTER SLOTS: {node!r:.200}")
 
 
-def _rejection_error(source: Address, reply: ErrorReply) -> DisconnectedError | DiscoveryError:
+def _rejection_error(source: Address, reply: ErrorReply) -> ConnectionFailedError:
     if reply.code == "NOPERM":
-        return DiscoveryError(f"{source} rejected CLUSTER SLOTS ({reply.text}). Grant +cluster|slots to the user.")
+        return ConnectionFailedError(
+            f"{source} rejected CLUSTER SLOTS ({reply.text}). Grant +cluster|slots to the user."
+        )
     if reply.code == "ERR":
-        return DiscoveryError(f"{source} is not a cluster node ({reply.text}). Remove `cluster` from the URL scheme.")
+        return ConnectionFailedError(
+            f"{source} is not a cluster node ({reply.text}). Remove `cluster` from the URL scheme."
+        )
     return DisconnectedError(f"{source} is not ready ({reply.text})")
 
 

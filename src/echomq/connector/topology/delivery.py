@@ -10,11 +10,12 @@ from msgspec import Struct
 
 from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import RandomSource
+from echomq._utils.errors import ClusterDownError, SlotMigratingError
 from echomq.connector.address import Address
 from echomq.connector.dispatch import AnyCall
 from echomq.connector.topology.cluster import Cluster
 from echomq.connector.topology.router import UNAVAILABLE_CODES, NotSentError, Router
-from echomq.errors import ClusterDownError, ConnectionFailedError, DisconnectedError, EchoMQError, SlotMigratingError
+from echomq.errors import ConnectionFailedError, DisconnectedError, EchoMQError
 from echomq.protocol.call import CLUSTER_CODES, ErrorReply, Reply
 
 __all__ = ["Delivery", "Hop"]

@@ -13,20 +13,13 @@ from typing import Final, TypeAlias
 from msgspec import Struct
 
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
+from echomq._utils.errors import ConnectTimeoutError, CredentialsError
 from echomq.connector.address import Address, Endpoint
 from echomq.connector.handshake import ServerInfo, ServerNotReadyError
 from echomq.connector.topology.base import DynamicTopology, Standalone, Topology
 from echomq.connector.topology.cluster import Cluster
 from echomq.connector.topology.sentinel import Sentinel
-from echomq.errors import (
-    AuthenticationError,
-    ConnectTimeoutError,
-    CredentialsError,
-    DisconnectedError,
-    EchoMQError,
-    OutcomeUnknownError,
-    ProtocolVersionError,
-)
+from echomq.errors import DisconnectedError, EchoMQError, HandshakeError, OutcomeUnknownError, ProtocolVersionError
 from echomq.protocol.call import CLUSTER_CODES, ErrorReply, Reply
 from echomq.protocol.keys import VERSION_KEY
 
@@ -277,8 +270,8 @@ def _try_update(topology: DynamicTopology, source: Address, reply: Reply) -> Ech
 def _discovery_error(source_name: str, errors: list[EchoMQError]) -> EchoMQError:
     """Prefer a configuration error, such as a wrong password, to the errors of unreachable sources."""
     for error in errors:
-        if isinstance(error, AuthenticationError) and source_name == Sentinel.source_name:
-            return AuthenticationError(f"{error} For sentinels, these are sentinel_username and sentinel_password.")
+        if isinstance(error, HandshakeError) and error.step == "auth" and source_name == Sentinel.source_name:
+            return HandshakeError("auth", f"{error} For sentinels, these are sentinel_username and sentinel_password.")
         if not (error.is_unreachable or error.is_outcome_unknown):
             return error
     if all(isinstance(error, CredentialsError) for error in errors):

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from echomq.connector.address import Address, Endpoint
 from echomq.connector.topology.base import DynamicTopology
-from echomq.errors import DiscoveryError
+from echomq.errors import ConnectionFailedError
 from echomq.protocol.call import ErrorReply, Reply
 
 __all__ = ["Sentinel"]
@@ -32,16 +32,16 @@ class Sentinel(DynamicTopology):
                 if primary not in self.primaries:
                     self.primaries = (primary,)
             case None:
-                raise DiscoveryError(
+                raise ConnectionFailedError(
                     f"The sentinel at {source} does not monitor a service named {self._service!r}."
                     " Use a name that `SENTINEL MASTERS` lists."
                 )
             case ErrorReply(code="NOPERM"):
-                raise DiscoveryError(
+                raise ConnectionFailedError(
                     f"The sentinel at {source} rejected the query ({reply.text})."
                     " Grant +sentinel|get-master-addr-by-name to its user."
                 )
             case _:
-                raise DiscoveryError(
+                raise ConnectionFailedError(
                     f"{source} is not a sentinel. List the sentinels in the URL; their default port is 26379."
                 )

@@ -3,12 +3,12 @@
 from collections.abc import AsyncIterator
 from typing import Final
 
+from echomq._utils.errors import UnexpectedReplyError
 from echomq._utils.text import pluralize
 from echomq.dashboard.tour import marks
 from echomq.dashboard.tour.listing import Mark
 from echomq.dashboard.tour.scratch import Exchange, ScratchQueue
 from echomq.dashboard.tour.steps import Chapter, NumberInput, Step, TextInput
-from echomq.errors import UnexpectedReplyError
 from echomq.protocol import Claimed, Dead, Enqueued
 from echomq.protocol.ack.calls import complete, retry
 from echomq.protocol.claim.calls import claim, gclaim, take

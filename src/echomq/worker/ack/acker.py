@@ -24,11 +24,11 @@ from msgspec import Struct
 from echomq._utils.aio import wait_event
 from echomq._utils.backoff import ExponentialBackoff, backoff_delay_ms
 from echomq._utils.clock import Clock, RandomSource
-from echomq._utils.errors import WrongTypeError
+from echomq._utils.errors import UnexpectedReplyError, WrongTypeError
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq.client._async.queue.consumer import AsyncConsumerClient
-from echomq.errors import ConnectionFailedError, EchoMQError, ServerError, UnexpectedReplyError, ValidationError
+from echomq.errors import ConnectionFailedError, EchoMQError, ServerError, ValidationError
 from echomq.protocol import Completed, Completion, Corrupt, Dead, Delayed, Gone, Released, Scheduled, Stale
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import MAX_BATCH_SIZE

@@ -16,6 +16,7 @@ import msgspec
 
 from echomq._utils.aio import new_event_loop, run_in_thread
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import CredentialsError
 from echomq._utils.signals import (
     CONTROL_SIGNALS,
     STACK_SIGNALS,
@@ -28,7 +29,7 @@ from echomq.app import EchoMQ
 from echomq.client.records.control import ReportedControl
 from echomq.connector.credentials import fetch_credentials
 from echomq.connector.options import ConnectionOptions
-from echomq.errors import CredentialsError, EchoMQError, InvalidOptionError
+from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.protocol import Token
 from echomq.protocol.ids import JobId
 from echomq.worker.execution.fork_server import ForkServer

@@ -11,11 +11,12 @@ from contextlib import suppress
 from typing import Final
 
 from echomq._utils.aio import wait_event
+from echomq._utils.errors import RequiresResp3Error
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client.session import Session
 from echomq.connector.address import Address
 from echomq.connector.aio.pubsub import AsyncPubSub
-from echomq.errors import EchoMQError, RequiresResp3Error, ServerError
+from echomq.errors import EchoMQError, ServerError
 from echomq.protocol import AttemptInfo
 from echomq.protocol.events import decode_event
 from echomq.protocol.ids import JobId

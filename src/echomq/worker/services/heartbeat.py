@@ -18,10 +18,11 @@ from typing import Final
 
 from echomq._utils.aio import wait_event
 from echomq._utils.clock import Clock
+from echomq._utils.errors import SlotMigratingError
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client.session import Session
 from echomq.connector.aio.connector import AsyncConnector
-from echomq.errors import EchoMQError, SlotMigratingError
+from echomq.errors import EchoMQError
 from echomq.protocol import NotExtended
 from echomq.protocol.attempt.calls import extend_many
 from echomq.protocol.keys import QueueKeys

@@ -21,7 +21,7 @@ from echomq._utils.clock import Clock
 from echomq._utils.text import pluralize
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client.session import Session
-from echomq.errors import ConnectTimeoutError, DisconnectedError, EchoMQError, OutcomeUnknownError
+from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError
 from echomq.protocol.ids import JobId
 from echomq.protocol.maintenance.calls import find_due, list_features
 from echomq.worker.feature import Feature
@@ -285,7 +285,7 @@ async def warn_about_eviction(session: Session) -> None:
     while info is None:
         try:
             info = await session.aio.command("INFO", "memory") or b""
-        except (DisconnectedError, ConnectTimeoutError, OutcomeUnknownError):
+        except (DisconnectedError, OutcomeUnknownError):
             await asyncio.sleep(1)
         except EchoMQError as error:
             LOG.debug("Cannot read the server's eviction policy: %s", error)

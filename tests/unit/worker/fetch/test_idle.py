@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from echomq._utils.errors import NoPermissionError
-from echomq.errors import AuthenticationError, ClosedError, DisconnectedError, EchoMQError, OutcomeUnknownError
+from echomq.errors import ClosedError, DisconnectedError, EchoMQError, HandshakeError, OutcomeUnknownError
 from echomq.protocol import Paused, Taken
 from echomq.protocol.claim.calls import take
 from echomq.protocol.keys import QueueKeys
@@ -114,7 +114,7 @@ async def test_server_error_falls_back_to_sleeping_and_keeps_connection(caplog: 
 async def test_connection_is_replaced_after_fatal_error() -> None:
     harness = ParkHarness()
     waiting = await harness.start_park(1)
-    harness.connections[0].end_park(AuthenticationError("WRONGPASS"))
+    harness.connections[0].end_park(HandshakeError("auth", "WRONGPASS"))
     assert await waiting == NOT_WOKEN
     assert harness.connections[0].is_closed
     waiting = await harness.start_park()
@@ -167,7 +167,7 @@ async def test_long_poll_blocks_until_reply() -> None:
 async def test_long_poll_is_unavailable_without_connection() -> None:
     harness = ParkHarness()
     assert not await harness.waiter.prepare_long_poll(HOUR_MS)
-    harness.connect_error = AuthenticationError("WRONGPASS")
+    harness.connect_error = HandshakeError("auth", "WRONGPASS")
     await harness.waiter.close()
     assert not await harness.waiter.prepare_long_poll(HOUR_MS)
     assert harness.stats.errors == 0, "the following park reports the error"

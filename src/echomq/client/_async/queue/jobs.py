@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import cached_property
 from typing import Self, TypeVar, Unpack
 
-from echomq._utils.errors import WrongTypeError
+from echomq._utils.errors import UnexpectedReplyError, WrongTypeError
 from echomq.client._async.audit import audited
 from echomq.client._async.events import publish
 from echomq.client._async.queue.consumer import AsyncConsumerClient
@@ -16,7 +16,7 @@ from echomq.client._async.queue.reconcile import AsyncLaneIndexer, correct_count
 from echomq.client._async.retention import shrink
 from echomq.client.records.audit import Actor
 from echomq.client.records.limits import QueueLimitInfo, TaskLimitInfo
-from echomq.errors import EchoMQError, UnexpectedReplyError
+from echomq.errors import EchoMQError
 from echomq.protocol import (
     Absent,
     AlreadyDead,

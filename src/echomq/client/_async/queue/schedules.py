@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
+from echomq._utils.errors import UnexpectedReplyError
 from echomq.client._async.audit import audited
 from echomq.client._async.base import AsyncQueueBase
 from echomq.client._async.events import publish
@@ -20,7 +21,7 @@ from echomq.client._async.shards import AsyncShardDirectory
 from echomq.client.node_lease import NodeIdLease
 from echomq.client.records.outbox import Action, Change
 from echomq.client.records.schedules import first_batch, skip_cursor
-from echomq.errors import EchoMQError, ServerError, UnexpectedReplyError
+from echomq.errors import EchoMQError, ServerError
 from echomq.protocol import (
     Deferred,
     DueSchedule,

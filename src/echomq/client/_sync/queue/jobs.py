@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Self, TypeVar, Unpack
 
-from echomq._utils.errors import WrongTypeError
+from echomq._utils.errors import UnexpectedReplyError, WrongTypeError
 from echomq.client._sync.audit import audited
 from echomq.client._sync.events import publish
 from echomq.client._sync.queue.consumer import ConsumerClient
@@ -17,7 +17,7 @@ from echomq.client._sync.queue.reconcile import SyncLaneIndexer, correct_counts
 from echomq.client._sync.retention import shrink
 from echomq.client.records.audit import Actor
 from echomq.client.records.limits import QueueLimitInfo, TaskLimitInfo
-from echomq.errors import EchoMQError, UnexpectedReplyError
+from echomq.errors import EchoMQError
 from echomq.protocol import (
     Absent,
     AlreadyDead,

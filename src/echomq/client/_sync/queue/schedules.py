@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
+from echomq._utils.errors import UnexpectedReplyError
 from echomq.client._sync.audit import audited
 from echomq.client._sync.base import SyncQueueBase
 from echomq.client._sync.events import publish
@@ -21,7 +22,7 @@ from echomq.client._sync.shards import SyncShardDirectory
 from echomq.client.node_lease import NodeIdLease
 from echomq.client.records.outbox import Action, Change
 from echomq.client.records.schedules import first_batch, skip_cursor
-from echomq.errors import EchoMQError, ServerError, UnexpectedReplyError
+from echomq.errors import EchoMQError, ServerError
 from echomq.protocol import (
     Deferred,
     DueSchedule,
