@@ -19,8 +19,6 @@ __all__ = [
     "COMPENSATED",
     "EXPIRED",
     "TIMED_OUT",
-    "AlreadyRunningError",
-    "ClockOutOfRangeError",
     "ClosedError",
     "ConnectionFailedError",
     "DeadReason",
@@ -39,27 +37,22 @@ __all__ = [
     "InvalidTaskError",
     "JobFailedError",
     "JobTimeoutError",
-    "LifespanError",
     "MissingKeyError",
-    "NodeLeaseExpiredError",
-    "NotCommittedError",
     "OutcomeUnknownError",
     "PartialEnqueueError",
     "PayloadTooLargeError",
     "ProtocolError",
     "ProtocolVersionError",
     "QueueFullError",
-    "ReentrantCallError",
     "ResultNotFoundError",
     "ResultTimeoutError",
-    "RunningLoopError",
     "ServerError",
-    "ServiceCrashedError",
     "ShardCountError",
     "SignatureMismatchError",
     "StepFailedError",
     "TaskProcessExitedError",
     "UnknownTaskError",
+    "UsageError",
     "ValidationError",
     "WorkflowFailedError",
     "WorkflowNotFoundError",
@@ -168,28 +161,8 @@ class ShardCountError(ValidationError):
         self.stored = stored
 
 
-# Id generation
-
-
-class NodeLeaseExpiredError(EchoMQError):
-    """The minter's node id lease has expired, so new ids could collide with those of another process."""
-
-    def __init__(self) -> None:
-        super().__init__(
-            "Cannot mint an id without a valid node id lease. Use `app.ajobs(queue).mint()`, which renews the lease"
-            " automatically."
-        )
-
-
-class ClockOutOfRangeError(EchoMQError):
-    """The system clock is later than the last timestamp that fits in an id (September 2093)."""
-
-    def __init__(self, unix_ms: int) -> None:
-        super().__init__(
-            f"The system clock reads {unix_ms} ms since the epoch, but ids only support times up to 3903090455551"
-            " (September 2093). Correct the clock."
-        )
-        self.unix_ms = unix_ms
+class UsageError(EchoMQError, RuntimeError):
+    """The call is not allowed here or now, such as running a worker twice or blocking an event loop."""
 
 
 # Error replies
@@ -311,16 +284,6 @@ class DurabilityError(EchoMQError):
         super().__init__(f"{server} cannot provide durability={level!r}: {reason}. Nothing was written.")
         self.level = level
         self.is_transient = is_transient
-
-
-class ReentrantCallError(EchoMQError, RuntimeError):
-    """A signal handler or `__del__` method called echomq while another call was in progress on the same thread."""
-
-    def __init__(self) -> None:
-        super().__init__(
-            "A signal handler or `__del__` method called echomq during another call on the same thread; nothing was"
-            " sent. Set a flag there instead, and make the call after the interrupted one returns."
-        )
 
 
 class OutcomeUnknownError(EchoMQError):
@@ -585,18 +548,6 @@ class ResultTimeoutError(EchoMQError, TimeoutError):
         self.reason = reason
 
 
-class NotCommittedError(EchoMQError, RuntimeError):
-    """The caller waited for a job or workflow that is only sent when the caller's own transaction commits."""
-
-    def __init__(self, job_id: str, task: str) -> None:
-        super().__init__(
-            f"Cannot wait for {job_id} ({task}), which is only sent when the current transaction commits. Wait after"
-            " the commit, or enqueue it with `on_commit=False`."
-        )
-        self.job_id = job_id
-        self.task = task
-
-
 class ResultNotFoundError(EchoMQError):
     """The job was removed, its result has expired, or it never existed."""
 
@@ -608,31 +559,6 @@ class ResultNotFoundError(EchoMQError):
 
 
 # Workers
-
-
-class AlreadyRunningError(EchoMQError, RuntimeError):
-    """`Worker.run` was called on a worker that is already running."""
-
-    def __init__(self, queue: str) -> None:
-        super().__init__(f"The worker for {queue} is already running. Create a second worker to run more jobs.")
-        self.queue = queue
-
-
-class RunningLoopError(EchoMQError, RuntimeError):
-    """A sync method that runs its own event loop, such as `Worker.run` or `drain`, was called from async code."""
-
-    def __init__(self, method: str) -> None:
-        super().__init__(f"Cannot call `{method}` from a running event loop. Use `await a{method}(...)` instead.")
-        self.method = method
-
-
-class ServiceCrashedError(EchoMQError, RuntimeError):
-    """One of the worker's background services stopped unexpectedly, so the worker shut down."""
-
-    def __init__(self, name: str, reason: str) -> None:
-        super().__init__(f"The worker stopped because its {name} service {reason}. Restart the worker.")
-        self.name = name
-        self.reason = reason
 
 
 TIMED_OUT: Final = "Job timed out"
@@ -662,23 +588,6 @@ class TaskProcessExitedError(EchoMQError):
     def __init__(self, reason: str) -> None:
         super().__init__(f"The task's subprocess exited unexpectedly: {reason}")
         self.reason = reason
-
-
-class LifespanError(EchoMQError):
-    """A lifespan function failed under `echomq worker`. The original exception is the `__cause__`.
-
-    Attributes:
-        lifespan: The name of the function.
-        location: Where it failed, as `file:line`.
-    """
-
-    def __init__(self, lifespan: str, location: str, error: Exception) -> None:
-        super().__init__(
-            f"The worker stopped because lifespan {lifespan} failed at {location}:"
-            f" {type(error).__name__}: {str(error)[:500]}"
-        )
-        self.lifespan = lifespan
-        self.location = location
 
 
 # Embedded server

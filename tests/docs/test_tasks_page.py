@@ -7,7 +7,6 @@ from echomq import EchoMQ, Task, WorkerOptions, errors
 from echomq.tasks import EnqueueOptions, TaskDecorator, TaskOptions
 from echomq.tasks.definition import define_task
 from echomq.tasks.serialization.envelope import CompressingWriter, Envelope, decode_envelope
-from echomq.testing import errors as testing_errors
 from tests.docs.pages import page
 
 PAGE = page("docs/how-to/tasks.md")
@@ -70,7 +69,7 @@ def test_defaults_match_the_code() -> None:
 
 def test_error_reference_lists_every_exception() -> None:
     documented = set(re.findall(r"`(\w+Error)`", page("docs/reference/errors.md")))
-    defined = {name for name in (*errors.__all__, *testing_errors.__all__) if name.endswith("Error")}
+    defined = {name for name in errors.__all__ if name.endswith("Error")}
     assert documented - {"RuntimeError", "TimeoutError", "ValueError"} == defined
 
 

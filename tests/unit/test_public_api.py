@@ -14,7 +14,7 @@ import pytest
 from echomq import ConnectionOptions, EchoMQ, Middleware, Worker, client
 from echomq._utils.blocking import blocking
 from echomq.dashboard import Dashboard
-from echomq.errors import RunningLoopError
+from echomq.errors import UsageError
 from echomq.testing import FakeJob, MemoryApp, memory_app
 
 MODULES = (
@@ -22,7 +22,7 @@ MODULES = (
     *("echomq.tasks", "echomq.worker", "echomq.workflows", "echomq.contrib.sentry"),
     *("echomq.observability.opentelemetry", "echomq.observability.prometheus"),
 )
-# They run an event loop, so any call from async code raises `RunningLoopError`.
+# They run an event loop, so any call from async code raises `UsageError`.
 LOOP_RUNNERS = {"run", "run_until_signal", "drain", "run_for"}
 
 
@@ -157,7 +157,7 @@ async def test_sync_call_works_in_an_async_task_and_as_the_argument_of_an_awaite
 
 
 async def test_sync_method_that_runs_a_loop_names_the_async_method() -> None:
-    with pytest.raises(RunningLoopError, match="await arun"):
+    with pytest.raises(UsageError, match="await arun"):
         Worker(app).run()
 
 

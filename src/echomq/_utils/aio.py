@@ -13,7 +13,7 @@ from importlib.util import find_spec
 from types import FrameType
 from typing import Any, Final, TypeVar
 
-from echomq.errors import RunningLoopError
+from echomq.errors import UsageError
 
 __all__ = [
     "BlockingCallGuard",
@@ -76,7 +76,7 @@ def run_coroutine(coroutine: Coroutine[Any, Any, T], name: str) -> T:
     """Implement the sync method `name` by running its async twin on a temporary event loop."""
     if _get_running_loop() is not None:
         coroutine.close()
-        raise RunningLoopError(name)
+        raise UsageError(f"Cannot call `{name}` from a running event loop. Use `await a{name}(...)` instead.")
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # A factory keeps the thread's current loop.
         return runner.run(coroutine)
 

@@ -6,10 +6,12 @@ Applications catch the base classes in `echomq.errors`.
 from echomq.errors import (
     ConnectionFailedError,
     DisconnectedError,
+    EchoMQError,
     HandshakeError,
     InvalidOptionError,
     ProtocolError,
     ServerError,
+    UsageError,
     ValidationError,
 )
 
@@ -172,3 +174,56 @@ def unexpected_hello_error(reply: object) -> HandshakeError:
     else:
         advice = "This is not a Valkey or Redis server; check the address."
     return HandshakeError("hello", f"Unexpected handshake reply {reply!r:.200}. {advice}")
+
+
+# Calls in the wrong place
+
+
+def reentrant_call_error() -> UsageError:
+    """Return the error for a call that has interrupted another one on the same thread."""
+    return UsageError(
+        "A signal handler or `__del__` method called echomq during another call on the same thread; nothing was"
+        " sent. Set a flag there instead, and make the call after the interrupted one returns."
+    )
+
+
+def already_running_error(queue: str) -> UsageError:
+    """Return the error for starting a worker that is running."""
+    return UsageError(f"The worker for {queue} is already running. Create a second worker to run more jobs.")
+
+
+class DrainLimitError(UsageError):
+    """A drain reached its `limit` while jobs were still ready.
+
+    Attributes:
+        attempts: The number of attempts that were run.
+    """
+
+    def __init__(self, attempts: int) -> None:
+        super().__init__(
+            f"Jobs are still ready after {attempts} attempts. Check for a task that enqueues itself or retries without"
+            " a delay. To skip over a frequent schedule, call `clock.advance()` and then `drain()`. If this many"
+            " attempts are expected, raise `limit`."
+        )
+        self.attempts = attempts
+
+
+# Ids
+
+
+class NodeLeaseExpiredError(EchoMQError):
+    """The minter's node id lease has expired, so new ids could collide with those of another process."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "Cannot mint an id without a valid node id lease. Use `app.ajobs(queue).mint()`, which renews the lease"
+            " automatically."
+        )
+
+
+def clock_out_of_range_error(unix_ms: int) -> EchoMQError:
+    """Return the error for a system clock that is later than the last timestamp that fits in an id."""
+    return EchoMQError(
+        f"The system clock reads {unix_ms} ms since the epoch, but ids only support times up to 3903090455551"
+        " (September 2093). Correct the clock."
+    )

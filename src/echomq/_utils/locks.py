@@ -2,7 +2,7 @@
 
 A signal handler or `__del__` method can run while its thread holds a lock. This causes two problems:
 
-- If it takes the same lock, it deadlocks. These locks raise `ReentrantCallError` instead.
+- If it takes the same lock, it deadlocks. These locks raise `UsageError` instead.
 - If it raises, the lock could stay held. Python runs handlers on entry to a Python function and after a C call returns.
   So `__exit__` must be a C function, and `acquire` must be called inside a `try`.
 """
@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from echomq.errors import ReentrantCallError
+from echomq._utils.errors import reentrant_call_error
 
 __all__ = ["ForkSafeLock", "NonReentrantLock"]
 
@@ -32,7 +32,7 @@ class NonReentrantLock:
 
     def __enter__(self) -> None:
         if self.is_owned():
-            raise ReentrantCallError
+            raise reentrant_call_error()
         try:
             self.acquire()
         except BaseException:  # A signal handler raised, possibly after the lock was acquired.
@@ -45,7 +45,7 @@ class NonReentrantLock:
     def call(self, function: Callable[[], object], *, timeout_s: float) -> bool:
         """Call `function` while holding the lock. Return False if the lock was not free within `timeout_s`."""
         if self.is_owned():
-            raise ReentrantCallError
+            raise reentrant_call_error()
         try:
             if not self.acquire(timeout=timeout_s):
                 return False

@@ -16,7 +16,7 @@ from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client.records.outbox import OutboxRow
-from echomq.errors import NotCommittedError, ResultTimeoutError
+from echomq.errors import ResultTimeoutError, UsageError
 from echomq.protocol.ids import JobId
 from echomq.protocol.shards import ShardLayout
 from echomq.tasks.transactions import Deferral
@@ -183,7 +183,7 @@ class DeferredSends(Generic[T]):
         """Wait until an id has been sent, dropped or cancelled, and return what is left of the timeout.
 
         Raises:
-            NotCommittedError: This thread enqueued it, and so would be waiting for its own commit.
+            UsageError: This thread enqueued it, and so would be waiting for its own commit.
             ResultTimeoutError: The timeout has passed.
         """
         for timeout_ms in self._poll(job_id, timeout_ms):  # noqa: B007, B020 - the last value is returned
@@ -201,7 +201,10 @@ class DeferredSends(Generic[T]):
         start = SYSTEM_CLOCK.monotonic()
         while (entry := self.find(job_id)) and (entry.cancel_reason is None or entry.sender is not None):
             if entry.sender is None and entry.owner == threading.get_ident():
-                raise NotCommittedError(str(job_id), entry.name)
+                raise UsageError(
+                    f"Cannot wait for {job_id} ({entry.name}), which is only sent when the current transaction commits."
+                    " Wait after the commit, or enqueue it with `on_commit=False`."
+                )
             elapsed_ms = int((SYSTEM_CLOCK.monotonic() - start) * 1000)
             if timeout_ms is not None and elapsed_ms >= timeout_ms:
                 raise ResultTimeoutError(str(job_id), entry.name, timeout_ms, "its transaction has not committed")

@@ -23,13 +23,9 @@ from typing import Final, assert_never
 from msgspec import Struct
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock
+from echomq._utils.errors import clock_out_of_range_error
 from echomq._utils.locks import NonReentrantLock
-from echomq.errors import (
-    ClockOutOfRangeError,
-    DisconnectedError,
-    EchoMQError,
-    ReentrantCallError,
-)
+from echomq.errors import DisconnectedError, EchoMQError, UsageError
 from echomq.protocol import NodeLeased, NodeNotHeld, NodeReturned, NoNodeAvailable
 from echomq.protocol.call import Call
 from echomq.protocol.ids import MAX_ID_TIMESTAMP_MS, MAX_NODE_ID, JobId, Minter
@@ -121,7 +117,7 @@ class NodeIdLease:
 
         Raises:
             NodeLeaseExpiredError: There is no valid lease. Call `prepare` and try again.
-            ClockOutOfRangeError: The system clock is too far in the future.
+            EchoMQError: The system clock is too far in the future.
         """
         return self._state.minter.mint()
 
@@ -136,13 +132,13 @@ class NodeIdLease:
             A request to run, the future of another caller's request to wait for, or None if minting can proceed.
 
         Raises:
-            ClockOutOfRangeError: The system clock is too far in the future.
+            EchoMQError: The system clock is too far in the future.
         """
         if self._fixed:
             return None
         state, now_ms = self._state, self._clock.unix_ms()
         if now_ms > MAX_ID_TIMESTAMP_MS:
-            raise ClockOutOfRangeError(now_ms)
+            raise clock_out_of_range_error(now_ms)
         logical_ms = state.minter.logical_time_ms(now_ms)
         if state.node_id is not None and logical_ms < state.renew_at_ms:
             return None
@@ -168,7 +164,7 @@ class NodeIdLease:
 
     def fail(self, request: LeaseRequest, error: BaseException) -> None:
         """Report a failed request. Waiting callers get the error, or retry if it was specific to this caller."""
-        if not isinstance(error, EchoMQError) or isinstance(error, ReentrantCallError):
+        if not isinstance(error, EchoMQError) or isinstance(error, UsageError):
             self._state.finish(request, None)
         else:
             self._state.finish(request, error)

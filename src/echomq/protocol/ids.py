@@ -16,8 +16,8 @@ from functools import lru_cache
 from typing import Final, Self, cast
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
-from echomq._utils.errors import InvalidIdError
-from echomq.errors import ClockOutOfRangeError, InvalidOptionError, NodeLeaseExpiredError
+from echomq._utils.errors import InvalidIdError, NodeLeaseExpiredError, clock_out_of_range_error
+from echomq.errors import InvalidOptionError
 
 __all__ = [
     "EPOCH_MS",
@@ -312,7 +312,7 @@ class Minter:
             last = first + count - 1
             if last >= self._limit:
                 if last >= _COUNTER_LIMIT:
-                    raise ClockOutOfRangeError(unix_ms)
+                    raise clock_out_of_range_error(unix_ms)
                 raise NodeLeaseExpiredError
             self._counter = last
             node_bits = self._node_bits
@@ -323,7 +323,7 @@ class Minter:
 
         Raises:
             NodeLeaseExpiredError: The high-water mark was reached, or the process has forked.
-            ClockOutOfRangeError: The clock is past September 2093.
+            EchoMQError: The clock is past September 2093.
         """
         if os.getpid() != self._pid:  # checked before locking: another thread may have held the lock at the fork
             raise NodeLeaseExpiredError
@@ -331,7 +331,7 @@ class Minter:
         if job_id is None:
             unix_ms = self._clock.unix_ms()
             if max((unix_ms - EPOCH_MS) << _SEQUENCE_BITS, self._counter + 1) >= _COUNTER_LIMIT:
-                raise ClockOutOfRangeError(unix_ms)
+                raise clock_out_of_range_error(unix_ms)
             raise NodeLeaseExpiredError
         return job_id
 

@@ -81,7 +81,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             JobFailedError: The job is dead.
             ResultTimeoutError: The job did not finish in time.
             ResultNotFoundError: The job was removed or lost, or its result expired.
-            NotCommittedError: The job is waiting for the caller's own transaction.
+            UsageError: The job is waiting for the caller's own transaction.
             DecodeError: The stored result does not match the task's return type.
         """
         return cast("R", self._require_backend().sync.result(self, to_timeout_ms(timeout)))
@@ -139,7 +139,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
 
         Raises:
             ValidationError: The name is invalid, or the value cannot be serialized or is too large.
-            NotCommittedError: The job is waiting for the caller's own transaction, and the signal is not.
+            UsageError: The job is waiting for the caller's own transaction, and the signal is not.
         """
         return cast("SignalResult | Deferred", self._require_backend().sync.signal(self, name, value, key, on_commit))
 

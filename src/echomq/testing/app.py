@@ -6,7 +6,7 @@ from typing import Any, Final, ParamSpec, overload
 
 from echomq._utils.aio import run_coroutine
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
-from echomq._utils.errors import not_under_test_error
+from echomq._utils.errors import DrainLimitError, not_under_test_error
 from echomq._utils.validation import Duration, to_ms
 from echomq.app import EchoMQ
 from echomq.connector.isolation import allow_test_server
@@ -17,7 +17,6 @@ from echomq.tasks.context import DependencyOverrides
 from echomq.testing.assertions import EnqueuedJob, JobMatcher, list_enqueued
 from echomq.testing.clock import NO_JITTER, ManualClock
 from echomq.testing.drain import Drain, DrainReport
-from echomq.testing.errors import DrainLimitError
 from echomq.testing.fakes import MemoryAsyncConnector, MemorySyncConnector
 from echomq.testing.server.memory import MemoryServer
 from echomq.worker.options import WorkerOptions
@@ -82,7 +81,7 @@ class AppUnderTest:
             A report of every attempt.
 
         Raises:
-            DrainLimitError: Jobs are still ready after `limit` attempts.
+            UsageError: Jobs are still ready after `limit` attempts.
         """
         __tracebackhide__ = True
         report = run_coroutine(self._drain(queues, raise_errors=raise_errors, limit=limit, options=options), "drain")
@@ -299,7 +298,7 @@ def memory_app(app: EchoMQ | None = None, *, clock: ManualClock | None = None) -
         An object for inspecting and running the application's jobs.
 
     Raises:
-        LuaUnavailableError: The `testing` extra is not installed.
+        ImportError: The `testing` extra is not installed.
     """
     app = EchoMQ() if app is None else app
     app.registry.load()

@@ -17,6 +17,7 @@ from types import TracebackType
 from typing import Any, Final, TypeVar
 
 from echomq._utils.clock import Clock, RandomSource
+from echomq._utils.errors import DrainLimitError
 from echomq.app import EchoMQ
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.errors import EchoMQError
@@ -26,7 +27,6 @@ from echomq.protocol.validation import MAX_LEASE_MS
 from echomq.tasks import Task
 from echomq.tasks.retry import ControlFlow
 from echomq.tasks.serialization.envelope import peek_task_name
-from echomq.testing.errors import DrainLimitError
 from echomq.worker.ack.acker import AckVerdict, PendingAck, send_ack
 from echomq.worker.ack.history import HistoryWriter
 from echomq.worker.attempt.outcome import AckAction, BlockAction, BuryAction, DeferAction, RetryAction

@@ -19,9 +19,8 @@ from echomq.connector.options import ConnectionOptions
 from echomq.connector.resp import PubSubMessage
 from echomq.connector.sync.connector import SyncConnector
 from echomq.connector.sync.pubsub import SyncPubSub
-from echomq.errors import EchoMQError
+from echomq.errors import EchoMQError, UsageError
 from echomq.protocol.call import Call, Reply
-from echomq.testing.errors import RequiresServerError
 from echomq.testing.server.lua import LOCK
 from echomq.testing.server.memory import MemoryServer
 
@@ -148,8 +147,11 @@ class MemoryAsyncConnector(AsyncConnector):
         return MemoryAsyncPubSub(self._server)
 
     def long_poll(self, key: bytes) -> LongPollConnection:
-        """Raise `RequiresServerError`, which makes a worker fall back to polling."""
-        raise RequiresServerError(f"long polling on {key.decode('utf-8', 'replace')}")
+        """Raise `UsageError`, which makes a worker fall back to polling."""
+        raise UsageError(
+            f"An in-memory application does not support long polling on {key.decode('utf-8', 'replace')}."
+            " Run its jobs with `drain()`."
+        )
 
     async def close(self) -> None:
         """Do nothing: there is no connection."""

@@ -13,10 +13,7 @@ from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
-from echomq.errors import (
-    EchoMQError,
-    ServiceCrashedError,
-)
+from echomq.errors import EchoMQError
 from echomq.worker.log import LOG
 from echomq.worker.stats import WorkerStats
 
@@ -89,10 +86,10 @@ class Service(ABC):
             return None
         await asyncio.wait({task})
         if task.cancelled():
-            return ServiceCrashedError(self.name, "was cancelled by code outside the worker")
+            return _crash_error(self.name, "was cancelled by code outside the worker")
         error = task.exception()
         if error is None and not self.is_stopping:
-            return ServiceCrashedError(self.name, "exited unexpectedly, which is a bug in echomq")
+            return _crash_error(self.name, "exited unexpectedly, which is a bug in echomq")
         return error
 
     async def _sleep(self, wait_ms: float) -> None:
@@ -109,7 +106,7 @@ async def wait_for_first_crash(services: Iterable[Service]) -> BaseException:
             for waiter in done:
                 if (error := waiter.result()) is not None:
                     return error
-        return ServiceCrashedError("last", "exited while the worker was running")
+        return _crash_error("last", "exited while the worker was running")
     finally:
         for waiter in waiters:
             waiter.cancel()
@@ -353,3 +350,7 @@ class ServiceContext:
         return PeriodicService(
             name, step, queue=self.queue, stats=self.stats, rng=self.rng, outage=self.outage, **pacing
         )
+
+
+def _crash_error(service: str, reason: str) -> EchoMQError:
+    return EchoMQError(f"The worker stopped because its {service} service {reason}. Restart the worker.")

@@ -13,6 +13,7 @@ from typing import Any, Final, Self
 
 from echomq._utils.aio import run_coroutine
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
+from echomq._utils.errors import already_running_error
 from echomq._utils.redaction import Redactor
 from echomq._utils.signals import STOP_SIGNALS, InterruptCounter, respect_nohup
 from echomq._utils.text import pluralize
@@ -20,7 +21,7 @@ from echomq._utils.validation import check_number
 from echomq.app import EchoMQ, Lifespan
 from echomq.client.records.control import DesiredState, ReportedControl
 from echomq.client.results.diagnostics import DEADLOCK_CHECK
-from echomq.errors import AlreadyRunningError, InvalidOptionError, ShardCountError
+from echomq.errors import InvalidOptionError, ShardCountError
 from echomq.protocol import Token
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
@@ -313,20 +314,19 @@ class Worker:
             A report on the jobs that the worker held when it began to shut down.
 
         Raises:
-            AlreadyRunningError: The worker is already running.
+            UsageError: The worker is already running, or this thread is running an event loop.
             InvalidTaskError: A task has unusable type annotations or dependencies.
             InvalidArgumentsError: A periodic task's arguments do not match its signature.
             ShardCountError: The app's shard count for a queue differs from the server's. If the count changes while
                 the worker runs, it shuts down gracefully first.
             EchoMQError: A fatal error occurred, such as `HandshakeError` or `ClosedError`.
-            RunningLoopError: This thread is running an event loop.
         """
         return run_coroutine(self.arun(ctrl_c_raises=ctrl_c_raises), "run")
 
     async def arun(self, *, ctrl_c_raises: bool = True) -> ShutdownReport:
         """Asynchronous version of `run`. Async tasks run on the caller's event loop."""
         if self._loop is not None:
-            raise AlreadyRunningError(self._name)
+            raise already_running_error(self._name)
         self._loop = asyncio.get_running_loop()
         self._desired = self._initial_state
         try:
@@ -393,7 +393,7 @@ class Worker:
         If the worker crashes, its exception is logged at once and raised at the end of the block.
         """
         if self._thread is not None:
-            raise AlreadyRunningError(self._name)
+            raise already_running_error(self._name)
         self._thread = _BackgroundThread(self)
         return self
 
@@ -412,7 +412,7 @@ class Worker:
         If the worker crashes, the block is cancelled and raises the worker's exception.
         """
         if self._background is not None:
-            raise AlreadyRunningError(self._name)
+            raise already_running_error(self._name)
         self._background = _BackgroundRun(self.arun())
         return self
 

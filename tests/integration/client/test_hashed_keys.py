@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from echomq import Context, EchoMQ, Fail, Limit, Unique
+from echomq._utils.errors import DrainLimitError
 from echomq.protocol import Duplicate
 from echomq.tasks.serialization.encryption import NO_KEYS
 from echomq.testing import AppUnderTest, ManualClock, MemoryApp, server_app
-from echomq.testing.errors import DrainLimitError
 from echomq.testing.fakes import MemoryAsyncConnector, MemorySyncConnector
 from echomq.testing.server.memory import MemoryServer
 from echomq.worker.services.declarations import _declare_schedule

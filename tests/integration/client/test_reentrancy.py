@@ -10,7 +10,7 @@ from echomq.client import waits
 from echomq.client.connections import ServerAddress
 from echomq.client.node_lease import NodeIdLease
 from echomq.connector.sync.connection import SyncConnection
-from echomq.errors import ReentrantCallError
+from echomq.errors import UsageError
 from echomq.protocol import Enqueued
 from echomq.protocol.ids import Minter
 from tests.support.servers import RealServer
@@ -27,7 +27,7 @@ def interrupt_once(patch: pytest.MonkeyPatch, cls: type, method: str, call: Call
             outcomes.append(None)
             try:
                 outcomes[0] = call()
-            except ReentrantCallError as error:
+            except UsageError as error:
                 outcomes[0] = error
         return original(*args, **kwargs)
 
@@ -55,7 +55,8 @@ def test_nested_enqueue_succeeds_or_raises(
         outcomes = interrupt_once(patch, cls, method, lambda: jobs.enqueue(b"of the handler"))
         assert isinstance(jobs.enqueue(b"x"), Enqueued)
     (outcome,) = outcomes
-    assert isinstance(outcome, Enqueued if succeeds else ReentrantCallError)
+    assert isinstance(outcome, Enqueued if succeeds else UsageError)
+    assert succeeds or "signal handler" in str(outcome)
     assert isinstance(jobs.enqueue(b"x"), Enqueued)
     app.close()
 
@@ -101,7 +102,7 @@ async def test_sync_call_does_not_wait_for_lease_request_on_its_own_loop(
 HANDLER = """
 import signal, sys
 from echomq import EchoMQ
-from echomq.errors import ReentrantCallError
+from echomq.errors import UsageError
 
 app = EchoMQ(sys.argv[1])
 outcomes = []
@@ -112,7 +113,7 @@ def work() -> None: ...
 def handle(*_):
     try:
         outcomes.append(work.enqueue())
-    except ReentrantCallError as error:
+    except UsageError as error:
         outcomes.append(error)
 
 signal.signal(signal.SIGALRM, handle)

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 
 from echomq import EchoMQ, EnqueueRequest, Middleware
 from echomq.contrib.sqlalchemy import install
-from echomq.errors import InvalidOptionError, NotCommittedError, QueueFullError
+from echomq.errors import InvalidOptionError, QueueFullError, UsageError
 from echomq.protocol import Cancelled
 from echomq.testing import memory_app
 from echomq.workflows import chain
@@ -45,7 +45,7 @@ def test_job_is_sent_at_the_commit(shop: Shop, has_outbox: bool) -> None:
         job = shop.ship.enqueue(1)
         assert job.status().awaits_commit
         assert shop.complete_jobs() == []
-        with pytest.raises(NotCommittedError):
+        with pytest.raises(UsageError, match="transaction commits"):
             job.result(1)
 
     assert not job.status().awaits_commit

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from echomq import EchoMQ, JobFailedError, Worker
-from echomq.errors import AlreadyRunningError, InvalidTaskError
+from echomq.errors import InvalidTaskError, UsageError
 
 
 async def test_worker_runs_for_duration_of_block(app: EchoMQ, queue: str) -> None:
@@ -81,6 +81,6 @@ async def test_cancelling_block_stops_worker(app: EchoMQ, queue: str) -> None:
 
 async def test_worker_cannot_be_entered_twice(app: EchoMQ, queue: str) -> None:
     async with Worker(app, queue) as worker:
-        with pytest.raises(AlreadyRunningError):
+        with pytest.raises(UsageError, match="already running"):
             async with worker:
                 pass

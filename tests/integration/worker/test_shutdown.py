@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from echomq import Context, EchoMQ, Worker
-from echomq.errors import AlreadyRunningError, ClosedError
+from echomq.errors import ClosedError, UsageError
 from echomq.protocol import Failed, StoredJob
 from echomq.protocol.states import JobState
 from echomq.worker import ShutdownPhase, ShutdownReport, WorkerOptions
@@ -394,7 +394,7 @@ async def test_worker_can_run_again_but_not_concurrently(app: EchoMQ, queue: str
     worker = Worker.raw(app, queue, handler, options=fast_options(**OPTIONS))
     for cycle in (1, 2):
         async with running_worker(worker):
-            with pytest.raises(AlreadyRunningError):
+            with pytest.raises(UsageError, match="already running"):
                 await worker.arun()
             await jobs.enqueue(b"")
             await wait_for_counts(jobs, completed=cycle)

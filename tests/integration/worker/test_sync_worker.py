@@ -6,7 +6,7 @@ from typing import NoReturn
 import pytest
 
 from echomq import EchoMQ, Worker
-from echomq.errors import AlreadyRunningError
+from echomq.errors import UsageError
 from tests.support.servers import RealServer
 
 
@@ -28,7 +28,7 @@ def test_with_block_runs_the_worker_in_a_thread(server: RealServer, queue: str) 
             pass
         with worker:
             assert task.enqueue().result(timeout=30) == 42
-            with pytest.raises(AlreadyRunningError), worker:
+            with pytest.raises(UsageError, match="already running"), worker:
                 pass
         assert "echomq worker" not in [thread.name for thread in threading.enumerate()]
 

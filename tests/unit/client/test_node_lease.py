@@ -6,9 +6,10 @@ from functools import cache
 
 import pytest
 
+from echomq._utils.errors import NodeLeaseExpiredError
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client.node_lease import LEASE_WAIT_MS, LeaseRequest, NodeIdLease
-from echomq.errors import ClockOutOfRangeError, DisconnectedError, NodeLeaseExpiredError
+from echomq.errors import DisconnectedError, EchoMQError
 from echomq.protocol import NoNodeAvailable
 from echomq.protocol.ids import EPOCH_MS, MAX_ID_TIMESTAMP_MS, JobId
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
@@ -200,15 +201,15 @@ def test_out_of_range_clock_raises_without_changing_state(clock: FakeClock, data
     acquire(holder, database)
     before = holder.mint()
     correct_ms, clock.now_ms = clock.now_ms, MAX_ID_TIMESTAMP_MS + 1
-    with pytest.raises(ClockOutOfRangeError, match="system clock"):
+    with pytest.raises(EchoMQError, match="system clock"):
         holder.prepare()
-    with pytest.raises(ClockOutOfRangeError):
+    with pytest.raises(EchoMQError, match="system clock"):
         holder.mint()
     clock.now_ms = correct_ms
     assert before < holder.mint() < JobId.smallest_at(correct_ms + 1)
     fixed = NodeIdLease(node_id=3, clock=clock)
     clock.now_ms = MAX_ID_TIMESTAMP_MS + 1
-    with pytest.raises(ClockOutOfRangeError):
+    with pytest.raises(EchoMQError, match="system clock"):
         fixed.mint()
     clock.now_ms = correct_ms
     assert fixed.mint().minted_at_ms == correct_ms

@@ -10,7 +10,7 @@ import pytest
 from echomq.connector.commands import command_call
 from echomq.connector.dispatch import AnyCall
 from echomq.connector.sync.durable import GroupCommit
-from echomq.errors import DisconnectedError, OutcomeUnknownError, ReentrantCallError
+from echomq.errors import DisconnectedError, OutcomeUnknownError, UsageError
 from tests.support.topologies import wait_until
 
 CALL = command_call(("PING",))
@@ -47,7 +47,7 @@ def test_reentrant_call_is_rejected_and_never_sent() -> None:
 
     def run_all(calls: Sequence[AnyCall], _waited_s: float) -> list[Any]:
         sizes.append(len(calls))
-        with pytest.raises(ReentrantCallError):
+        with pytest.raises(UsageError, match="signal handler"):
             group.run_all([CALL])
         return ["ok"] * len(calls)
 

@@ -13,8 +13,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq._utils.errors import InvalidIdError
-from echomq.errors import InvalidOptionError, NodeLeaseExpiredError
+from echomq._utils.errors import InvalidIdError, NodeLeaseExpiredError
+from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import EPOCH_MS, MAX_SNOWFLAKE, BrandedId, JobId, Minter
 from tests.support.fakes import FakeClock
 
@@ -274,7 +274,7 @@ def test_minter_raises_in_forked_child() -> None:
     program = (
         "import os, sys\n"
         "from echomq.protocol.ids import Minter\n"
-        "from echomq.errors import NodeLeaseExpiredError\n"
+        "from echomq._utils.errors import NodeLeaseExpiredError\n"
         "minter = Minter(1)\n"
         "minter.mint()\n"
         "pid = os.fork()\n"

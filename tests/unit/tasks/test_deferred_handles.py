@@ -11,9 +11,9 @@ import pytest
 
 from echomq import DiscardedJob, EchoMQ, EnqueueRequest, Middleware
 from echomq.errors import (
-    NotCommittedError,
     ResultNotFoundError,
     ResultTimeoutError,
+    UsageError,
     ValidationError,
     WorkflowFailedError,
     WorkflowNotFoundError,
@@ -99,7 +99,7 @@ def test_job_awaits_the_commit_until_it_is_rolled_back(call: Invoke) -> None:
     job = double.options(lane="acme").enqueue(1)
     status = call(job, "status")
     assert (status.state, status.lane, status.reasons[0].code) == (JobState.PENDING, "acme", "awaiting_commit")
-    with pytest.raises(NotCommittedError):
+    with pytest.raises(UsageError, match="transaction commits"):
         call(job, "result")
     with pytest.raises(ValidationError, match="belongs to task"):
         call(clean_up.handle(job.job_id), "cancel")
@@ -113,7 +113,7 @@ def test_events_start_before_the_commit(test: MemoryApp) -> None:
     job = double.enqueue(1)
     early, late = job.events(), job.events()
     assert next(early) == next(late) == JobChanged(job.status())
-    with pytest.raises(NotCommittedError):
+    with pytest.raises(UsageError, match="transaction commits"):
         next(early)
     transaction.commit()
     test.drain()
@@ -160,7 +160,7 @@ def test_workflow_awaits_the_commit_until_it_is_rolled_back(call: Invoke) -> Non
     status = call(handle, "status")
     assert (status.state, status.counts[StepState.WAITING], status.awaits_commit) == (WorkflowState.RUNNING, 2, True)
     assert not call(handle, "retry")
-    with pytest.raises(NotCommittedError):
+    with pytest.raises(UsageError, match="transaction commits"):
         call(handle, "result")
     transaction.sends.clear()
     assert not call(handle, "cancel")

@@ -11,12 +11,12 @@ from typing import Annotated
 import pytest
 
 from echomq import Context, Depends, EchoMQ, JobFailedError, Worker, WorkerOptions
-from echomq.errors import DecodeError, InvalidOptionError, RunningLoopError
+from echomq._utils.errors import DrainLimitError
+from echomq.errors import DecodeError, InvalidOptionError, UsageError
 from echomq.protocol import CancelRequested, Claimed, Removed
 from echomq.protocol.states import JobState
 from echomq.tasks import Middleware
 from echomq.testing import AttemptOutcome, ManualClock, MemoryApp, memory_app
-from echomq.testing.errors import DrainLimitError
 
 NOON = datetime(2030, 5, 1, 12, tzinfo=UTC)
 TWO_SLOTS = WorkerOptions(concurrency=2)
@@ -436,9 +436,9 @@ class TestLimits:
         assert len(test.drain()) == 1
 
     async def test_sync_methods_reject_running_loop(self, test: MemoryApp) -> None:
-        with pytest.raises(RunningLoopError, match="await adrain"):
+        with pytest.raises(UsageError, match="await adrain"):
             test.drain()
-        with pytest.raises(RunningLoopError, match="run_for"):
+        with pytest.raises(UsageError, match="run_for"):
             test.run_for(1)
 
     async def test_cancelled_drain_releases_running_jobs(self, test: MemoryApp) -> None:

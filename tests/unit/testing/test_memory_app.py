@@ -10,13 +10,12 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from echomq import Context, EchoMQ, Every, JobFailedError, ResultTimeoutError
-from echomq.errors import InvalidOptionError
+from echomq.errors import InvalidOptionError, UsageError
 from echomq.protocol import Cancelled, Duplicate, Enqueued
 from echomq.protocol.call import Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
 from echomq.testing import ManualClock, MemoryApp, memory_app
-from echomq.testing.errors import RequiresServerError
 from echomq.testing.server import commands, lua
 from echomq.testing.server.store import Store
 
@@ -188,7 +187,7 @@ def test_creates_an_application_by_default() -> None:
 
 
 async def test_long_polling_requires_a_server(test: MemoryApp) -> None:
-    with pytest.raises(RequiresServerError, match="drain"):
+    with pytest.raises(UsageError, match="drain"):
         await test.app.session.create_long_poll(test.app.ajobs("mail").keys)
 
 

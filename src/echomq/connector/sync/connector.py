@@ -11,6 +11,7 @@ from typing import Final, Self, TypeVar
 
 from echomq._utils.backoff import ExponentialBackoff
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, RandomSource
+from echomq._utils.errors import reentrant_call_error
 from echomq._utils.locks import NonReentrantLock
 from echomq.connector.address import Address, apply_url, tls_context
 from echomq.connector.commands import CommandArg, command_call, decode_or_error
@@ -29,7 +30,6 @@ from echomq.errors import (
     DisconnectedError,
     EchoMQError,
     OutcomeUnknownError,
-    ReentrantCallError,
 )
 from echomq.protocol.call import Call, Reply
 
@@ -69,7 +69,7 @@ class SyncConnector:
 
     Connects on first use and reconnects automatically, including after a fork. With Sentinel or Cluster, it follows
     redirects and waits for a failover for most of the reply timeout. A call raises `ConnectionFailedError` if it was
-    not executed, `OutcomeUnknownError` if it was sent but no reply arrived, and `ReentrantCallError` if it interrupts
+    not executed, `OutcomeUnknownError` if it was sent but no reply arrived, and `UsageError` if it interrupts
     another call to the same node on the same thread.
     """
 
@@ -211,7 +211,7 @@ class SyncConnector:
         if self._pid != os.getpid():
             self._reset_after_fork()
         if any(node.lock.is_owned() for node in list(self._nodes.values())):
-            raise ReentrantCallError
+            raise reentrant_call_error()
         self._is_closed = True
         for node in list(self._nodes.values()):
             with node.lock:
@@ -328,7 +328,7 @@ class SyncConnector:
             node = self._recent = self._node(address)
         lock = node.lock
         if lock.is_owned():
-            raise ReentrantCallError
+            raise reentrant_call_error()
         try:
             acquired = lock.acquire(False) or lock.acquire(timeout=timeout_s)  # noqa: FBT003 - faster
         except BaseException:  # A signal handler raised, possibly after acquiring. See NonReentrantLock.

@@ -183,7 +183,7 @@ class WorkflowHandle(Generic[R_co]):
         Raises:
             WorkflowFailedError: The workflow failed or was cancelled.
             ResultTimeoutError: It did not finish in time.
-            NotCommittedError: It is waiting for the caller's own transaction.
+            UsageError: It is waiting for the caller's own transaction.
             DecodeError: A stored result does not match its task's return type.
         """
         result: R_co = self.backend.sync.result(self, to_timeout_ms(timeout))

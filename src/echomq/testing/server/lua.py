@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from echomq.protocol.call import Arg, ErrorReply, Reply, encode_args
 from echomq.protocol.scripts import Script
-from echomq.testing.errors import LuaUnavailableError
 from echomq.testing.server.commands import Status, execute, format_number
 from echomq.testing.server.store import Store
 
@@ -31,14 +30,17 @@ class Interpreter:
     """A Lua state and its compiled scripts.
 
     Raises:
-        LuaUnavailableError: lupa is not installed.
+        ImportError: lupa is not installed.
     """
 
     def __init__(self) -> None:
         try:
             from lupa.lua51 import LuaRuntime  # noqa: PLC0415 - the helpers for real servers work without it
         except ImportError as error:
-            raise LuaUnavailableError from error
+            raise ImportError(
+                'Running echomq in memory requires lupa, from the "testing" extra.'
+                ' Run pip install ".[testing]" in a checkout of echomq, or pip install "lupa>=2.6".'
+            ) from error
         runtime = LuaRuntime(encoding=None, register_eval=False, register_builtins=False)
         sandbox = Path(__file__).with_name("sandbox.lua").read_bytes()
         self._table, self._table_from = runtime.table, runtime.table_from
@@ -79,7 +81,7 @@ class Interpreter:
 
 @cache
 def get_interpreter() -> Interpreter:
-    """Return the interpreter of this process. Raises `LuaUnavailableError`."""
+    """Return the interpreter of this process. Raises `ImportError`."""
     return Interpreter()
 
 

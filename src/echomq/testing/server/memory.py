@@ -20,7 +20,7 @@ class MemoryServer:
     """Executes transitions and delivers pub/sub messages. Thread-safe. A forked child gets an independent copy.
 
     Raises:
-        LuaUnavailableError: The `testing` extra is not installed.
+        ImportError: The `testing` extra is not installed.
     """
 
     def __init__(self, clock: ManualClock) -> None:

@@ -14,7 +14,7 @@ from typing import Final
 
 from echomq._utils.errors import InvalidAppError
 from echomq.app import EchoMQ, Lifespan
-from echomq.errors import LifespanError, ValidationError
+from echomq.errors import EchoMQError, ValidationError
 from echomq.worker.runtime.log_config import LOG
 
 __all__ = ["check_queues", "import_target", "load_app", "select_queues", "wrap_lifespan"]
@@ -150,7 +150,7 @@ def _user_location(error: BaseException) -> str:
 
 
 def wrap_lifespan(lifespan: Lifespan) -> Lifespan:
-    """Make a lifespan log its own exceptions and raise them as `LifespanError`.
+    """Make a lifespan log its own exceptions and raise them as `EchoMQError`.
 
     Exceptions from the worker that merely pass through the lifespan are left unchanged.
     """
@@ -178,9 +178,12 @@ class _LifespanWrapper(contextlib.AbstractAsyncContextManager[object]):
                 raise
             raise self._log_and_wrap(error) from error
 
-    def _log_and_wrap(self, error: Exception) -> LifespanError:
+    def _log_and_wrap(self, error: Exception) -> EchoMQError:
         name = getattr(self._lifespan, "__name__", type(self._lifespan).__name__)
         tb = _user_traceback(error)
         LOG.error("Lifespan %s raised an exception", name, exc_info=(type(error), error, tb))
         (frame,) = traceback.extract_tb(tb, limit=1)
-        return LifespanError(name, f"{frame.filename}:{frame.lineno}", error)
+        return EchoMQError(
+            f"The worker stopped because lifespan {name} failed at {frame.filename}:{frame.lineno}:"
+            f" {type(error).__name__}: {str(error)[:500]}"
+        )

@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from echomq import EchoMQ
 from echomq.protocol.call import Call, ErrorReply, Transition
 from echomq.testing import ManualClock, memory_app
-from echomq.testing.errors import LuaUnavailableError
 from echomq.testing.server import lua, memory
 from echomq.testing.server.memory import MemoryServer
 from tests.support import memory_body
@@ -136,7 +135,7 @@ def test_new_server_compiles_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_missing_lupa_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "lupa.lua51", None)
     monkeypatch.setattr(memory, "get_interpreter", lua.Interpreter)
-    with pytest.raises(LuaUnavailableError, match=r"\.\[testing\]"), memory_app(app):
+    with pytest.raises(ImportError, match=r"\.\[testing\]"), memory_app(app):
         pass
 
 

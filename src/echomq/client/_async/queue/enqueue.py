@@ -9,21 +9,14 @@ from typing import Any, Final, NamedTuple, TypeVar, Unpack, cast
 
 from msgspec.structs import replace
 
-from echomq._utils.errors import OutOfMemoryError
+from echomq._utils.errors import NodeLeaseExpiredError, OutOfMemoryError
 from echomq._utils.validation import check_number
 from echomq.client._async.base import PIPELINE_SIZE, AsyncQueueBase
 from echomq.client._async.events import publish_enqueued
 from echomq.client._async.runner import AsyncCallRunner
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.client.node_lease import LeaseRequest, LeaseUnreachableError, NodeIdLease
-from echomq.errors import (
-    DisconnectedError,
-    EchoMQError,
-    NodeLeaseExpiredError,
-    OutcomeUnknownError,
-    PartialEnqueueError,
-    QueueFullError,
-)
+from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError, PartialEnqueueError, QueueFullError
 from echomq.protocol import Duplicate, Enqueued, JobOptions, NewJob, Scheduled, UniqueKey
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import enqueue_job, enqueue_many, enqueue_uniform, select_jobs

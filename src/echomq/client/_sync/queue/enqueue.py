@@ -10,21 +10,14 @@ from typing import Any, Final, NamedTuple, TypeVar, Unpack, cast
 
 from msgspec.structs import replace
 
-from echomq._utils.errors import OutOfMemoryError
+from echomq._utils.errors import NodeLeaseExpiredError, OutOfMemoryError
 from echomq._utils.validation import check_number
 from echomq.client._sync.base import PIPELINE_SIZE, SyncQueueBase
 from echomq.client._sync.events import publish_enqueued
 from echomq.client._sync.runner import SyncCallRunner
 from echomq.client._sync.shards import SyncShardDirectory
 from echomq.client.node_lease import LeaseRequest, LeaseUnreachableError, NodeIdLease
-from echomq.errors import (
-    DisconnectedError,
-    EchoMQError,
-    NodeLeaseExpiredError,
-    OutcomeUnknownError,
-    PartialEnqueueError,
-    QueueFullError,
-)
+from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError, PartialEnqueueError, QueueFullError
 from echomq.protocol import Duplicate, Enqueued, JobOptions, NewJob, Scheduled, UniqueKey
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import enqueue_job, enqueue_many, enqueue_uniform, select_jobs

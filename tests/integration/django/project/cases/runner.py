@@ -19,9 +19,9 @@ from echomq.contrib.django import app
 from echomq.errors import (
     InvalidArgumentsError,
     InvalidOptionError,
-    NotCommittedError,
     PartialEnqueueError,
     QueueFullError,
+    UsageError,
     ValidationError,
 )
 from echomq.protocol import Cancelled, Gone
@@ -64,7 +64,7 @@ class OnCommitCases:
         self.addCleanup(gc.enable)
         with transaction.atomic():
             kept = write.enqueue("kept")
-            with suppress(NotCommittedError), transaction.atomic():
+            with suppress(UsageError), transaction.atomic():
                 dropped, workflow = write.enqueue("dropped"), write.step("dropped").enqueue()
                 from_async = async_to_sync(write.aenqueue)("dropped")
                 assert dropped.status().awaits_commit
