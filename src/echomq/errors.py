@@ -28,7 +28,6 @@ __all__ = [
     "DurabilityError",
     "EchoMQError",
     "EmbeddedServerError",
-    "EmbeddedUnavailableError",
     "HandshakeError",
     "InvalidArgumentsError",
     "InvalidNameError",
@@ -593,9 +592,5 @@ class TaskProcessExitedError(EchoMQError):
 # Embedded server
 
 
-class EmbeddedUnavailableError(EchoMQError):
-    """The embedded server is not installed, or is not available for this platform."""
-
-
 class EmbeddedServerError(EchoMQError):
-    """The embedded server failed to start or stop. The message includes the end of its log where available."""
+    """The embedded server is not installed, or failed to start or stop. The message quotes its log where available."""

@@ -18,13 +18,7 @@ from echomq.connector.credentials import CredentialsCallback
 from echomq.connector.isolation import ACTIVE_OVERRIDES, TEST_DETECTORS, check_server_allowed, is_test_detected
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
-from echomq.errors import (
-    ClosedError,
-    DisconnectedError,
-    EchoMQError,
-    EmbeddedUnavailableError,
-    OutcomeUnknownError,
-)
+from echomq.errors import ClosedError, DisconnectedError, EchoMQError, EmbeddedServerError, OutcomeUnknownError
 from echomq.protocol.call import Call, Reply
 
 if TYPE_CHECKING:
@@ -81,7 +75,7 @@ class ServerAddress:
         if self.url is None:
             try:
                 return f"the embedded server in {self._home or embedded_server.default_state_dir(self._environ)}"
-            except EmbeddedUnavailableError:
+            except EmbeddedServerError:
                 return "the embedded server"
         return str(parse_endpoint(self.url))
 
@@ -89,8 +83,7 @@ class ServerAddress:
         """Return the URL to connect to. Starting the embedded server may block for several seconds.
 
         Raises:
-            EmbeddedUnavailableError: No server binary is installed.
-            EmbeddedServerError: The embedded server failed to start.
+            EmbeddedServerError: No server binary is installed, or the embedded server failed to start.
             ClosedError: The address is closed.
         """
         if self.url is not None:

@@ -18,7 +18,7 @@ from echomq.embedded import binaries, logs
 from echomq.embedded.locks import POLL_MS, FileLock, is_held
 from echomq.embedded.paths import ServerPaths, socket_url
 from echomq.embedded.probe import ServerStatus, server_status
-from echomq.errors import EchoMQError, EmbeddedServerError, EmbeddedUnavailableError, InvalidOptionError
+from echomq.errors import EchoMQError, EmbeddedServerError, InvalidOptionError
 
 __all__ = ["LINGER_MS", "START_TIMEOUT_MS", "EmbeddedServer", "acquire"]
 
@@ -100,8 +100,8 @@ def acquire(state_dir: Path, *, start_timeout_ms: int = START_TIMEOUT_MS, linger
 
     Raises:
         InvalidOptionError: `linger_ms` is below 50 or `start_timeout_ms` is not positive.
-        EmbeddedUnavailableError: The platform is unsupported or the `embedded` extra is missing.
-        EmbeddedServerError: The server failed to start or timed out.
+        EmbeddedServerError: The platform is unsupported or the `embedded` extra is missing, or the server failed to
+            start or timed out.
     """
     if linger_ms < _MIN_LINGER_MS:
         raise InvalidOptionError("linger_ms", linger_ms, f"at least {_MIN_LINGER_MS}")
@@ -196,8 +196,6 @@ def _start_daemon(paths: ServerPaths, *, deadline: float, linger_ms: int) -> Non
     match report["outcome"]:
         case "ready" | "taken":
             return
-        case "unavailable":
-            raise EmbeddedUnavailableError(report["text"])
         case _:
             raise EmbeddedServerError(report["text"])
 
@@ -227,7 +225,7 @@ def _spawn(state_dir: Path, linger_ms: int, log: IO[bytes]) -> subprocess.Popen[
 
 def _command(state_dir: Path, linger_ms: int) -> list[str]:
     if getattr(sys, "frozen", False) or not sys.executable:
-        raise EmbeddedUnavailableError(
+        raise EmbeddedServerError(
             "The embedded server needs a Python interpreter, which frozen applications do not have."
             " Run `echomq server` or your own Valkey and set ECHOMQ_URL."
         )

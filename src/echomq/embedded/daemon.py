@@ -29,7 +29,7 @@ from echomq.embedded.locks import FileLock
 from echomq.embedded.paths import ServerPaths
 from echomq.embedded.probe import ProbeConnection, info_field
 from echomq.embedded.server import RunningServer, ServerConfig, has_unsaved_writes, reconnect, shut_down, start_or_adopt
-from echomq.errors import EchoMQError, EmbeddedUnavailableError
+from echomq.errors import EchoMQError
 
 __all__ = ["Daemon", "StopSignal", "WakeReason", "main"]
 
@@ -227,9 +227,6 @@ def _run_daemon(paths: ServerPaths, *, linger_ms: int) -> int:
     with StopSignal() as stop:
         try:
             Daemon(paths, lock, stop, linger_ms=linger_ms).run(on_ready=lambda: _report_startup("ready"))
-        except EmbeddedUnavailableError as error:
-            logs.append(paths.daemon_log, str(error))
-            _report_startup("unavailable", str(error))
         except EchoMQError as error:
             logs.append(paths.daemon_log, str(error))
             _report_startup("failed", str(error))

@@ -15,7 +15,7 @@ from echomq.embedded.binaries import ensure_executable, module_path
 from echomq.embedded.locks import POLL_MS, FileLock
 from echomq.embedded.paths import ServerPaths
 from echomq.embedded.probe import ProbeConnection, ServerStatus, info_field, server_status
-from echomq.errors import EmbeddedServerError, EmbeddedUnavailableError
+from echomq.errors import EmbeddedServerError
 
 __all__ = [
     "SHUTDOWN_TIMEOUT_MS",
@@ -118,8 +118,7 @@ def start_or_adopt(
         The ready server, or None if the start was aborted.
 
     Raises:
-        EmbeddedUnavailableError: The executable cannot be run.
-        EmbeddedServerError: The server failed to start or does not respond.
+        EmbeddedServerError: The executable cannot be run, or the server failed to start or does not respond.
     """
     deadline = time.monotonic() + UNRESPONSIVE_TIMEOUT_MS / 1000
     while not is_stopping():
@@ -297,7 +296,7 @@ def _spawn(arguments: Sequence[str], paths: ServerPaths, lock: FileLock, log_fd:
                 umask=0o077,
             )
         except OSError as error:
-            raise EmbeddedUnavailableError(
+            raise EmbeddedServerError(
                 f"Cannot run {arguments[0]} ({error}). Run your own Valkey and set ECHOMQ_URL."
             ) from error
 

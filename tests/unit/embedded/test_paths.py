@@ -10,7 +10,7 @@ import pytest
 
 from echomq.client.connections import ServerAddress
 from echomq.embedded.paths import MAX_SOCKET_PATH_BYTES, ServerPaths, default_state_dir, private_dir_error, socket_url
-from echomq.errors import EmbeddedServerError, EmbeddedUnavailableError
+from echomq.errors import EmbeddedServerError
 
 
 def test_echomq_home_overrides_state_dir() -> None:
@@ -24,7 +24,7 @@ def test_state_dir_defaults_to_platform_location(environ: dict[str, str]) -> Non
 
 def test_default_state_dir_requires_embedded_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "platformdirs", None)
-    with pytest.raises(EmbeddedUnavailableError, match="pip install"):
+    with pytest.raises(EmbeddedServerError, match="pip install"):
         default_state_dir({})
     assert str(ServerAddress(None, home=None, environ={})) == "the embedded server"
 

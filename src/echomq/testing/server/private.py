@@ -42,8 +42,7 @@ def private_server() -> Iterator[PrivateServer]:
     """Run a server in a temporary directory for the duration of a `with` block.
 
     Raises:
-        EmbeddedUnavailableError: The `embedded` extra is not installed.
-        EmbeddedServerError: The server failed to start or stop.
+        EmbeddedServerError: The `embedded` extra is not installed, or the server failed to start or stop.
     """
     # Unix socket paths are limited in length, and pytest's temporary paths are too long.
     with tempfile.TemporaryDirectory(prefix="echomq-") as name:
