@@ -36,7 +36,6 @@ __all__ = [
     "InvalidTaskError",
     "JobFailedError",
     "JobTimeoutError",
-    "MissingKeyError",
     "OutcomeUnknownError",
     "PartialEnqueueError",
     "PayloadTooLargeError",
@@ -47,7 +46,6 @@ __all__ = [
     "ResultTimeoutError",
     "ServerError",
     "ShardCountError",
-    "SignatureMismatchError",
     "StepFailedError",
     "TaskProcessExitedError",
     "UnknownTaskError",
@@ -383,7 +381,9 @@ class InvalidResultError(EchoMQError):
 
 
 class DecodeError(EchoMQError):
-    """A stored payload or result does not match the task. A job with such a payload is dead-lettered immediately.
+    """A stored payload or result does not match the task, or is encrypted with a key that this process lacks.
+
+    A job with such a payload is dead-lettered immediately, or deferred if a deployment in progress can explain it.
 
     Attributes:
         task: The task name, or None if the payload does not contain one.
@@ -398,29 +398,6 @@ class DecodeError(EchoMQError):
         self.reason = reason
         self.kind = kind
         self.parameter = parameter
-
-
-class SignatureMismatchError(DecodeError):
-    """A job has an argument, enum member or type that this process does not know, or lacks a required argument.
-
-    A timeout that the task cannot have counts too. This is expected during a rolling deployment, so a worker defers the
-    job instead of dead-lettering it.
-    """
-
-
-class MissingKeyError(DecodeError):
-    """Stored data is encrypted with a key that is not among this process's `encryption_keys`.
-
-    This is expected while a new key is being deployed, so a worker defers the job without using an attempt.
-
-    Attributes:
-        key_id: The id of the key. Workers log the ids of their keys when they start.
-    """
-
-    def __init__(self, task: str | None, key_id: str, *, kind: str = "payload") -> None:
-        reason = f"it is encrypted with key {key_id}, which this process lacks. Add it to ECHOMQ_ENCRYPTION_KEYS."
-        super().__init__(task, reason, kind=kind)
-        self.key_id = key_id
 
 
 class UnknownTaskError(EchoMQError):

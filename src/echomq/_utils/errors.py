@@ -5,6 +5,7 @@ Applications catch the base classes in `echomq.errors`.
 
 from echomq.errors import (
     ConnectionFailedError,
+    DecodeError,
     DisconnectedError,
     EchoMQError,
     HandshakeError,
@@ -227,3 +228,29 @@ def clock_out_of_range_error(unix_ms: int) -> EchoMQError:
         f"The system clock reads {unix_ms} ms since the epoch, but ids only support times up to 3903090455551"
         " (September 2093). Correct the clock."
     )
+
+
+# Stored data
+
+
+class SignatureMismatchError(DecodeError):
+    """A job has an argument, enum member or type that this process does not know, or lacks a required argument.
+
+    A timeout that the task cannot have counts too. This is expected during a rolling deployment, so a worker defers the
+    job instead of dead-lettering it.
+    """
+
+
+class MissingKeyError(DecodeError):
+    """Stored data is encrypted with a key that is not among this process's `encryption_keys`.
+
+    This is expected while a new key is being deployed, so a worker defers the job without using an attempt.
+
+    Attributes:
+        key_id: The id of the key. Workers log the ids of their keys when they start.
+    """
+
+    def __init__(self, task: str | None, key_id: str, *, kind: str = "payload") -> None:
+        reason = f"it is encrypted with key {key_id}, which this process lacks. Add it to ECHOMQ_ENCRYPTION_KEYS."
+        super().__init__(task, reason, kind=kind)
+        self.key_id = key_id

@@ -178,7 +178,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
 
         Raises:
             InvalidOptionError: `after` is not a cursor. This is raised by the call, not by the iteration.
-            MissingKeyError: A chunk is encrypted with a key that the application lacks.
+            DecodeError: A chunk is encrypted with a key that the application lacks.
         """
         return self._require_backend().output(self, check_cursor(after), to_keepalive_ms(keepalive))
 

@@ -12,9 +12,10 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
+from echomq._utils.errors import MissingKeyError
 from echomq._utils.lazy import LazyModule
 from echomq._utils.validation import Duration, to_ms
-from echomq.errors import DecodeError, InvalidOptionError, InvalidResultError, MissingKeyError
+from echomq.errors import DecodeError, InvalidOptionError, InvalidResultError
 from echomq.protocol.limits.calls import MAX_PAUSE_MS
 from echomq.protocol.validation import check_max_attempts
 

@@ -15,8 +15,9 @@ import pytest
 import sqlalchemy as sa
 
 from echomq import BatchItem, Context, EchoMQ, JobFilter, JobState, Limit, Worker
+from echomq._utils.errors import MissingKeyError
 from echomq.dashboard import Dashboard
-from echomq.errors import DecodeError, JobFailedError, MissingKeyError, WorkflowFailedError
+from echomq.errors import DecodeError, JobFailedError, WorkflowFailedError
 from echomq.tasks import JobProgressed
 from echomq.workflows import StepFailure, chain, group
 from tests.integration.outbox.shop import Recorder, Shop, create_engine

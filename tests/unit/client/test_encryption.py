@@ -9,9 +9,10 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
 from echomq import Context, EchoMQ
+from echomq._utils.errors import MissingKeyError
 from echomq.client.encryption import ENCRYPTED_ARGS
 from echomq.client.records.output import OutputPosition
-from echomq.errors import InvalidOptionError, MissingKeyError
+from echomq.errors import InvalidOptionError
 from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.output.calls import read_output
 from echomq.tasks.serialization.encryption import Keyring

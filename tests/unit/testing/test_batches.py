@@ -8,7 +8,8 @@ from unittest import mock
 import pytest
 
 from echomq import Context, EchoMQ, Fail, InvalidArgumentsError, JobState, RateLimited, Retry
-from echomq.errors import InvalidOptionError, InvalidTaskError, SignatureMismatchError
+from echomq._utils.errors import SignatureMismatchError
+from echomq.errors import InvalidOptionError, InvalidTaskError
 from echomq.tasks import BatchItem
 from echomq.testing import AttemptOutcome, MemoryApp, memory_app
 from echomq.workflows import group

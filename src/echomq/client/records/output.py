@@ -15,8 +15,9 @@ from weakref import WeakSet
 from msgspec import Struct
 
 from echomq._utils.aio import running_task
+from echomq._utils.errors import MissingKeyError
 from echomq.client.records.branches import Branches
-from echomq.errors import DecodeError, MissingKeyError, ValidationError
+from echomq.errors import DecodeError, ValidationError
 from echomq.protocol.output.records import GAP, IDLE, LOG, RESET, START, OutputPage, StoredChunk
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks.output import Chunk, decode_chunk_value

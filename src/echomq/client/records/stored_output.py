@@ -3,8 +3,9 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
+from echomq._utils.errors import MissingKeyError
 from echomq._utils.redaction import ENCRYPTED, Redactor
-from echomq.errors import DecodeError, MissingKeyError
+from echomq.errors import DecodeError
 from echomq.protocol.output.records import GAP, LOG, RESET, StoredChunk
 from echomq.tasks.output import decode_chunk_value
 from echomq.tasks.serialization.tags import TypeRegistry

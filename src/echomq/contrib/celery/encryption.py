@@ -13,8 +13,8 @@ from typing import Any, Final
 from kombu.transport import redis
 from kombu.utils import json
 
+from echomq._utils.errors import MissingKeyError
 from echomq.contrib.celery.jobs import RawMessage
-from echomq.errors import MissingKeyError
 from echomq.tasks.serialization.encryption import Keyring, undecrypted_error
 
 __all__ = ["EncryptingChannel"]

@@ -18,8 +18,9 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import asdict
 
+from echomq._utils.errors import SignatureMismatchError
 from echomq._utils.paths import get_path
-from echomq.errors import DecodeError, InvalidArgumentsError, SignatureMismatchError
+from echomq.errors import DecodeError, InvalidArgumentsError
 from echomq.tasks.serialization.codecs import (
     Encoding,
     InvalidValueError,

@@ -13,7 +13,8 @@ from binascii import a2b_base64, b2a_base64
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final, Self
 
-from echomq.errors import DecodeError, InvalidOptionError, MissingKeyError
+from echomq._utils.errors import MissingKeyError
+from echomq.errors import DecodeError, InvalidOptionError
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESSIV

@@ -14,8 +14,9 @@ from functools import partial
 from typing import Any, Protocol, Self, TypeVar
 
 from echomq._utils.aio import run_in_thread
+from echomq._utils.errors import SignatureMismatchError
 from echomq._utils.introspection import is_async_callable, wraps_async_callable
-from echomq.errors import InvalidResultError, InvalidTaskError, SignatureMismatchError
+from echomq.errors import InvalidResultError, InvalidTaskError
 from echomq.tasks.context import Context, Dependency, encode_progress
 from echomq.tasks.definition import TaskDefinition, TaskKind
 from echomq.tasks.middleware import MiddlewareStack

@@ -15,18 +15,11 @@ from threading import get_ident
 from typing import Final, Generic, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
+from echomq._utils.errors import MissingKeyError, SignatureMismatchError
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.tasks.graphs import load_inputs
 from echomq.client.server_clock import ServerClock
-from echomq.errors import (
-    EXPIRED,
-    DecodeError,
-    EchoMQError,
-    MissingKeyError,
-    SignatureMismatchError,
-    UnknownTaskError,
-    ValidationError,
-)
+from echomq.errors import EXPIRED, DecodeError, EchoMQError, UnknownTaskError, ValidationError
 from echomq.protocol import AttemptInfo, StoredJob
 from echomq.protocol.gates.records import Admitted, Refused
 from echomq.tasks.definition import TaskKind

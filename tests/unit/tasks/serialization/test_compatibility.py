@@ -15,13 +15,8 @@ import pytest
 import tenacity
 
 import echomq
-from echomq.errors import (
-    DecodeError,
-    InvalidArgumentsError,
-    InvalidOptionError,
-    InvalidTaskError,
-    SignatureMismatchError,
-)
+from echomq._utils.errors import SignatureMismatchError
+from echomq.errors import DecodeError, InvalidArgumentsError, InvalidOptionError, InvalidTaskError
 from tests.unit.tasks.helpers import make_app, round_trip
 
 if TYPE_CHECKING:

@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, JobId, JobRecord, JobState, Task
+from echomq._utils.errors import SignatureMismatchError
 from echomq._utils.redaction import Redactor
 from echomq.dashboard.job_data import job_data, summarize_arguments
-from echomq.errors import DecodeError, InvalidOptionError, SignatureMismatchError
+from echomq.errors import DecodeError, InvalidOptionError
 from echomq.tasks.serialization.codecs import Encoding, encode, split_map
 from echomq.tasks.serialization.envelope import decode_envelope, decompress_payload, peek_task_name
 from echomq.testing import memory_app

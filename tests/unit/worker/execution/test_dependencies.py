@@ -9,7 +9,8 @@ from typing import Annotated, Any
 import pytest
 
 from echomq import Context, Depends
-from echomq.errors import InvalidOptionError, InvalidTaskError, SignatureMismatchError
+from echomq._utils.errors import SignatureMismatchError
+from echomq.errors import InvalidOptionError, InvalidTaskError
 from echomq.tasks.context import ContextBackend
 from echomq.tasks.definition import TaskKind
 from echomq.worker.attempt.outcome import (

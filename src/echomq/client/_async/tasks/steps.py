@@ -9,13 +9,13 @@ from typing import Any, Final, NoReturn
 from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.errors import OutOfMemoryError
+from echomq._utils.errors import MissingKeyError, OutOfMemoryError
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client._async.tasks.graphs import AsyncChildWorkflows
 from echomq.client.records.iteration import create_iteration, identify_item
 from echomq.client.records.replay import JournalReply, Replay, RunningAttempt
 from echomq.client.waits import AsyncWaits
-from echomq.errors import EchoMQError, MissingKeyError, WorkflowFailedError
+from echomq.errors import EchoMQError, WorkflowFailedError
 from echomq.protocol import Updated
 from echomq.protocol.ids import JobId
 from echomq.protocol.steps.records import (
