@@ -22,7 +22,6 @@ __all__ = [
     "ClosedError",
     "ConnectionFailedError",
     "DeadReason",
-    "DeadlockError",
     "DecodeError",
     "DisconnectedError",
     "DurabilityError",
@@ -45,7 +44,6 @@ __all__ = [
     "ResultNotFoundError",
     "ResultTimeoutError",
     "ServerError",
-    "ShardCountError",
     "StepFailedError",
     "TaskProcessExitedError",
     "UnknownTaskError",
@@ -136,26 +134,7 @@ class InvalidOptionError(ValidationError):
         self.expected = expected
 
 
-class ShardCountError(ValidationError):
-    """The application declares another number of shards for a queue than the server has. Nothing was changed.
-
-    Attributes:
-        queue: The queue name.
-        declared: The application's count, which is 1 if it does not list the queue in `shards`.
-        stored: The server's count, which is 1 for a queue that is in use without shards.
-    """
-
-    def __init__(self, queue: str, declared: int, stored: int) -> None:
-        found = "is not sharded" if stored == 1 else f"has {stored} shards"
-        advice = (
-            f"A queue's shard count is fixed. Pass shards={{{queue!r}: {stored}}} to EchoMQ(), or set SHARDS in"
-            " Django's ECHOMQ setting. To use another count, enqueue to a new queue and let this one empty."
-            " If the queue has been deleted since, restart this process."
-        )
-        super().__init__(f"Queue {queue} {found} on the server, but this application expects {declared}. {advice}")
-        self.queue = queue
-        self.declared = declared
-        self.stored = stored
+# Calls in the wrong place
 
 
 class UsageError(EchoMQError, RuntimeError):
@@ -543,19 +522,6 @@ TIMED_OUT: Final = "Job timed out"
 
 class JobTimeoutError(EchoMQError, TimeoutError):
     """An attempt exceeded its `timeout`. A process task can catch this to clean up before its `hard_timeout`."""
-
-
-class DeadlockError(EchoMQError):
-    """A task is waiting for a job that cannot start, because waiting tasks hold what that job needs."""
-
-    def __init__(self, job_id: str, resource: str) -> None:
-        super().__init__(
-            f"Deadlock: job {job_id} cannot start because every {resource} is held by a task that is waiting for a"
-            " result. Give the awaited task its own worker or limit, or enqueue the next step from that task instead of"
-            " waiting."
-        )
-        self.job_id = job_id
-        self.resource = resource
 
 
 class TaskProcessExitedError(EchoMQError):

@@ -51,6 +51,28 @@ class InvalidAppError(ValidationError):
         self.reason = reason
 
 
+class ShardCountError(ValidationError):
+    """The application declares another number of shards for a queue than the server has. Nothing was changed.
+
+    Attributes:
+        queue: The queue name.
+        declared: The application's count, which is 1 if it does not list the queue in `shards`.
+        stored: The server's count, which is 1 for a queue that is in use without shards.
+    """
+
+    def __init__(self, queue: str, declared: int, stored: int) -> None:
+        found = "is not sharded" if stored == 1 else f"has {stored} shards"
+        advice = (
+            f"A queue's shard count is fixed. Pass shards={{{queue!r}: {stored}}} to EchoMQ(), or set SHARDS in"
+            " Django's ECHOMQ setting. To use another count, enqueue to a new queue and let this one empty."
+            " If the queue has been deleted since, restart this process."
+        )
+        super().__init__(f"Queue {queue} {found} on the server, but this application expects {declared}. {advice}")
+        self.queue = queue
+        self.declared = declared
+        self.stored = stored
+
+
 def not_bytes_error(kind: str, value: object) -> ValidationError:
     """Return the error for a payload, result, progress value or log line that is not `bytes`."""
     return ValidationError(f"{kind} must be bytes, not {type(value).__name__}. Encode it first.")
@@ -180,17 +202,17 @@ def unexpected_hello_error(reply: object) -> HandshakeError:
 # Calls in the wrong place
 
 
-def reentrant_call_error() -> UsageError:
-    """Return the error for a call that has interrupted another one on the same thread."""
-    return UsageError(
-        "A signal handler or `__del__` method called echomq during another call on the same thread; nothing was"
-        " sent. Set a flag there instead, and make the call after the interrupted one returns."
-    )
+class DeadlockError(UsageError):
+    """A task is waiting for a job that cannot start, because waiting tasks hold what that job needs."""
 
-
-def already_running_error(queue: str) -> UsageError:
-    """Return the error for starting a worker that is running."""
-    return UsageError(f"The worker for {queue} is already running. Create a second worker to run more jobs.")
+    def __init__(self, job_id: str, resource: str) -> None:
+        super().__init__(
+            f"Deadlock: job {job_id} cannot start because every {resource} is held by a task that is waiting for a"
+            " result. Give the awaited task its own worker or limit, or enqueue the next step from that task instead of"
+            " waiting."
+        )
+        self.job_id = job_id
+        self.resource = resource
 
 
 class DrainLimitError(UsageError):
@@ -207,6 +229,19 @@ class DrainLimitError(UsageError):
             " attempts are expected, raise `limit`."
         )
         self.attempts = attempts
+
+
+def reentrant_call_error() -> UsageError:
+    """Return the error for a call that has interrupted another one on the same thread."""
+    return UsageError(
+        "A signal handler or `__del__` method called echomq during another call on the same thread; nothing was"
+        " sent. Set a flag there instead, and make the call after the interrupted one returns."
+    )
+
+
+def already_running_error(queue: str) -> UsageError:
+    """Return the error for starting a worker that is running."""
+    return UsageError(f"The worker for {queue} is already running. Create a second worker to run more jobs.")
 
 
 # Ids

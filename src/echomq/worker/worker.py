@@ -13,7 +13,7 @@ from typing import Any, Final, Self
 
 from echomq._utils.aio import run_coroutine
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
-from echomq._utils.errors import already_running_error
+from echomq._utils.errors import ShardCountError, already_running_error
 from echomq._utils.redaction import Redactor
 from echomq._utils.signals import STOP_SIGNALS, InterruptCounter, respect_nohup
 from echomq._utils.text import pluralize
@@ -21,7 +21,7 @@ from echomq._utils.validation import check_number
 from echomq.app import EchoMQ, Lifespan
 from echomq.client.records.control import DesiredState, ReportedControl
 from echomq.client.results.diagnostics import DEADLOCK_CHECK
-from echomq.errors import InvalidOptionError, ShardCountError
+from echomq.errors import InvalidOptionError
 from echomq.protocol import Token
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
@@ -317,7 +317,7 @@ class Worker:
             UsageError: The worker is already running, or this thread is running an event loop.
             InvalidTaskError: A task has unusable type annotations or dependencies.
             InvalidArgumentsError: A periodic task's arguments do not match its signature.
-            ShardCountError: The app's shard count for a queue differs from the server's. If the count changes while
+            ValidationError: The app's shard count for a queue differs from the server's. If the count changes while
                 the worker runs, it shuts down gracefully first.
             EchoMQError: A fatal error occurred, such as `HandshakeError` or `ClosedError`.
         """

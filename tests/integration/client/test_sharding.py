@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, PartialEnqueueError
-from echomq._utils.errors import WrongTypeError
+from echomq._utils.errors import ShardCountError, WrongTypeError
 from echomq.client import Jobs, registrar
-from echomq.errors import InvalidOptionError, ShardCountError
+from echomq.errors import InvalidOptionError
 from echomq.protocol import (
     Absent,
     Cancelled,

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, Worker
-from echomq.errors import ConnectionFailedError, ShardCountError
+from echomq._utils.errors import ShardCountError
+from echomq.errors import ConnectionFailedError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.shards import job_shard

@@ -21,13 +21,14 @@ from prometheus_client import CollectorRegistry
 
 from echomq import EchoMQ, Limit, Unique, Worker, WorkerOptions
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import ShardCountError
 from echomq.client.outbox import producer, table
 from echomq.client.outbox.sender import RowSender
 from echomq.client.outbox.table import OutboxTable
 from echomq.client.records.outbox import RowData
 from echomq.connector.options import ConnectionOptions
 from echomq.contrib.sqlalchemy import install
-from echomq.errors import ConnectionFailedError, InvalidOptionError, ShardCountError
+from echomq.errors import ConnectionFailedError, InvalidOptionError
 from echomq.observability.prometheus import QueueCollector
 from echomq.protocol import StoredJob
 from echomq.protocol.catalog import TRANSITIONS

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from echomq import Context, EchoMQ, JobId, Worker, WorkerOptions
-from echomq.errors import InvalidOptionError, ShardCountError
+from echomq._utils.errors import ShardCountError
+from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import QueueKeys
 from echomq.worker.fetch import slots
 from echomq.worker.services import declarations, maintenance

@@ -4,8 +4,9 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Final, Literal
 
+from echomq._utils.errors import ShardCountError
 from echomq.client._async.runner import AsyncSessionRunner
-from echomq.errors import DisconnectedError, EchoMQError, InvalidOptionError, OutcomeUnknownError, ShardCountError
+from echomq.errors import DisconnectedError, EchoMQError, InvalidOptionError, OutcomeUnknownError
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queues.calls import shard_count
 from echomq.protocol.queues.records import ShardCount

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, TypeVar, cast
 
 from echomq._utils.aio import run_in_thread, run_into_future
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.errors import NodeLeaseExpiredError
+from echomq._utils.errors import NodeLeaseExpiredError, ShardCountError
 from echomq._utils.locks import ForkSafeLock
 from echomq._utils.log_throttle import LogThrottle
 from echomq.client._sync.clients import SyncClients
@@ -22,7 +22,7 @@ from echomq.client.outbox.database import Database, Execute, GuardedDatabase
 from echomq.client.outbox.sender import LOG, RowSender
 from echomq.client.outbox.table import OutboxTable
 from echomq.client.session import Session, SessionManager
-from echomq.errors import EchoMQError, ShardCountError
+from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
 from echomq.protocol.outbox.records import Relayed
 from echomq.protocol.shards import ShardLayout

@@ -9,13 +9,14 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import ShardCountError
 from echomq._utils.redaction import redact
 from echomq.client.outbox.database import Database
 from echomq.client.outbox.sender import LOG, Outcome, RowSender
 from echomq.client.outbox.table import ClaimedRow, ListedRow, OutboxTable, RowState
 from echomq.client.records.activity import OutboxStatus
 from echomq.client.records.outbox import OutboxRow
-from echomq.errors import DecodeError, EchoMQError, ServerError, ShardCountError
+from echomq.errors import DecodeError, EchoMQError, ServerError
 from echomq.protocol.notices.records import DiscardReason
 from echomq.protocol.outbox.records import NotRelayed, Relayed
 from echomq.tasks.middleware import DiscardedJob, MiddlewareStack

@@ -11,11 +11,12 @@ from typing import Final
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import ShardCountError
 from echomq.client._sync.clients import SyncClients
 from echomq.client._sync.events import publish_enqueued
 from echomq.client.records.outbox import OutboxRow, RowData
 from echomq.client.session import SessionManager
-from echomq.errors import DecodeError, EchoMQError, InvalidNameError, ShardCountError
+from echomq.errors import DecodeError, EchoMQError, InvalidNameError
 from echomq.protocol import Enqueued, Scheduled
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys

@@ -7,9 +7,9 @@ lets the awaited jobs run.
 import asyncio
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import DeadlockError
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client.results import diagnostics
-from echomq.errors import DeadlockError
 from echomq.protocol import StoredJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import split_pair

@@ -25,12 +25,13 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq._utils.errors import DeadlockError
 from echomq._utils.framing import FrameBuffer, encode_frame
 from echomq._utils.remote_errors import ExceptionInfo, capture_exception
 from echomq._utils.signals import CONTROL_SIGNALS, STACK_SIGNALS, handle_signals, ignore_signal, unblock_signals
 from echomq.client.results.diagnostics import DEADLOCK_CHECK
 from echomq.client.session import keep_sessions_open
-from echomq.errors import DeadlockError, InvalidResultError, InvalidTaskError, JobTimeoutError, UnknownTaskError
+from echomq.errors import InvalidResultError, InvalidTaskError, JobTimeoutError, UnknownTaskError
 from echomq.protocol import Token
 from echomq.protocol.ids import JobId
 from echomq.tasks.context import Context

@@ -21,11 +21,12 @@ from typing import Any, Final, Self, cast
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import DeadlockError
 from echomq._utils.framing import FrameBuffer, encode_frame
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.remote_errors import rebuild_exception
 from echomq.client.results.diagnostics import DEADLOCK_CHECK
-from echomq.errors import EXPIRED, DeadlockError, TaskProcessExitedError
+from echomq.errors import EXPIRED, TaskProcessExitedError
 from echomq.protocol.ids import JobId
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.registry import TaskRegistry

@@ -21,10 +21,10 @@ from msgspec.structs import replace
 
 from echomq._utils.aio import wait_event
 from echomq._utils.clock import SYSTEM_RANDOM, RandomSource
-from echomq._utils.errors import NoPermissionError, WrongTypeError
+from echomq._utils.errors import NoPermissionError, ShardCountError, WrongTypeError
 from echomq.app import EchoMQ
 from echomq.client.encryption import encrypt_call
-from echomq.errors import EchoMQError, ShardCountError
+from echomq.errors import EchoMQError
 from echomq.protocol import NewSchedule, ScheduleChange
 from echomq.protocol.declarations.calls import declare, digest
 from echomq.protocol.declarations.records import Declared, InEffect

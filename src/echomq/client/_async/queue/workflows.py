@@ -9,11 +9,12 @@ from types import NoneType
 from typing import Any, Final
 
 from echomq._utils.clock import SYSTEM_RANDOM
+from echomq._utils.errors import ShardCountError
 from echomq.client._async.audit import audited
 from echomq.client._async.base import AsyncQueueBase
 from echomq.client._async.runner import AsyncCallRunner
 from echomq.client.records.pump import PumpState
-from echomq.errors import EchoMQError, InvalidOptionError, ShardCountError
+from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys

@@ -10,11 +10,12 @@ from types import NoneType
 from typing import Any, Final
 
 from echomq._utils.clock import SYSTEM_RANDOM
+from echomq._utils.errors import ShardCountError
 from echomq.client._sync.audit import audited
 from echomq.client._sync.base import SyncQueueBase
 from echomq.client._sync.runner import SyncCallRunner
 from echomq.client.records.pump import PumpState
-from echomq.errors import EchoMQError, InvalidOptionError, ShardCountError
+from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
