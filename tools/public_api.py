@@ -23,7 +23,6 @@ MODULES = (
     "echomq.worker",
     "echomq.errors",
     "echomq.testing",
-    "echomq.testing.errors",
     "echomq.dashboard",
     "echomq.contrib.celery",
     "echomq.contrib.django",

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from echomq.errors import CorruptCounterError
+from echomq._utils.errors import CorruptCounterError
 from echomq.protocol import Completed, Completion, Corrupt, Stale
 from echomq.protocol.ack.calls import complete, complete_many, delay, release, retry
 from echomq.protocol.call import ErrorReply

@@ -8,7 +8,6 @@ from echomq.tasks import EnqueueOptions, TaskOptions
 from echomq.tasks.decorator import TaskDecorator
 from echomq.tasks.definition import define_task
 from echomq.tasks.serialization.envelope import CompressingWriter, Envelope, decode_envelope
-from echomq.testing import errors as testing_errors
 from tests.docs.pages import page
 
 PAGE = page("docs/how-to/tasks.md")
@@ -71,7 +70,7 @@ def test_defaults_match_the_code() -> None:
 
 def test_error_reference_lists_every_exception() -> None:
     documented = set(re.findall(r"`(\w+Error)`", page("docs/reference/errors.md")))
-    defined = {name for name in (*errors.__all__, *testing_errors.__all__) if name.endswith("Error")}
+    defined = {name for name in errors.__all__ if name.endswith("Error")}
     assert documented - {"RuntimeError", "TimeoutError", "ValueError"} == defined
 
 

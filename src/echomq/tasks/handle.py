@@ -35,7 +35,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
     """A reference to an enqueued job, returned by `Task.enqueue` and `Task.handle`.
 
     Handles are equal if they refer to the same job in the same queue. Methods that contact the server can raise
-    `ConnectionFailedError`, `OutcomeUnknownError` and `ServerError`. They raise `TaskMismatchError` if the job belongs
+    `ConnectionFailedError`, `OutcomeUnknownError` and `ServerError`. They raise `ValidationError` if the job belongs
     to a different task, which can only be detected until the job completes.
 
     Attributes:
@@ -82,7 +82,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             JobFailedError: The job is dead.
             ResultTimeoutError: The job did not finish in time.
             ResultNotFoundError: The job was removed or lost, or its result expired.
-            NotCommittedError: The job is waiting for the caller's own transaction.
+            UsageError: The job is waiting for the caller's own transaction.
             DecodeError: The stored result does not match the task's return type.
         """
         return cast("R", self._require_backend().sync.result(self, to_timeout_ms(timeout)))
@@ -140,7 +140,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
 
         Raises:
             ValidationError: The name is invalid, or the value cannot be serialized or is too large.
-            NotCommittedError: The job is waiting for the caller's own transaction, and the signal is not.
+            UsageError: The job is waiting for the caller's own transaction, and the signal is not.
         """
         return cast("SignalResult | Deferred", self._require_backend().sync.signal(self, name, value, key, on_commit))
 
@@ -179,7 +179,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
 
         Raises:
             InvalidOptionError: `after` is not a cursor. This is raised by the call, not by the iteration.
-            MissingKeyError: A chunk is encrypted with a key that the application lacks.
+            DecodeError: A chunk is encrypted with a key that the application lacks.
         """
         return self._require_backend().output(self, check_cursor(after), to_keepalive_ms(keepalive))
 

@@ -6,17 +6,17 @@ from typing import Any, Final, ParamSpec, overload
 
 from echomq._utils.aio import run_coroutine
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
+from echomq._utils.errors import DrainLimitError, not_under_test_error
 from echomq._utils.validation import Duration, to_ms
 from echomq.app import EchoMQ
 from echomq.connector.isolation import allow_test_server
-from echomq.errors import InvalidTaskError, NotUnderTestError
+from echomq.errors import InvalidTaskError
 from echomq.protocol.states import SetName
 from echomq.tasks import Task
 from echomq.tasks.context import DependencyOverrides
 from echomq.testing.assertions import EnqueuedJob, JobMatcher, list_enqueued
 from echomq.testing.clock import NO_JITTER, ManualClock
 from echomq.testing.drain import Drain, DrainReport
-from echomq.testing.errors import DrainLimitError
 from echomq.testing.fakes import MemoryAsyncConnector, MemorySyncConnector
 from echomq.testing.server.memory import MemoryServer
 from echomq.worker.options import WorkerOptions
@@ -81,7 +81,7 @@ class AppUnderTest:
             A report of every attempt.
 
         Raises:
-            DrainLimitError: Jobs are still ready after `limit` attempts.
+            UsageError: Jobs are still ready after `limit` attempts.
         """
         __tracebackhide__ = True
         report = run_coroutine(self._drain(queues, raise_errors=raise_errors, limit=limit, options=options), "drain")
@@ -109,7 +109,7 @@ class AppUnderTest:
             queue: Return only jobs in this queue. Defaults to the same queues as `drain`.
 
         Raises:
-            NotUnderTestError: The task belongs to another application.
+            ValidationError: The task belongs to another application.
         """
         if task is not None:
             self._check_registered(task)
@@ -134,7 +134,7 @@ class AppUnderTest:
 
         Raises:
             AssertionError: No job matches. The message lists the jobs that are enqueued.
-            NotUnderTestError: The task belongs to another application.
+            ValidationError: The task belongs to another application.
         """
         __tracebackhide__ = True
         return self._assert_matches(task, args, kwargs, "a job", lambda count: count > 0)
@@ -181,7 +181,7 @@ class AppUnderTest:
         if not issubclass(type(task), Task):
             raise TypeError(f"Expected an echomq task, got {task!r}. Use `enqueued()` to list all jobs.")
         if not self.app.registry.owns(task.definition):
-            raise NotUnderTestError(task.name)
+            raise not_under_test_error(task.name)
 
     async def _drain(
         self, queues: tuple[str, ...], *, raise_errors: bool, limit: int, options: WorkerOptions
@@ -288,7 +288,7 @@ def memory_app(app: EchoMQ | None = None, *, clock: ManualClock | None = None) -
     """Run an application against an empty in-memory server for the duration of a `with` block.
 
     Existing tasks, handles and clients are redirected too, in all threads and event loops. Other applications raise
-    `NotUnderTestError` instead of reaching a real server. Blocks can be nested.
+    `ValidationError` instead of reaching a real server. Blocks can be nested.
 
     Args:
         app: The application. Defaults to a new one.
@@ -298,7 +298,7 @@ def memory_app(app: EchoMQ | None = None, *, clock: ManualClock | None = None) -
         An object for inspecting and running the application's jobs.
 
     Raises:
-        LuaUnavailableError: The `testing` extra is not installed.
+        ImportError: The `testing` extra is not installed.
     """
     app = EchoMQ() if app is None else app
     app.registry.load()

@@ -2,7 +2,8 @@
 
 import pytest
 
-from echomq.errors import ValidationError, WrongTypeError
+from echomq._utils.errors import WrongTypeError
+from echomq.errors import ValidationError
 from echomq.protocol.lanes.calls import gdrain
 from echomq.protocol.records import Drained
 from tests.support.base_protocol import without_extensions

@@ -10,7 +10,7 @@ import hiredis
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, OutcomeUnknownError, PartialEnqueueError
-from echomq.errors import WrongTypeError
+from echomq._utils.errors import WrongTypeError
 from echomq.protocol import NewJob
 from echomq.protocol.queries.records import StoredJob
 from echomq.tasks import Task

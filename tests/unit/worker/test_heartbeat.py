@@ -9,7 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from echomq.errors import ClosedError, DisconnectedError, EchoMQError, SlotMigratingError, WrongTypeError
+from echomq._utils.errors import SlotMigratingError, WrongTypeError
+from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol.attempt.calls import EXTEND_MANY
 from echomq.protocol.attempt.records import NotExtended
 from echomq.protocol.call import Call

@@ -5,16 +5,8 @@ import logging
 
 import pytest
 
-from echomq.errors import (
-    AuthenticationError,
-    ClosedError,
-    ConnectTimeoutError,
-    DisconnectedError,
-    EchoMQError,
-    IdNamespaceError,
-    OutcomeUnknownError,
-    ReadOnlyError,
-)
+from echomq._utils.errors import ConnectTimeoutError
+from echomq.errors import ClosedError, DisconnectedError, EchoMQError, HandshakeError, OutcomeUnknownError, ServerError
 from echomq.worker.service import OutageLogger, Service, wait_for_first_crash
 from tests.support.fakes import FakeClock
 
@@ -121,9 +113,9 @@ async def test_stopping_at_any_point_leaks_no_task() -> None:
 
 def test_is_fatal() -> None:
     assert ClosedError("x").is_fatal
-    assert AuthenticationError("x").is_fatal
+    assert HandshakeError("auth", "x").is_fatal
     assert not DisconnectedError("x").is_fatal
-    assert not IdNamespaceError("EMQKIND", operation="x").is_fatal
+    assert not ServerError("EMQKIND", operation="x").is_fatal
 
 
 def test_outage_is_logged_once_for_all_services_at_growing_intervals(caplog: pytest.LogCaptureFixture) -> None:
@@ -153,7 +145,7 @@ def test_outage_is_logged_once_for_all_services_at_growing_intervals(caplog: pyt
 @pytest.mark.parametrize(
     "error",
     [
-        ReadOnlyError("READONLY", operation="reap"),
+        ServerError("READONLY", operation="reap"),
         OutcomeUnknownError("take", idempotent=False, reason="connection lost"),
     ],
 )

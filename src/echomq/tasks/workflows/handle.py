@@ -183,7 +183,7 @@ class WorkflowHandle(Generic[R_co]):
         Raises:
             WorkflowFailedError: The workflow failed or was cancelled.
             ResultTimeoutError: It did not finish in time.
-            NotCommittedError: It is waiting for the caller's own transaction.
+            UsageError: It is waiting for the caller's own transaction.
             DecodeError: A stored result does not match its task's return type.
         """
         result: R_co = self.backend.sync.result(self, to_timeout_ms(timeout))
@@ -209,7 +209,7 @@ class WorkflowHandle(Generic[R_co]):
         It waits for the step to start, and ends without chunks if the step is skipped or cancelled before that.
 
         Raises:
-            InvalidWorkflowError: The workflow ends in a group. Expect this and `WorkflowNotFoundError` while iterating.
+            ValidationError: The workflow ends in a group. Expect this and `WorkflowNotFoundError` while iterating.
         """
         return self.backend.output(self, check_cursor(after), to_keepalive_ms(keepalive))
 

@@ -15,18 +15,11 @@ from threading import get_ident
 from typing import Final, Generic, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
+from echomq._utils.errors import MissingKeyError, SignatureMismatchError
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.tasks.graphs import load_inputs
 from echomq.client.server_clock import ServerClock
-from echomq.errors import (
-    EXPIRED,
-    DecodeError,
-    EchoMQError,
-    MissingKeyError,
-    SignatureMismatchError,
-    UnknownTaskError,
-    ValidationError,
-)
+from echomq.errors import EXPIRED, DecodeError, EchoMQError, UnknownTaskError, ValidationError
 from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.gates.records import Admitted, Refused
 from echomq.protocol.queries.records import StoredJob
@@ -34,13 +27,7 @@ from echomq.tasks.definition import TaskKind
 from echomq.tasks.limits import BY_NAME_ERROR, BY_NAME_HINT
 from echomq.tasks.retry import Backoff
 from echomq.tasks.serialization.encryption import check_decrypted
-from echomq.tasks.serialization.envelope import (
-    StepLink,
-    decrypt_payload,
-    find_undecrypted,
-    peek_step,
-    peek_task_name,
-)
+from echomq.tasks.serialization.envelope import StepLink, decrypt_payload, find_undecrypted, peek_step, peek_task_name
 from echomq.worker.attempt.outcome import (
     BlockAction,
     BuryAction,

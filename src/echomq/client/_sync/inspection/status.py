@@ -5,12 +5,12 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from echomq._utils.errors import NoPermissionError
 from echomq.client._sync.inspection.history import find_completed
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.reconcile import find_miscounts
 from echomq.client._sync.runner import SyncCallRunner
 from echomq.client.records.status import add_limits, add_position, status_from_row
-from echomq.errors import NoPermissionError
 from echomq.protocol import Absent, Failed, Finished
 from echomq.protocol.call import Reply
 from echomq.protocol.gates.calls import get_blocker, get_task_rules
@@ -47,7 +47,7 @@ class SyncStatusReader:
         """Return the status of a job in a queue or in one shard.
 
         Raises:
-            TaskMismatchError: The job is for a task that is not in `names`. Undetectable once it has completed.
+            ValidationError: The job is for a task that is not in `names`. Undetectable once it has completed.
         """
         jobs = searched.locate(job_id)
         state = jobs.get_state(job_id)

@@ -19,10 +19,10 @@ from echomq.contrib.django import app
 from echomq.errors import (
     InvalidArgumentsError,
     InvalidOptionError,
-    NotCommittedError,
-    NotUnderTestError,
     PartialEnqueueError,
     QueueFullError,
+    UsageError,
+    ValidationError,
 )
 from echomq.protocol import Cancelled, Gone
 from echomq.testing import memory_app
@@ -64,7 +64,7 @@ class OnCommitCases:
         self.addCleanup(gc.enable)
         with transaction.atomic():
             kept = write.enqueue("kept")
-            with suppress(NotCommittedError), transaction.atomic():
+            with suppress(UsageError), transaction.atomic():
                 dropped, workflow = write.enqueue("dropped"), write.step("dropped").enqueue()
                 from_async = async_to_sync(write.aenqueue)("dropped")
                 assert dropped.status().awaits_commit
@@ -285,5 +285,5 @@ class IsolationTests(SimpleTestCase):
         assert write.enqueue("a").status().state == "pending"
 
     def test_other_applications_cannot_connect(self):
-        with self.assertRaises(NotUnderTestError):
+        with self.assertRaisesRegex(ValidationError, "the application under test"):
             EchoMQ().open()
