@@ -188,6 +188,7 @@ INTEROP_KEYS = [
 ]
 GLOBAL_KEYS = [
     (keys.VERSION_KEY.decode(), "string", "The protocol version"),
+    (keys.DATA_VERSION_KEY.decode(), "string", "The [data versions](connections.md#data-version) in use (extension)"),
     ("{emq}:audit[:<namespace>]", "list", "Operators' actions as JSON objects, newest first (extension)"),
     (keys.NODES_KEY.decode(), "zset", "[Node ids](ids.md#node-id-leases); score is the lease expiry (extension)"),
     (keys.NODE_OWNERS_KEY.decode(), "hash", "`<owner> <mark>` per node id (extension)"),

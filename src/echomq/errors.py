@@ -493,15 +493,17 @@ class UnexpectedHelloError(ConnectionFailedError):
 
 
 class ProtocolVersionError(ConnectionFailedError):
-    """The protocol version stored on the server is not supported. The client does not retry."""
+    """The protocol or data version stored on the server is not supported. The client does not retry."""
 
     is_fatal = True
 
-    def __init__(self, found: bytes, accepted: tuple[str, ...]) -> None:
+    def __init__(self, found: bytes, accepted: tuple[str, ...], message: str = "") -> None:
         version = found.decode("utf-8", "replace")
         super().__init__(
-            f"{{emq}}:version is {version!r}, but this client accepts {', '.join(accepted)}. Install a matching echomq"
-            f" release or, if the versions are compatible, set ECHOMQ_PROTOCOL_VERSION={version} in the environment."
+            message
+            or f"{{emq}}:version is {version!r}, but this client accepts {', '.join(accepted)}. Install a matching"
+            f" echomq release or, if the versions are compatible, set ECHOMQ_PROTOCOL_VERSION={version} in the"
+            " environment."
         )
         self.found = found
         self.accepted = accepted

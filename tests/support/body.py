@@ -39,7 +39,7 @@ class Body(Protocol):
         ...
 
     def dump(self) -> State:
-        """Return every key except ``{emq}:version``."""
+        """Return every key except the versions."""
         ...
 
     def load(self, state: State) -> None:

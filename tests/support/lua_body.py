@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import TypeVar, cast
 
 from echomq.protocol.call import Call, ErrorReply, Reply
-from echomq.protocol.keys import VERSION_KEY
+from echomq.protocol.keys import DATA_VERSION_KEY, VERSION_KEY
 from echomq.protocol.scripts import load_script
 from tests.support.body import hours, in_hours
 from tests.support.connection import CommandPart, RawConnection
@@ -78,7 +78,7 @@ class LuaBody:
             key, kind, value, ttl, field_ttls = row
             assert isinstance(key, bytes)
             assert isinstance(kind, bytes)
-            if key != VERSION_KEY:
+            if key not in (VERSION_KEY, DATA_VERSION_KEY):
                 fields = tuple(sorted((f, round(t / HOUR)) for f, t in cast("list[tuple[bytes, int]]", field_ttls)))
                 ttl_ms = cast("int", ttl)
                 found[key] = Entry(

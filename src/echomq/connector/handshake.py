@@ -1,7 +1,9 @@
 """The connection handshake: protocol negotiation, authentication, database selection and version check. No I/O."""
 
+import re
 from collections.abc import Generator
 from dataclasses import dataclass, field, replace
+from typing import cast
 
 from echomq.connector.credentials import fetch_credentials
 from echomq.connector.options import ConnectionOptions
@@ -15,12 +17,12 @@ from echomq.errors import (
     UnexpectedHelloError,
 )
 from echomq.protocol.call import CLUSTER_CODES, ErrorReply, Reply
-from echomq.protocol.keys import VERSION_KEY
+from echomq.protocol.keys import DATA_VERSION, DATA_VERSION_KEY, VERSION_KEY
 
 __all__ = ["Command", "HandshakeSettings", "ServerInfo", "ServerNotReadyError", "auth_error", "handshake"]
 
 Command = tuple[bytes | int, ...]
-Handshake = Generator[Command, Reply, "ServerInfo"]
+Handshake = Generator[Command | list[Command], Reply, "ServerInfo"]
 Step = Generator[Command, Reply, None]
 
 
@@ -90,10 +92,14 @@ class ServerInfo:
 _TRANSIENT_CODES = frozenset({"LOADING", "BUSY", "MASTERDOWN", "UNAVAILABLE"})
 _AUTH_CODES = frozenset({"NOAUTH", "WRONGPASS"})
 _NOT_WRITABLE_CODES = frozenset({"READONLY", "NOPERM", "OOM", "MISCONF", "NOREPLICAS"})
+_COMPARE_AND_SET = b"if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('SET', KEYS[1], ARGV[2]) end"
 
 
 def handshake(settings: HandshakeSettings) -> Handshake:
-    """Yield the handshake commands one at a time, receive their replies, and return the `ServerInfo`.
+    """Yield the handshake commands, receive their replies, and return the `ServerInfo`.
+
+    A list of commands is sent in one write, and answered with the list of their replies. The data version is checked
+    like the protocol version.
 
     Raises:
         ServerNotReadyError: The server is temporarily unavailable. Worth retrying.
@@ -113,7 +119,9 @@ def handshake(settings: HandshakeSettings) -> Handshake:
         raise _sentinel_error()
     yield from _select(settings.database)
     yield from _set_name(settings.options.client_name)
-    stored = yield from _check_version(settings.options)
+    protocol, data = cast("list[Reply]", (yield [(b"GET", VERSION_KEY), (b"GET", DATA_VERSION_KEY)]))
+    stored = yield from _check_version(settings.options, protocol)
+    yield from _check_data_version(data)
     version, is_redirected = (None, True) if isinstance(stored, ErrorReply) else (stored, False)
     if hello is None:
         return ServerInfo(resp=2, version=version, is_cluster=is_redirected)
@@ -188,13 +196,58 @@ def _set_name(name: str | None) -> Step:
         _raise_if_error("setname", (yield (b"CLIENT", b"SETNAME", name.encode())))
 
 
-def _check_version(options: ConnectionOptions) -> Generator[Command, Reply, bytes | ErrorReply | None]:
+def _check_data_version(stored: Reply) -> Step:
+    """Check that this release may use the data, and record its version if it is the first of it to connect.
+
+    A client that cannot write is checked but not recorded. See docs/protocol/connections.md.
+    """
+    for is_last in (False, False, True):  # The value changes at most twice: it is created, and gains a version.
+        if isinstance(stored, ErrorReply) and stored.code in CLUSTER_CODES:
+            return
+        _raise_if_error("fence", stored)
+        found = stored if isinstance(stored, bytes) else None
+        if (wanted := _add_data_version(found)) == found or is_last:
+            return
+        if found is None:
+            reply = yield (b"SET", DATA_VERSION_KEY, wanted, b"NX")
+        else:
+            reply = yield (b"EVAL", _COMPARE_AND_SET, 1, DATA_VERSION_KEY, found, wanted)
+        if isinstance(reply, ErrorReply):  # Servers report a missing permission in a script with different codes.
+            _raise_if_rejected(reply)
+        if reply is not None:
+            return
+        stored = yield (b"GET", DATA_VERSION_KEY)
+
+
+def _add_data_version(stored: bytes | None) -> bytes:
+    """Return the stored data versions with this release's, or raise `ProtocolVersionError` unless all are adjacent."""
+    if stored is not None and not re.fullmatch(rb"\d{1,9}( \d{1,9})?", stored):
+        advice = "Install the release that wrote this value."
+    elif (versions := sorted({DATA_VERSION, *map(int, (stored or b"").split())}))[-1] - versions[0] <= 1:
+        return b" ".join(b"%d" % version for version in versions)
+    elif versions[-1] > DATA_VERSION:
+        advice = f"Install a release with data version {versions[-1]}."
+    else:
+        advice = (
+            f"Stop all processes with a data version below {DATA_VERSION - 1}, to which you then cannot roll back, and"
+            f" run `SET {DATA_VERSION_KEY.decode()} {DATA_VERSION - 1}` on the server."
+        )
+    found = stored or b""
+    raise ProtocolVersionError(
+        found,
+        (str(DATA_VERSION),),
+        f"This echomq release has data version {DATA_VERSION}, but {DATA_VERSION_KEY.decode()} is"
+        f" {found.decode(errors='replace')!r:.40}, and only adjacent versions can share a server. No data was changed."
+        f" {advice}",
+    )
+
+
+def _check_version(options: ConnectionOptions, stored: Reply) -> Generator[Command, Reply, bytes | ErrorReply | None]:
     """Check the stored protocol version, setting it if it is missing.
 
     The check passes without a version if the key cannot be written (the next writer will set it). If this cluster node
     does not serve the key, return its reply.
     """
-    stored = yield (b"GET", VERSION_KEY)
     if stored is None:
         set_reply = yield (b"SET", VERSION_KEY, options.version.encode(), b"NX")
         if isinstance(set_reply, ErrorReply) and set_reply.code in _NOT_WRITABLE_CODES | CLUSTER_CODES:

@@ -93,6 +93,8 @@ class RespProtocol(Generic[Entry]):
     __slots__ = (
         "_confirmations",
         "_handshake",
+        "_handshake_replies",
+        "_handshake_request",
         "_in_flight",
         "_last_flushed",
         "_max_in_flight",
@@ -117,7 +119,9 @@ class RespProtocol(Generic[Entry]):
         self._confirmations = 0
         self._reader = hiredis.Reader(replyError=ErrorReply, notEnoughData=_INCOMPLETE, errors=None)
         self._handshake = handshake(settings)
-        self._out: list[bytes] = [pack(next(self._handshake))]
+        self._handshake_replies: list[Reply] = []
+        self._out: list[bytes] = []
+        self._send_handshake(next(self._handshake))
 
     @property
     def in_flight(self) -> int:
@@ -279,13 +283,22 @@ class RespProtocol(Generic[Entry]):
 
     def _advance_handshake(self, reply: Reply) -> None:
         self.has_replied = True
+        if isinstance(self._handshake_request, list):
+            self._handshake_replies.append(reply)
+            if len(self._handshake_replies) < len(self._handshake_request):
+                return
+            reply, self._handshake_replies = self._handshake_replies, []
         try:
-            command: Command = self._handshake.send(reply)
+            request = self._handshake.send(reply)
         except StopIteration as stop:
             self.server_info = stop.value
             self.state = _READY
         else:
-            self._out.append(pack(command))
+            self._send_handshake(request)
+
+    def _send_handshake(self, request: Command | list[Command]) -> None:
+        self._handshake_request = request
+        self._out += map(pack, request if isinstance(request, list) else [request])
 
     def _fail(self, error: EchoMQError) -> None:
         self.state = _DEAD

@@ -23,6 +23,8 @@ from echomq.errors import InvalidIdError, InvalidNameError
 from echomq.protocol.ids import JobId
 
 __all__ = [
+    "DATA_VERSION",
+    "DATA_VERSION_KEY",
     "DEDUP_ID_RULE",
     "LANE_NAME_RULE",
     "MAX_SHARDS",
@@ -68,6 +70,12 @@ SCHEDULE_NAME_RULE: Final = "1 to 128 characters from A-Z a-z 0-9 . _ @ + - :"
 
 VERSION_KEY: Final = b"{emq}:version"
 """String holding the deployment's protocol version."""
+
+DATA_VERSION: Final = 1
+"""The version of what echomq stores beyond the base protocol. CONTRIBUTING.md says when to increment it."""
+
+DATA_VERSION_KEY: Final = b"{emq}:data_version"
+"""String holding the one or two data versions of the releases that have connected, oldest first."""
 
 NODES_KEY: Final = b"{emq}:nodes"
 """Sorted set of node ids, scored by lease expiry."""

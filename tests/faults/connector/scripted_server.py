@@ -17,6 +17,7 @@ import hiredis
 
 from echomq.connector.dispatch import MODULE_VERSION
 from echomq.protocol.enqueue.calls import ENQUEUE
+from echomq.protocol.keys import DATA_VERSION
 from echomq.protocol.scripts import load_script
 
 __all__ = ["HELLO", "SHA1", "VERSION", "Script", "ScriptedConnection", "ScriptedServer", "scripted_server"]
@@ -25,7 +26,7 @@ HELLO = b"%1\r\n$5\r\nproto\r\n:3\r\n"
 HELLO_WITH_MODULE = (
     b"%%2\r\n$5\r\nproto\r\n:3\r\n$7\r\nmodules\r\n*1\r\n%%2\r\n$4\r\nname\r\n$6\r\nechomq\r\n$3\r\nver\r\n:%d\r\n"
 ) % MODULE_VERSION
-VERSION = b"$12\r\nechomq:2.4.2\r\n"
+VERSION = b"$12\r\nechomq:2.4.2\r\n+%d\r\n" % DATA_VERSION  # The replies to both reads.
 SHA1 = load_script(ENQUEUE).sha1
 _TIMEOUT_S = 20.0
 
@@ -70,7 +71,7 @@ class ScriptedConnection:
         """Complete a successful handshake."""
         self.expect(b"HELLO")
         self.send(HELLO_WITH_MODULE if module else HELLO)
-        self.expect(b"GET")
+        self.expect(b"GET", b"GET")
         self.send(VERSION)
 
     def accept_script_load(self) -> None:

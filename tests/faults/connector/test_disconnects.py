@@ -290,7 +290,7 @@ class TestServerStates:
         def interleave_pushes(conn: ScriptedConnection) -> None:
             conn.expect(b"HELLO")
             conn.send(push + HELLO)
-            conn.expect(b"GET")
+            conn.expect(b"GET", b"GET")
             conn.send(VERSION + push)
             conn.accept_script_load()
             conn.expect(*[b"EVALSHA"] * 5)
@@ -306,8 +306,8 @@ class TestServerStates:
         def load(conn: ScriptedConnection) -> None:
             conn.expect(b"HELLO")
             conn.send(HELLO)
-            conn.expect(b"GET")
-            conn.send(b"-LOADING Valkey is loading the dataset in memory\r\n")
+            conn.expect(b"GET", b"GET")
+            conn.send(b"-LOADING Valkey is loading the dataset in memory\r\n" * 2)
             conn.wait_closed()
 
         with scripted_server(load, load, serve) as peer:

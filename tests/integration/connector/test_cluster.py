@@ -20,7 +20,7 @@ from echomq.errors import (
 from echomq.protocol import Enqueued
 from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.ids import Minter
-from echomq.protocol.keys import VERSION_KEY, QueueKeys, key_slot
+from echomq.protocol.keys import DATA_VERSION_KEY, VERSION_KEY, QueueKeys, key_slot
 from echomq.protocol.maintenance.calls import reap
 from tests.integration.connector.adapters import (
     Connector,
@@ -216,10 +216,11 @@ async def test_unassigned_slot_is_reported(client: Connector, cluster: ClusterDe
             node.call("CLUSTER", "SETSLOT", slot, "NODE", owner.cluster_id)
 
 
-async def test_protocol_version_is_checked_whichever_node_is_used(
-    factory: ConnectorFactory, cluster: ClusterDeployment
+@pytest.mark.parametrize(("key", "value"), [(VERSION_KEY, "echomq:9.0.0"), (DATA_VERSION_KEY, "999")])
+async def test_versions_are_checked_whichever_node_is_used(
+    factory: ConnectorFactory, cluster: ClusterDeployment, key: bytes, value: str
 ) -> None:
-    cluster.owner(VERSION_KEY).call("SET", VERSION_KEY, "echomq:9.0.0")
+    cluster.owner(key).call("SET", key, value)
     other = cluster.other_primary(VERSION_KEY)
     async with open_connector(factory, cluster.node_url(other)) as client:
         with pytest.raises(ProtocolVersionError):

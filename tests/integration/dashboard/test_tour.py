@@ -61,7 +61,7 @@ def call(server: RealServer, *parts: str | bytes) -> Any:
 
 
 def queue_keys(server: RealServer) -> list[bytes]:
-    return [key for key in call(server, "KEYS", "*") if key != b"{emq}:version"]
+    return [key for key in call(server, "KEYS", "*") if key not in (b"{emq}:version", b"{emq}:data_version")]
 
 
 def open_tour(url: str) -> httpx.AsyncClient:

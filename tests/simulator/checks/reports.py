@@ -27,7 +27,8 @@ from tests.simulator.plan import TAG
 _RULE_LIFETIME = 50
 """How soon a rule that a deploy has removed can be deleted. Its jobs stay blocked until their gate is checked."""
 _SETTINGS = re.compile(
-    r"\{emq\}:(version|audit|queues|nodes|node_owners|workers|declarations|releases|declarers|(markers|continuity):.*)"
+    r"\{emq\}:(version|data_version|audit|queues|nodes|node_owners|workers|declarations|releases|declarers)"
+    r"|\{emq\}:(markers|continuity):.*"
     r"|emq:\{.*\}:(meta|metrics:.*|gate_rules|lua_only|g?backlog|glimit|gweight|gdefaults|grate|rota|wake|moved_to"
     r"|retention|workflows:(sent|received))"
 )

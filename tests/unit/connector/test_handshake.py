@@ -15,25 +15,26 @@ from echomq.errors import (
     UnexpectedHelloError,
 )
 from echomq.protocol.call import ErrorReply, Reply
-from echomq.protocol.keys import VERSION_KEY
+from echomq.protocol.keys import DATA_VERSION, DATA_VERSION_KEY, VERSION_KEY
 
 HELLO = {b"server": b"valkey", b"proto": 3}
 VERSION = b"echomq:3.0.0"
+READ_VERSIONS: list[Command] = [(b"GET", VERSION_KEY), (b"GET", DATA_VERSION_KEY)]
 
 
 @dataclass(frozen=True)
 class Transcript:
-    sent: list[Command]
+    sent: list[Command | list[Command]]
     info: ServerInfo
 
 
-def run_handshake(settings: HandshakeSettings, *replies: Reply) -> Transcript:
-    """Feed replies to the handshake and assert that it consumes exactly these."""
+def run_handshake(settings: HandshakeSettings, *replies: Reply, data: Reply = b"%d" % DATA_VERSION) -> Transcript:
+    """Feed replies to the handshake and assert that it consumes exactly these. `data` is the stored data version."""
     steps = handshake(settings)
     sent = [next(steps)]
     for index, reply in enumerate(replies):
         try:
-            sent.append(steps.send(reply))
+            sent.append(steps.send([reply, data] if sent[-1] == READ_VERSIONS else reply))
         except StopIteration as stop:
             assert index == len(replies) - 1, "the handshake finished early"
             return Transcript(sent, stop.value)
@@ -49,7 +50,7 @@ def settings(
 
 def test_default_is_hello_then_version_check() -> None:
     transcript = run_handshake(settings(), HELLO, VERSION)
-    assert transcript.sent == [(b"HELLO", 3), (b"GET", VERSION_KEY)]
+    assert transcript.sent == [(b"HELLO", 3), READ_VERSIONS]
     assert transcript.info == ServerInfo(resp=3, version=VERSION)
 
 
@@ -83,7 +84,7 @@ def test_rejected_credentials_raise(text: str) -> None:
 @pytest.mark.parametrize("text", ["ERR unknown command 'HELLO'", "NOPROTO unsupported protocol version", "NOPERM no"])
 def test_other_hello_errors_fall_back_to_resp2(text: str) -> None:
     transcript = run_handshake(settings(), ErrorReply(text), b"PONG", VERSION)
-    assert transcript.sent == [(b"HELLO", 3), (b"PING",), (b"GET", VERSION_KEY)]
+    assert transcript.sent == [(b"HELLO", 3), (b"PING",), READ_VERSIONS]
     assert transcript.info.resp == 2
 
 
@@ -109,7 +110,7 @@ def test_noauth_on_ping_is_an_authentication_error() -> None:
 
 def test_forced_resp2_skips_hello() -> None:
     transcript = run_handshake(settings(resp=2), b"PONG", VERSION)
-    assert transcript.sent == [(b"PING",), (b"GET", VERSION_KEY)]
+    assert transcript.sent == [(b"PING",), READ_VERSIONS]
     assert transcript.info.resp == 2
 
 
@@ -187,7 +188,7 @@ class TestVersionCheck:
     def test_missing_version_is_set_and_read_back(self) -> None:
         transcript = run_handshake(settings(), HELLO, None, b"OK", VERSION)
         assert transcript.sent[1:] == [
-            (b"GET", VERSION_KEY),
+            READ_VERSIONS,
             (b"SET", VERSION_KEY, VERSION, b"NX"),
             (b"GET", VERSION_KEY),
         ]
@@ -218,6 +219,12 @@ class TestVersionCheck:
     def test_unexpected_write_error_raises(self) -> None:
         with pytest.raises(HandshakeError):
             run_handshake(settings(), HELLO, None, ErrorReply("ERR what?"))
+
+
+@pytest.mark.parametrize("stored", [None, b"%d" % (DATA_VERSION + 1)])
+def test_checks_data_version_set_by_concurrent_client(stored: bytes | None) -> None:
+    with pytest.raises(ProtocolVersionError):
+        run_handshake(settings(), HELLO, VERSION, None, b"%d %d" % (DATA_VERSION + 1, DATA_VERSION + 2), data=stored)
 
 
 def test_reads_module_version() -> None:

@@ -19,9 +19,10 @@ from echomq.errors import (
     UnexpectedHelloError,
 )
 from echomq.protocol.call import ErrorReply, Reply
+from echomq.protocol.keys import DATA_VERSION
 
 HELLO = b"%2\r\n$6\r\nserver\r\n$6\r\nvalkey\r\n$5\r\nproto\r\n:3\r\n"
-VERSION = b"$12\r\nechomq:2.4.2\r\n"
+VERSION = b"$12\r\nechomq:2.4.2\r\n+%d\r\n" % DATA_VERSION  # The replies to both reads.
 
 # Every RESP2 and RESP3 reply type, with its decoded value.
 REPLIES: list[tuple[bytes, Reply]] = [
@@ -80,7 +81,7 @@ class TestHandshake:
         protocol = new_protocol()
         protocol.data_to_send()
         protocol.receive(HELLO)
-        assert protocol.data_to_send() == pack((b"GET", b"{emq}:version"))
+        assert protocol.data_to_send() == pack((b"GET", b"{emq}:version")) + pack((b"GET", b"{emq}:data_version"))
         assert protocol.state is ConnectionState.HANDSHAKE
         protocol.receive(VERSION)
         assert protocol.is_ready

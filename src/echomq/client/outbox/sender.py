@@ -18,7 +18,7 @@ from echomq.client.session import SessionManager
 from echomq.errors import DecodeError, EchoMQError, InvalidNameError, ShardCountError
 from echomq.protocol import Enqueued, Scheduled
 from echomq.protocol.call import Call
-from echomq.protocol.keys import QueueKeys
+from echomq.protocol.keys import DATA_VERSION, QueueKeys
 from echomq.protocol.outbox.calls import SEND_WINDOW_MS, finish_relay, relay
 from echomq.protocol.outbox.records import MarkRule, NotRelayed, Relayed, StoredCall
 from echomq.protocol.shards import ShardLayout
@@ -138,6 +138,8 @@ class RowSender:
     def _decode(self, row: OutboxRow) -> tuple[QueueKeys, RowData]:
         try:
             data = _DECODER.decode(row.data)
+            if data.version > DATA_VERSION + 1:
+                raise DecodeError(row.name, f"its row in the outbox has data version {data.version}; upgrade echomq")
             if data.change is not None:
                 return QueueKeys(data.change.home, self._sessions.namespace), data
             base = data.calls[-1].keys[0].partition(b"}:")[0] + b"}:"

@@ -19,7 +19,7 @@ from echomq.protocol import NewJob, NewSchedule
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import enqueue_job
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import QueueKeys, lane_name, split_pair
+from echomq.protocol.keys import DATA_VERSION, QueueKeys, lane_name, split_pair
 from echomq.protocol.outbox.calls import store_call
 from echomq.protocol.outbox.records import StoredCall
 from echomq.protocol.shards import ShardLayout
@@ -143,6 +143,7 @@ class RowData(msgspec.Struct, frozen=True, omit_defaults=True):
         lane: The job's lane, for its `enqueued` event.
         is_scheduled: Whether the job has a due time, likewise.
         change: What to do instead of any calls.
+        version: The data version of the producer, which may never have reached the server.
     """
 
     calls: list[StoredCall]
@@ -151,6 +152,7 @@ class RowData(msgspec.Struct, frozen=True, omit_defaults=True):
     lane: str | None = None
     is_scheduled: bool = False
     change: Change | None = None
+    version: int = 1
 
 
 class OutboxRow(msgspec.Struct, eq=False):
@@ -226,7 +228,7 @@ def order_keys_of(message: Message[Any], layout: ShardLayout) -> list[str]:
 
 
 def _new_row(keys: QueueKeys, job_id: JobId, name: str, order_key: str | None, data: RowData) -> OutboxRow:
-    encoded = _encode(data)
+    encoded = _encode(msgspec.structs.replace(data, version=DATA_VERSION))
     return OutboxRow(SYSTEM_RANDOM.token_hex(16), job_id, keys.queue, name[:_MAX_NAME_LENGTH], order_key, encoded)
 
 
