@@ -13,6 +13,7 @@
 #   make test-old-celery run our Celery tests on an older Celery (CELERY=5.4)
 #   make test-django6  run the Django tests on Django 6 (needs PostgreSQL, and finds or installs Python 3.12+)
 #   make test-lowest   run smoke tests on the lowest declared version of each dependency
+#   make test-upgrade  run this tree and another commit on one server, forward, back and together (FROM=<ref>)
 #   make test-all      run every test, including extended ones, with new seeds on every server version, then fuzz
 #   make simulate      check the guarantees on random deployments in virtual time (ARGS=--help)
 #   make chaos         kill, freeze, partition and reshard real deployments under load (ARGS=--help)
@@ -49,7 +50,7 @@ export PYTHONHASHSEED ?= 1
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* `getconf _NPROCESSORS_ONLN`)
 
-.PHONY: demo test test-slow lint types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-lowest test-all simulate chaos soak fuzz coverage docs dist generate bench bench-page clean
+.PHONY: demo test test-slow lint types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-lowest test-upgrade test-all simulate chaos soak fuzz coverage docs dist generate bench bench-page clean
 .NOTPARALLEL:
 
 demo: $(VENV)/installed
@@ -120,6 +121,9 @@ test-lowest: $(BIN)/uv
 		--reinstall-package echomq .
 	grep ^tests/ tests/lowest.txt > build/lowest/tests.txt
 	build/lowest/bin/python $(PYTEST) -W ignore::DeprecationWarning @build/lowest/tests.txt $(ARGS)
+
+test-upgrade: $(DEV)
+	$(BIN)/python -m tests.upgrade.two_builds $(or $(FROM),$(error Name the earlier commit, as in FROM=v0.1.0))
 
 test-all:
 	$(MAKE) test types test-slow test-servers fuzz ARGS="--extended --explore" FLUSH_HZ=50 PYTHONHASHSEED=random

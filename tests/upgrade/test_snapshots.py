@@ -1,0 +1,45 @@
+"""What each data version has stored still runs to its end."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from echomq.client._sync.queue.moves import finish_moves
+from tests.upgrade import snapshot
+
+pytestmark = pytest.mark.smoke
+
+
+@pytest.mark.parametrize("path", sorted(snapshot.DIRECTORY.glob("*.txt")), ids=lambda path: path.stem)
+def test_unfinished_work_runs_to_its_end(path: Path, tmp_path: Path) -> None:
+    with snapshot.restore(path, tmp_path) as (application, test):
+        assert not application.tasks["unique"].enqueue("unique").is_new
+        # Workers do these two in the background, but a drain does not.
+        backend = snapshot.backend_of(application)
+        assert finish_moves(backend.sync.runner, snapshot.MOVE_SOURCE) == 1
+        for relay in backend.create_relays():
+            relay.step()
+            assert relay.pending(10) == []
+            relay.close()
+        application.resume()
+        asyncio.run(asyncio.wait_for(test.arun_for(6), 30))  # A job may wait forever for data that it cannot read.
+        test.clock.advance(55)
+        test.drain()
+
+        application.check(timeout_s=1)
+        notes = application.notes
+        assert "tick cron" in notes
+        assert notes.index("urgent") < notes.index("pending") < notes.index("delayed")
+        assert notes.index("flow child") < notes.index("flow parent")
+
+
+@pytest.mark.parametrize("path", snapshot.CURRENT, ids=lambda path: path.stem)
+def test_new_keys_and_fields_need_a_new_data_version(path: Path, tmp_path: Path) -> None:
+    """If this fails, see "Change what is stored" in CONTRIBUTING.md."""
+    assert snapshot.stored_names(snapshot.record(path, tmp_path)) == snapshot.stored_names(snapshot.read(path))
+
+
+def test_snapshot_of_a_data_version_is_not_replaced() -> None:
+    with pytest.raises(SystemExit):
+        snapshot.main()
