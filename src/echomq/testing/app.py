@@ -2,7 +2,7 @@
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final, ParamSpec, overload
+from typing import Any, Final
 
 from echomq._utils.aio import run_coroutine
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
@@ -22,8 +22,6 @@ from echomq.testing.server.memory import MemoryServer
 from echomq.worker.options import WorkerOptions
 
 __all__ = ["DEFAULT_DRAIN_LIMIT", "AppUnderTest", "MemoryApp", "memory_app", "server_app"]
-
-P = ParamSpec("P")
 
 DEFAULT_DRAIN_LIMIT: Final = 1_000
 """The default maximum number of attempts in one drain."""
@@ -117,41 +115,30 @@ class AppUnderTest:
                 queue = task.definition.queue
         return [job for job in self._list_enqueued(task, queue) if task is None or job.task == task.name]
 
-    @overload
-    def assert_enqueued(self, task: Task[..., Any], /) -> list[EnqueuedJob]: ...
-    @overload
-    def assert_enqueued(self, task: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> list[EnqueuedJob]: ...
     def assert_enqueued(self, task: Task[..., Any], /, *args: Any, **kwargs: Any) -> list[EnqueuedJob]:
         """Assert that at least one matching job is pending or scheduled.
 
         Args:
             task: The task. Pass `task.options(...)` to also match those options.
-            *args: The arguments, as for `enqueue`. With no arguments, every job of the task matches.
-            **kwargs: The keyword arguments. Optional arguments that you omit can have any value.
+            *args: The first arguments, as for `enqueue`.
+            **kwargs: Arguments by name. Those that you omit, even required ones, can have any value.
 
         Returns:
             The matching jobs, oldest first.
 
         Raises:
             AssertionError: No job matches. The message lists the jobs that are enqueued.
+            InvalidArgumentsError: The task does not accept one of the arguments.
             NotUnderTestError: The task belongs to another application.
         """
         __tracebackhide__ = True
         return self._assert_matches(task, args, kwargs, "a job", lambda count: count > 0)
 
-    @overload
-    def assert_enqueued_once(self, task: Task[..., Any], /) -> EnqueuedJob: ...
-    @overload
-    def assert_enqueued_once(self, task: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> EnqueuedJob: ...
     def assert_enqueued_once(self, task: Task[..., Any], /, *args: Any, **kwargs: Any) -> EnqueuedJob:
         """Assert that exactly one job matches, and return it. Takes the same arguments as `assert_enqueued`."""
         __tracebackhide__ = True
         return self._assert_matches(task, args, kwargs, "exactly one job", lambda count: count == 1)[0]
 
-    @overload
-    def assert_not_enqueued(self, task: Task[..., Any], /) -> None: ...
-    @overload
-    def assert_not_enqueued(self, task: Task[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
     def assert_not_enqueued(self, task: Task[..., Any], /, *args: Any, **kwargs: Any) -> None:
         """Assert that no job matches. Takes the same arguments as `assert_enqueued`."""
         __tracebackhide__ = True

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from inspect import Parameter
 from typing import Any, Final
 
 from msgspec import UNSET
@@ -82,11 +83,8 @@ class JobMatcher:
         self._tolerance_ms = tolerance_ms
         schema = task.definition.schema
         self._defaults = {param.name: param.default for param in schema.signature.parameters if param.has_default}
-        self._arguments: dict[str, Any] = {}
-        if args or kwargs:
-            # Serialize the expected arguments so that they are validated and normalized like the real ones.
-            encoded = task.message(*args, **kwargs).arguments
-            self._arguments = _to_dict(schema.arguments(task.definition.encoding).decode(encoded))
+        self._kinds = {param.name: param.kind for param in schema.signature.parameters}
+        self._arguments = schema.arguments(task.definition.encoding).normalize(args, kwargs)
 
     def __str__(self) -> str:
         call = f"{self._task.name}({_format_keywords(self._arguments) or '...'})"
@@ -97,7 +95,7 @@ class JobMatcher:
         if job.request is None or job.task != self._task.name:
             return False
         actual = {**self._defaults, **job.arguments}
-        if not all(actual.get(name, UNSET) == value for name, value in self._arguments.items()):
+        if not all(self._matches_argument(name, value, actual) for name, value in self._arguments.items()):
             return False
         return all(self._matches_option(job, job.request, name) for name in self._task.overrides)
 
@@ -111,6 +109,15 @@ class JobMatcher:
             lines.append(f"and {len(jobs) - _MAX_JOBS_SHOWN} more")
         summary = f"Expected {expectation} matching {self}, found {found}. Enqueued jobs:"
         return "\n  ".join([summary, *lines])
+
+    def _matches_argument(self, name: str, expected: Any, actual: Mapping[str, Any]) -> bool:
+        match self._kinds[name]:
+            case Parameter.VAR_POSITIONAL:
+                return bool(actual.get(name, ())[: len(expected)] == expected)
+            case Parameter.VAR_KEYWORD:
+                return all(actual.get(name, {}).get(key, UNSET) == value for key, value in expected.items())
+            case _:
+                return bool(actual.get(name, UNSET) == expected)
 
     def _matches_option(self, job: EnqueuedJob, request: TaskRequest, name: str) -> bool:
         match name:

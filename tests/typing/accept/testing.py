@@ -34,7 +34,7 @@ async def check(test: MemoryApp, real: AppUnderTest) -> None:
     test.assert_enqueued(with_context.options(lane="acme"), 42)
     test.assert_enqueued(two.options(lane="acme"), 1)
     test.assert_enqueued(two.options(headers={"trace": "1"}), 1, "subject")
-    test.assert_not_enqueued(two, 1)
+    test.assert_not_enqueued(two, subject="without the required argument")
     assert_type(await test.adrain("mail", raise_errors=False), DrainReport)
     assert_type(real.drain(limit=10), DrainReport)
     assert_type(await test.arun_for(60), DrainReport)

@@ -133,11 +133,28 @@ class TestAssertEnqueued:
 
     def test_rejects_invalid_expectation(self, test: MemoryApp) -> None:
         with pytest.raises(InvalidArgumentsError, match="user_id"):
-            test.assert_enqueued(welcome, "one")  # type: ignore[call-overload]
+            test.assert_enqueued(welcome, "one")
         with pytest.raises(InvalidArgumentsError, match="color"):
-            test.assert_enqueued(welcome, 1, color="red")  # type: ignore[call-arg]
+            test.assert_enqueued(welcome, 1, color="red")
         with pytest.raises(InvalidOptionError, match="delay"):
             test.assert_enqueued(welcome.options(delay=-1))
+
+    def test_matches_subset_of_required_arguments(self, test: MemoryApp) -> None:
+        takes_option_names.enqueue("fast", NOON)
+        takes_option_names.enqueue("slow", NOON)
+        assert test.assert_enqueued_once(takes_option_names, "slow").arguments["lane"] == "slow"
+        assert len(test.assert_enqueued(takes_option_names, delay=NOON)) == 2
+        test.assert_not_enqueued(takes_option_names, delay=NOON + timedelta(days=1))
+
+    def test_matches_subset_of_variadic_arguments(self, test: MemoryApp) -> None:
+        remote = app.task_by_name("remote", queue="other")
+        remote.enqueue(1, 2, color="red", size={"width": 3, "height": 4})
+        test.assert_enqueued_once(remote, 1)
+        test.assert_enqueued_once(remote, color="red")
+        test.assert_not_enqueued(remote, 2)
+        test.assert_not_enqueued(remote, 1, 2, 3)
+        test.assert_not_enqueued(remote, shape=None)
+        test.assert_not_enqueued(remote, size={"width": 3})
 
     def test_matches_var_kwargs(self, test: MemoryApp) -> None:
         takes_kwargs.enqueue(lane="fast", color="red")

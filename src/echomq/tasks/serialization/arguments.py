@@ -247,6 +247,17 @@ class ArgumentCodec:
                 raise SignatureMismatchError(self._task, f"missing argument `{param.name}`", parameter=param.name)
         return self._struct(**values)
 
+    def normalize(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return any subset of a call's arguments by parameter name, as a worker would receive them.
+
+        Raises:
+            InvalidArgumentsError: An argument does not match the signature or does not survive serialization.
+        """
+        return {
+            name: self._decode_value(name, self._encode_value(name, value), self._codecs[name])
+            for name, value in self._bind(args, kwargs, is_partial=True).items()
+        }
+
     def decode_untyped(self, encoded: bytes | Raw) -> dict[str, Any]:
         """Deserialize stored arguments to a dict for an upgrade, or raise `DecodeError`."""
         return {name: self._decode_value(name, raw, self._untyped) for name, raw in self._split(encoded).items()}
@@ -359,7 +370,7 @@ class ArgumentCodec:
                 return True
         return False
 
-    def _bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    def _bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], *, is_partial: bool = False) -> dict[str, Any]:
         for name in kwargs:
             if name in self._reserved:
                 source = "supplied by a decorator" if name in self._signature.supplied else "injected by the worker"
@@ -367,7 +378,7 @@ class ArgumentCodec:
             if name in (_POSITIONAL_KEY, TAG_KEY):
                 raise self._invalid_arguments(f"the keyword `{name}` is reserved", name)
         try:
-            return self._binder.bind(*args, **kwargs).arguments
+            return (self._binder.bind_partial if is_partial else self._binder.bind)(*args, **kwargs).arguments
         except TypeError as error:
             reraise_if_from_signal_handler(error)
             reason = str(error)
