@@ -197,9 +197,19 @@ class MemoryApp(AppUnderTest):
 
     _tolerance_ms = 5  # Id timestamps run ahead of the clock when many ids are minted in one millisecond.
 
-    def __init__(self, app: EchoMQ, clock: ManualClock) -> None:
-        super().__init__(app, clock, NO_JITTER)
-        self.clock = clock
+    def __init__(self, app: EchoMQ, server: MemoryServer) -> None:
+        super().__init__(app, server.clock, NO_JITTER)
+        self.clock = server.clock
+        self._server = server
+        server.expires_results = False
+
+    def enable_expiry(self) -> None:
+        """Let results, the history and finished workflows expire, as they do on a real server.
+
+        By default they are kept however far the clock moves, so that a test can check them at its end. This call also
+        affects those that are already overdue. Workflows are deleted by the next drain.
+        """
+        self._server.expires_results = True
 
     def run_for(
         self,
@@ -296,7 +306,7 @@ def memory_app(app: EchoMQ | None = None, *, clock: ManualClock | None = None) -
         for queue in app.declared_limits:
             app.store_limits(queue)
         with _scope_overrides(app):
-            yield MemoryApp(app, clock)
+            yield MemoryApp(app, server)
 
 
 @contextlib.contextmanager

@@ -80,7 +80,7 @@ def start(request: pytest.FixtureRequest, server: RealServer, ran: list[Any]) ->
             else:
                 fakes = MemoryAsyncConnector(memory), MemorySyncConnector(memory)
                 stack.enter_context(process.app.session_manager.override(fakes=fakes, clock=clock))
-                process.test = MemoryApp(process.app, clock)
+                process.test = MemoryApp(process.app, memory)
             return process
 
         yield start

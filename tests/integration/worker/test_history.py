@@ -195,6 +195,7 @@ def test_history_confirms_completion_until_its_age_limit() -> None:
     with memory_app(app) as test:
         job = notify.enqueue()
         test.drain()
+        test.enable_expiry()
         test.clock.advance(3599)
         job.result(0)
         asyncio.run(job.aresult(WAIT_TIMEOUT_S))

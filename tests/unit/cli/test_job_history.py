@@ -43,6 +43,7 @@ def test_retried_job_without_result_is_shown_as_completed(shop: Shop) -> None:
     assert ["state", "dead"] in cli(f"job show {job_id}").words
     cli(f"job retry {job_id}")
     shop.is_down = False
+    shop.test.enable_expiry()
     shop.test.run_for(86_400)
 
     data = cli(f"job show {job_id} --json").data
@@ -71,6 +72,7 @@ def test_queue_is_found_from_the_id(shop: Shop, command: str) -> None:
 def test_list_filters_finished_jobs(shop: Shop, state: str) -> None:
     shop.is_down = state == "dead"
     old = shop.run(shop.charge, lane="acme")
+    shop.test.enable_expiry()
     shop.test.clock.advance(7200)
     new = shop.run(shop.refund)
 

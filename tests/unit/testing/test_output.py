@@ -245,6 +245,7 @@ def test_reader_is_told_of_lost_output(test: MemoryApp, loss: str) -> None:
     job, jobs = start(test, task), test.app.jobs("default")
     test.drain()
     [chunk] = job.output()
+    test.enable_expiry()
     for seconds in (30, 599, 1):
         assert shown(job.output()) == ["a"]
         if loss == "expired":

@@ -56,6 +56,7 @@ def test_fake_job_supplies_the_outcomes_of_workflows() -> None:
 
 def test_only_workflows_with_a_failure_or_a_retention_are_kept_beyond_an_hour() -> None:
     with memory_app(app) as jobs:
+        jobs.enable_expiry()
         plain, kept = add.step(1, 1).enqueue(), add.step(1, 1).enqueue(retention=86_400)
         failed = refuse.step().enqueue()
         tolerant = chain(refuse.step().optional(), add.step(1, 1)).enqueue()

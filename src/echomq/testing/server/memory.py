@@ -1,6 +1,9 @@
 """The in-memory server. Each call runs its script immediately, in the caller's thread."""
 
+import re
 from collections.abc import Callable, Iterable
+from itertools import takewhile
+from typing import Final
 
 from echomq.connector.resp import PubSubMessage
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, encode_args
@@ -8,16 +11,22 @@ from echomq.protocol.scripts import load_script
 from echomq.testing.clock import ManualClock
 from echomq.testing.server.commands import execute
 from echomq.testing.server.lua import LOCK, get_interpreter
-from echomq.testing.server.store import Store
+from echomq.testing.server.store import SortedSet, Store
 
 __all__ = ["MemoryServer", "OnMessage"]
 
 OnMessage = Callable[[PubSubMessage], None]
 """A subscriber callback. It runs in the publisher's thread and must not block or raise."""
 
+_RESULT_KEY: Final = re.compile(rb":(job:[^:]+:(result|output:end)|receipts:[^:]+|history(:\d+)?)$")
+_FINISHED_STATES: Final = (b"completed:", b"failed:", b"cancelled:")
+
 
 class MemoryServer:
     """Executes transitions and delivers pub/sub messages. Thread-safe. A forked child gets an independent copy.
+
+    Attributes:
+        expires_results: Whether results, receipts, output, the history and finished workflows expire.
 
     Raises:
         LuaUnavailableError: The `testing` extra is not installed.
@@ -27,6 +36,9 @@ class MemoryServer:
         self.clock = clock
         self._interpreter = get_interpreter()
         self._store = Store(clock.unix_ms(), self._publish)
+        self.expires_results = True
+        self._store.is_kept = lambda key: not self.expires_results and _RESULT_KEY.search(key) is not None
+        self._kept_workflows: dict[bytes, set[bytes]] = {}
         self._listeners: dict[OnMessage, set[bytes]] = {}
 
     def reply(self, call: Call[object]) -> Reply:
@@ -34,6 +46,10 @@ class MemoryServer:
         script = load_script(call.transition, standalone=True)
         with LOCK:
             self._store.now_ms = self.clock.unix_ms()
+            if call.transition.name == "sweep_output" and not self.expires_results:
+                return 0
+            if call.transition.name == "sweep_workflows":
+                self._prepare_sweep(call.keys[0])
             return self._interpreter.run(self._store, script, call.keys, call.args)
 
     def command(self, args: Iterable[Arg]) -> Reply:
@@ -61,6 +77,21 @@ class MemoryServer:
                 self._listeners.pop(on_message, None)
             elif on_message in self._listeners:
                 self._listeners[on_message].difference_update(channels)
+
+    def _prepare_sweep(self, base: bytes) -> None:
+        """Hide finished workflows from the sweep that would delete them, or give it those that were hidden."""
+        kept = self._kept_workflows.setdefault(base, set())
+        due = self._store.get(base + b"workflows:due", SortedSet, create=self.expires_results and bool(kept))
+        if self.expires_results:
+            for workflow_id in sorted(kept - due.scores.keys()):  # One that was retried has a new due time.
+                due.add(workflow_id, self._store.now_ms)
+            kept.clear()
+            return
+        listed = self._store.get(base + b"workflows", SortedSet).scores
+        for _, workflow_id in list(takewhile(lambda item: item[0] <= self._store.now_ms, due.order)):
+            if any(state + workflow_id in listed for state in _FINISHED_STATES):
+                due.remove(workflow_id)
+                kept.add(workflow_id)
 
     def _subscribers(self, channel: bytes) -> list[OnMessage]:
         return [on_message for on_message, channels in self._listeners.items() if channel in channels]

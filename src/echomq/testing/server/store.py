@@ -80,18 +80,20 @@ class Store:
     Attributes:
         now_ms: The server's clock, in Unix ms.
         publish: Delivers a message to a channel and returns the number of receivers.
+        is_kept: Whether a key stays although its expiry time has passed.
     """
 
     def __init__(self, now_ms: int, publish: Callable[[bytes, bytes], int] = lambda _channel, _message: 0) -> None:
         self.now_ms = now_ms
         self.publish = publish
+        self.is_kept: Callable[[bytes], bool] = lambda _key: False
         self._entries: dict[bytes, Entry] = {}
         self._serials = count(1)
 
     def find(self, key: bytes) -> Entry | None:
         """Return a key's entry, or None if it does not exist."""
         entry = self._entries.get(key)
-        if entry is not None and self._expire(entry):
+        if entry is not None and self._expire(key, entry):
             del self._entries[key]
             return None
         return entry
@@ -128,13 +130,13 @@ class Store:
         self._entries.pop(key, None)
         return existed
 
-    def _expire(self, entry: Entry) -> bool:
+    def _expire(self, key: bytes, entry: Entry) -> bool:
         """Delete expired fields, and return whether the whole key has expired or is an empty collection."""
         # A real server keeps a key during its last millisecond, which a manual clock would never leave.
         if entry.fields_expire_at_ms and isinstance(entry.value, dict):
             for name, at_ms in tuple(entry.fields_expire_at_ms.items()):
                 if at_ms <= self.now_ms:
                     del entry.fields_expire_at_ms[name], entry.value[name]
-        if entry.expires_at_ms is not None and entry.expires_at_ms <= self.now_ms:
+        if entry.expires_at_ms is not None and entry.expires_at_ms <= self.now_ms and not self.is_kept(key):
             return True
         return not entry.value and not isinstance(entry.value, bytearray)

@@ -138,6 +138,7 @@ class BackendTests(TestCase):
         small, large = add.enqueue(1), add.enqueue("a" * 100_000, "b")
         self.jobs.drain()
         assert len(add.get_result(large.id).return_value["sum"][0]) == 100_001
+        self.jobs.enable_expiry()
         self.jobs.clock.advance(timedelta(hours=25))
         assert add.get_result(small.id).return_value == {"sum": [1]}
         with self.assertRaises(exceptions.TaskResultDoesNotExist):
