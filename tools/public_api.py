@@ -15,7 +15,6 @@ from typing import NamedTuple
 ROOT = Path(__file__).resolve().parents[1]
 REFERENCE = ROOT / "docs" / "reference" / "api"
 MAX_NAMES = 180
-MAX_EXCEPTIONS = 36
 MODULES = (
     "echomq",
     "echomq.tasks",
@@ -234,8 +233,7 @@ def main() -> int:
     )
     files[REFERENCE / "public.txt"] = "\n".join(lines) + "\n"
 
-    exceptions = sum(each.name.endswith("Error") for each in homes)
-    if (count := len(homes) - max(0, exceptions - MAX_EXCEPTIONS)) > MAX_NAMES:
+    if (count := len(homes)) > MAX_NAMES:
         sys.exit(f"The public API has {count} names, and the limit is {MAX_NAMES}. Remove one for each that you add.")
     if problems := "\n".join(find_internal_imports()):
         sys.exit(problems)
