@@ -321,10 +321,10 @@ class Fetcher(Service):
             slots.reserve(size)
             expiry = asyncio.get_running_loop().call_later(_MAX_RESERVATION_S, self._cancel_reservation)
         try:
-            if self._limits is not None:
-                await self._store_limits(self._limits)
             if not is_prefetch:
                 await self._run_queue.send_acks()
+            if self._limits is not None:  # Last, because the connection can be lost during any wait.
+                await self._store_limits(self._limits)
             request = self._new_request(size, self._poll_interval_ms, is_prefetch=is_prefetch)
             verdict = await self._jobs.take(
                 lease_ms=self._lease_ms,
@@ -341,8 +341,7 @@ class Fetcher(Service):
 
     async def _store_limits(self, limits: AsyncLimitDeclarer) -> None:
         """Store the declared limits at the start, and whenever the server may have come back without them."""
-        disconnects = (await self._session.aio.connector()).disconnects
-        if self._limits_stored_at != disconnects:
+        while self._limits_stored_at != (disconnects := (await self._session.aio.connector()).disconnects):
             self.status.last_fetch_ms = self._clock.monotonic_ms()
             await limits.store(self._jobs.queue, self._jobs.keys.shard)
             self._limits_stored_at = disconnects
