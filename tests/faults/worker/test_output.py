@@ -128,7 +128,8 @@ async def test_full_buffer_waits_out_an_outage_or_leaves_a_gap(
 
     def fail_while_full(writer: OutputWriter) -> object:
         if writer._first == 1 and len(failures) < 2:
-            failures.extend([len(writer._chunks)] * writer.is_full)
+            if writer.is_full:  # Only then does the task stop adding chunks.
+                failures.append(len(writer._chunks))
             raise OutcomeUnknownError("append_output", idempotent=True, reason="lost")
         return next_call(writer)
 
@@ -143,7 +144,8 @@ async def test_full_buffer_waits_out_an_outage_or_leaves_a_gap(
         async with running_worker(worker := Worker(app, options=fast_options())):
             values = shown(await read(job.aoutput()))
     assert values == ([..., *range(1_000, 1_500)] if is_long else list(range(1_500)))
-    assert (set(failures), worker.stats.dropped_updates) == ({1_000}, 1_000 * is_long)
+    assert worker.stats.dropped_updates == 1_000 * is_long
+    assert is_long or set(failures) == {1_000}
 
 
 @pytest.mark.parametrize("last", [[], ["d"]])

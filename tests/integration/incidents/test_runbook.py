@@ -1,5 +1,6 @@
 """Causes incidents, and runs the commands that the runbook and the guide to backups give for them."""
 
+import asyncio
 import re
 import shutil
 import subprocess
@@ -199,6 +200,31 @@ def test_work_continues_on_another_server(app: EchoMQ, own_server: RealServer, m
             with worker(moved):
                 wait_until(lambda: len(ran) == 5)
     assert sorted(ran) == ["active", "delayed", "first", "pending", "second"]
+
+
+def test_limits_hold_after_a_restart_while_a_fetch_waits(
+    app: EchoMQ, own_server: RealServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limits: list[int | None] = []
+
+    @app.task(queue="mail")
+    def read_limit() -> None:
+        limits.append(app.jobs("mail").get_limits().concurrency)
+
+    async def restart_instead(_: object) -> None:
+        monkeypatch.undo()
+        connector = await app.backend.sessions.current.aio.connector()
+        own_server.kill()
+        own_server.start()
+        with EchoMQ(own_server.url) as producer:
+            await asyncio.to_thread(producer.task_by_name(read_limit.name, queue="mail").enqueue)
+        await asyncio.to_thread(wait_until, lambda: connector.disconnects > 0)
+
+    monkeypatch.setattr("echomq.worker.run_queue.RunQueue.send_acks", restart_instead)
+    app.limits("mail", concurrency=1)
+    with Worker(app, queues=["mail"]):
+        wait_until(lambda: bool(limits))
+    assert limits == [1]
 
 
 def test_limits_hold_right_after_an_empty_restart(app: EchoMQ, own_server: RealServer) -> None:

@@ -55,7 +55,7 @@ def acl(
         if server is None:
             notice("these rules omit commands that Redis 7.0 lacks, such as WAITAOF; pass --server to include them")
     else:
-        raise InvalidOptionError("ROLE", role, "producer, worker, admin or sentinel")
+        raise InvalidOptionError("the role", role, "producer, worker, admin or sentinel")
     if json:
         print_json({"role": role, "rules": rules})
     else:
