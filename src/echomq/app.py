@@ -80,7 +80,6 @@ if TYPE_CHECKING:
     from echomq.tasks import HistoryOptions
     from echomq.tasks.workflows.handle import WorkflowHandle
 
-__all__ = ["EchoMQ", "Lifespan"]
 
 Lifespan = Callable[[], AbstractAsyncContextManager[object]]
 """A factory for a context manager that wraps a worker's lifetime. See `EchoMQ.lifespan`."""

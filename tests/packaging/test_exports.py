@@ -4,6 +4,7 @@ import importlib
 import inspect
 import pkgutil
 import re
+from types import FunctionType
 
 import echomq
 from echomq import errors
@@ -69,9 +70,10 @@ def test_everything_public_has_a_docstring() -> None:
     for name in PUBLIC_MODULES:
         module = importlib.import_module(name)
         assert module.__doc__, name
-        for symbol in getattr(module, "__all__", ()):
+        for symbol in getattr(module, "__all__", [key for key in vars(module) if not key.startswith("_")]):
             value = getattr(module, symbol)
-            if not (inspect.isclass(value) or inspect.isfunction(value)) or not value.__module__.startswith("echomq"):
+            # `isinstance` would evaluate a lazy object, such as Django's settings.
+            if not issubclass(type(value), type | FunctionType) or not value.__module__.startswith("echomq"):
                 continue
             assert value.__doc__, f"{name}.{symbol}"
             if inspect.isclass(value):

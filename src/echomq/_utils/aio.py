@@ -15,23 +15,6 @@ from typing import Any, Final, TypeVar
 
 from echomq.errors import UsageError
 
-__all__ = [
-    "BlockingCallGuard",
-    "allow_abandoning",
-    "create_lazy_task",
-    "in_background",
-    "is_joining",
-    "new_event_loop",
-    "run_coroutine",
-    "run_in_thread",
-    "run_into_future",
-    "running_task",
-    "wait_event",
-    "wait_for_any",
-    "walk_awaits",
-]
-
-
 T = TypeVar("T")
 
 _log: Final = logging.getLogger("echomq")

@@ -4,8 +4,6 @@ from typing import Final
 
 from echomq._utils.clock import RandomSource
 
-__all__ = ["ExponentialBackoff", "backoff_delay_ms"]
-
 _MAX_DOUBLINGS: Final = 32
 
 

@@ -13,8 +13,6 @@ from dis import opmap
 from types import FrameType
 from typing import Any, Final, TypeVar, cast
 
-__all__ = ["blocking", "blocking_client", "blocking_wait"]
-
 F = TypeVar("F", bound=Callable[..., Any])
 
 _ASYNC_FLAGS: Final = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR

@@ -13,17 +13,6 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from typing import Final, Protocol
 
-__all__ = [
-    "SYSTEM_CLOCK",
-    "SYSTEM_RANDOM",
-    "Clock",
-    "RandomSource",
-    "TimeSource",
-    "format_unix_ms",
-    "from_unix_ms",
-    "use_sources",
-]
-
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 

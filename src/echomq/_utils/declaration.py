@@ -4,8 +4,6 @@ import inspect
 from types import CodeType
 from typing import NamedTuple, Self, TypeVar
 
-__all__ = ["Declaration"]
-
 T = TypeVar("T")
 
 

@@ -5,8 +5,6 @@ from typing import Final
 
 import msgspec
 
-__all__ = ["RECV_BYTES", "FrameBuffer", "encode_frame"]
-
 _DEFAULT_MAX_BYTES: Final = 256 * 1024 * 1024
 RECV_BYTES: Final = 64 * 1024
 _HEADER_BYTES: Final = 4

@@ -8,8 +8,6 @@ import sys
 from collections.abc import Callable
 from functools import partial
 
-__all__ = ["get_annotations", "get_signature", "is_async_callable", "wraps_async_callable"]
-
 if sys.version_info >= (3, 14):
     from annotationlib import Format
 

@@ -12,8 +12,6 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any
 
-__all__ = ["LazyModule", "import_before_fork", "lazy_exports"]
-
 _deferred: list[str] = []
 
 

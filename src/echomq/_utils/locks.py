@@ -14,8 +14,6 @@ from typing import Any
 
 from echomq._utils.errors import reentrant_call_error
 
-__all__ = ["ForkSafeLock", "NonReentrantLock"]
-
 
 class NonReentrantLock:
     """A lock that raises on re-entry. Code that calls `acquire` directly must follow the pattern in `__enter__`."""

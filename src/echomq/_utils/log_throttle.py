@@ -2,8 +2,6 @@
 
 import logging
 
-__all__ = ["LogThrottle"]
-
 
 class LogThrottle:
     """Lets a repeated message through at exponentially growing intervals.

@@ -6,8 +6,6 @@ from typing import Final
 
 from echomq.errors import InvalidOptionError
 
-__all__ = ["get_path", "parse_path"]
-
 _PATH: Final = re.compile(r"(\*|[\w-]+)(\.[\w-]+){0,15}")
 
 

@@ -23,22 +23,6 @@ from urllib.parse import quote, quote_plus
 from echomq._utils.paths import get_path
 from echomq.errors import InvalidOptionError
 
-__all__ = [
-    "ALL_ARGUMENTS",
-    "ENCRYPTED",
-    "NO_SECRETS",
-    "REDACTED",
-    "HeuristicLogFilter",
-    "RedactHook",
-    "Redactor",
-    "SecretValues",
-    "import_hook",
-    "is_sensitive",
-    "redact",
-    "redact_for_log",
-    "select_secrets",
-]
-
 T = TypeVar("T")
 
 REDACTED: Final = "[redacted]"

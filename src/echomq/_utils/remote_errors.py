@@ -17,8 +17,6 @@ import msgspec
 
 from echomq._utils.text import truncate
 
-__all__ = ["ExceptionInfo", "capture_exception", "rebuild_exception"]
-
 _MAX_DEPTH: Final = 4
 _MAX_FRAMES: Final = 100
 _MAX_ITEMS: Final = 20

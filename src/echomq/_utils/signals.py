@@ -8,18 +8,6 @@ from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
 
-__all__ = [
-    "CONTROL_SIGNALS",
-    "STACK_SIGNALS",
-    "STOP_SIGNALS",
-    "InterruptCounter",
-    "block_signals",
-    "handle_signals",
-    "ignore_signal",
-    "respect_nohup",
-    "unblock_signals",
-]
-
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 STACK_SIGNALS: Final = (signal.SIGUSR1, signal.SIGTTIN)
 CONTROL_SIGNALS: Final = (*STOP_SIGNALS, *STACK_SIGNALS, signal.SIGUSR2, signal.SIGTSTP)

@@ -10,18 +10,6 @@ if TYPE_CHECKING:
 else:
     difflib = LazyModule("difflib")
 
-__all__ = [
-    "DURATION_UNITS_MS",
-    "AttributeHint",
-    "closest_name",
-    "did_you_mean",
-    "ellipsize",
-    "format_bytes",
-    "format_duration_ms",
-    "format_rough_duration",
-    "pluralize",
-    "truncate",
-]
 
 DURATION_UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
 

@@ -9,19 +9,6 @@ from typing import Final
 from echomq._utils.text import DURATION_UNITS_MS
 from echomq.errors import InvalidOptionError
 
-__all__ = [
-    "MAX_CONCURRENCY",
-    "MAX_SAFE_INTEGER",
-    "Duration",
-    "check_number",
-    "check_parameter_names",
-    "parse_duration_ms",
-    "read_flag",
-    "to_ms",
-    "to_timeout_ms",
-    "to_unix_ms",
-]
-
 Duration = float | timedelta
 """A number of seconds, or a timedelta."""
 

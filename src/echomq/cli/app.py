@@ -24,9 +24,6 @@ from echomq.cli.commands import (
 )
 from echomq.cli.commands.run import dashboard, demo, exporter, server, tour, worker
 
-__all__ = ["app"]
-
-
 app = typer.Typer(
     name="echomq",
     help="Run workers and manage the queues, jobs and schedules of echomq, a job queue on Valkey.",

@@ -16,8 +16,6 @@ from echomq.cli.output import discard_stdout, notice
 from echomq.errors import EchoMQError, OutcomeUnknownError, ValidationError
 from echomq.protocol.ids import JobId
 
-__all__ = ["command", "command_group", "format_examples", "require_extra", "run_command", "suggest_idempotent_retry"]
-
 _MODULES_BY_EXTRA: Final = {
     "celery": ("celery",),
     "dashboard": ("starlette", "jinja2", "python_multipart", "uvicorn", "pygments"),

@@ -2,8 +2,6 @@
 
 from enum import IntEnum
 
-__all__ = ["CommandError", "ExitCode"]
-
 
 class ExitCode(IntEnum):
     """The exit codes shared by all commands. See docs/how-to/cli.md."""

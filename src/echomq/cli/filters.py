@@ -9,8 +9,6 @@ import typer
 
 from echomq.tasks.filters import JobFilter
 
-__all__ = ["FilterArgument", "is_condition", "parse_filter"]
-
 FilterArgument = Annotated[
     list[str] | None,
     typer.Argument(

@@ -20,8 +20,6 @@ from echomq.tasks.serialization.results import decode_stored_result
 from echomq.tasks.serialization.secrets import redactor_for
 from echomq.tasks.serialization.values import decode_stored_arguments, decode_stored_value
 
-__all__ = ["json_value", "payload_fields", "to_json", "value_fields"]
-
 _MAX_DEPTH: Final = 100
 
 

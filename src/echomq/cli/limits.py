@@ -12,8 +12,6 @@ from echomq.client.records.limits import LaneLimitInfo, QueueLimitInfo
 from echomq.errors import InvalidOptionError
 from echomq.tasks.limits import LimitValue, parse_limit
 
-__all__ = ["PauseForOption", "describe_limits", "format_limit_value", "parse_limits", "parse_pause_ms", "to_options"]
-
 PauseForOption = Annotated[
     str | None, typer.Option("--for", metavar="DURATION", help="Resume automatically after this long, such as 10m.")
 ]

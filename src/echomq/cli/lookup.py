@@ -19,9 +19,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.lanes.records import LaneInfo
 from echomq.tasks.filters import ListedState
 
-__all__ = ["is_lane_known", "job_not_found", "open_app", "suggestion", "warn_if_lane_unknown", "warn_if_queue_unknown"]
-
-
 _MAX_COMPARED_LANES: Final = 5_000  # Reading and comparing this many takes about 250 ms.
 
 

@@ -13,9 +13,6 @@ from echomq._utils.signals import block_signals
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.output import notice, output_failure
 
-__all__ = ["run"]
-
-
 _REQUIRED_MODULES: Final = ("typer", "rich", "pythonjsonlogger")
 _SERVER_URL: Final = re.compile(r"(redis|valkey|unix)[\w+]*://.*(@|password=)", re.IGNORECASE)
 

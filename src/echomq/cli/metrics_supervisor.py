@@ -13,8 +13,6 @@ from echomq.worker.runtime.log_config import LOG
 from echomq.worker.runtime.main import main as supervise
 from echomq.worker.runtime.metrics_report import MetricsReport
 
-__all__ = ["main"]
-
 
 def main(config_json: str) -> int:
     """Run the supervisor and return its exit code."""

@@ -12,24 +12,6 @@ import typer
 from echomq.errors import InvalidOptionError
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 
-__all__ = [
-    "JobArgument",
-    "JobIdOption",
-    "JsonOption",
-    "LaneOption",
-    "LimitOption",
-    "MaxAttemptsOption",
-    "NamespaceOption",
-    "PriorityOption",
-    "QueueArgument",
-    "RevealOption",
-    "UrlOption",
-    "YesOption",
-    "parse_optional_int",
-    "read_payload",
-]
-
-
 QueueArgument = Annotated[str, typer.Argument(metavar="QUEUE", help="Queue name.")]
 JobArgument = Annotated[
     list[str],

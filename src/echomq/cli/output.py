@@ -25,32 +25,6 @@ if TYPE_CHECKING:
 
     from echomq.tasks.status import WaitReason
 
-__all__ = [
-    "JsonValue",
-    "Record",
-    "bytes_fields",
-    "confirm",
-    "discard_stdout",
-    "escape",
-    "format_created_at",
-    "format_datetime",
-    "format_limit",
-    "format_seconds",
-    "format_table",
-    "format_timestamp",
-    "notice",
-    "notice_truncated",
-    "output_failure",
-    "print_json",
-    "print_lines",
-    "print_reasons",
-    "print_record",
-    "print_table",
-    "print_url",
-    "progress_bar",
-    "terminal_width",
-]
-
 
 JsonValue: TypeAlias = "str | int | float | bool | Sequence[JsonValue] | Mapping[str, JsonValue] | None"
 Record: TypeAlias = dict[str, JsonValue]

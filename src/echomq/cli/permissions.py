@@ -14,20 +14,6 @@ from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import namespace_pattern, queue_patterns
 from echomq.protocol.scripts import WORKER_COMMANDS
 
-__all__ = [
-    "DEPLOYMENT_PATTERN",
-    "NEWER_COMMANDS",
-    "OLDEST_SERVER",
-    "SAMPLE_INVOCATIONS",
-    "SENTINEL_RULES",
-    "Role",
-    "ServerVersion",
-    "acl_rules",
-    "key_patterns",
-    "native_commands",
-    "role_commands",
-]
-
 
 class Role(StrEnum):
     """What an ACL user is for. Each role includes the ones before it."""

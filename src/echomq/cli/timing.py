@@ -12,8 +12,6 @@ from echomq.protocol.timing.cron import next_offset_change, offset_at
 from echomq.protocol.timing.misfire import MisfireMode
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Trigger
 
-__all__ = ["describe_policies", "describe_runs", "parse_timestamp_ms"]
-
 
 def parse_timestamp_ms(option: str, text: str) -> int:
     """Parse an ISO 8601 timestamp into Unix milliseconds, assuming UTC if it has no offset."""

@@ -11,8 +11,6 @@ from rich.text import Text
 
 from echomq.cli.output import JsonValue, Record, escape, print_lines, terminal_width
 
-__all__ = ["live_view", "print_view"]
-
 Tables = Mapping[str, Sequence[Record]]
 
 _UNLIMITED_WIDTH: Final = 1000

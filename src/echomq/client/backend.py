@@ -38,8 +38,6 @@ from echomq.tasks.output import Chunk
 from echomq.tasks.status import JobEvent
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
 
-__all__ = ["ClientBackend"]
-
 R = TypeVar("R")
 
 

@@ -8,8 +8,6 @@ from typing import Final, NamedTuple
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.errors import DisconnectedError, EchoMQError
 
-__all__ = ["CircuitBreaker"]
-
 _PROBE_WAIT_S: Final = 0.5
 """How long after the start of a probe callers wait for it. It continues without them."""
 

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 else:
     embedded_server = LazyModule("echomq.embedded")
 
-__all__ = ["AsyncConnectionManager", "CommandOptions", "ServerAddress", "SyncConnectionManager"]
 
 T = TypeVar("T")
 

@@ -21,8 +21,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.shards import ShardLayout
 from echomq.tasks.transactions import Deferral
 
-__all__ = ["DeferredSend", "DeferredSends", "Outbox", "OutboxEntry", "RowOutcome", "Unsent"]
-
 T = TypeVar("T")
 
 _POLL_INTERVAL_S: Final = 0.01

@@ -22,8 +22,6 @@ from echomq.tasks.history import convert_batch
 from echomq.tasks.serialization.encryption import Keyring, escape_marker
 from echomq.tasks.serialization.envelope import decrypt_payload, encrypt_payload
 
-__all__ = ["ENCRYPTED_ARGS", "decrypt_verdict", "encrypt_call", "with_encryption"]
-
 T = TypeVar("T")
 
 _CAUSE: Final = re.compile(f"(?:(?:{CANCELLED}|{COMPENSATED}|{EXPIRED}|refused)(?:: |$))?".encode())

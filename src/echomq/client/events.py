@@ -27,8 +27,6 @@ from echomq.connector.sync.pubsub import SyncPubSub
 from echomq.errors import ClosedError, EchoMQError, InvalidOptionError
 from echomq.protocol.events import QueueEvent, decode_event
 
-__all__ = ["AsyncSubscription", "EventGap", "Subscription"]
-
 _log: Final = logging.getLogger("echomq.events")
 
 _RETRY_INTERVAL_S: Final = 0.1

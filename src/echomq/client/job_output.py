@@ -22,8 +22,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.tasks.output import Chunk
 
-__all__ = ["afollow_output", "follow_output"]
-
 _POLL_INTERVAL_S: Final = 0.5
 _SUBSCRIBED_POLL_INTERVAL_S: Final = 5.0
 

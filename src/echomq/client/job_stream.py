@@ -23,8 +23,6 @@ from echomq.protocol.states import JobState
 from echomq.tasks import JobChanged, JobHandle, JobProgressed, JobStatus
 from echomq.tasks.status import JobEvent
 
-__all__ = ["astream_events", "stream_events"]
-
 _log: Final = logging.getLogger("echomq.results")
 
 # Claims are not published, so state changes are detected by polling.

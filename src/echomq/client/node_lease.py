@@ -31,16 +31,6 @@ from echomq.protocol.ids import MAX_ID_TIMESTAMP_MS, MAX_NODE_ID, JobId, Minter
 from echomq.protocol.nodes.calls import lease_node, return_node
 from echomq.protocol.nodes.records import NodeLeased, NodeNotHeld, NodeReturned, NoNodeAvailable
 
-__all__ = [
-    "CLUSTER_LEASE_TIMEOUT_MS",
-    "LEASE_WAIT_MS",
-    "NODE_LEASE_MS",
-    "LeaseFuture",
-    "LeaseRequest",
-    "LeaseUnreachableError",
-    "NodeIdLease",
-]
-
 NODE_LEASE_MS: Final = 60_000
 """The lease duration. The node id of a killed process is unavailable for this long."""
 

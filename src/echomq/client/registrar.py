@@ -22,8 +22,6 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import register_queues
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
-__all__ = ["QueueRegistrar"]
-
 _INTERVAL_S: Final = 1.0
 _DENIED_INTERVAL_S: Final = 60.0
 _TIMEOUT_S: Final = 2.0

@@ -19,8 +19,6 @@ from echomq.connector.address import Address
 from echomq.errors import EchoMQError
 from echomq.protocol.call import Reply
 
-__all__ = ["MAX_READING_AGE_MS", "ServerClock"]
-
 MAX_READING_AGE_MS: Final = 60_000
 """How long a reading is reused. Healthy clocks drift by only a few milliseconds in this time."""
 

@@ -50,9 +50,6 @@ from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.serialization.encryption import NO_KEYS, Keyring
 from echomq.tasks.status import TEST_SERVER
 
-__all__ = ["ClientSettings", "EnqueuePolicy", "Session", "SessionManager", "keep_sessions_open"]
-
-
 # Limits the wait for a close in progress, which never finishes if this thread interrupted it or the process forked.
 _CLOSE_WAIT_S: Final = 10.0
 _QUICK_RECONNECT_DELAY_S: Final = 0.25

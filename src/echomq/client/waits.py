@@ -13,8 +13,6 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client.node_lease import LEASE_WAIT_MS, LeaseFuture
 from echomq.client.registrar import QueueRegistrar
 
-__all__ = ["AsyncWaits", "SyncWaits"]
-
 T = TypeVar("T")
 
 

@@ -20,8 +20,6 @@ from echomq.tasks.transactions import Transactions
 from echomq.tasks.workflows.empty import EMPTY_WORKFLOW_ID, empty_handle
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowRequest
 
-__all__ = ["ClientWorkflowBackend"]
-
 
 class ClientWorkflowBackend:
     """Implements `WorkflowBackend` and `WorkflowHandleBackend`."""

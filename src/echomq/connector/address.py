@@ -36,18 +36,6 @@ if TYPE_CHECKING:
 else:
     ssl = LazyModule("ssl")
 
-__all__ = [
-    "Address",
-    "Endpoint",
-    "TlsConfig",
-    "apply_url",
-    "no_reply_hint",
-    "parse_endpoint",
-    "select_url",
-    "timeout_hint",
-    "tls_context",
-    "tls_error_hint",
-]
 
 T = TypeVar("T")
 

@@ -8,8 +8,6 @@ from echomq.connector.options import ConnectionOptions
 from echomq.errors import EchoMQError
 from echomq.protocol.call import Call, ErrorReply, MalformedReplyError, Reply, Transition
 
-__all__ = ["CommandArg", "command_call", "decode_or_error", "handshake_settings"]
-
 T = TypeVar("T")
 
 CommandArg = bytes | str | int

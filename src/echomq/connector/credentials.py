@@ -14,16 +14,6 @@ from typing import Final, TypeAlias, cast
 from echomq._utils.errors import CredentialsError
 from echomq.errors import InvalidOptionError
 
-__all__ = [
-    "CREDENTIALS_VARIABLE",
-    "Credentials",
-    "CredentialsCallback",
-    "ImportedCallback",
-    "check_callback",
-    "fetch_credentials",
-    "select_callback",
-]
-
 CredentialsCallback: TypeAlias = Callable[[], str | tuple[str, str]]
 """Returns a password, or a username and a password. May block, and is called from several threads."""
 

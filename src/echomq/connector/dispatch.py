@@ -19,18 +19,6 @@ from echomq.errors import ProtocolError
 from echomq.protocol.call import Arg, Call, ErrorReply, Reply, Transition, encode_args
 from echomq.protocol.scripts import Script, load_script, locate_error
 
-__all__ = [
-    "MAX_SMALL_ARGS",
-    "MODULE_VERSION",
-    "NATIVE_COMMANDS",
-    "AnyCall",
-    "Dispatcher",
-    "DispatcherFactory",
-    "LuaDispatcher",
-    "ModuleDispatcher",
-    "pack_large",
-]
-
 _log: Final = logging.getLogger("echomq.connector")
 
 

@@ -24,8 +24,6 @@ from echomq.errors import DurabilityError, OutcomeUnknownError
 from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.keys import QueueKeys
 
-__all__ = ["Confirmation", "Confirmer", "DurableOptions", "Steps", "durable_options", "unconfirmed_error"]
-
 T = TypeVar("T")
 
 Steps: TypeAlias = Generator[list[Call[object]], list[Reply], T]

@@ -12,8 +12,6 @@ from echomq.errors import ConnectionFailedError, DisconnectedError, HandshakeErr
 from echomq.protocol.call import CLUSTER_CODES, ErrorReply, Reply
 from echomq.protocol.keys import DATA_VERSION, DATA_VERSION_KEY, VERSION_KEY
 
-__all__ = ["Command", "HandshakeSettings", "ServerInfo", "ServerNotReadyError", "auth_error", "handshake"]
-
 Command = tuple[bytes | int, ...]
 Handshake = Generator[Command | list[Command], Reply, "ServerInfo"]
 Step = Generator[Command, Reply, None]

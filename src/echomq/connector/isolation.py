@@ -11,16 +11,6 @@ from typing import Final
 
 from echomq._utils.errors import not_under_test_error
 
-__all__ = [
-    "ACTIVE_OVERRIDES",
-    "TEST_DETECTORS",
-    "allow_test_server",
-    "block_real_servers",
-    "block_real_servers_when",
-    "check_server_allowed",
-    "is_test_detected",
-]
-
 ACTIVE_OVERRIDES: Final[list[None]] = []
 """One item per overridden application. Hot paths test this list directly to avoid a function call."""
 

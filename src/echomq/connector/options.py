@@ -12,17 +12,6 @@ from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.connector.credentials import CredentialsCallback, check_callback
 from echomq.errors import InvalidOptionError
 
-__all__ = [
-    "DEFAULT_URL",
-    "MAX_DURATION_S",
-    "PROTOCOL_VERSION",
-    "VERSION_VARIABLE",
-    "ConnectionOptions",
-    "Durability",
-    "DurabilityLevel",
-    "select_version",
-]
-
 DurabilityLevel = Literal["memory", "fsync", "replicated"]
 
 PROTOCOL_VERSION: Final = "echomq:3.0.0"

@@ -26,18 +26,6 @@ from echomq.connector.handshake import Command, HandshakeSettings, ServerInfo, h
 from echomq.errors import ClosedError, EchoMQError, ProtocolError
 from echomq.protocol.call import ErrorReply, Reply, encode_args
 
-__all__ = [
-    "ASKING",
-    "MAX_REPLY_BYTES",
-    "ConnectionState",
-    "PubSubMessage",
-    "RespProtocol",
-    "Unanswered",
-    "pack",
-    "parse_push",
-]
-
-
 Entry = TypeVar("Entry")
 
 MAX_REPLY_BYTES: Final = 1 << 30

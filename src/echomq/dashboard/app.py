@@ -17,8 +17,6 @@ from echomq.dashboard.web import create_site
 from echomq.dashboard.wsgi import WsgiAdapter
 from echomq.errors import ValidationError
 
-__all__ = ["Dashboard"]
-
 
 class Dashboard:
     """An ASGI application that shows and manages all queues in the namespace of `app`.

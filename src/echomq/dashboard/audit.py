@@ -8,8 +8,6 @@ from starlette.requests import Request
 from echomq.app import EchoMQ
 from echomq.client.records.audit import Actor, Outcome, acting_as
 
-__all__ = ["as_user", "record"]
-
 
 def as_user(request: Request) -> AbstractContextManager[None]:
     """Attribute the actions of a block to the user who made the request."""

@@ -21,8 +21,6 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.dashboard.proxies import parse_address
 from echomq.errors import ValidationError
 
-__all__ = ["CSRF_COOKIE", "AuthCallback", "AuthResult", "BasicAuth", "User", "authenticate", "check_auth"]
-
 CSRF_COOKIE: Final = "echomq_csrf"
 
 _COOKIE_LENGTH: Final = 43

@@ -23,8 +23,6 @@ from echomq.protocol.call import Reply
 from echomq.protocol.decoding import decode_int, decode_list
 from echomq.protocol.keys import shared_key
 
-__all__ = ["BulkRun", "BulkRuns"]
-
 _MAX_REPORT_INTERVAL_S: Final = 5.0
 _LOCK_TTL_MS: Final = 30_000
 _RECORD_TTL_MS: Final = 600_000

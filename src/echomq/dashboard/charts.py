@@ -8,8 +8,6 @@ from echomq.client.records.activity import MinuteStats, Timing
 from echomq.dashboard.web import choice_param
 from echomq.protocol.monitoring.calls import Mark
 
-__all__ = ["PERIODS", "Chart", "activity_charts", "period_param", "rate_chart"]
-
 PERIODS: Final = {"15m": 15, "1h": 60, "6h": 360, "24h": 1440}
 """The periods that a page offers, in minutes."""
 

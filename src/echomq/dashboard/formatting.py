@@ -10,8 +10,6 @@ from echomq._utils.clock import from_unix_ms
 from echomq._utils.redaction import redact
 from echomq._utils.text import ellipsize, format_bytes, format_rough_duration, pluralize
 
-__all__ = ["FILTERS", "clip", "duration", "label_cells", "number", "percent", "relative", "size", "split_error"]
-
 MISSING: Final = "–"
 _MAX_TRACEBACK_LENGTH: Final = 20_000
 

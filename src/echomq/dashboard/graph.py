@@ -9,8 +9,6 @@ from typing import Final, NamedTuple
 from echomq.client.records.outline import Stage
 from echomq.protocol.workflows.records import Trigger
 
-__all__ = ["Box", "Drawing", "Edge", "draw"]
-
 _BOX_WIDTH: Final = 168
 _BOX_HEIGHT: Final = 48
 _LANE_WIDTH: Final = 0

@@ -13,8 +13,6 @@ from echomq.tasks import JobRecord
 from echomq.tasks.serialization.envelope import decode_envelope, find_undecrypted
 from echomq.tasks.serialization.results import decode_stored_result
 
-__all__ = ["JobData", "format_value", "job_data", "output_data", "summarize_arguments"]
-
 _MAX_LENGTH: Final = 20_000
 _MAX_STRING_LENGTH: Final = 2_000
 _MAX_OUTPUT_TYPES: Final = 8

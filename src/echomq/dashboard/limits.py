@@ -8,8 +8,6 @@ from starlette.datastructures import FormData
 from echomq.dashboard.web import text_param
 from echomq.tasks.limits import parse_limit
 
-__all__ = ["LIMIT_LABELS", "describe_limits", "limit_params"]
-
 LIMIT_LABELS: Final = {
     "concurrency": "Concurrency limit",
     "rate": "Rate limit",

@@ -22,8 +22,6 @@ from echomq.protocol.tags import MAX_TAG_LENGTH, MAX_TAGS
 from echomq.tasks.filters import JobFilter, ListedState
 from echomq.tasks.serialization.secrets import redactor_for
 
-__all__ = ["Listing", "read_errors", "read_jobs", "read_scheduled"]
-
 _PAGE_SIZE: Final = 50
 _MAX_CURSOR_LENGTH: Final = 20_000  # It has a position for each shard.
 

@@ -8,8 +8,6 @@ from starlette.requests import Request
 
 from echomq.errors import InvalidOptionError
 
-__all__ = ["TrustedProxies", "parse_address"]
-
 _UNIX_SOCKET: Final = "unix"
 
 

@@ -9,8 +9,6 @@ from echomq.app import EchoMQ
 from echomq.client.records.activity import WorkerInfo
 from echomq.errors import ConnectionFailedError, OutcomeUnknownError
 
-__all__ = ["Registry"]
-
 T = TypeVar("T")
 
 

@@ -8,8 +8,6 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 from echomq._utils.aio import allow_abandoning, create_lazy_task, wait_event
 from echomq._utils.clock import SYSTEM_CLOCK
 
-__all__ = ["Scans", "Snapshot"]
-
 _PAUSE_FACTOR: Final = 2  # Between batches, as a multiple of the time that the last batch took.
 _MAX_PAUSE_S: Final = 0.5
 _REST_FACTOR: Final = 10  # Between passes, as a multiple of the time that all batches took.

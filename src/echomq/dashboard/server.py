@@ -14,8 +14,6 @@ from starlette.types import ASGIApp
 
 from echomq.errors import InvalidOptionError
 
-__all__ = ["is_loopback", "listen", "local_url", "mount", "serve"]
-
 _MAX_PORT: Final = 65_535
 _SHUTDOWN_TIMEOUT_S: Final = 5
 

@@ -29,21 +29,6 @@ from echomq.dashboard.formatting import FILTERS, clip
 from echomq.dashboard.scans import Scans
 from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ValidationError
 
-__all__ = [
-    "ActionResult",
-    "action",
-    "choice_param",
-    "create_site",
-    "get_app",
-    "int_param",
-    "paginate",
-    "read_backlog",
-    "read_each",
-    "render",
-    "text_param",
-    "url",
-]
-
 T = TypeVar("T")
 
 _STATIC: Final = Path(__file__).with_name("static")

@@ -19,8 +19,6 @@ from echomq._utils.locks import ForkSafeLock
 from echomq._utils.loop_thread import LoopThread
 from echomq.dashboard.security import MAX_BODY_BYTES
 
-__all__ = ["BufferedResponse", "WsgiAdapter", "build_scope"]
-
 _STOP_TIMEOUT_S: Final = 5.0
 _UNKNOWN_PORT: Final = -1  # Port 0 marks an address that the server has taken from X-Forwarded-For.
 

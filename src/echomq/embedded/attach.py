@@ -20,9 +20,6 @@ from echomq.embedded.paths import ServerPaths, socket_url
 from echomq.embedded.probe import ServerStatus, server_status
 from echomq.errors import EchoMQError, EmbeddedServerError, InvalidOptionError
 
-__all__ = ["LINGER_MS", "START_TIMEOUT_MS", "EmbeddedServer", "acquire"]
-
-
 START_TIMEOUT_MS = 60_000
 """Default startup timeout. It allows for loading a large data set."""
 

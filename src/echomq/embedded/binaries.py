@@ -14,9 +14,6 @@ from pathlib import Path
 
 from echomq.errors import EmbeddedServerError
 
-__all__ = ["ensure_executable", "find_server", "missing_module_reason", "module_path", "require_package"]
-
-
 _EXTERNAL_SERVER_HINT = "or run your own Valkey and set ECHOMQ_URL."
 
 _PACKAGE = Path(__file__).parents[1]

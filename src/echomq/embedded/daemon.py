@@ -31,8 +31,6 @@ from echomq.embedded.probe import ProbeConnection, info_field
 from echomq.embedded.server import RunningServer, ServerConfig, has_unsaved_writes, reconnect, shut_down, start_or_adopt
 from echomq.errors import EchoMQError
 
-__all__ = ["Daemon", "StopSignal", "WakeReason", "main"]
-
 MAX_RESTARTS = 8
 """Consecutive restarts before giving up. The count resets after `HEALTHY_MS` of uptime."""
 

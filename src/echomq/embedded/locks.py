@@ -18,7 +18,6 @@ from echomq.errors import EmbeddedServerError
 if sys.platform != "win32":
     import fcntl
 
-__all__ = ["POLL_MS", "FileLock", "is_held"]
 
 POLL_MS = 10
 """Polling interval; `flock` has no timeout."""

@@ -8,8 +8,6 @@ from typing import IO
 
 from echomq.errors import EmbeddedServerError
 
-__all__ = ["MAX_LOG_BYTES", "append", "describe_start_failure", "open_log", "rotate", "size_bytes", "tail"]
-
 MAX_LOG_BYTES = 1_000_000
 """Size at which a log is rotated. One previous file is kept."""
 

@@ -11,8 +11,6 @@ from urllib.parse import quote
 
 from echomq.errors import EmbeddedServerError
 
-__all__ = ["MAX_SOCKET_PATH_BYTES", "ServerPaths", "default_state_dir", "private_dir_error", "socket_url"]
-
 MAX_SOCKET_PATH_BYTES = 100
 """Linux allows 107 bytes and macOS 103; the rest is left for temporary names."""
 

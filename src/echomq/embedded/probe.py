@@ -11,8 +11,6 @@ import hiredis
 
 from echomq.errors import ProtocolError
 
-__all__ = ["REPLY_TIMEOUT_MS", "ProbeConnection", "ServerStatus", "info_field", "server_status"]
-
 REPLY_TIMEOUT_MS = 2_000
 
 

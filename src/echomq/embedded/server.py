@@ -17,19 +17,6 @@ from echomq.embedded.paths import ServerPaths
 from echomq.embedded.probe import ProbeConnection, ServerStatus, info_field, server_status
 from echomq.errors import EmbeddedServerError
 
-__all__ = [
-    "SHUTDOWN_TIMEOUT_MS",
-    "UNRESPONSIVE_TIMEOUT_MS",
-    "RunningServer",
-    "ServerConfig",
-    "default_modules",
-    "has_unsaved_writes",
-    "reconnect",
-    "server_arguments",
-    "shut_down",
-    "start_or_adopt",
-]
-
 UNRESPONSIVE_TIMEOUT_MS = 30_000
 """How long to wait for a server that is running but neither responding nor loading."""
 

@@ -23,8 +23,6 @@ from echomq.client.records.inspection import Backlog, QueueInfo
 from echomq.errors import DisconnectedError, EchoMQError
 from echomq.protocol.retention.records import QueueMemory
 
-__all__ = ["QueueReader", "QueueReading", "Reading"]
-
 T = TypeVar("T")
 
 _RESPONSE_TIMEOUT_S: Final = 5.0  # Otherwise, finding a queue's shards can take three connection timeouts.

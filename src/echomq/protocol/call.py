@@ -21,18 +21,6 @@ from echomq.errors import EchoMQError, ServerError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 
-__all__ = [
-    "CLUSTER_CODES",
-    "Arg",
-    "Call",
-    "ErrorReply",
-    "MalformedReplyError",
-    "Reply",
-    "Transition",
-    "encode_args",
-    "reply_error",
-]
-
 CLUSTER_CODES: Final = frozenset({"MOVED", "ASK", "TRYAGAIN", "CLUSTERDOWN"})
 """Error codes that only a cluster node sends. Each one means that the command was not executed."""
 

@@ -7,8 +7,6 @@ from typing import Final
 
 from echomq.protocol.call import Transition
 
-__all__ = ["TRANSITIONS"]
-
 
 def _find_transitions() -> Iterator[Transition]:
     for family in files("echomq.protocol").iterdir():

@@ -12,8 +12,6 @@ from msgspec import Struct
 from echomq._utils.errors import InvalidIdError
 from echomq.protocol.ids import JobId
 
-__all__ = ["EventType", "QueueEvent", "decode_event", "encode_event"]
-
 _MAX_ATTEMPT_DIGITS: Final = 16
 
 _encode: Final = msgspec.json.Encoder().encode

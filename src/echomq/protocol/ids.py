@@ -19,17 +19,6 @@ from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.errors import InvalidIdError, NodeLeaseExpiredError, clock_out_of_range_error
 from echomq.errors import InvalidOptionError
 
-__all__ = [
-    "EPOCH_MS",
-    "MAX_ID_TIMESTAMP_MS",
-    "MAX_NODE_ID",
-    "MAX_SNOWFLAKE",
-    "BrandedId",
-    "JobId",
-    "Minter",
-    "approximate_mint_time",
-]
-
 EPOCH_MS: Final = 1_704_067_200_000
 """The epoch of id timestamps, 2024-01-01T00:00:00Z, in Unix ms."""
 

@@ -23,43 +23,6 @@ from echomq._utils.validation import check_number
 from echomq.errors import InvalidNameError
 from echomq.protocol.ids import JobId
 
-__all__ = [
-    "DATA_VERSION",
-    "DATA_VERSION_KEY",
-    "DEDUP_ID_RULE",
-    "LANE_NAME_RULE",
-    "MAX_SHARDS",
-    "NAMESPACE_RULE",
-    "NODES_KEY",
-    "NODE_OWNERS_KEY",
-    "QUEUES_KEY",
-    "QUEUE_NAME_RULE",
-    "SCHEDULE_NAME_RULE",
-    "SLOT_COUNT",
-    "VERSION_KEY",
-    "LaneName",
-    "QueueKeys",
-    "audit_key",
-    "check_dedup_id",
-    "check_gate",
-    "check_lane",
-    "check_namespace",
-    "check_queue",
-    "check_schedule",
-    "declaration_keys",
-    "is_lane_name",
-    "key_slot",
-    "lane_name",
-    "namespace_pattern",
-    "parse_registered",
-    "queue_patterns",
-    "shared_key",
-    "split_pair",
-    "task_list_key",
-    "worker_key",
-    "workers_key",
-]
-
 LaneName = str | int | UUID
 """A lane, such as a tenant's primary key. An integer or a UUID is the same lane as its `str()`."""
 

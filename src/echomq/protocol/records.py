@@ -15,9 +15,6 @@ from msgspec import Struct
 
 from echomq.protocol.ids import JobId
 
-__all__ = ["Absent", "Corrupt", "Drained", "Gone", "Paused", "Stale", "Token", "Updated"]
-
-
 Token = NewType("Token", int)
 """A fencing token: the attempt number, starting at 1. The server rejects writes that carry an outdated one."""
 

@@ -33,8 +33,6 @@ from msgspec import Struct
 
 from echomq.protocol.call import Transition
 
-__all__ = ["WORKER_COMMANDS", "Script", "load_script", "locate_error"]
-
 _ROOT = Path(__file__).parent
 _USE = re.compile(r"^ *--@use (\w+)\s*$")
 _ERROR_LINE = re.compile(r"(?:user_script|user_function):(\d+)")

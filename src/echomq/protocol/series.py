@@ -3,26 +3,6 @@
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-__all__ = [
-    "ALL_TASKS",
-    "BUCKET_BOUNDS",
-    "COMPLETED",
-    "DEAD",
-    "FAILED",
-    "MAX_MINUTES",
-    "MAX_TASKS",
-    "MINUTE_MS",
-    "OTHER_TASKS",
-    "RUN",
-    "WAIT",
-    "Columns",
-    "covering_periods",
-    "encode_record",
-    "hour_period",
-    "merge_records",
-    "minute_period",
-]
-
 BUCKET_BOUNDS: Final[tuple[float, ...]] = (
     *(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0),
     *(60.0, 120.0, 300.0, 600.0, 1_800.0, 3_600.0, 14_400.0, 86_400.0),

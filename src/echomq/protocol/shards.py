@@ -12,15 +12,6 @@ from echomq.protocol.queries.records import BrowsedJob, Page
 from echomq.protocol.schedules.records import ScheduleCursor, SchedulePage, StoredSchedule
 from echomq.protocol.states import SetName
 
-__all__ = [
-    "ShardLayout",
-    "job_shard",
-    "merge_jobs",
-    "merge_pages",
-    "merge_schedule_pages",
-    "placement",
-]
-
 _MAX_LANE_LENGTH: Final = 128
 
 

@@ -9,18 +9,6 @@ from typing import Final, TypeVar, cast
 from echomq._utils.errors import not_bytes_error
 from echomq.errors import EchoMQError, PayloadTooLargeError, QueueFullError
 
-__all__ = [
-    "MAX_BATCH_BYTES",
-    "MAX_BATCH_SIZE",
-    "MAX_PAYLOAD_BYTES",
-    "check_size",
-    "check_sizes",
-    "select_batch_error",
-    "split_batches",
-    "verdicts_or_raise",
-]
-
-
 Item = TypeVar("Item")
 
 MAX_PAYLOAD_BYTES: Final = 1024 * 1024

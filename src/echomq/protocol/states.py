@@ -5,8 +5,6 @@ from typing import Final, Self
 
 from echomq.errors import InvalidOptionError
 
-__all__ = ["COUNT_NAMES", "SET_NAMES", "CountName", "JobState", "SetName"]
-
 
 class JobState(StrEnum):
     """The state of a job.

@@ -7,8 +7,6 @@ from typing import Final
 
 from echomq.errors import InvalidOptionError
 
-__all__ = ["INVALID_TAG_CHARACTER", "MAX_TAGS", "MAX_TAG_LENGTH", "TAGS_FIELD", "check_tags", "has_tags", "read_tags"]
-
 MAX_TAGS: Final = 8
 MAX_TAG_LENGTH: Final = 128
 TAGS_FIELD: Final = "$tags"

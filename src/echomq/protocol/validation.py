@@ -10,34 +10,6 @@ from echomq.errors import InvalidNameError, InvalidOptionError, PayloadTooLargeE
 from echomq.protocol.records import Token
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
-__all__ = [
-    "MAX_ATTEMPTS_LIMIT",
-    "MAX_CHECKPOINT_BYTES",
-    "MAX_CONCURRENCY_LIMIT",
-    "MAX_LANE_WEIGHT",
-    "MAX_LEASE_MS",
-    "MAX_PRIORITY",
-    "MAX_PROGRESS_BYTES",
-    "MAX_TIMESTAMP_MS",
-    "check_batch",
-    "check_bytes",
-    "check_checkpoint",
-    "check_concurrency_limit",
-    "check_cursor",
-    "check_due",
-    "check_lease",
-    "check_limit",
-    "check_max_attempts",
-    "check_priority",
-    "check_progress",
-    "check_signal_name",
-    "check_step_name",
-    "check_token",
-    "check_watcher",
-    "check_weight",
-    "truncate_utf8",
-]
-
 MAX_TIMESTAMP_MS = 10**14
 """The latest time for evaluating cron expressions: the year 5138, well within the range of `datetime`."""
 

@@ -6,8 +6,6 @@ from enum import StrEnum
 
 from msgspec import Struct
 
-__all__ = ["Wait", "WaitKind", "read_wait"]
-
 
 class WaitKind(StrEnum):
     """What a job waits for. The protocol reference describes each kind and its detail."""

@@ -19,7 +19,6 @@ else:  # Type variables have no defaults before Python 3.13. `BatchItem.__class_
 
     R = TypeVar("R")
 
-__all__ = ["BATCH_OPTIONS", "ITEM_PARAMETER", "BatchItem", "BatchPolicy"]
 
 T = TypeVar("T")
 

@@ -20,22 +20,6 @@ from echomq.protocol.output.records import LOG, check_chunk_type
 from echomq.protocol.validation import MAX_TIMESTAMP_MS, check_signal_name, check_step_name
 from echomq.tasks.retry import Backoff, Fail, Retry, RetryPolicy, Snooze
 
-__all__ = [
-    "CURRENT_STEP",
-    "Context",
-    "ContextBackend",
-    "ContextJob",
-    "Dependency",
-    "DependencyOverrides",
-    "Depends",
-    "RunningStep",
-    "Signal",
-    "StepRunner",
-    "WorkflowLike",
-    "encode_progress",
-    "find_resource",
-]
-
 P = ParamSpec("P")
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)

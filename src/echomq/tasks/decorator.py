@@ -11,8 +11,6 @@ from echomq.tasks.definition import TaskOptions, check_options, define_task
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.task import TaskBackend, TaskFunction
 
-__all__ = ["BatchTaskDecorator", "BatchTaskOptions", "TaskDecorator"]
-
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")

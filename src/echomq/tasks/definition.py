@@ -38,24 +38,6 @@ from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.transactions import OnCommit, check_on_commit
 from echomq.tasks.unique import Unique, check_unique
 
-__all__ = [
-    "DEFAULT_RESULT_TTL_MS",
-    "ExecutorName",
-    "HistoryMode",
-    "TaskDefaults",
-    "TaskDefinition",
-    "TaskKind",
-    "TaskOptions",
-    "TaskSchema",
-    "Upgrade",
-    "Upgrades",
-    "check_defaults",
-    "check_options",
-    "define_reference",
-    "define_task",
-    "timeouts_ms",
-]
-
 DEFAULT_RESULT_TTL_MS: Final = 600_000
 
 _log: Final = logging.getLogger("echomq.tasks")

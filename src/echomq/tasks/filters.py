@@ -25,8 +25,6 @@ from echomq.tasks.history import JobRecord, error_group, last_error, summarize_e
 from echomq.tasks.job_tags import to_text
 from echomq.tasks.serialization.secrets import redactor_for
 
-__all__ = ["SCHEDULED_STATES", "FilterMatcher", "JobFilter", "ListedState"]
-
 T = TypeVar("T")
 
 _EXAMPLE: Final = 'state:retrying task:shop.charge tag:order:12345 order_id=12345 error:"timed out"'

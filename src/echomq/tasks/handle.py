@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from echomq.protocol.steps.calls import SignalResult
     from echomq.tasks.status import JobEvent, JobStatus
 
-__all__ = ["CancelResult", "DeferredHandle", "HandleBackend", "JobHandle", "to_keepalive_ms", "unwrap_result"]
 
 R = TypeVar("R")
 _Status_co = TypeVar("_Status_co", covariant=True)

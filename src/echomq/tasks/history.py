@@ -35,30 +35,6 @@ from echomq.tasks.serialization.envelope import (
 from echomq.tasks.serialization.secrets import redactor_for
 from echomq.tasks.serialization.values import decode_stored_arguments
 
-__all__ = [
-    "MAX_SHOWN_STEPS",
-    "Attempt",
-    "CompletedJob",
-    "HistoryOptions",
-    "JobRecord",
-    "StoredAttempt",
-    "StoredCompletion",
-    "add_failure",
-    "convert_batch",
-    "decode_completions",
-    "decode_journal",
-    "encode_batch",
-    "encode_journal",
-    "error_group",
-    "error_pattern",
-    "error_type",
-    "last_error",
-    "record_from_completion",
-    "record_from_result",
-    "record_from_row",
-    "summarize_error",
-]
-
 T = TypeVar("T")
 
 MAX_SHOWN_STEPS: Final = 100

@@ -12,8 +12,6 @@ from echomq._utils.redaction import is_sensitive, redact
 from echomq.errors import InvalidOptionError
 from echomq.protocol.tags import INVALID_TAG_CHARACTER, MAX_TAG_LENGTH, check_tags
 
-__all__ = ["check_tag_templates", "render_tags", "template_parameters", "to_text"]
-
 _PLACEHOLDER: Final = re.compile(r"\{([^{}]*)\}")
 
 

@@ -21,28 +21,6 @@ from echomq.protocol.validation import MAX_CONCURRENCY_LIMIT
 from echomq.tasks.naming import check_task_name
 from echomq.tasks.serialization.encryption import Keyring
 
-__all__ = [
-    "BY_NAME_ERROR",
-    "BY_NAME_HINT",
-    "MAX_BURST",
-    "MAX_RATE_COUNT",
-    "MAX_RATE_PERIOD_MS",
-    "DeclaredLimits",
-    "LaneLimitOptions",
-    "Limit",
-    "LimitChanges",
-    "LimitOptions",
-    "LimitValue",
-    "Rate",
-    "TaskLimitOptions",
-    "check_lane_limits",
-    "check_queue_limits",
-    "check_task_limits",
-    "declare_limited_task",
-    "hash_gate",
-    "parse_limit",
-]
-
 _UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
 _UNIT_NAMES: Final = {"sec": "s", "second": "s", "min": "m", "minute": "m", "hour": "h", "day": "d"}
 _RATE_PATTERN: Final = re.compile(r"(\d{1,15}) */ *(\d{1,15})? *([a-z]+)(?:,? +burst[ =](\d{1,15}))?", re.ASCII)

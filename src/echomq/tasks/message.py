@@ -24,15 +24,6 @@ from echomq.tasks.serialization.values import decode_stored_arguments
 from echomq.tasks.transactions import OnCommit, check_on_commit
 from echomq.tasks.unique import Unique, check_unique, check_unique_key
 
-__all__ = [
-    "EnqueueOptions",
-    "Message",
-    "ResolvedOptions",
-    "check_headers",
-    "resolve_options",
-    "unexpected_keyword_error",
-]
-
 R = TypeVar("R")
 
 

@@ -19,8 +19,6 @@ from echomq.tasks.context import Context
 from echomq.tasks.message import Message, resolve_options
 from echomq.tasks.transactions import Deferral, OnCommit, Transactions, TransactionSource, missing_integration_error
 
-__all__ = ["DiscardedJob", "EnqueueRequest", "Middleware", "MiddlewareStack", "id_of"]
-
 R = TypeVar("R")
 
 _ThreadAdapter = Callable[[Callable[..., Any]], Callable[..., Coroutine[Any, Any, Any]]]

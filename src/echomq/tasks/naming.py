@@ -9,8 +9,6 @@ from typing import Any, Final
 
 from echomq.errors import InvalidOptionError, InvalidTaskError
 
-__all__ = ["check_aliases", "check_task_name", "default_task_name", "module_name", "script_module_name"]
-
 _TASK_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,128}")
 _INVALID_CHARACTER: Final = re.compile(r"[^A-Za-z0-9._-]")
 _RULE: Final = "1 to 128 characters from [A-Za-z0-9._-]"

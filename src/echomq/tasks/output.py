@@ -17,8 +17,6 @@ from echomq.tasks.serialization.steps import codec_for, encode_signal
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.serialization.values import decode_stored_value
 
-__all__ = ["Chunk", "decode_chunk_value", "encode_chunk_value"]
-
 
 @dataclass(frozen=True, slots=True)
 class Chunk:

@@ -24,16 +24,6 @@ from echomq.tasks.message import Message
 from echomq.tasks.naming import module_name
 from echomq.tasks.task import Task
 
-__all__ = [
-    "PeriodicRegistry",
-    "PeriodicTask",
-    "ScheduleDecorator",
-    "ScheduleOptions",
-    "TriggerOptions",
-    "build_schedule",
-    "build_trigger",
-]
-
 T = TypeVar("T", bound=Task[..., Any] | Callable[..., Any])
 
 _MAX_SOURCE_LENGTH: Final = 128

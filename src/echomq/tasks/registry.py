@@ -24,8 +24,6 @@ from echomq.tasks.serialization.signature import InjectedParameter
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.task import Task
 
-__all__ = ["TaskRegistry", "TaskRequest", "check_import_path"]
-
 # These import test libraries or run a program.
 _SKIPPED: Final = frozenset({"tests", "test", "conftest", "migrations", "__main__"})
 

@@ -26,23 +26,6 @@ if TYPE_CHECKING:
 else:
     email_utils = LazyModule("email.utils")
 
-__all__ = [
-    "Backoff",
-    "ControlFlow",
-    "DeadLetter",
-    "Fail",
-    "RateLimited",
-    "Retry",
-    "RetryDecision",
-    "RetryPolicy",
-    "RetryStrategy",
-    "Snooze",
-    "Suspend",
-    "decide_retry",
-    "defer_for_key",
-    "find_control_flow",
-    "unwrap_step_error",
-]
 
 # The attempt is not counted, so a `Retry-After` of 0 would be a busy loop. After the maximum, the job just asks again.
 _MIN_HEADER_PAUSE_S: Final = 1

@@ -16,17 +16,6 @@ from echomq.protocol.states import JobState
 from echomq.protocol.steps.records import Journal, Suspension
 from echomq.protocol.workflows.records import StepState, WorkflowInfo, WorkflowState
 
-__all__ = [
-    "TEST_SERVER",
-    "JobChanged",
-    "JobEvent",
-    "JobProgressed",
-    "JobStatus",
-    "Progress",
-    "WaitReason",
-    "parse_progress",
-]
-
 TEST_SERVER: Final = "the test server"
 """The value of `JobStatus.server` while the application is under test."""
 

@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 else:
     builder = LazyModule("echomq.tasks.workflows.builder")
 
-__all__ = ["Task", "TaskBackend", "TaskFunction"]
 
 P = ParamSpec("P")
 R = TypeVar("R")

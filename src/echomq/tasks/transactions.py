@@ -12,18 +12,6 @@ from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 from echomq.errors import InvalidOptionError
 from echomq.tasks.context import CURRENT_STEP
 
-__all__ = [
-    "Deferral",
-    "OnCommit",
-    "Transaction",
-    "TransactionSource",
-    "Transactions",
-    "ambiguity_error",
-    "check_on_commit",
-    "is_write",
-    "missing_integration_error",
-]
-
 _Send = Callable[[], None]
 
 _FIRST_WORD: Final = re.compile(r"(?:[\s(]|/\*.*?\*/|--.*?\n)*+(\w*)", re.DOTALL)

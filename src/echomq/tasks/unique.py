@@ -14,8 +14,6 @@ from echomq.protocol import UniqueKey, UniqueRule
 from echomq.protocol.enqueue.calls import MAX_HOLD_MS
 from echomq.tasks.serialization.encryption import Keyring
 
-__all__ = ["Unique", "check_unique", "check_unique_key"]
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unique:

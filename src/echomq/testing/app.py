@@ -21,8 +21,6 @@ from echomq.testing.fakes import MemoryAsyncConnector, MemorySyncConnector
 from echomq.testing.server.memory import MemoryServer
 from echomq.worker.options import WorkerOptions
 
-__all__ = ["DEFAULT_DRAIN_LIMIT", "AppUnderTest", "MemoryApp", "memory_app", "server_app"]
-
 DEFAULT_DRAIN_LIMIT: Final = 1_000
 """The default maximum number of attempts in one drain."""
 

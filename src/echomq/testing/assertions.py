@@ -19,8 +19,6 @@ from echomq.tasks.registry import TaskRegistry, TaskRequest
 from echomq.tasks.serialization.arguments import Arguments
 from echomq.tasks.serialization.envelope import peek_step, peek_task_name
 
-__all__ = ["EnqueuedJob", "JobMatcher", "list_enqueued"]
-
 _MAX_JOBS_SHOWN: Final = 20
 _PAGE_SIZE: Final = 1_000
 

@@ -7,8 +7,6 @@ from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq._utils.validation import Duration, to_ms, to_unix_ms
 from echomq.errors import InvalidOptionError
 
-__all__ = ["NO_JITTER", "ManualClock"]
-
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 

@@ -22,8 +22,6 @@ from echomq.tasks.retry import Fail, Retry
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.workflows.builder import Workflow, build_graph
 
-__all__ = ["FakeJob"]
-
 _DEFAULT_JOB_ID: Final = JobId.from_snowflake(0)
 
 

@@ -46,9 +46,6 @@ from echomq.worker.services.cancellation import CancellationListener, Cancellati
 from echomq.worker.services.scheduler import ScheduleFilter, Scheduler
 from echomq.worker.stats import WorkerStats
 
-__all__ = ["AttemptOutcome", "Drain", "DrainReport", "DrainedAttempt", "InlinePool"]
-
-
 A = TypeVar("A")
 R = TypeVar("R")
 

@@ -24,8 +24,6 @@ from echomq.protocol.call import Call, Reply
 from echomq.testing.server.lua import LOCK
 from echomq.testing.server.memory import MemoryServer
 
-__all__ = ["MemoryAsyncConnector", "MemoryAsyncPubSub", "MemorySyncConnector", "MemorySyncPubSub"]
-
 A = TypeVar("A")
 
 _ADDRESS: Final = Address(host="memory")

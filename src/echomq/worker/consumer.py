@@ -59,8 +59,6 @@ from echomq.worker.services.scheduler import ScheduleFilter, Scheduler
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport, ShutdownReportBuilder
 from echomq.worker.stats import ConsumerHealth
 
-__all__ = ["QueueConsumer"]
-
 SERVICE_STOP_TIMEOUT_MS: Final = 2_000
 """The minimum time that a service gets to finish its last server call during shutdown."""
 

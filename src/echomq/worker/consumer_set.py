@@ -15,8 +15,6 @@ from echomq.worker.services.heartbeat import Heartbeat
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport, log_report, merge_reports
 from echomq.worker.stats import ConsumerHealth, merge_health
 
-__all__ = ["ConsumerSet"]
-
 _HEARTBEAT_STOP_TIMEOUT_MS: Final = 2_000
 
 

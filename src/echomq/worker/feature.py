@@ -7,8 +7,6 @@ from echomq.protocol.ids import JobId
 from echomq.worker.ack.acker import PendingAck
 from echomq.worker.service import BatchResult, PeriodicService
 
-__all__ = ["Feature"]
-
 
 class Feature:
     """The consumer starts the `services`, reports the events below, and calls `close` last. All are optional."""

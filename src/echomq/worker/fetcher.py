@@ -43,8 +43,6 @@ from echomq.worker.service import MAX_OUTAGE_BACKOFF_MS, OutageLogger, Service
 from echomq.worker.services.maintenance import Maintenance
 from echomq.worker.stats import FetchStatus, WorkerStats
 
-__all__ = ["Fetcher"]
-
 _MAX_BACKOFF_MS: Final = 2_000
 _FORWARD_TIMEOUT_S: Final = 1.0
 

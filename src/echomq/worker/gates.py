@@ -27,8 +27,6 @@ from echomq.tasks.serialization.envelope import peek_task_name
 from echomq.worker.attempt.outcome import AckAction, BlockAction, BuryAction
 from echomq.worker.stats import FetchStatus
 
-__all__ = ["GateKeeper", "JobGates"]
-
 _log: Final = logging.getLogger("echomq.worker")
 
 

@@ -42,17 +42,6 @@ from echomq.worker.job_table import JobTable, RecordState
 from echomq.worker.output import OutputChannel, OutputWriter
 from echomq.worker.stats import FetchStatus
 
-__all__ = [
-    "CURRENT_JOB",
-    "ActiveBatch",
-    "ActiveJob",
-    "ActiveJobSet",
-    "EarlierAttempts",
-    "JobProcess",
-    "QueueResources",
-    "current_job",
-]
-
 _MAX_RECENTLY_SCHEDULED: Final = 1_000
 _START, _INACTIVE = Event.START, RecordState.INACTIVE  # Looking up an enum member is slow in Python 3.11.
 

@@ -18,8 +18,6 @@ from typing import Final, NamedTuple, Self
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 
-__all__ = ["NO_POSITION", "JobTable", "RecordState", "TableField", "TableRecord", "create_anonymous_file"]
-
 NO_POSITION: Final = -1
 
 # The last three fields are aligned 64-bit words, which are updated individually.

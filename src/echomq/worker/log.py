@@ -32,26 +32,6 @@ from echomq.worker.attempt.state import Event
 from echomq.worker.job import CURRENT_JOB, ActiveJob
 from echomq.worker.tracebacks import user_traceback
 
-__all__ = [
-    "COMPLETED_LOG",
-    "DEAD_LOG",
-    "JOB_FIELDS",
-    "LOG",
-    "DefaultHandler",
-    "JobLogFilter",
-    "RedactLogFilter",
-    "TextLogFormatter",
-    "current_secrets",
-    "describe_shard",
-    "enable_loggers",
-    "finish_logging_setup",
-    "is_job_event",
-    "log_ack",
-    "log_completed_jobs",
-    "log_job_event",
-    "log_stack",
-]
-
 LOG: Final = logging.getLogger("echomq.worker")
 
 COMPLETED_LOG: Final = logging.getLogger("echomq.worker.completed")

@@ -11,8 +11,6 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import MAX_LEASE_MS
 from echomq.tasks.retry import Backoff
 
-__all__ = ["DEFAULT_DEAD_TTL", "WorkerOptions"]
-
 DEFAULT_DEAD_TTL: Final = 90 * 86_400
 
 _MAX_REPORT_INTERVAL_MS: Final = 300_000

@@ -31,8 +31,6 @@ from echomq.protocol.records import Token, Updated
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.attempt.lease import Lease
 
-__all__ = ["OutputChannel", "OutputWriter"]
-
 _MAX_BUFFERED_BYTES: Final = 128 * 1024
 _MAX_OUTAGE_S: Final = 30.0
 """How long a full buffer holds up its task before it is dropped."""

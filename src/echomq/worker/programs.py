@@ -21,8 +21,6 @@ from echomq._utils.signals import STOP_SIGNALS
 from echomq.tasks.retry import Retry
 from echomq.worker.attempt.outcome import dictates_action
 
-__all__ = ["PROGRAMS", "ProgramMonitor", "has_zombie", "reaped_usage"]
-
 _SAMPLE_INTERVAL_S: Final = 0.25
 _POLL_INTERVAL_S: Final = 0.02
 _SHORT_WAIT_S: Final = 0.25

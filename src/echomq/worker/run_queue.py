@@ -29,8 +29,6 @@ from echomq.worker.job import ActiveJob, QueueResources
 from echomq.worker.log import LOG
 from echomq.worker.monitoring.events import EventPublisher
 
-__all__ = ["MAX_PENDING_ACKS", "RunQueue"]
-
 MAX_PENDING_ACKS: Final = 2_000
 """Fetching pauses when the number of pending acknowledgements and hooks exceeds the concurrency by this much."""
 

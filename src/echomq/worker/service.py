@@ -17,16 +17,6 @@ from echomq.errors import EchoMQError
 from echomq.worker.log import LOG
 from echomq.worker.stats import WorkerStats
 
-__all__ = [
-    "MAX_OUTAGE_BACKOFF_MS",
-    "BatchResult",
-    "OutageLogger",
-    "PeriodicService",
-    "Service",
-    "ServiceContext",
-    "wait_for_first_crash",
-]
-
 MAX_OUTAGE_BACKOFF_MS: Final = 500
 """The longest delay, before jitter, between retries during an outage. It adds to the duration of a failover."""
 

@@ -7,8 +7,6 @@ from echomq.app import EchoMQ
 from echomq.errors import InvalidOptionError
 from echomq.worker.fetch.slots import MAX_WORKER_SHARDS
 
-__all__ = ["list_shards", "poll_scale"]
-
 _MAX_SHARD_POLL_SCALE: Final = 6
 
 

@@ -10,8 +10,6 @@ from echomq.protocol.ack.records import Delayed, Released
 from echomq.protocol.ids import JobId
 from echomq.worker.log import LOG
 
-__all__ = ["ShutdownPhase", "ShutdownReport", "ShutdownReportBuilder", "log_report", "merge_reports"]
-
 _Category = Literal["completed", "failed", "released", "abandoned", "lost"]
 
 

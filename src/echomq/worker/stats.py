@@ -5,8 +5,6 @@ from dataclasses import dataclass, replace
 
 import psutil
 
-__all__ = ["ConsumerHealth", "FetchStatus", "WorkerStats", "merge_health", "rss_bytes"]
-
 
 @dataclass(slots=True, kw_only=True)
 class WorkerStats:

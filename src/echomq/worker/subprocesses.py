@@ -16,18 +16,6 @@ import psutil
 
 from echomq._utils.signals import CONTROL_SIGNALS, block_signals
 
-__all__ = [
-    "ChildInterpreter",
-    "default_signals_in_forks",
-    "describe_exit",
-    "exec_interpreter",
-    "exit_with_parent",
-    "kill_on_hangup",
-    "kill_own_group",
-    "kill_session",
-    "open_child_channels",
-]
-
 _MAX_KILL_PASSES: Final = 20
 _BOOTSTRAP_VARIABLE: Final = "ECHOMQ_BOOTSTRAP"
 _BOOTSTRAP: Final = (

@@ -20,8 +20,6 @@ from echomq._utils.aio import walk_awaits
 from echomq._utils.text import truncate
 from echomq.tasks.retry import ControlFlow, Retry
 
-__all__ = ["format_error", "format_task_stack", "format_thread_stack", "user_traceback"]
-
 _MAX_MESSAGE_LENGTH: Final = 2_000
 _MAX_TYPE_NAME_LENGTH: Final = 300
 _MAX_NOTES: Final = 10

@@ -65,8 +65,6 @@ from echomq.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.worker.stats import ConsumerHealth, WorkerStats
 from echomq.worker.subprocesses import default_signals_in_forks
 
-__all__ = ["Supervision", "Worker", "arun_until_signal", "run_until_signal"]
-
 _DEFAULT_OPTIONS: Final = WorkerOptions()
 _MAX_PROCESS_IDLE_S: Final = 60.0
 _MAX_LOGGED_TASKS: Final = 20

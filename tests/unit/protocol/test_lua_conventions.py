@@ -125,10 +125,8 @@ def test_lua_file_names_are_unique() -> None:
 def test_family_module_exports_documented_handles(transition: Transition) -> None:
     module = importlib.import_module(f"echomq.protocol.{FAMILIES[transition.name]}.calls")
     assert getattr(module, transition.name.upper()) is transition
-    assert transition.name.upper() in module.__all__
     retry_note = "Safe to retry|Read-only" if transition.idempotent else "Not safe to retry"
     for name in HANDLES.get(transition.name, (transition.name,)):
-        assert name in module.__all__
         assert re.search(retry_note, " ".join(getattr(module, name).__doc__.split()))
 
 

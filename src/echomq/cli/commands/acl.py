@@ -10,8 +10,6 @@ from echomq.cli.permissions import OLDEST_SERVER, SENTINEL_RULES, Role, ServerVe
 from echomq.errors import InvalidOptionError, ValidationError
 from echomq.protocol.keys import check_namespace
 
-__all__ = ["EXAMPLES", "acl"]
-
 EXAMPLES: Final = (
     "echomq acl worker --server valkey-8.1 | xargs valkey-cli ACL SETUSER shop-worker",
     "echomq acl producer --namespace shop --queue mail --queue reports",

@@ -7,8 +7,6 @@ from echomq.cli.options import JsonOption, LimitOption, NamespaceOption, UrlOpti
 from echomq.cli.output import Record, format_datetime, notice, notice_truncated, print_table
 from echomq.client.records.audit import MAX_ENTRIES, AuditEntry
 
-__all__ = ["EXAMPLES", "audit"]
-
 EXAMPLES: Final = ["echomq audit", "echomq audit --limit 1000 --json | jq '.entries[].action'"]
 
 

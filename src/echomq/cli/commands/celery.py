@@ -22,7 +22,6 @@ from echomq.worker.runtime.loader import import_target
 if TYPE_CHECKING:
     from echomq.contrib.celery.migration import Migration, Move
 
-__all__ = ["check", "export_jobs", "group", "import_messages", "schedules"]
 
 group = command_group("celery", "Check a Celery deployment, move its messages, and list its schedules.")
 

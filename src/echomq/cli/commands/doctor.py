@@ -38,9 +38,6 @@ from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import EchoMQError, ValidationError
 from echomq.protocol.keys import QueueKeys, check_namespace
 
-__all__ = ["EXAMPLES", "doctor"]
-
-
 EXAMPLES: Final = ("echomq doctor", "echomq doctor --url valkey://10.0.0.5 --json | jq .problems")
 _MIN_MESSAGE_WIDTH: Final = 40
 

@@ -16,8 +16,6 @@ from echomq.cli.output import Record, format_datetime, notice, print_json, print
 from echomq.errors import EchoMQError
 from echomq.protocol.events import EventType, QueueEvent
 
-__all__ = ["EXAMPLES", "events"]
-
 EXAMPLES: Final = (
     "echomq events mail sms --type failed --type dead",
     "echomq events mail --json | jq -r .job",

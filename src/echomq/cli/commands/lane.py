@@ -40,9 +40,6 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks.filters import JobFilter
 from echomq.tasks.limits import check_lane_limits
 
-__all__ = ["group", "list_lanes", "pause", "purge", "resume", "set_limits", "why"]
-
-
 group = command_group("lane", "Inspect lanes. To change one, pass --lane to a queue command.")
 
 _MAX_SCANNED_LANES: Final = 100_000  # Sorting and filtering happen on the client.

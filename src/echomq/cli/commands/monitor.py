@@ -27,8 +27,6 @@ from echomq.client.records.activity import RunningJob, WorkerInfo
 from echomq.client.records.health import HealthFinding, group_problems
 from echomq.errors import EchoMQError, ValidationError
 
-__all__ = ["TOP_EXAMPLES", "top"]
-
 TOP_EXAMPLES: Final = ["echomq top", "echomq top mail reports --once"]
 
 _MAX_PROBLEMS: Final = 5

@@ -17,8 +17,6 @@ from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
 from echomq.worker.runtime.loader import load_app
 
-__all__ = ["drop", "group", "list_rows", "retry"]
-
 group = command_group("outbox", "Inspect the transactional outbox, and retry or drop the jobs that cannot leave it.")
 
 _AppOption = Annotated[

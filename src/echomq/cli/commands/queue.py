@@ -38,9 +38,6 @@ from echomq.protocol.retention.records import RETAINED_KINDS
 from echomq.protocol.states import CountName
 from echomq.tasks.limits import check_queue_limits
 
-__all__ = ["group", "list_queues", "memory", "obliterate", "pause", "purge", "resume", "set_limits", "show_counts"]
-
-
 group = command_group("queue", "Inspect, pause, limit, purge and delete queues, or one lane or task of a queue.")
 
 _LaneOption = Annotated[str | None, typer.Option(metavar="NAME", help="Only this lane.")]

@@ -48,9 +48,6 @@ from echomq.protocol.timing.misfire import MisfireMode, MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
 from echomq.tasks.serialization.envelope import decode_envelope, peek_task_name
 
-__all__ = ["NameArgument", "add", "group", "list_schedules", "pause", "remove", "resume", "run", "show"]
-
-
 group = command_group("schedule", "Manage cron and interval schedules.")
 
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="Schedule name.")]

@@ -14,8 +14,6 @@ from echomq.client.records.limits import TaskLimitInfo
 from echomq.tasks.limits import check_task_limits
 from echomq.tasks.naming import check_task_name
 
-__all__ = ["group", "list_tasks", "pause", "resume", "set_limits"]
-
 group = command_group("task", "Inspect tasks. To pause or limit one, pass --task to a queue command.")
 
 

@@ -32,19 +32,6 @@ from echomq.client.records.activity import WorkerInfo
 from echomq.client.records.control import ControlOutcome, StackDump, describe_outcomes
 from echomq.errors import InvalidOptionError
 
-__all__ = [
-    "concurrency",
-    "format_age",
-    "group",
-    "list_workers",
-    "pause",
-    "resume",
-    "server_time",
-    "stacks",
-    "worker_fields",
-    "worker_row",
-]
-
 
 class _ListByDefault(TyperGroup):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:

@@ -18,8 +18,6 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.workflows.records import StepState, Trigger, WorkflowInfo, WorkflowState
 from echomq.tasks.workflows.handle import WorkflowStatus
 
-__all__ = ["cancel", "group", "list_workflows", "retry", "show"]
-
 group = command_group("workflow", "Inspect, cancel, delete and retry workflows.")
 
 _IdArgument = Annotated[str, typer.Argument(metavar="ID", help="Workflow id, such as JOB0NgWefAEJfs.")]

@@ -14,17 +14,6 @@ from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.text import pluralize
 from echomq.cli.demo.workload import FileSet, display_path
 
-__all__ = [
-    "DemoProgress",
-    "Display",
-    "LineDisplay",
-    "LiveDisplay",
-    "ThroughputMeter",
-    "create_display",
-    "describe_files",
-]
-
-
 _LINE_INTERVAL_MS: Final = 1_000
 
 

@@ -2,8 +2,6 @@
 
 from echomq.errors import EchoMQError, ValidationError
 
-__all__ = ["DemoFailedError", "NoFilesError"]
-
 
 class NoFilesError(ValidationError):
     """The input directory does not exist or contains no readable files."""

@@ -28,8 +28,6 @@ from echomq.worker.runtime import main as supervisor
 from echomq.worker.runtime.config import RuntimeConfig
 from echomq.worker.subprocesses import ChildInterpreter, exit_with_parent
 
-__all__ = ["live_shop", "run_worker"]
-
 _WORKER_QUEUES: Final = ({"orders": 3, "emails": 2, "webhooks": 2}, {"webhooks": 2, "media": 2, "reports": 1})
 _KEEP_DEAD_S: Final = 3600
 _LINGER_MS: Final = 250

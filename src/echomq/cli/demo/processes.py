@@ -25,9 +25,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import BrowsedJob, StoredJob
 from echomq.protocol.states import JobState, SetName
 
-__all__ = ["WORKER_COMMAND", "DemoProcess", "KillRecord", "ProcessManager"]
-
-
 WORKER_COMMAND: Final = (sys.executable, "-m", "echomq.cli.demo.worker")
 
 _STARTUP_TIMEOUT_S: Final = 30.0

@@ -14,25 +14,6 @@ from echomq.cli.demo.workload import display_path, lane_for_folder
 from echomq.protocol import Failed, Finished, Gone, Waiting
 from echomq.protocol.ids import JobId
 
-__all__ = [
-    "MAX_REPORTED_LANES",
-    "MAX_REPORTED_PROBLEMS",
-    "MIN_WINDOW_STARTS",
-    "DemoReport",
-    "Fairness",
-    "LaneStats",
-    "Problem",
-    "ProblemKind",
-    "ResultVerdict",
-    "jain_index",
-    "jobs_per_second",
-    "lane_stats",
-    "measure_fairness",
-    "percentile",
-    "verify_results",
-    "waits_ms",
-]
-
 
 def waits_ms(entries: Iterable[JournalEntry], job_ids: Iterable[JobId]) -> list[int]:
     """Return the sorted delays between each job's creation and its first start."""

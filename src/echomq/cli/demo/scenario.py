@@ -47,9 +47,6 @@ from echomq.protocol.queries.records import Counts
 from echomq.protocol.queues.records import Obliterated
 from echomq.protocol.states import CountName
 
-__all__ = ["DemoOptions", "defer_signals", "remove_stale_directories", "run_demo", "scratch_directory"]
-
-
 _RESULT_BATCH_SIZE: Final = 500
 _STALL_TIMEOUT_MS: Final = 30_000  # Unfinished jobs count as lost after this long without progress.
 

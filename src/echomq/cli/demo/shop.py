@@ -15,8 +15,6 @@ from echomq.app import EchoMQ
 from echomq.tasks import Backoff, Context
 from echomq.workflows import StepFailure
 
-__all__ = ["GatewayError", "app"]
-
 app: Final = EchoMQ()
 
 _TAX_RATES: Final = {"US": "0.07", "DE": "0.19", "GB": "0.20", "JP": "0.10"}

@@ -8,8 +8,6 @@ from typing import Any, Final
 
 from echomq.app import EchoMQ
 
-__all__ = ["Traffic"]
-
 _TENANTS: Final = (
     *("megamart", "blue-harbor", "cedar-and-co", "daily-grind", "evergreen", "fox-books", "golden-hour", "hilltop"),
     *("indigo-home", "juniper", "kite-shop", "lumen", "maple-toys", "north-star", "oak-street", "paper-moon"),

@@ -24,25 +24,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 from echomq.worker import Worker, WorkerOptions
 
-__all__ = [
-    "LEASE_MS",
-    "DemoWorkerConfig",
-    "DigestHandler",
-    "FileDigest",
-    "FileJob",
-    "JournalEntry",
-    "JournalReader",
-    "JournalWriter",
-    "KillGate",
-    "RunningJob",
-    "decode_digest",
-    "digest_file",
-    "encode_job",
-    "main",
-    "serve",
-]
-
-
 LEASE_MS: Final = 2_000
 _RECORD: Final = struct.Struct(">14sQQ")
 

@@ -24,19 +24,6 @@ from echomq.errors import InvalidOptionError
 from echomq.protocol import NewJob
 from echomq.protocol.ids import JobId
 
-__all__ = [
-    "DEFAULT_MAX_FILES",
-    "FileEnqueuer",
-    "FileSet",
-    "default_directory",
-    "display_path",
-    "find_files",
-    "lane_for_folder",
-    "largest_first",
-    "top_level_folder",
-]
-
-
 DEFAULT_MAX_FILES: Final = 20_000
 
 _NON_STDLIB_DIRS: Final = frozenset((b"site-packages", b"dist-packages", b"__pycache__"))

@@ -16,9 +16,6 @@ from echomq.cli.doctor.snapshot import (
 )
 from echomq.cli.permissions import DEPLOYMENT_PATTERN, NEWER_COMMANDS, Role, key_patterns, role_commands
 
-__all__ = ["check_permissions", "check_visibility"]
-
-
 # Jobs still run without these commands. The values describe what degrades.
 _OPTIONAL_COMMANDS: Final = {
     "blpop": "idle workers cannot long-poll, so jobs start up to one poll interval late",

@@ -30,9 +30,6 @@ from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import NODE_OWNERS_KEY, VERSION_KEY, QueueKeys
 
-__all__ = ["CommandSender", "collect_snapshot", "parse_map", "sample_keys"]
-
-
 _CONFIG_SETTINGS: Final = (
     "appendfsync",
     "cluster-require-full-coverage",

@@ -18,8 +18,6 @@ from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownErro
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.keys import VERSION_KEY
 
-__all__ = ["collect_deployment"]
-
 _SENTINEL_TIMEOUT_S: Final = 5.0
 
 

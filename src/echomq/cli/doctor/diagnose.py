@@ -7,9 +7,6 @@ from typing import Final
 from echomq.cli.doctor import acl_checks, module_checks, server_checks, topology_checks
 from echomq.cli.doctor.snapshot import DeploymentSnapshot, Finding, Level, ServerSnapshot
 
-__all__ = ["diagnose"]
-
-
 _TOPOLOGY_CHECKS: Final[tuple[Callable[[DeploymentSnapshot], Finding | None], ...]] = (
     topology_checks.check_cluster,
     topology_checks.check_sentinels,

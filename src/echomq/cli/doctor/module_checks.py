@@ -9,9 +9,6 @@ from echomq.cli.doctor.snapshot import Facts, Finding, Permission, ServerSnapsho
 from echomq.cli.permissions import native_commands
 from echomq.connector.dispatch import MODULE_VERSION, NATIVE_COMMANDS
 
-__all__ = ["REBUILD_ADVICE", "SCRIPT_COST", "check_calls", "check_dispatch", "check_module"]
-
-
 SCRIPT_COST: Final = "two to seven times as much server time"
 """The cost of the Lua scripts relative to the native commands."""
 

@@ -15,8 +15,6 @@ from echomq.connector.address import Address
 from echomq.protocol.retention.calls import measure_records
 from echomq.protocol.retention.records import QueueMemory, RetainedKind
 
-__all__ = ["can_read_queues", "check_health", "check_lane_counts", "check_outbox", "check_retention", "check_schedules"]
-
 _OUTBOX_IDLE_AFTER_S: Final = 3_600
 _OUTBOX_UNUSED_AFTER_S: Final = 7 * 86_400
 _CURES: Final[dict[RetainedKind, str]] = {

@@ -9,22 +9,6 @@ from echomq.cli.doctor.snapshot import Facts, Finding, Permission, ServerSnapsho
 from echomq.connector.options import VERSION_VARIABLE
 from echomq.errors import EchoMQError, EmbeddedServerError, HandshakeError
 
-__all__ = [
-    "TESTED_SERVERS",
-    "check_clients",
-    "check_clock",
-    "check_connection",
-    "check_encoding",
-    "check_memory",
-    "check_notifications",
-    "check_persistence",
-    "check_role",
-    "check_server",
-    "check_version",
-    "connection_failure",
-]
-
-
 TESTED_SERVERS: Final = ("Valkey 9.1", "Valkey 8.1", "Redis 7.0")
 _MIN_SERVER_VERSION: Final = (7, 0)
 _HIGH_LATENCY_MS: Final = 5.0

@@ -10,25 +10,6 @@ from echomq.cli.permissions import Role
 from echomq.connector.address import Address
 from echomq.errors import EchoMQError
 
-__all__ = [
-    "AclPermissions",
-    "BundledModule",
-    "DeploymentSnapshot",
-    "Fact",
-    "Facts",
-    "Finding",
-    "Level",
-    "LoadedModule",
-    "Permission",
-    "SentinelSnapshot",
-    "ServerLocation",
-    "ServerSnapshot",
-    "join_words",
-    "note",
-    "ok",
-    "problem",
-]
-
 
 class Permission(StrEnum):
     """The result of an ACL check."""

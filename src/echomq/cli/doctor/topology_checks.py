@@ -6,16 +6,6 @@ from echomq._utils.text import pluralize
 from echomq.cli.doctor.snapshot import DeploymentSnapshot, Facts, Finding, join_words, note, ok, problem
 from echomq.protocol.keys import SLOT_COUNT
 
-__all__ = [
-    "check_cluster",
-    "check_coverage",
-    "check_failover_time",
-    "check_migration",
-    "check_module_nodes",
-    "check_replicas",
-    "check_sentinels",
-]
-
 _MIN_VOTERS: Final = 3  # The smallest group that keeps a majority after losing one member.
 _MAX_DETECTION_MS: Final = 15_000  # Leaves 5 of the 20 seconds of enqueue retries for the election and promotion.
 

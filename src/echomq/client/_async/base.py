@@ -17,8 +17,6 @@ from echomq.protocol.results.calls import get_result
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import select_batch_error
 
-__all__ = ["PIPELINE_SIZE", "AsyncQueueBase"]
-
 P = ParamSpec("P")
 T = TypeVar("T")
 

@@ -47,8 +47,6 @@ from echomq.tasks.filters import JobFilter, ListedState
 from echomq.tasks.history import JobRecord
 from echomq.tasks.registry import TaskRegistry
 
-__all__ = ["AsyncBulk"]
-
 _BATCH_SIZE: Final = 250
 _REASONS: Final[dict[type, str]] = {
     Gone: "gone",

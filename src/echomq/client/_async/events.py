@@ -14,8 +14,6 @@ from echomq.protocol.monitoring.calls import publish_events
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks.serialization.envelope import peek_task_name
 
-__all__ = ["publish", "publish_enqueued"]
-
 _log: Final = logging.getLogger("echomq.events")
 _log_throttle: Final = LogThrottle(initial=16, maximum=10_000)
 

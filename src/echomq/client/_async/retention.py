@@ -15,8 +15,6 @@ from echomq.protocol.queues.calls import shard_count
 from echomq.protocol.retention.calls import drop_records, measure_records
 from echomq.protocol.retention.records import Dropped, QueueMemory, RetainedKind
 
-__all__ = ["AsyncRetention", "shrink"]
-
 _MAX_BATCHES: Final = 10_000
 _MEASURED_AT_ONCE: Final = 10  # The server runs a pipeline back to back, which delays other clients.
 

@@ -12,8 +12,6 @@ from echomq.protocol.queues.calls import shard_count
 from echomq.protocol.queues.records import ShardCount
 from echomq.protocol.shards import ShardLayout
 
-__all__ = ["AsyncShardDirectory"]
-
 # The first three shards are in different thirds of the slot range, so one failed node rarely holds them all.
 _FALLBACK_SHARDS: Final = 3
 

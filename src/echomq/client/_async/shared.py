@@ -10,8 +10,6 @@ from echomq.protocol.shared.records import Election
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks.limits import Rate
 
-__all__ = ["AsyncSharedState"]
-
 
 class AsyncSharedState:
     """Markers, rate limits and elections, by name. Returned by `EchoMQ.ashared` (asyncio) or `EchoMQ.shared`.

@@ -17,8 +17,6 @@ from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import QueueKeys, worker_key
 from echomq.protocol.monitoring.calls import ControlField, read_reports, set_control
 
-__all__ = ["AsyncWorkers"]
-
 Targets: TypeAlias = str | WorkerInfo | Iterable[str | WorkerInfo]
 
 _POLL_INTERVAL_S: Final = 0.05

@@ -30,8 +30,6 @@ from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownErro
 from echomq.protocol.monitoring.calls import append_audit, read_audit
 from echomq.tasks.serialization.encryption import NO_KEYS, Keyring
 
-__all__ = ["AuditLog", "audited"]
-
 F = TypeVar("F", bound=Callable[..., Any])
 
 _STORE_TIMEOUT_S: Final = 2.0

@@ -48,8 +48,6 @@ from echomq.tasks.filters import JobFilter, ListedState
 from echomq.tasks.history import JobRecord
 from echomq.tasks.registry import TaskRegistry
 
-__all__ = ["Bulk"]
-
 _BATCH_SIZE: Final = 250
 _REASONS: Final[dict[type, str]] = {
     Gone: "gone",

@@ -64,8 +64,6 @@ from echomq.tasks.serialization.steps import encode_signal
 from echomq.tasks.transactions import OnCommit
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
 
-__all__ = ["SyncClients"]
-
 T = TypeVar("T")
 
 _MAX_HOPS: Final = 4  # Enough to follow two moves and to complete both.

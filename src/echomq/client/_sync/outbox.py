@@ -16,8 +16,6 @@ from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.serialization.encryption import Keyring
 from echomq.tasks.transactions import Deferral, OnCommit, check_on_commit, missing_integration_error
 
-__all__ = ["SyncChangeDeferrer", "check_shard_counts", "divert", "find_or_send", "mint_ids"]
-
 T = TypeVar("T")
 
 

@@ -22,8 +22,6 @@ from echomq.protocol.workflows.records import StepInfo, StepState
 from echomq.tasks import JobHandle, JobStatus
 from echomq.tasks.output import Chunk
 
-__all__ = ["SyncOutputReader", "SyncWorkflowOutputReader", "read_stored_output"]
-
 _NO_OUTPUT: Final = OutputPage("ended", is_watched=False, is_restarted=False, is_missing=False, chunks=())
 
 

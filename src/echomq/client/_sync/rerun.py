@@ -27,8 +27,6 @@ from echomq.tasks.history import JobRecord
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.serialization.envelope import RERUN_HEADER, copy_payload, decode_envelope, peek_task_name
 
-__all__ = ["SyncRerun"]
-
 _TAG: Final = "rerun"
 _UNIQUE_MS: Final = 86_400_000  # An action may wait for its confirmation.
 _FAILED: Final = (ListedState.RETRYING, ListedState.DEAD)

@@ -33,8 +33,6 @@ from echomq.protocol.queues.records import ShardCount
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.sizes import MAX_BATCH_SIZE, select_batch_error
 
-__all__ = ["SyncRetrier"]
-
 T = TypeVar("T")
 
 _INITIAL_DELAY_MS: Final = 25

@@ -16,8 +16,6 @@ from echomq.protocol.call import Call, Reply
 from echomq.protocol.sizes import MAX_BATCH_SIZE, verdicts_or_raise
 from echomq.protocol.workflows.records import Pumped
 
-__all__ = ["SyncCallRunner", "SyncSessionRunner", "run_or_raise"]
-
 T = TypeVar("T")
 
 

@@ -10,8 +10,6 @@ from typing import Any, Final, Protocol, TypeVar
 
 from echomq._utils.aio import run_into_future
 
-__all__ = ["Database", "Execute", "GuardedDatabase", "limit_idle_time"]
-
 T = TypeVar("T")
 
 Execute = Callable[[str, Sequence[Any]], Sequence[Sequence[Any]]]

@@ -30,8 +30,6 @@ from echomq.protocol.sizes import split_batches
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.transactions import Deferral
 
-__all__ = ["USE_MARKER", "OutboxProducer"]
-
 T = TypeVar("T")
 
 MAX_WAIT_S = 1.0

@@ -21,8 +21,6 @@ from echomq.protocol.notices.records import DiscardReason
 from echomq.protocol.outbox.records import NotRelayed, Relayed
 from echomq.tasks.middleware import DiscardedJob, MiddlewareStack
 
-__all__ = ["Relay"]
-
 T = TypeVar("T")
 
 LEASE_MS = 5_000

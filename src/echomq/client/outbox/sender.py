@@ -25,8 +25,6 @@ from echomq.protocol.outbox.records import MarkRule, NotRelayed, Relayed, Stored
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import split_batches
 
-__all__ = ["LOG", "Outcome", "RowSender"]
-
 LOG: Final = logging.getLogger("echomq.outbox")
 
 Outcome = Relayed | NotRelayed | EchoMQError

@@ -14,8 +14,6 @@ from echomq.client.records.outbox import OutboxRow
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import split_batches
 
-__all__ = ["TABLE_NAME", "ClaimedRow", "ListedRow", "OutboxTable", "RowState"]
-
 TABLE_NAME: Final = "echomq_outbox"
 
 _COLUMNS: Final = "marker_id, job_id, queue, name, order_key, data"

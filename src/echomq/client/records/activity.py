@@ -11,22 +11,6 @@ from echomq.client.records.control import DesiredState, ReportedControl
 from echomq.protocol.ids import JobId
 from echomq.protocol.series import BUCKET_BOUNDS, COMPLETED, DEAD, FAILED, MINUTE_MS, RUN, WAIT, Columns, merge_records
 
-__all__ = [
-    "MinuteStats",
-    "OutboxStatus",
-    "ReportedJob",
-    "RunningJob",
-    "TaskStats",
-    "Timing",
-    "WorkerInfo",
-    "WorkerReport",
-    "decode_report",
-    "decode_task_list",
-    "minute_stats",
-    "task_stats",
-    "worker_info",
-]
-
 WorkerState = Literal["running", "paused", "draining", "stopping", "unresponsive"]
 
 

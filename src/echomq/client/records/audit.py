@@ -32,23 +32,6 @@ from echomq.protocol import (
     ScheduleGone,
 )
 
-__all__ = [
-    "ACTOR",
-    "IS_IN_ACTION",
-    "LOG",
-    "MAX_ENTRIES",
-    "MAX_TARGET_FIELDS",
-    "Actor",
-    "AuditAction",
-    "AuditEntry",
-    "AuditPage",
-    "Outcome",
-    "acting_as",
-    "create_entry",
-    "log_entry",
-    "within_action",
-]
-
 T = TypeVar("T")
 
 MAX_ENTRIES: Final = 1_000

@@ -24,8 +24,6 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.protocol.steps.records import Suspension
 from echomq.tasks.context import CURRENT_STEP
 
-__all__ = ["Branches", "Handler"]
-
 _Block = Literal["handling", "unwinding"]
 """Any `except` block is handling. One that ends with `raise`, and a `finally` block, are unwinding."""
 

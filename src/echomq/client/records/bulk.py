@@ -17,17 +17,6 @@ from echomq.protocol.keys import check_queue
 from echomq.tasks.filters import SCHEDULED_STATES, JobFilter, ListedState
 from echomq.tasks.limits import BY_NAME_ERROR
 
-__all__ = [
-    "BulkAction",
-    "BulkOptions",
-    "BulkPhase",
-    "BulkProgress",
-    "BulkRequest",
-    "JobSelection",
-    "parse_selection",
-    "suitable_actions",
-]
-
 JobSelection: TypeAlias = JobFilter | str | Iterable[JobId | str]
 """A filter, the text of one, or a list of job ids."""
 

@@ -14,15 +14,6 @@ from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
 from echomq._utils.validation import MAX_CONCURRENCY
 
-__all__ = [
-    "ControlOutcome",
-    "DesiredState",
-    "JobStack",
-    "ReportedControl",
-    "StackDump",
-    "describe_outcomes",
-]
-
 
 class DesiredState(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """The fields of a worker's `control` key.

@@ -15,20 +15,6 @@ from echomq.client.records.retention import ServerMemory
 from echomq.protocol.monitoring.calls import Mark
 from echomq.protocol.schedules.records import StoredSchedule
 
-__all__ = [
-    "MAX_OUTBOX_LAG_S",
-    "MAX_WAIT_S",
-    "RECENT_MINUTES",
-    "HealthFinding",
-    "QueueFacts",
-    "assess",
-    "assess_schedule",
-    "describe_loss",
-    "group_findings",
-    "group_problems",
-    "long_jobs",
-]
-
 MAX_WAIT_S: Final = 600
 """A wait or a run that is shorter than this is never reported."""
 MAX_OUTBOX_LAG_S: Final = 60

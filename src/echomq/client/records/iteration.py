@@ -20,8 +20,6 @@ from echomq.client.records.replay import Replay
 from echomq.errors import InvalidOptionError
 from echomq.protocol.steps.records import NewRecord, Record, RecordKind
 
-__all__ = ["Iteration", "check_iterable", "create_iteration", "identify_item"]
-
 _KeyFunction = Callable[[Any], object]
 _Selection = Iterator[tuple[Any, NewRecord]]
 

@@ -31,20 +31,6 @@ from echomq.tasks.limits import (
     Rate,
 )
 
-__all__ = [
-    "LaneLimitInfo",
-    "QueueLimitInfo",
-    "TaskLimitInfo",
-    "describe_changes",
-    "lane_limit_calls",
-    "merge_lane_limits",
-    "merge_queue_limits",
-    "merge_task_rules",
-    "queue_limit_calls",
-    "rule_of",
-    "share_of",
-]
-
 _MIN_COUNT_WITH_SLACK: Final = 20  # Below this, one job is more than 5% of the count.
 _MAX_SLACK_MS: Final = 100
 

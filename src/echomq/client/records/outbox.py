@@ -28,19 +28,6 @@ from echomq.tasks import Message
 from echomq.tasks.middleware import id_of
 from echomq.tasks.serialization.encryption import Keyring, check_decrypted
 
-__all__ = [
-    "Action",
-    "Change",
-    "OutboxRow",
-    "RowData",
-    "change_row",
-    "decode_schedule",
-    "encode_schedule",
-    "message_row",
-    "order_keys_of",
-    "workflow_row",
-]
-
 _MAX_NAME_LENGTH: Final = 128
 
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=str.__str__).encode  # The hook accepts subclasses, such as JobId.

@@ -9,8 +9,6 @@ from msgspec.structs import replace
 
 from echomq.protocol.workflows.records import StepInfo, StepState, Trigger, WorkflowInfo
 
-__all__ = ["OutlineBuilder", "Stage", "WorkflowOutline"]
-
 _MAX_STAGES: Final = 100
 _MAX_SEPARATE_STEPS: Final = 20
 """In a workflow up to this size, every step is a stage of its own."""

@@ -23,8 +23,6 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks.output import Chunk, decode_chunk_value
 from echomq.tasks.serialization.tags import TypeRegistry
 
-__all__ = ["OutputChange", "OutputOwners", "OutputPosition"]
-
 _OWNER: Final[ContextVar[tuple[object, str]]] = ContextVar("echomq_output_owner", default=(None, ""))
 
 

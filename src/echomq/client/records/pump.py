@@ -16,8 +16,6 @@ from echomq.protocol.workflows.records import (
     Pumped,
 )
 
-__all__ = ["PumpState"]
-
 _log: Final = logging.getLogger("echomq.workflows")
 
 

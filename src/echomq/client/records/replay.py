@@ -54,8 +54,6 @@ from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.serialization.values import ValueCodec
 from echomq.tasks.transactions import Transaction, Transactions
 
-__all__ = ["JournalReply", "Replay", "RunningAttempt"]
-
 JournalReply = Journal | Literal["full", "lost"]
 """The result of reading or writing the journal, in a form that can be sent to a task process."""
 

@@ -6,8 +6,6 @@ from typing import Final, NamedTuple, Self
 
 from echomq.protocol.retention.records import RETAINED_KINDS, QueueMemory, RetainedKind
 
-__all__ = ["WARNING_SHARE", "ServerMemory", "plan_for_budget", "plan_for_full_server"]
-
 _FALLBACK_BUDGET: Final = 64 * 1024 * 1024
 """For a server that does not show its size."""
 

@@ -14,8 +14,6 @@ from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.protocol.call import Call
 from echomq.tasks import Message
 
-__all__ = ["CapacityWait", "PendingEnqueue", "Presence", "UnsentJobs"]
-
 _INITIAL_DELAY_MS: Final = 10
 _MAX_DELAY_MS: Final = 250
 

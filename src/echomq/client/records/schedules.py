@@ -6,8 +6,6 @@ from echomq.protocol.schedules.records import DueSchedule, ScheduleCursor
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.timing import FiringPlan
 
-__all__ = ["first_batch", "skip_cursor"]
-
 
 def skip_cursor(due: Sequence[DueSchedule], selected: Sequence[DueSchedule], *, fired: int) -> ScheduleCursor | None:
     """Return a cursor that skips rejected schedules, but not selected ones that have yet to fire."""

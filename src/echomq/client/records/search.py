@@ -18,20 +18,6 @@ from echomq.protocol.search.records import ScanPosition
 from echomq.tasks.filters import ListedState
 from echomq.tasks.history import JobRecord, error_group, error_pattern, error_type
 
-__all__ = [
-    "Candidate",
-    "ErrorGroup",
-    "ErrorGrouper",
-    "ErrorSummary",
-    "JobScan",
-    "ListedJob",
-    "ScanCursor",
-    "ShardBatch",
-    "SortKey",
-    "merge_batches",
-    "sort_key",
-]
-
 _MAX_REPORTED_GROUPS: Final = 100
 _MAX_TRACKED_GROUPS: Final = 2_000
 _MAX_SAMPLE_IDS: Final = 5

@@ -11,8 +11,6 @@ from echomq.protocol.waits import Wait, WaitKind
 from echomq.tasks import JobStatus
 from echomq.tasks.serialization.envelope import peek_task_name
 
-__all__ = ["add_limits", "add_position", "status_from_row"]
-
 # A running worker would have promoted a job that has been due for this long.
 _OVERDUE_MS: Final = 3_000
 

@@ -10,8 +10,6 @@ from echomq.protocol.output.records import GAP, LOG, RESET, StoredChunk
 from echomq.tasks.output import decode_chunk_value
 from echomq.tasks.serialization.tags import TypeRegistry
 
-__all__ = ["StoredOutput"]
-
 _MISSING: Final = "[gap]"
 _NO_TYPES: Final = TypeRegistry()  # A redactor cannot look into the application's objects.
 _CUT_MARGIN: Final = 8 * 1024  # Longer than a secret, whose rest is not recognized after a cut.

@@ -16,8 +16,6 @@ from echomq.tasks.serialization.encryption import is_encrypted
 from echomq.tasks.serialization.exceptions import FailedCalls
 from echomq.tasks.serialization.results import decode_stored_result
 
-__all__ = ["TimelineEntry", "describe_journal"]
-
 _LATEST: Final = datetime.max.replace(tzinfo=UTC)
 _FAILURES: Final = {RecordKind.FAILED: "failed", RecordKind.RETRYING: "failed, and has attempts left"}
 _HIDDEN: Final = (RecordKind.REJECTED, RecordKind.KEYS, RecordKind.HANDLED)

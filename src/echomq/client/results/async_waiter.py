@@ -41,8 +41,6 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.results.calls import get_result, watch_many
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
-__all__ = ["AsyncResultWaiter"]
-
 _log: Final = logging.getLogger("echomq.results")
 
 # Keeps thousands of simultaneous timeouts from exceeding the connection's in-flight limit.

@@ -10,16 +10,6 @@ from echomq.protocol.jobs.records import Removed
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.results.calls import decode_notification
 
-__all__ = [
-    "MAX_PIPELINED_CALLS",
-    "MAX_POLL_INTERVAL_S",
-    "MIN_POLL_INTERVAL_S",
-    "RECHECK_INTERVAL_S",
-    "TerminalState",
-    "corrupt_job_error",
-    "parse_notification",
-]
-
 TerminalState = Finished | Failed | Gone | Removed
 """How a job ended. `Removed` means the removal was observed; `Gone` means the job was already missing when checked."""
 

@@ -17,17 +17,6 @@ from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownErro
 from echomq.protocol.ids import JobId
 from echomq.tasks import JobHandle, JobStatus
 
-__all__ = [
-    "DEADLOCK_CHECK",
-    "DEADLOCK_CHECK_INTERVAL_S",
-    "LOOKUP_ERRORS",
-    "LOOKUP_TIMEOUT_S",
-    "SLOW_WAIT_S",
-    "DeadlockCheck",
-    "WaitDiagnostics",
-    "describe_lookup_error",
-]
-
 _log: Final = logging.getLogger("echomq.results")
 
 SLOW_WAIT_S: Final = 10.0

@@ -34,9 +34,6 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.results.calls import get_result, watch_many
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
-__all__ = ["SyncResultWaiter", "WaitingThread"]
-
-
 # How often the leader checks for a closed session or a follower whose wake-up message was lost.
 _LEADER_POLL_S: Final = 1.0
 _RETRY_DELAY_S: Final = 0.1

@@ -21,15 +21,6 @@ from echomq.connector.topology.router import NotSentError
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError, OutcomeUnknownError, ProtocolError
 from echomq.protocol.call import ErrorReply, Reply, Transition
 
-__all__ = [
-    "AsyncConnection",
-    "Pending",
-    "PendingBatch",
-    "PendingBatchItem",
-    "PendingCall",
-    "PendingInternal",
-]
-
 
 class PendingCall:
     """A call awaiting its reply. If the caller is cancelled, it stays in the pipeline and the reply is discarded."""

@@ -21,8 +21,6 @@ from echomq.connector.topology.router import NotSentError, Router
 from echomq.errors import ClosedError, EchoMQError
 from echomq.protocol.call import Call, ErrorReply, Reply
 
-__all__ = ["AsyncConnector"]
-
 T = TypeVar("T")
 
 _REROUTE_INTERVAL_S: Final = 0.5

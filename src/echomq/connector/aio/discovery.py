@@ -15,8 +15,6 @@ from echomq.connector.topology.router import Query, Router
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol.call import Reply
 
-__all__ = ["AsyncDiscovery"]
-
 
 class AsyncDiscovery:
     """Refreshes a router from a background task. A standalone server needs none, so none is started.

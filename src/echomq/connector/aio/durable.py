@@ -17,8 +17,6 @@ from echomq.connector.topology.router import NotSentError
 from echomq.errors import EchoMQError
 from echomq.protocol.call import ErrorReply, Reply
 
-__all__ = ["AsyncDurableConnection"]
-
 T = TypeVar("T")
 _Write = PendingCall | PendingBatchItem
 

@@ -28,8 +28,6 @@ from echomq.connector.resp import pack
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol.call import CLUSTER_CODES, Call, ErrorReply, Reply
 
-__all__ = ["SERVER_TIMER_RESOLUTION_MS", "CommandRunner", "LongPollConnection"]
-
 T = TypeVar("T")
 
 SERVER_TIMER_RESOLUTION_MS: Final = 100

@@ -13,8 +13,6 @@ from echomq.connector.resp import PubSubMessage, parse_push
 from echomq.errors import ClosedError, DisconnectedError, ServerError
 from echomq.protocol.call import ErrorReply, Reply
 
-__all__ = ["AsyncPubSub", "MessageHandler"]
-
 MessageHandler = Callable[[bytes], None]
 """Receives a message payload on the event loop. Must not block or raise."""
 

@@ -25,8 +25,6 @@ from echomq.connector.topology.router import NotSentError, Router
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError, ProtocolError
 from echomq.protocol.call import ErrorReply, Reply
 
-__all__ = ["ConnectionFactory", "ReconnectingConnection"]
-
 _log: Final = logging.getLogger("echomq.connector")
 
 _CLOSE_TIMEOUT_S: Final = 1.0

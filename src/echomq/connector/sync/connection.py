@@ -20,8 +20,6 @@ from echomq.connector.resp import ASKING, ConnectionState, RespProtocol, pack
 from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError
 from echomq.protocol.call import ErrorReply, Reply, Transition
 
-__all__ = ["StaleConnectionError", "SyncConnection"]
-
 _log: Final = logging.getLogger("echomq.connector")
 
 _READ_BYTES: Final = 16384

@@ -33,8 +33,6 @@ from echomq.errors import (
 )
 from echomq.protocol.call import Call, Reply
 
-__all__ = ["SyncConnector"]
-
 T = TypeVar("T")
 
 _GROUPED: Final = ("created", "always")

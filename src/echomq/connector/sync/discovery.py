@@ -15,8 +15,6 @@ from echomq.connector.topology.router import Query, Router
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol.call import Reply
 
-__all__ = ["SyncDiscovery"]
-
 _MAX_REFRESH_S: Final = 1.5
 """The longest that a routine refresh may delay the call that triggers it."""
 

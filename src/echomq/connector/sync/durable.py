@@ -16,8 +16,6 @@ from echomq.connector.sync.connection import StaleConnectionError, SyncConnectio
 from echomq.errors import ConnectionFailedError, DisconnectedError, EchoMQError, OutcomeUnknownError
 from echomq.protocol.call import Call, ErrorReply, Reply
 
-__all__ = ["GroupCommit", "SyncDurableConnection"]
-
 T = TypeVar("T")
 
 

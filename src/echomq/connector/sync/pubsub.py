@@ -12,8 +12,6 @@ from echomq.connector.sync.connection import SyncConnection
 from echomq.errors import ClosedError, DisconnectedError, ProtocolError, ServerError, ValidationError
 from echomq.protocol.call import ErrorReply
 
-__all__ = ["SyncPubSub"]
-
 _MAX_WAIT_S: Final = 3_600.0
 
 

@@ -6,8 +6,6 @@ from collections.abc import Sequence
 from echomq.connector.address import Address
 from echomq.protocol.call import Reply
 
-__all__ = ["DynamicTopology", "Standalone", "Topology"]
-
 
 class Topology:
     """Maps keys to the primaries that own them.

@@ -11,8 +11,6 @@ from echomq.errors import ConnectionFailedError, DisconnectedError
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.protocol.keys import SLOT_COUNT, key_slot
 
-__all__ = ["Cluster"]
-
 _REPAIR_ADVICE: Final = "Run `valkey-cli --cluster check` on one of its nodes."
 
 

@@ -18,8 +18,6 @@ from echomq.connector.topology.router import UNAVAILABLE_CODES, NotSentError, Ro
 from echomq.errors import ConnectionFailedError, DisconnectedError, EchoMQError
 from echomq.protocol.call import CLUSTER_CODES, ErrorReply, Reply
 
-__all__ = ["Delivery", "Hop"]
-
 _RETRY_CODES: Final = CLUSTER_CODES | UNAVAILABLE_CODES
 _INITIAL_DELAY_MS: Final = 5
 _MAX_DELAY_MS: Final = 100

@@ -23,8 +23,6 @@ from echomq.errors import DisconnectedError, EchoMQError, HandshakeError, Outcom
 from echomq.protocol.call import CLUSTER_CODES, ErrorReply, Reply
 from echomq.protocol.keys import VERSION_KEY
 
-__all__ = ["UNAVAILABLE_CODES", "Discovery", "NotSentError", "Query", "Router"]
-
 _log: Final = logging.getLogger("echomq.connector")
 
 UNAVAILABLE_CODES: Final = frozenset({"READONLY", "LOADING", "MASTERDOWN"})

@@ -7,8 +7,6 @@ from echomq.connector.topology.base import DynamicTopology
 from echomq.errors import ConnectionFailedError
 from echomq.protocol.call import ErrorReply, Reply
 
-__all__ = ["Sentinel"]
-
 
 class Sentinel(DynamicTopology):
     """One primary, whose address the sentinels in the URL report."""

@@ -30,8 +30,6 @@ from echomq.contrib.celery.jobs import deduplicate, safe_name
 from echomq.errors import EchoMQError
 from echomq.tasks.serialization.celery_calls import BEAT_INDEX, BeatEntry, read_beat_entries, write_beat_entries
 
-__all__ = ["BackgroundBeat", "Beat", "join_celery_beat", "read_status", "worker_scheduler"]
-
 _LOG: Final = logging.getLogger("echomq.celery.beat")
 _TERM_S: Final = 10
 _RENEW_S: Final = 2

@@ -15,7 +15,6 @@ from echomq.errors import InvalidOptionError
 if TYPE_CHECKING:
     from kombu import Connection
 
-__all__ = ["BrokerOptions", "build_url", "create_app", "get_app"]
 
 _MAX_PAYLOAD_BYTES: Final = 512 * 1024 * 1024  # The limit of a Redis broker.
 _CERT_REQS: Final = {ssl.CERT_NONE: "none", ssl.CERT_OPTIONAL: "optional", ssl.CERT_REQUIRED: "required"}

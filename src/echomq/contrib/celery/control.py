@@ -20,8 +20,6 @@ from echomq.contrib.celery import internals
 from echomq.contrib.celery.jobs import decode_message, list_jobs, safe_name
 from echomq.contrib.celery.revocation import id_markers, revoke, stamp_markers
 
-__all__ = ["extend_inspect_commands", "store_revocation"]
-
 _LOG: Final = logging.getLogger("echomq.celery")
 _UNSTARTED_STATES: Final = (states.PENDING, states.RECEIVED, states.RETRY, states.REJECTED)
 _MAX_LISTED_TASKS: Final = 1000

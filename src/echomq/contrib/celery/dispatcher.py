@@ -35,8 +35,6 @@ from echomq.contrib.celery.internals import Request
 from echomq.contrib.celery.ipc import Outcome, Reply, Report, Run
 from echomq.contrib.celery.jobs import decode_message
 
-__all__ = ["Dispatcher"]
-
 _LOG: Final = logging.getLogger("echomq.celery")
 _UNREADABLE: Final = (ContentDisallowed, DecodeError, InvalidTaskError)
 _UNAVAILABLE: Final = (OperationalError, BackendError, RedisError, EchoMQError)

@@ -17,8 +17,6 @@ from echomq._utils.errors import MissingKeyError
 from echomq.contrib.celery.jobs import RawMessage
 from echomq.tasks.serialization.encryption import Keyring, undecrypted_error
 
-__all__ = ["EncryptingChannel"]
-
 _LOG: Final = logging.getLogger("echomq.celery")
 _CONTENT_TYPE: Final = "application/x-echomq-encrypted"
 _CONTEXT: Final = b"kombu message"  # No task has this name.

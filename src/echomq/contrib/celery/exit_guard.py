@@ -14,8 +14,6 @@ import os
 import signal
 import socket
 
-__all__ = ["arm", "create", "disarm"]
-
 
 def create() -> tuple[socket.socket, socket.socket]:
     """Return a guard for this process, and the end that only the sidecar may keep. Either process can arm the guard."""

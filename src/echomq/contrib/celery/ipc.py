@@ -17,24 +17,6 @@ import msgspec
 
 from echomq._utils.remote_errors import ExceptionInfo
 
-__all__ = [
-    "MAX_REQUEST_BYTES",
-    "FromSidecar",
-    "Log",
-    "Outcome",
-    "Pause",
-    "Ready",
-    "Reply",
-    "Report",
-    "Resize",
-    "Run",
-    "Settings",
-    "Setup",
-    "TaskSettings",
-    "Terminate",
-    "ToSidecar",
-]
-
 MAX_REQUEST_BYTES: Final = 2**32 - 1
 """The most that a frame can hold. A request contains a whole task message, which can exceed the default limit."""
 

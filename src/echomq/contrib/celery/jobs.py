@@ -24,19 +24,6 @@ from echomq.client import ListedJob
 from echomq.contrib.celery.broker import BrokerOptions
 from echomq.tasks import EnqueueOptions
 
-__all__ = [
-    "CHORD_POLLER",
-    "DEDUPLICATION_PROPERTY",
-    "RawMessage",
-    "decode_message",
-    "deduplicate",
-    "encode_message",
-    "list_jobs",
-    "prepare_job",
-    "read_arguments",
-    "safe_name",
-]
-
 RawMessage = dict[str, Any]
 """A message as a kombu channel prepares it: `body`, `content-type`, `content-encoding`, `headers` and `properties`."""
 

@@ -33,8 +33,6 @@ from echomq.contrib.celery.jobs import (
 from echomq.contrib.celery.revocation import EXPORTED, is_revoked
 from echomq.errors import InvalidOptionError, ValidationError
 
-__all__ = ["Migration", "Move", "find_app"]
-
 _BATCH_SIZE: Final = 200
 _REMEMBER_S: Final = 24 * 3600
 _MALFORMED: Final = (ValueError, LookupError, TypeError, AttributeError, ValidationError)

@@ -17,8 +17,6 @@ from kombu.utils.functional import maybe_list
 from echomq import EchoMQ
 from echomq.contrib.celery.jobs import decode_message
 
-__all__ = ["EXPORTED", "REPORTED", "RevocationChecker", "id_markers", "is_revoked", "revoke", "stamp_markers"]
-
 EXPORTED: Final = "exported to another broker"
 """The reason for a cancellation that does not revoke the task."""
 REPORTED: Final = "celery.revoked.reported"

@@ -21,8 +21,6 @@ from echomq.contrib.celery.jobs import safe_name
 from echomq.contrib.celery.transport import Transport
 from echomq.errors import ValidationError
 
-__all__ = ["DIFFERENCES", "Difference", "Problem", "check_command", "find_problems"]
-
 _Level = Literal["error", "warning", "note"]
 _Flags = Mapping[str, Any]
 _PREFETCH_FLAGS: Final = {"worker_prefetch_multiplier": "prefetch_multiplier", "worker_eta_task_limit": ""}

@@ -68,8 +68,6 @@ from echomq.contrib.celery.revocation import EXPORTED, REPORTED, RevocationCheck
 from echomq.errors import TaskProcessExitedError, UnknownTaskError
 from echomq.integration import ControlFlow, ShutdownPhase
 
-__all__ = ["main"]
-
 _LOG: Final = logging.getLogger("echomq.celery")
 _DIED_AT_HEADER: Final = "celery-died-at"
 """The job header that holds the token of the attempt with which the job last died."""

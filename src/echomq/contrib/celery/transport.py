@@ -42,8 +42,6 @@ from echomq.contrib.celery.jobs import RawMessage, prepare_job, safe_name
 from echomq.errors import InvalidOptionError, InvalidTaskError, ValidationError
 from echomq.tasks.serialization.secrets import find_secret_parameters
 
-__all__ = ["Channel", "Transport"]
-
 _CONTROL_SUFFIX: Final = ".pidbox"
 _HASH_TAG: Final = "{celery}"
 _TLS_PARAMETERS: Final = ("ssl_cert_reqs", "ssl_ca_certs", "ssl_certfile", "ssl_keyfile")

@@ -42,8 +42,6 @@ from echomq.contrib.celery.jobs import safe_name
 from echomq.contrib.celery.settings import find_problems
 from echomq.contrib.celery.transport import Transport
 
-__all__ = ["ConsumerStep", "WorkerStep"]
-
 _LOG: Final = logging.getLogger("echomq.celery")
 _REDACT_FILTER: Final = HeuristicLogFilter()
 _SIDECAR_CODE: Final = (

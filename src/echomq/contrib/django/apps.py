@@ -9,8 +9,6 @@ from django.utils.module_loading import import_string, module_has_submodule
 from echomq.contrib.django.conf import APP_NAME, get_app, get_settings
 from echomq.errors import ValidationError
 
-__all__ = ["EchoMQConfig"]
-
 
 class EchoMQConfig(AppConfig):
     """Registers the project's task modules, middleware and checks."""

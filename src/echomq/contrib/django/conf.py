@@ -20,8 +20,6 @@ from echomq.contrib.django.isolation import IsolationMiddleware
 from echomq.errors import ValidationError
 from echomq.tasks import HistoryOptions
 
-__all__ = ["APP_NAME", "get_app", "get_project_credentials", "get_settings"]
-
 APP_NAME: Final = "echomq.contrib.django"
 
 _DEFAULTS: Final[Mapping[str, Any]] = {

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from echomq.client.deferred import DeferredSend
     from echomq.client.outbox.database import Execute
 
-__all__ = ["DatabaseMiddleware"]
 
 T = TypeVar("T")
 

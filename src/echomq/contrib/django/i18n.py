@@ -8,8 +8,6 @@ from django.utils import timezone, translation
 from echomq.tasks.context import Context
 from echomq.tasks.middleware import Middleware
 
-__all__ = ["LocaleMiddleware"]
-
 
 class LocaleMiddleware(Middleware):
     """Deactivates what a job would inherit from the code that started its worker, such as a test or an import.

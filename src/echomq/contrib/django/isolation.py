@@ -8,8 +8,6 @@ from echomq.app import EchoMQ
 from echomq.connector.isolation import ACTIVE_OVERRIDES, block_real_servers_when
 from echomq.tasks.middleware import Middleware
 
-__all__ = ["IsolationMiddleware", "is_under_test"]
-
 
 def is_under_test() -> bool:
     """Return whether `setup_test_environment` is in effect. Django's test runner and pytest-django both call it."""

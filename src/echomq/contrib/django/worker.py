@@ -10,8 +10,6 @@ from django.utils.module_loading import import_string
 
 from echomq.contrib.django.conf import get_app
 
-__all__ = ["app"]
-
 django.setup()
 app = get_app()
 app.registry.load()

@@ -12,8 +12,6 @@ from sqlalchemy.util import greenlet_spawn
 from echomq.client.outbox.database import Execute, limit_idle_time
 from echomq.client.outbox.table import TABLE_NAME
 
-__all__ = ["RelayDatabase", "execute", "outbox_table"]
-
 T = TypeVar("T")
 
 

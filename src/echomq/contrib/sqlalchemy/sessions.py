@@ -30,7 +30,6 @@ from echomq.tasks.transactions import Deferral, Transaction, TransactionSource, 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-__all__ = ["install"]
 
 _MAX_CALLERS: Final = 5
 _MAX_ATTRIBUTES: Final = 10

@@ -28,7 +28,6 @@ from echomq.tasks.transactions import is_write
 if TYPE_CHECKING:
     from echomq.client.deferred import DeferredSend
 
-__all__ = ["Binding", "Tracked", "default_binds", "find_tracked", "follow", "is_unused", "used_transactions"]
 
 _KEY: Final = "echomq.transaction"
 """In `Session.info`. Its value is None between transactions."""

@@ -21,8 +21,6 @@ from echomq.dashboard.tour.play import ACTIONS, MAX_ACTIONS, PlayState, advance
 from echomq.dashboard.tour.steps import Chapter, Recording, Step, record
 from echomq.dashboard.web import choice_param, create_site, int_param, render, url
 
-__all__ = ["MAX_RERUNS", "Tour"]
-
 T = TypeVar("T")
 
 MAX_RERUNS: Final = 50

@@ -17,8 +17,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.maintenance.calls import promote, reap
 from echomq.protocol.queues.calls import is_paused, pause, resume
 
-__all__ = ["CHAPTERS"]
-
 _LEASE_MS: Final = 30_000
 _RETRY_DELAY_MS: Final = 250
 _SHOWN_TURNS: Final = 5

@@ -13,20 +13,6 @@ from echomq.dashboard.tour.scratch import Exchange, KeyState, Snapshot
 from echomq.protocol import Claimed, Dead, Duplicate, Empty, Paused, Scheduled, Stale
 from echomq.protocol.call import ErrorReply, Reply
 
-__all__ = [
-    "EntryChange",
-    "KeyChange",
-    "Member",
-    "RingNode",
-    "claimed_jobs",
-    "diff_keys",
-    "format_reply",
-    "format_text",
-    "members",
-    "ring_nodes",
-    "verdict_tone",
-]
-
 _RING_RADIUS: Final = 56
 
 

@@ -15,8 +15,6 @@ from pygments.lexers import get_lexer_by_name
 from echomq.protocol.call import Transition
 from echomq.protocol.scripts import load_script
 
-__all__ = ["Line", "Listing", "Mark", "Section", "build_listings", "highlight_lines"]
-
 _CONTEXT_LINES: Final = 2
 _MIN_FOLDED_LINES: Final = 3
 

@@ -4,28 +4,6 @@ from typing import Final
 
 from echomq.dashboard.tour.listing import Mark
 
-__all__ = [
-    "ADD_TO_PENDING",
-    "ATTEMPTS_LEFT",
-    "CHECK_RESULT",
-    "CLAIM",
-    "CONSUME_ID",
-    "CREATE_ROW",
-    "DEADLINE",
-    "DELETE_JOB",
-    "DUPLICATE_CHECK",
-    "FENCE",
-    "KIND_GATE",
-    "LEAVE_PENDING",
-    "NEXT_TOKEN",
-    "NOTHING_TO_CLAIM",
-    "NO_ROW",
-    "READ_OLDEST",
-    "READ_ROW",
-    "REAP",
-    "WRITE_LEASE",
-]
-
 KIND_GATE: Final = Mark(
     "lib/create_job.lua", "string.sub(id, 1, 3)", "Any other kind of id is rejected here.", last="end"
 )

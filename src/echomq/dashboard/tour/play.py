@@ -22,8 +22,6 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import reap
 from echomq.protocol.records import Token
 
-__all__ = ["ACTIONS", "MAX_ACTIONS", "Action", "PlayState", "advance"]
-
 MAX_ACTIONS: Final = 50
 """How many actions one queue takes, which bounds the keys that each of them restores."""
 

@@ -22,8 +22,6 @@ from echomq.protocol.decoding import decode_bytes, decode_int
 from echomq.protocol.ids import MAX_NODE_ID, JobId, Minter
 from echomq.protocol.keys import QueueKeys
 
-__all__ = ["KEY_TTL_MS", "Argument", "Exchange", "KeyState", "ScratchQueue", "Snapshot", "open_scratch_queue"]
-
 P = ParamSpec("P")
 T = TypeVar("T")
 Verdict_co = TypeVar("Verdict_co", covariant=True)

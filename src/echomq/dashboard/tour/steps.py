@@ -15,8 +15,6 @@ from echomq.dashboard.tour.scratch import Exchange, open_scratch_queue
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import QueueKeys
 
-__all__ = ["Chapter", "NumberInput", "Recording", "Step", "TextInput", "record"]
-
 
 @dataclass(frozen=True, slots=True)
 class Step:

@@ -9,8 +9,6 @@ from starlette.routing import Route
 from echomq.client.records.audit import MAX_ENTRIES
 from echomq.dashboard.web import get_app, int_param, render
 
-__all__ = ["routes"]
-
 _PAGE_SIZE: Final = 50
 
 

@@ -19,8 +19,6 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import MAX_TIMESTAMP_MS
 from echomq.tasks.history import summarize_error
 
-__all__ = ["routes"]
-
 
 class _Preview(NamedTuple):
     progress: BulkProgress

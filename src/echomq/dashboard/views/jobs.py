@@ -43,8 +43,6 @@ from echomq.tasks.serialization.secrets import redactor_for
 from echomq.tasks.serialization.steps import signal_from_json
 from echomq.tasks.status import parse_progress
 
-__all__ = ["routes"]
-
 _LOG_PAGE_SIZE: Final = 100
 _MAX_LOG_START: Final = 10**9
 _CANCEL_REASON: Final = "requested in the dashboard"

@@ -28,8 +28,6 @@ from echomq.protocol.keys import is_lane_name, lane_name
 from echomq.protocol.validation import MAX_LANE_WEIGHT
 from echomq.tasks.limits import LaneLimitOptions
 
-__all__ = ["routes"]
-
 _ORDERS: Final = ("largest", "slowest", "name")
 _PAGE_SIZE: Final = 50
 

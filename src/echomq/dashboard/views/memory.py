@@ -10,8 +10,6 @@ from starlette.routing import Route
 from echomq.dashboard.web import ActionResult, action, choice_param, get_app, paginate, read_each, render, url
 from echomq.protocol.retention.records import RetainedKind
 
-__all__ = ["routes"]
-
 _QUEUES_PER_PAGE: Final = 50
 _LABELS: Final = {
     "history": "History",

@@ -16,8 +16,6 @@ from echomq.dashboard.charts import PERIODS, activity_charts, period_param, rate
 from echomq.dashboard.listing import read_scheduled
 from echomq.dashboard.web import get_app, paginate, read_backlog, read_each, render
 
-__all__ = ["routes"]
-
 _QUEUES_PER_PAGE: Final = 50
 
 

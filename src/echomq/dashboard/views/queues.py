@@ -24,8 +24,6 @@ from echomq.dashboard.web import (
 from echomq.tasks import JobFilter
 from echomq.tasks.limits import LimitOptions
 
-__all__ = ["routes"]
-
 _STATES: Final = (
     "pending",
     "active",

@@ -19,8 +19,6 @@ from echomq.protocol.schedules.records import ScheduleCursor, SchedulePage
 from echomq.tasks.serialization.celery_calls import BEAT_INDEX, BeatEntry, read_beat_entries
 from echomq.tasks.serialization.envelope import peek_task_name
 
-__all__ = ["routes"]
-
 _QUEUES_PER_PAGE: Final = 50
 _SCHEDULES_PER_QUEUE: Final = 25
 _SCHEDULES_PER_PAGE: Final = 100

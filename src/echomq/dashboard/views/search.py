@@ -18,8 +18,6 @@ from echomq.protocol.ids import JobId
 from echomq.tasks.filters import JobFilter
 from echomq.tasks.serialization.celery_calls import is_celery_id
 
-__all__ = ["routes"]
-
 _GROUPS_PER_PAGE: Final = 50
 
 

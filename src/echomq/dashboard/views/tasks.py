@@ -25,8 +25,6 @@ from echomq.dashboard.web import (
 from echomq.tasks.limits import TaskLimitOptions
 from echomq.tasks.naming import check_task_name
 
-__all__ = ["routes"]
-
 _TASKS_PER_PAGE: Final = 100
 
 

@@ -15,8 +15,6 @@ from echomq.client import AsyncWorkers
 from echomq.client.records.control import ControlOutcome, describe_outcomes
 from echomq.dashboard.web import ActionResult, action, get_app, int_param, paginate, render, text_param, url
 
-__all__ = ["routes"]
-
 _WORKERS_PER_PAGE: Final = 50
 _MAX_JOBS: Final = 100
 _CONFIRMATION_TIMEOUT_S: Final = 5

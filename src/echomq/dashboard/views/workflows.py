@@ -28,8 +28,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.workflows.records import WorkflowPage, WorkflowState
 from echomq.tasks.workflows.handle import WorkflowStatus
 
-__all__ = ["routes"]
-
 _PAGE_SIZE: Final = 50
 _MAX_QUEUES: Final = 100
 _STATES: Final = ("all", *WorkflowState)

@@ -25,25 +25,6 @@ from echomq.protocol.validation import (
     truncate_utf8,
 )
 
-__all__ = [
-    "COMPLETE",
-    "COMPLETE_MANY",
-    "COMPLETE_RECORDED",
-    "DELAY",
-    "MAX_ERROR_BYTES",
-    "RELEASE",
-    "RETRY",
-    "bury",
-    "complete",
-    "complete_many",
-    "complete_recorded",
-    "decode_delay",
-    "delay",
-    "release",
-    "retry",
-]
-
-
 COMPLETE = Transition(
     name="complete",
     keys=("active", "job"),

@@ -5,8 +5,6 @@ from msgspec import Struct
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 
-__all__ = ["Completed", "Completion", "Dead", "Delayed", "Released", "Retention"]
-
 
 class Completion(Struct, frozen=True, gc=False):
     """An item of `complete_many`. The result is only stored if `result_ttl_ms` is set."""

@@ -30,24 +30,6 @@ from echomq.protocol.validation import (
     check_token,
 )
 
-__all__ = [
-    "ADD_LOG",
-    "EXTEND",
-    "EXTEND_MANY",
-    "GET_ATTEMPT_INFO",
-    "HAS_DEPENDENTS",
-    "MARK_STARTED",
-    "UPDATE_PROGRESS",
-    "add_log",
-    "extend",
-    "extend_many",
-    "get_attempt_info",
-    "has_dependents",
-    "mark_started",
-    "update_progress",
-]
-
-
 EXTEND = Transition(
     name="extend",
     keys=("active", "job"),

@@ -4,8 +4,6 @@ from msgspec import Struct
 
 from echomq.protocol.ids import JobId
 
-__all__ = ["AttemptInfo", "Extended", "Logged", "NotExtended"]
-
 
 class Extended(Struct, frozen=True):
     """The lease was renewed."""

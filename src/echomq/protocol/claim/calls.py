@@ -26,25 +26,6 @@ from echomq.protocol.records import Paused, Token
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import check_lease, check_watcher
 
-__all__ = [
-    "CLAIM",
-    "CLAIM_MANY",
-    "GBCLAIM",
-    "GCLAIM",
-    "GWCLAIM",
-    "MAX_PARK_MS",
-    "TAKE",
-    "WAKE",
-    "claim",
-    "claim_many",
-    "gbclaim",
-    "gclaim",
-    "gwclaim",
-    "take",
-    "wake",
-]
-
-
 CLAIM = Transition(
     name="claim",
     keys=("pending", "active", "base"),

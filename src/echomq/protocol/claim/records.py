@@ -5,8 +5,6 @@ from msgspec import Struct
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 
-__all__ = ["Claimed", "ClaimedMany", "Empty", "Taken"]
-
 
 class Claimed(Struct, frozen=True, gc=False):
     """A job leased to the caller.

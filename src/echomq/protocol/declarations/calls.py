@@ -12,8 +12,6 @@ from echomq.protocol.declarations.records import Declared, InEffect
 from echomq.protocol.decoding import MalformedReplyError, decode_int
 from echomq.protocol.keys import declaration_keys
 
-__all__ = ["DECLARE", "declare", "digest"]
-
 _SUBJECT: Final = "the declaration registry"
 
 DECLARE = Transition(

@@ -2,8 +2,6 @@
 
 from msgspec import Struct
 
-__all__ = ["Declared", "InEffect"]
-
 
 class Declared(Struct, frozen=True):
     """A worker's declaration of one subject, such as a schedule.

@@ -39,34 +39,6 @@ from echomq.protocol.validation import (
     check_max_attempts,
 )
 
-__all__ = [
-    "ENQUEUE",
-    "ENQUEUE_FLOW",
-    "ENQUEUE_MANY",
-    "ENQUEUE_UNIQUE",
-    "GENQUEUE",
-    "GET_CHILDREN",
-    "MAX_HOLD_MS",
-    "SCHEDULE",
-    "SWEEP_UNIQUE",
-    "decode_enqueue_many",
-    "enqueue",
-    "enqueue_at",
-    "enqueue_flow",
-    "enqueue_in",
-    "enqueue_job",
-    "enqueue_many",
-    "enqueue_uniform",
-    "enqueue_unique",
-    "genqueue",
-    "get_children",
-    "jobs_in",
-    "queue_full_error",
-    "select_jobs",
-    "sweep_unique",
-    "verdict_for",
-]
-
 T = TypeVar("T")
 
 MAX_HOLD_MS: Final = 10**12

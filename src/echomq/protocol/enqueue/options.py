@@ -4,8 +4,6 @@ from echomq.protocol.keys import check_gate
 from echomq.protocol.tags import has_tags, read_tags
 from echomq.protocol.validation import check_priority
 
-__all__ = ["encode_options", "has_named_options"]
-
 
 def encode_options(payload: bytes, priority: int = 0, gate: str | None = None, *, is_ordered: bool = False) -> bytes:
     """Return a job's priority, followed by a line `<name> <value>` for each other option. The defaults are empty."""

@@ -9,19 +9,6 @@ from msgspec import Struct
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName
 
-__all__ = [
-    "Children",
-    "Duplicate",
-    "Enqueued",
-    "FlowJob",
-    "FlowNode",
-    "JobOptions",
-    "NewJob",
-    "Scheduled",
-    "UniqueKey",
-    "UniqueRule",
-]
-
 
 class UniqueRule(StrEnum):
     """How long a job holds its unique key."""

@@ -33,24 +33,6 @@ from echomq.protocol.limits.records import KEEP, Keep, RateLimit
 from echomq.protocol.records import Gone, Stale, Token
 from echomq.protocol.validation import check_token
 
-__all__ = [
-    "ADMIT",
-    "ADVANCE_GATES",
-    "BLOCK",
-    "GET_BLOCKER",
-    "GET_TASK_RULES",
-    "MAX_GATES_PER_CALL",
-    "SET_TASK_RULE",
-    "SWEEP_GATES",
-    "admit",
-    "advance_gates",
-    "block",
-    "get_blocker",
-    "get_task_rules",
-    "set_task_rule",
-    "sweep_gates",
-]
-
 MAX_GATES_PER_CALL: Final = 100
 
 

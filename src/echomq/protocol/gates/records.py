@@ -8,17 +8,6 @@ from msgspec import Struct
 from echomq.protocol.ids import JobId
 from echomq.protocol.limits.records import RateLimit
 
-__all__ = [
-    "MAX_GATE_CONCURRENCY",
-    "Admitted",
-    "Blocker",
-    "GateMode",
-    "GateRule",
-    "GatesAdvanced",
-    "Refused",
-    "StoredRule",
-]
-
 MAX_GATE_CONCURRENCY: Final = 1_000
 """The highest concurrency limit of a gate, all of whose holders are validated in one call."""
 

@@ -32,25 +32,6 @@ from echomq.protocol.records import Gone, Stale, Token, Updated
 from echomq.protocol.states import JobState
 from echomq.protocol.validation import check_bytes, check_due, check_token, truncate_utf8
 
-__all__ = [
-    "CANCEL",
-    "MAX_REASON_BYTES",
-    "PROMOTE_NOW",
-    "REMOVE",
-    "REPROCESS",
-    "RESCHEDULE",
-    "UPDATE_DATA",
-    "cancel",
-    "cancel_in_state",
-    "promote_now",
-    "remove",
-    "remove_in_state",
-    "reprocess",
-    "reschedule",
-    "update_data",
-]
-
-
 CANCEL = Transition(
     name="cancel",
     keys=("job", "pending", "active", "schedule", "dead", "base"),

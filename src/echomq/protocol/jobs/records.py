@@ -4,21 +4,6 @@ from msgspec import Struct
 
 from echomq.protocol.ids import JobId
 
-__all__ = [
-    "AlreadyDead",
-    "CancelRequested",
-    "Cancelled",
-    "Compensated",
-    "Locked",
-    "NotDead",
-    "NotScheduled",
-    "Promoted",
-    "Removed",
-    "Reprocessed",
-    "Rescheduled",
-    "StateChanged",
-]
-
 
 class Promoted(Struct, frozen=True):
     """The scheduled job is now ready, or only waits for a running job with the same unique key."""

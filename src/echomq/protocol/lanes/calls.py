@@ -34,30 +34,6 @@ from echomq.protocol.records import Drained, Gone
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import check_concurrency_limit, check_limit, check_weight
 
-__all__ = [
-    "DEPTH",
-    "GDRAIN",
-    "GLIMIT",
-    "GPAUSE",
-    "GREASSIGN",
-    "GRESUME",
-    "GWEIGHT",
-    "IDLE_LANES",
-    "LANES",
-    "WAITING",
-    "depth",
-    "gdrain",
-    "get_lane",
-    "glimit",
-    "gpause",
-    "greassign",
-    "gresume",
-    "gweight",
-    "lanes",
-    "waiting",
-]
-
-
 LANES = Transition(
     name="lanes",
     keys=("base",),

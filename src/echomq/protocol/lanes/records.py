@@ -4,17 +4,6 @@ from msgspec import Struct
 
 from echomq.protocol.ids import JobId
 
-__all__ = [
-    "AlreadyInLane",
-    "LaneInfo",
-    "LanePage",
-    "LaneUpdated",
-    "NotInLane",
-    "Reassigned",
-    "WaitingJobs",
-    "WaitingLane",
-]
-
 
 class LaneUpdated(Struct, frozen=True):
     """The lane now has the requested paused state, limit or weight."""

@@ -30,27 +30,6 @@ from echomq.protocol.records import Token
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import check_limit, check_token
 
-__all__ = [
-    "GET_LIMITS",
-    "GET_MAX_BACKLOG",
-    "MAX_PAUSE_MS",
-    "PAUSE_FOR",
-    "RECHECK_LANES",
-    "RESERVE_START",
-    "SET_LANE_LIMITS",
-    "SET_LIMITS",
-    "SET_MAX_BACKLOG",
-    "UNLIMITED_CONCURRENCY",
-    "get_limits",
-    "get_max_backlog",
-    "pause_for",
-    "recheck_lanes",
-    "reserve_start",
-    "set_lane_limits",
-    "set_limits",
-    "set_max_backlog",
-]
-
 UNLIMITED_CONCURRENCY: Final = 999_999_999_999_999
 """The value in `glimit`, and so in `LaneInfo.limit`, of a lane that is exempt from the default concurrency limit."""
 

@@ -8,19 +8,6 @@ from msgspec import Struct
 
 from echomq._utils.validation import check_number
 
-__all__ = [
-    "KEEP",
-    "UNLIMITED",
-    "BacklogLimits",
-    "Keep",
-    "LaneLimits",
-    "LimitsUpdated",
-    "PausedUntil",
-    "QueueLimits",
-    "RateLimit",
-    "Unlimited",
-]
-
 Keep: TypeAlias = Literal["keep"]
 Unlimited: TypeAlias = Literal["unlimited"]
 

@@ -20,32 +20,6 @@ from echomq.protocol.maintenance.records import LanesIndexed, MiscountedLane, Pr
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import check_cursor, check_limit
 
-__all__ = [
-    "FIND_DUE",
-    "GREAP_GROUP",
-    "INDEX_LANES",
-    "LEAD_SWEEPS",
-    "LIST_FEATURES",
-    "PROMOTE",
-    "PURGE",
-    "REAP",
-    "RECOUNT_LANES",
-    "REPAIR",
-    "SWEEP_EXPIRED",
-    "find_due",
-    "greap_group",
-    "index_lanes",
-    "lead_sweeps",
-    "list_features",
-    "promote",
-    "purge",
-    "reap",
-    "recount_lanes",
-    "repair",
-    "sweep_expired",
-]
-
-
 PROMOTE = Transition(
     name="promote",
     keys=("schedule", "pending"),

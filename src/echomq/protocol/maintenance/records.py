@@ -4,8 +4,6 @@ from msgspec import Struct
 
 from echomq.protocol.ids import JobId
 
-__all__ = ["LanesIndexed", "MiscountedLane", "PromotedMany", "Purged", "Reaped", "Repaired"]
-
 
 class PromotedMany(Struct, frozen=True):
     """`count` due jobs left the scheduled set. Call again if `more` is true."""

@@ -22,48 +22,6 @@ from echomq.protocol.shared.calls import add_markers
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import check_bytes
 
-__all__ = [
-    "APPEND_AUDIT",
-    "CHECK_CONTINUITY",
-    "LIST_MARKS",
-    "LIST_QUEUES",
-    "LIST_WORKERS",
-    "MAX_PERIODS_WITH_ALL_TASKS",
-    "MAX_REPORT_TTL_MS",
-    "PUBLISH_EVENTS",
-    "READ_AUDIT",
-    "READ_CONTROL",
-    "READ_REPORTS",
-    "READ_SERIES",
-    "RECORD_SERIES",
-    "REGISTER_QUEUES",
-    "REMOVE_WORKER",
-    "REPORT_WORKER",
-    "SET_CONTROL",
-    "STORE_STACKS",
-    "UNREGISTER_QUEUE",
-    "ControlField",
-    "Mark",
-    "append_audit",
-    "check_continuity",
-    "list_marks",
-    "list_queues",
-    "list_workers",
-    "mark_deploy",
-    "publish_events",
-    "read_audit",
-    "read_control",
-    "read_reports",
-    "read_series",
-    "record_series",
-    "register_queues",
-    "remove_worker",
-    "report_worker",
-    "set_control",
-    "store_stacks",
-    "unregister_queue",
-]
-
 MAX_REPORT_TTL_MS: Final = 3_600_000
 MAX_PERIODS_WITH_ALL_TASKS: Final = 20
 

@@ -23,21 +23,6 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.moves.records import JobCopy, Move
 from echomq.protocol.states import JobState
 
-__all__ = [
-    "ACCEPT_MOVE",
-    "BEGIN_MOVE",
-    "FINISH_MOVE",
-    "LIST_MOVE_TARGETS",
-    "MAX_MOVE_SIZE",
-    "MOVABLE",
-    "READ_MOVE",
-    "accept_move",
-    "begin_move",
-    "finish_move",
-    "list_move_targets",
-    "read_move",
-]
-
 MAX_MOVE_SIZE: Final = 100
 """The number of jobs in one move."""
 

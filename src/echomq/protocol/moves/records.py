@@ -5,8 +5,6 @@ from msgspec import Struct
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 
-__all__ = ["JobCopy", "Move"]
-
 
 class JobCopy(Struct, frozen=True):
     """A detached job. Clients pass it on unchanged. `fields` alternates between the names and values of its row."""

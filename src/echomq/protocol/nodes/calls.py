@@ -9,9 +9,6 @@ from echomq.protocol.keys import NODE_OWNERS_KEY, NODES_KEY
 from echomq.protocol.nodes.records import NodeLeased, NodeNotHeld, NodeReturned, NoNodeAvailable
 from echomq.protocol.validation import check_bytes, check_lease
 
-__all__ = ["LEASE_NODE", "RETURN_NODE", "check_owner", "lease_node", "return_node"]
-
-
 LEASE_NODE = Transition(
     name="lease_node",
     keys=("nodes", "owners"),

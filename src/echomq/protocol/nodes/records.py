@@ -2,8 +2,6 @@
 
 from msgspec import Struct
 
-__all__ = ["NoNodeAvailable", "NodeLeased", "NodeNotHeld", "NodeReturned"]
-
 
 class NodeLeased(Struct, frozen=True):
     """The caller may mint ids with this node id for timestamps in the range (`after_ms`, `mark_ms`]."""

@@ -7,8 +7,6 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.notices.records import DiscardNotice, DiscardReason, Notices, Subscription
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
-__all__ = ["TAKE_NOTICES", "take_notices"]
-
 TAKE_NOTICES = Transition(name="take_notices", keys=("base",), args=("limit", "ticks", "discards"), idempotent=False)
 
 

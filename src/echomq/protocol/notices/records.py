@@ -6,8 +6,6 @@ from msgspec import Struct
 
 from echomq.protocol.ids import JobId
 
-__all__ = ["DiscardNotice", "DiscardReason", "Notices", "Subscription"]
-
 
 class DiscardReason(StrEnum):
     """Why a job ended without succeeding or failing.

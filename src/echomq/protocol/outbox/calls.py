@@ -14,8 +14,6 @@ from echomq.protocol.outbox.records import MarkRule, NotRelayed, Relayed, Stored
 from echomq.protocol.validation import check_batch
 from echomq.protocol.workflows.calls import COMMIT_WORKFLOW, DRAFT_WORKFLOW
 
-__all__ = ["FINISH_RELAY", "MARKER_TTL_MS", "RELAY", "SEND_WINDOW_MS", "finish_relay", "relay", "store_call"]
-
 SEND_WINDOW_MS: Final = 120_000
 """How long after reading a row a client may still send it."""
 

@@ -6,8 +6,6 @@ from msgspec import Struct
 
 from echomq.protocol.ids import JobId
 
-__all__ = ["Deferred", "MarkRule", "NotRelayed", "Relayed", "StoredCall"]
-
 
 class StoredCall(Struct, frozen=True, array_like=True):
     """A call that has been encoded, so that any release can send it without knowing its options."""

@@ -16,16 +16,6 @@ from echomq.protocol.records import Gone, Stale, Token, Updated
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import check_batch, check_token
 
-__all__ = [
-    "APPEND_OUTPUT",
-    "READ_OUTPUT",
-    "SWEEP_OUTPUT",
-    "append_output",
-    "check_cursor",
-    "read_output",
-    "sweep_output",
-]
-
 _CURSOR: Final = re.compile(r"0-0|[1-9][0-9]{0,14}-[1-9][0-9]{0,14}")
 _MAX_STREAM_BYTES: Final = 1024 * 1024
 _HEADER: Final = re.compile(rb"([\w.-]{1,64}) (\d{1,15}) ")

@@ -7,19 +7,6 @@ from msgspec import Struct
 
 from echomq.errors import InvalidOptionError
 
-__all__ = [
-    "GAP",
-    "IDLE",
-    "LOG",
-    "MAX_CHUNK_BYTES",
-    "RESET",
-    "START",
-    "OutputPage",
-    "StoredChunk",
-    "check_chunk_type",
-    "pack_chunk",
-]
-
 MAX_CHUNK_BYTES: Final = 64 * 1024
 """The size limit of a chunk's serialized value."""
 

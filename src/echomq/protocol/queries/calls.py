@@ -40,28 +40,6 @@ from echomq.protocol.states import COUNT_NAMES, SET_NAMES, CountName, JobState, 
 from echomq.protocol.validation import check_limit
 from echomq.protocol.waits import WaitKind, read_wait
 
-__all__ = [
-    "BROWSE",
-    "COUNTS",
-    "GET_JOB",
-    "GET_POSITION",
-    "GET_STATE",
-    "LOGS",
-    "METRICS",
-    "OVERVIEW",
-    "browse",
-    "check_count_name",
-    "counts",
-    "decode_row",
-    "get_job",
-    "get_position",
-    "get_state",
-    "logs",
-    "metrics",
-    "overview",
-]
-
-
 BROWSE = Transition(
     name="browse",
     keys=("set",),

@@ -9,8 +9,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.states import CountName, JobState, SetName
 from echomq.protocol.waits import Wait
 
-__all__ = ["BrowsedJob", "Counts", "Logs", "Metrics", "Overview", "Page", "Position", "StoredJob"]
-
 
 class Logs(Struct, frozen=True):
     """A range of log lines, oldest first, and the total length of the log."""

@@ -19,26 +19,6 @@ from echomq.protocol.records import Drained, Paused
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import check_bytes, check_concurrency_limit, check_cursor, check_limit
 
-__all__ = [
-    "DECLARED_LIMITS",
-    "DRAIN",
-    "IS_PAUSED",
-    "OBLITERATE",
-    "PAUSE",
-    "RESUME",
-    "SET_CONCURRENCY",
-    "SHARD_COUNT",
-    "declared_limits",
-    "drain",
-    "is_paused",
-    "obliterate",
-    "pause",
-    "resume",
-    "set_concurrency",
-    "shard_count",
-]
-
-
 PAUSE = Transition(name="pause", keys=("meta",), args=(), idempotent=True, registry="adds")
 
 

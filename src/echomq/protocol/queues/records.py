@@ -2,16 +2,6 @@
 
 from msgspec import Struct
 
-__all__ = [
-    "ConcurrencyUpdated",
-    "HasActiveJobs",
-    "MoreToObliterate",
-    "NotPaused",
-    "Obliterated",
-    "Resumed",
-    "ShardCount",
-]
-
 
 class Resumed(Struct, frozen=True):
     """The queue is no longer paused."""

@@ -26,21 +26,6 @@ from echomq.protocol.results.records import Failed, Finished, HistoryBatch, Hist
 from echomq.protocol.sizes import check_size
 from echomq.protocol.validation import check_batch, check_limit, check_token
 
-__all__ = [
-    "GET_RESULT",
-    "MAX_FAILURES_BYTES",
-    "READ_HISTORY",
-    "SAVE_FAILURES",
-    "WATCH_MANY",
-    "decode_notification",
-    "get_result",
-    "read_history",
-    "save_failures",
-    "watch_job",
-    "watch_many",
-]
-
-
 GET_RESULT = Transition(name="get_result", keys=("job", "result"), args=(), idempotent=True)
 
 

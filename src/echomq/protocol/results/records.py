@@ -5,8 +5,6 @@ from msgspec import Struct
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
 
-__all__ = ["Failed", "Finished", "HistoryBatch", "HistoryBatches", "Waiting"]
-
 
 class Finished(Struct, frozen=True):
     """The stored result of a completed job. If it only has a receipt, `result` is empty and `completed_at_ms` 0."""

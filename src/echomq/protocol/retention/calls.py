@@ -9,9 +9,6 @@ from echomq.protocol.decoding import decode_count_reply, decode_text
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.retention.records import RETAINED_KINDS, Dropped, QueueMemory, RetainedKind
 
-__all__ = ["DROP_RECORDS", "INDEX_RESULTS", "MEASURE_RECORDS", "drop_records", "index_results", "measure_records"]
-
-
 INDEX_RESULTS = Transition(
     name="index_results", keys=("base",), args=("task", "ttl_ms", "bytes", "names"), idempotent=False
 )

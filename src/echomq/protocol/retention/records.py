@@ -6,8 +6,6 @@ from typing import Final, Literal, Self, get_args
 
 from msgspec import Struct
 
-__all__ = ["RETAINED_KINDS", "Dropped", "QueueMemory", "RetainedKind"]
-
 RetainedKind = Literal["history", "charts", "workflows", "output", "results", "dead"]
 
 RETAINED_KINDS: Final[tuple[RetainedKind, ...]] = get_args(RetainedKind)

@@ -59,33 +59,6 @@ from echomq.protocol.validation import (
     check_max_attempts,
 )
 
-__all__ = [
-    "CONFIRM_SCHEDULES",
-    "DUE_SCHEDULES",
-    "FIRE_REPEATS",
-    "FIRE_SCHEDULE",
-    "HAND_OVER_SCHEDULE",
-    "LIST_SCHEDULES",
-    "PAUSE_SCHEDULE",
-    "REGISTER_SCHEDULE",
-    "REMOVE_SCHEDULE",
-    "RESUME_SCHEDULE",
-    "RUN_SCHEDULE",
-    "SOURCE_PATTERN",
-    "confirm_schedules",
-    "due_schedules",
-    "fire_repeats",
-    "fire_schedule",
-    "get_schedule",
-    "hand_over_schedule",
-    "list_schedules",
-    "pause_schedule",
-    "register_schedule",
-    "remove_schedule",
-    "resume_schedule",
-    "run_schedule",
-]
-
 T = TypeVar("T")
 
 SOURCE_PATTERN: Final = re.compile(r"[!-~]{1,128}")

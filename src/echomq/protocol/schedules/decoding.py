@@ -16,8 +16,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfireMode, MisfirePolicy, Trigger
 
-__all__ = ["decode_next_run", "decode_schedule", "decode_trigger", "parse_unique_key"]
-
 
 def decode_next_run(reply: Reply) -> int | None:
     """Decode a schedule's score. An empty or infinite score means that there is no next run."""

@@ -14,30 +14,6 @@ from echomq.protocol.enqueue.records import UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, MisfirePolicy, Trigger
 
-__all__ = [
-    "DueSchedule",
-    "DueSchedules",
-    "FireDueResult",
-    "NewSchedule",
-    "Occurrence",
-    "OccurrenceOutcome",
-    "RepeatsFired",
-    "ScheduleChange",
-    "ScheduleCursor",
-    "ScheduleEarly",
-    "ScheduleFired",
-    "ScheduleGone",
-    "ScheduleMoved",
-    "SchedulePage",
-    "SchedulePaused",
-    "ScheduleRegistered",
-    "ScheduleRemoved",
-    "ScheduleResumed",
-    "ScheduleVersion",
-    "StaleReferenceTime",
-    "StoredSchedule",
-]
-
 _MAX_COUNTED_SKIPS: Final = 100
 _OVERDUE_AFTER_MS: Final = 60_000
 _UNDECLARED_AFTER_MS: Final = 30_000

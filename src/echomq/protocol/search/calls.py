@@ -26,17 +26,6 @@ from echomq.protocol.search.records import (
 )
 from echomq.protocol.validation import check_limit
 
-__all__ = [
-    "COUNT_SCHEDULED",
-    "ESTIMATE_JOBS",
-    "SCAN_JOBS",
-    "SWEEP_TAGS",
-    "count_scheduled",
-    "estimate_jobs",
-    "scan_jobs",
-    "sweep_tags",
-]
-
 _MAX_RECHECK_MS: Final = 10**12
 
 SCAN_JOBS = Transition(

@@ -7,8 +7,6 @@ from msgspec import Struct
 
 from echomq.protocol.ids import JobId
 
-__all__ = ["JobEstimate", "ScanPosition", "ScanSource", "ScannedBatch", "ScannedJob", "ScheduledCounts"]
-
 
 class ScanSource(StrEnum):
     """What `scan_jobs` walks through. Those from `RETRYING` to `DELAYED` are the parts of `SCHEDULE`."""

@@ -14,19 +14,6 @@ from echomq.protocol.shared.records import Election
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import check_bytes
 
-__all__ = [
-    "ADD_MARKERS",
-    "CAMPAIGN",
-    "GET_ELECTION",
-    "GET_MARKERS",
-    "RESERVE_TOKEN",
-    "add_markers",
-    "campaign",
-    "get_election",
-    "get_markers",
-    "reserve_token",
-]
-
 _MAX_MARKERS: Final = 1_000_000
 
 ADD_MARKERS = Transition(

@@ -2,8 +2,6 @@
 
 from msgspec import Struct
 
-__all__ = ["Election"]
-
 
 class Election(Struct, frozen=True):
     """The state of an election.

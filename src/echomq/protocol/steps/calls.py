@@ -37,21 +37,6 @@ from echomq.protocol.validation import (
     truncate_utf8,
 )
 
-__all__ = [
-    "LOAD_JOURNAL",
-    "MAX_SIGNAL_BYTES",
-    "SAVE_STEP",
-    "SEND_SIGNAL",
-    "SUSPEND",
-    "SignalResult",
-    "check_signal",
-    "decode_save_step",
-    "load_journal",
-    "save_step",
-    "send_signal",
-    "suspend",
-]
-
 MAX_SIGNAL_BYTES: Final = 64 * 1024
 """Keeps a single signal from using up the space of all."""
 

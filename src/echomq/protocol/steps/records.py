@@ -10,22 +10,6 @@ from msgspec import Struct
 from echomq.protocol.ids import JobId
 from echomq.protocol.waits import Wait, WaitKind
 
-__all__ = [
-    "MAX_RECORDS",
-    "MIN_STEP_BYTES",
-    "SMALL_VALUE_BYTES",
-    "Journal",
-    "JournalFull",
-    "NewRecord",
-    "Record",
-    "RecordKind",
-    "SignalSent",
-    "Stage",
-    "Suspension",
-    "parse_journal",
-    "parse_record",
-]
-
 MAX_RECORDS: Final = 2000
 """How many steps a job can have, and how many signals."""
 

@@ -25,18 +25,6 @@ if TYPE_CHECKING:
 else:
     cronsim = LazyModule("cronsim")
 
-__all__ = [
-    "CronRule",
-    "has_fixed_times",
-    "is_in_fold",
-    "load_timezone",
-    "next_offset_change",
-    "normalize_expression",
-    "offset_at",
-    "wall_times_after",
-    "wall_times_before",
-]
-
 
 _FIELDS: Final = "five fields (minute, hour, day of month, month, day of week)"
 _FIELD_COUNT: Final = 5

@@ -11,18 +11,6 @@ from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.timing.triggers import Cron, Every, Trigger
 
-__all__ = [
-    "DEFAULT_MISFIRE_POLICY",
-    "MAX_CATCH_UP",
-    "MAX_COUNTED_TICKS",
-    "MAX_GRACE_MS",
-    "FiringPlan",
-    "MisfireMode",
-    "MisfirePolicy",
-    "plan_firing",
-]
-
-
 MAX_CATCH_UP: Final = 1000
 """The upper bound of `MisfirePolicy.max_catch_up`."""
 

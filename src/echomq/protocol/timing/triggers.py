@@ -10,8 +10,6 @@ from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.timing.cron import CronRule, has_fixed_times, load_timezone, normalize_expression
 
-__all__ = ["MAX_PERIOD_MS", "MAX_PHASE_MS", "Cron", "DstFoldPolicy", "DstGapPolicy", "Every", "Trigger"]
-
 MAX_PERIOD_MS: Final = 10**12
 """The longest interval, about 31 years."""
 

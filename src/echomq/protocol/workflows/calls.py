@@ -47,35 +47,6 @@ from echomq.protocol.workflows.records import (
     WorkflowState,
 )
 
-__all__ = [
-    "CANCEL_WORKFLOW",
-    "COMMIT_WORKFLOW",
-    "DELETE_WORKFLOW",
-    "DELIVER",
-    "DRAFT_WORKFLOW",
-    "GET_STEPS",
-    "GET_WORKFLOW",
-    "LIST_WORKFLOWS",
-    "MAX_STEPS",
-    "PUMP",
-    "PUMP_BATCH_SIZE",
-    "RETRY_WORKFLOW",
-    "START_CHILD",
-    "SWEEP_WORKFLOWS",
-    "cancel_workflow",
-    "commit_workflow",
-    "delete_workflow",
-    "deliver",
-    "draft_workflow",
-    "get_steps",
-    "get_workflow",
-    "list_workflows",
-    "pump",
-    "retry_workflow",
-    "start_child",
-    "sweep_workflows",
-]
-
 MAX_STEPS: Final = 999_999
 """The maximum number of steps in a workflow, including joins. Stored indexes have six digits."""
 

@@ -6,20 +6,6 @@ from msgspec import Struct
 
 from echomq.protocol.ids import JobId
 
-__all__ = [
-    "InstructionBatch",
-    "NewStep",
-    "Pumped",
-    "StepInfo",
-    "StepJob",
-    "StepState",
-    "Submission",
-    "Trigger",
-    "WorkflowInfo",
-    "WorkflowPage",
-    "WorkflowState",
-]
-
 
 class Trigger(StrEnum):
     """Whether a step runs once all of its dependencies have finished. If it does not, it is skipped.

@@ -37,8 +37,6 @@ from echomq.tasks.serialization.signature import SUPPLIED_HINT, InjectedParamete
 from echomq.tasks.serialization.tags import TAG_KEY, TypeRegistry, find_tag
 from echomq.tasks.serialization.values import LenientCodec, RandomizedValueError, ValueCodec, Warn, decode_hook
 
-__all__ = ["ArgumentCodec", "Arguments", "OpenArgument", "fill_arguments"]
-
 Arguments = msgspec.Struct
 """Bound arguments: one field per parameter, `UNSET` where the argument was omitted."""
 

@@ -19,17 +19,6 @@ from echomq._utils.redaction import ENCRYPTED
 from echomq.tasks.serialization.codecs import Encoding
 from echomq.tasks.serialization.encryption import Keyring, is_encrypted
 
-__all__ = [
-    "BEAT_INDEX",
-    "BeatEntry",
-    "is_celery_call",
-    "is_celery_id",
-    "read_beat_entries",
-    "read_celery_arguments",
-    "read_celery_id",
-    "write_beat_entries",
-]
-
 BEAT_INDEX: Final = "celery-beats"
 """The election whose state is a JSON list of the elections of all schedulers."""
 

@@ -14,21 +14,6 @@ import msgspec
 
 from echomq.protocol.ids import JobId
 
-__all__ = [
-    "SCALAR_TYPES",
-    "DecodeHook",
-    "Encoding",
-    "InvalidValueError",
-    "UnknownNameError",
-    "describe_codec_error",
-    "encode",
-    "get_encoder",
-    "make_decoder",
-    "reraise_if_from_signal_handler",
-    "split_map",
-    "type_name",
-]
-
 Encoding = Literal["json", "msgpack"]
 """The serialization format of a task's arguments and results."""
 

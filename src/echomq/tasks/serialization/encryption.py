@@ -19,16 +19,6 @@ from echomq.errors import DecodeError, InvalidOptionError
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
-__all__ = [
-    "ALTERED",
-    "MARKER",
-    "NO_KEYS",
-    "Keyring",
-    "check_decrypted",
-    "escape_marker",
-    "is_encrypted",
-    "undecrypted_error",
-]
 
 ALTERED: Final = "altered"
 """Replaces a ciphertext that has failed authentication."""

@@ -24,31 +24,6 @@ from echomq.protocol.workflows.calls import MAX_STEPS
 from echomq.tasks.serialization.codecs import Encoding, describe_codec_error, encode, make_decoder, split_map
 from echomq.tasks.serialization.encryption import MARKER, Keyring, is_encrypted, undecrypted_error
 
-__all__ = [
-    "EARLIER_ATTEMPTS_HEADER",
-    "MAX_DISPLAYED_BYTES",
-    "MAX_VERSION",
-    "RERUN_HEADER",
-    "CompressingWriter",
-    "Compression",
-    "Envelope",
-    "EnvelopeWriter",
-    "StepInput",
-    "StepLink",
-    "check_task",
-    "copy_payload",
-    "decode_envelope",
-    "decompress_payload",
-    "decrypt_payload",
-    "encrypt_payload",
-    "find_undecrypted",
-    "peek_step",
-    "peek_task_name",
-    "replace_arguments",
-    "replace_headers",
-    "replace_secrets",
-]
-
 MAX_VERSION: Final = 2**31 - 1
 
 MAX_DISPLAYED_BYTES: Final = 1024 * 1024

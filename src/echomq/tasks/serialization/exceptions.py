@@ -13,8 +13,6 @@ from echomq._utils.text import ellipsize
 from echomq.tasks.serialization.codecs import InvalidValueError
 from echomq.tasks.serialization.values import ValueCodec
 
-__all__ = ["FailedCalls"]
-
 _MAX_MESSAGE_LENGTH: Final = 500
 _MAX_VALUE_BYTES: Final = 4096
 _MAX_MEMBERS: Final = 20

@@ -18,8 +18,6 @@ from msgspec import Raw
 
 from echomq.tasks.serialization.codecs import DecodeHook, Encoding, InvalidValueError
 
-__all__ = ["MIN_CHECKED_BYTES", "KeyChecker", "check_keys", "decode_untyped"]
-
 MIN_CHECKED_BYTES: Final = 2048
 """A smaller value has too few keys to be slow."""
 

@@ -47,24 +47,6 @@ from echomq.tasks.serialization.codecs import type_name
 from echomq.tasks.serialization.models import is_pydantic_constraint, is_pydantic_model
 from echomq.tasks.serialization.tags import TypeRegistry
 
-__all__ = [
-    "OneOf",
-    "UnregisteredTypeError",
-    "UnresolvedHintError",
-    "UnsupportedHintError",
-    "adapt_hint",
-    "check_hint",
-    "find_key_hints",
-    "format_hint",
-    "is_undefined",
-    "name_actual_class",
-    "name_expected_class",
-    "resolve_hint",
-    "resolve_hints",
-    "returns_none",
-    "walk_types",
-]
-
 _NUMBER_TYPES: Final = {IntType: int, FloatType: float, DecimalType: Decimal, UUIDType: UUID}
 _MAX_TYPES: Final = 10_000
 _RECORD_TYPES: Final = (StructType, DataclassType, TypedDictType)

@@ -14,8 +14,6 @@ import msgspec
 
 from echomq.tasks.serialization.codecs import SCALAR_TYPES, InvalidValueError, UnknownNameError
 
-__all__ = ["ModelFields", "dump_model", "is_pydantic_constraint", "is_pydantic_model", "load_model", "to_jsonable"]
-
 # The base classes behind `Field(gt=0)`, `PositiveInt` and similar constraints.
 _CONSTRAINT_BASES: Final = {("annotated_types", "BaseMetadata"), ("annotated_types", "GroupedMetadata")}
 _UNKNOWN_NAME_ERRORS: Final = frozenset({"enum", "literal_error", "extra_forbidden", "missing", "union_tag_invalid"})

@@ -24,8 +24,6 @@ from echomq.tasks.serialization.hints import adapt_hint, format_hint
 from echomq.tasks.serialization.tags import TAG_KEY, TypeRegistry, tagged
 from echomq.tasks.serialization.values import LenientCodec, ValueCodec, Warn, decode_stored_value
 
-__all__ = ["ResultCodec", "decode_stored_result", "result_as_argument"]
-
 _MSGPACK_PREFIX: Final = b"\xc1"
 _ERROR_PREFIX: Final = b'{"%b":"error",' % TAG_KEY.encode()
 _NUMBER_TYPES: Final = frozenset({int, float})

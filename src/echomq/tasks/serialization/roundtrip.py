@@ -20,8 +20,6 @@ from msgspec import Struct
 from echomq.tasks.serialization.codecs import SCALAR_TYPES, InvalidValueError, type_name
 from echomq.tasks.serialization.models import is_pydantic_model
 
-__all__ = ["check_equivalent", "field_names", "has_partial_equality"]
-
 _SEQUENCES: Final = (list, tuple)
 
 

@@ -23,19 +23,6 @@ from echomq.tasks.serialization.models import is_pydantic_model
 from echomq.tasks.serialization.roundtrip import field_names
 from echomq.tasks.serialization.values import decode_stored_arguments
 
-__all__ = [
-    "NOT_A_PARAMETER",
-    "Secret",
-    "check_registered_class",
-    "find_secret_parameters",
-    "has_secret",
-    "is_secret",
-    "list_parts",
-    "read_secrets",
-    "redactor_for",
-    "stored_paths",
-]
-
 T = TypeVar("T")
 
 

@@ -30,15 +30,6 @@ from echomq.tasks.serialization.secrets import (
 )
 from echomq.tasks.serialization.tags import TypeRegistry
 
-__all__ = [
-    "SUPPLIED_HINT",
-    "InjectedParameter",
-    "PayloadParameter",
-    "TaskSignature",
-    "batch_returns_none",
-    "inspect_signature",
-]
-
 SUPPLIED_HINT: Final = "If a decorator supplies it, list it in `@app.task(supplied=[...])`."
 
 # These work in annotations even if the task's module only imports them under `if TYPE_CHECKING`.

@@ -27,8 +27,6 @@ from echomq.tasks.serialization.secrets import NOT_A_PARAMETER, has_secret
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.serialization.values import ValueCodec
 
-__all__ = ["codec_for", "describe_shape", "encode_signal", "return_hint", "signal_from_json"]
-
 
 def return_hint(function: Callable[..., object]) -> Any:
     """Return the type that a callable declares for its result, or `Any`."""

@@ -39,8 +39,6 @@ from echomq.tasks.serialization.hashing import check_keys
 from echomq.tasks.serialization.models import ModelFields, dump_model, is_pydantic_model, load_model, to_jsonable
 from echomq.tasks.serialization.roundtrip import check_equivalent, field_names, has_partial_equality
 
-__all__ = ["TAG_KEY", "UNCHECKED_TAG", "Packer", "RegisteredType", "TypeRegistry", "find_tag", "tagged"]
-
 TAG_KEY: Final = "$echomq"
 UNCHECKED_TAG: Final = "unchecked"
 

@@ -43,16 +43,6 @@ from echomq.tasks.serialization.models import ModelFields, is_pydantic_model, lo
 from echomq.tasks.serialization.roundtrip import check_equivalent, field_names, has_partial_equality
 from echomq.tasks.serialization.tags import UNCHECKED_TAG, Packer, TypeRegistry, find_tag, tagged
 
-__all__ = [
-    "LenientCodec",
-    "RandomizedValueError",
-    "ValueCodec",
-    "Warn",
-    "decode_hook",
-    "decode_stored_arguments",
-    "decode_stored_value",
-]
-
 T = TypeVar("T")
 
 Warn = Callable[[str, str], None]

@@ -28,8 +28,6 @@ from echomq.tasks.workflows.graph import Graph, Node, Source
 from echomq.tasks.workflows.handle import WorkflowBackend, WorkflowHandle, WorkflowRequest
 from echomq.tasks.workflows.inputs import StepFailure
 
-__all__ = ["Step", "Workflow", "build_graph", "chain", "group"]
-
 R_co = TypeVar("R_co", covariant=True)
 T = TypeVar("T")
 

@@ -18,8 +18,6 @@ from echomq.tasks.serialization.hints import format_hint, is_undefined
 from echomq.tasks.serialization.models import is_pydantic_model
 from echomq.tasks.serialization.tags import TypeRegistry
 
-__all__ = ["describe_mismatch"]
-
 
 def describe_mismatch(result: Any, parameter: Any, registry: TypeRegistry) -> str | None:
     """Return why a value of type `result` cannot be passed to a parameter, or None if it may be."""

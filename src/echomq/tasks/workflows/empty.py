@@ -7,8 +7,6 @@ from echomq.protocol.ids import JobId
 from echomq.tasks.workflows.handle import NO_LAST_STEP, WorkflowHandle, WorkflowStatus
 from echomq.tasks.workflows.inputs import assemble, decode_output
 
-__all__ = ["EMPTY_WORKFLOW_ID", "empty_handle"]
-
 EMPTY_WORKFLOW_ID: Final = JobId.from_snowflake(0)
 """The id of every such workflow, by which `EchoMQ.workflow_handle` recognizes a stored one."""
 

@@ -14,8 +14,6 @@ from echomq.protocol.workflows.records import NewStep, StepJob, Trigger
 from echomq.tasks.message import Message
 from echomq.tasks.serialization.envelope import StepInput, StepLink
 
-__all__ = ["Graph", "Node", "Source"]
-
 _MIN_RANGE: Final = 4
 
 

@@ -19,15 +19,6 @@ from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.transactions import OnCommit, Transactions
 from echomq.tasks.workflows.graph import Graph
 
-__all__ = [
-    "NO_LAST_STEP",
-    "WorkflowBackend",
-    "WorkflowHandle",
-    "WorkflowHandleBackend",
-    "WorkflowRequest",
-    "WorkflowStatus",
-]
-
 R_co = TypeVar("R_co", covariant=True)
 _Status_co = TypeVar("_Status_co", covariant=True)
 _Bool_co = TypeVar("_Bool_co", covariant=True)

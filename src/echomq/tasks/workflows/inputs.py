@@ -14,8 +14,6 @@ from echomq.tasks.serialization.codecs import Encoding
 from echomq.tasks.serialization.envelope import StepInput, decode_envelope, replace_arguments
 from echomq.tasks.serialization.results import result_as_argument
 
-__all__ = ["StepFailure", "assemble", "bind_inputs", "decode_output", "failure_steps", "result_steps"]
-
 T = TypeVar("T")
 
 

@@ -15,8 +15,6 @@ from typing import Final, TypeVar
 from echomq.protocol.call import ErrorReply, Reply
 from echomq.testing.server.store import SortedSet, Store, Stream
 
-__all__ = ["COMMANDS", "Status", "execute", "format_number"]
-
 Handler = TypeVar("Handler", bound=Callable[..., Reply])
 T = TypeVar("T")
 

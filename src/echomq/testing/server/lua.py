@@ -17,8 +17,6 @@ from echomq.protocol.scripts import Script
 from echomq.testing.server.commands import Status, execute, format_number
 from echomq.testing.server.store import Store
 
-__all__ = ["LOCK", "Interpreter", "get_interpreter"]
-
 LOCK: Final = threading.RLock()
 """Guards the interpreter and every store."""
 

@@ -13,8 +13,6 @@ from echomq.testing.server.commands import execute
 from echomq.testing.server.lua import LOCK, get_interpreter
 from echomq.testing.server.store import SortedSet, Store
 
-__all__ = ["MemoryServer", "OnMessage"]
-
 OnMessage = Callable[[PubSubMessage], None]
 """A subscriber callback. It runs in the publisher's thread and must not block or raise."""
 

@@ -15,8 +15,6 @@ from echomq.embedded.locks import POLL_MS, is_held
 from echomq.embedded.paths import ServerPaths
 from echomq.errors import EmbeddedServerError
 
-__all__ = ["PrivateServer", "private_server"]
-
 _LINGER_MS = 50
 _STOP_TIMEOUT_S = 30
 

@@ -8,8 +8,6 @@ from typing import Final, TypeAlias, TypeVar
 
 from echomq.protocol.call import ErrorReply
 
-__all__ = ["Entry", "SortedSet", "Store", "Stream", "Value"]
-
 
 class SortedSet:
     """Unique members, ordered by score and then by bytes."""

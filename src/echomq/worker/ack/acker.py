@@ -50,17 +50,6 @@ from echomq.worker.service import MAX_OUTAGE_BACKOFF_MS, Service
 from echomq.worker.shutdown import ShutdownReportBuilder
 from echomq.worker.stats import WorkerStats
 
-__all__ = [
-    "MAX_ACK_BATCH_BYTES",
-    "AckListener",
-    "AckRecorder",
-    "AckVerdict",
-    "Acker",
-    "PendingAck",
-    "involves_workflow",
-    "send_ack",
-]
-
 MAX_ACK_BATCH_BYTES: Final = 4 * 1024 * 1024
 """The maximum total size of the results in a batch. A larger result is sent on its own."""
 

@@ -22,8 +22,6 @@ from echomq.worker.attempt.outcome import AckAction
 from echomq.worker.job import ActiveJob
 from echomq.worker.stats import FetchStatus
 
-__all__ = ["MAX_ACK_DELAY_S", "AckDelay"]
-
 MAX_ACK_DELAY_S: Final = 0.1
 
 _CHECK_INTERVAL_MS: Final = 1_000

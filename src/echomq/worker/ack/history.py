@@ -21,8 +21,6 @@ from echomq.tasks.serialization.encryption import Keyring
 from echomq.tasks.serialization.envelope import encrypt_payload, replace_secrets
 from echomq.worker.job import ActiveJob
 
-__all__ = ["HistoryWriter"]
-
 _MAX_VALUE_BYTES: Final = 64 * 1024
 _MAX_BATCH_BYTES: Final = 1024 * 1024
 # The server drops whole batches, so each may only be a small part of the history.

@@ -10,8 +10,6 @@ from echomq.client.session import Session
 from echomq.worker.job_table import NO_POSITION, JobTable, RecordState
 from echomq.worker.options import WorkerOptions
 
-__all__ = ["Lease", "failover_grace_ms"]
-
 _DEFAULT_FAILOVER_GRACE_MS: Final = 60_000
 
 

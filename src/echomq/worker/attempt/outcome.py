@@ -30,24 +30,6 @@ from echomq.tasks.retry import (
 )
 from echomq.worker.tracebacks import format_error
 
-__all__ = [
-    "MAX_UNKNOWN_TASK_ATTEMPTS",
-    "AckAction",
-    "BlockAction",
-    "BuryAction",
-    "DeferAction",
-    "EndAttempt",
-    "ReleaseAction",
-    "RetryAction",
-    "RetryDefaults",
-    "action_for_cancellation",
-    "action_for_crash",
-    "action_for_error",
-    "action_for_unknown_task",
-    "describe_timeout",
-    "dictates_action",
-]
-
 MAX_UNKNOWN_TASK_ATTEMPTS: Final = 90
 """A job is dead-lettered after this many consecutive claims by workers that lack its task, arguments or key.
 

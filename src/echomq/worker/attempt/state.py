@@ -20,8 +20,6 @@ from dataclasses import dataclass, field
 from enum import StrEnum, auto
 from typing import Final, NamedTuple
 
-__all__ = ["TRANSITIONS", "AttemptState", "Effect", "Event", "Phase", "StopReason"]
-
 
 class Phase(StrEnum):
     """Where an attempt is between its claim and its acknowledgement."""

@@ -30,8 +30,6 @@ from echomq.worker.job import ActiveBatch, ActiveJob
 from echomq.worker.options import WorkerOptions
 from echomq.worker.tracebacks import format_error
 
-__all__ = ["ActionChooser"]
-
 _DEFAULT_POLICY: Final = RetryPolicy()
 
 

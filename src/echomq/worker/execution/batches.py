@@ -24,8 +24,6 @@ from echomq.worker.execution.executor import Executor, WorkerResources
 from echomq.worker.fetch.batching import Capacity
 from echomq.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob
 
-__all__ = ["Batcher"]
-
 _MAX_OPEN_JOBS: Final = 10_000
 
 

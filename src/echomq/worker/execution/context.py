@@ -38,8 +38,6 @@ from echomq.worker.log import log_job_event
 from echomq.worker.output import OutputWriter
 from echomq.worker.stats import WorkerStats
 
-__all__ = ["IpcContextBackend", "LocalContextBackend"]
-
 _SLOW_FAILURE_S: Final = 1.0
 _NO_TYPES: Final = TypeRegistry()
 

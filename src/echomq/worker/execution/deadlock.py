@@ -16,8 +16,6 @@ from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.states import JobState
 from echomq.worker.job import CURRENT_JOB, ActiveJob, ActiveJobSet
 
-__all__ = ["DeadlockDetector"]
-
 
 class DeadlockDetector:
     """Implements `DeadlockCheck` for one worker. Create it on the event loop.

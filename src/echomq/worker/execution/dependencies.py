@@ -12,8 +12,6 @@ from echomq.errors import InvalidOptionError, InvalidTaskError
 from echomq.tasks.context import Context, Dependency, DependencyOverrides, find_resource
 from echomq.tasks.definition import TaskDefinition, TaskKind
 
-__all__ = ["Injector", "enter_lifespans"]
-
 _POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 

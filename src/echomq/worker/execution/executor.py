@@ -58,8 +58,6 @@ from echomq.worker.programs import PROGRAMS
 from echomq.worker.stats import WorkerStats
 from echomq.worker.tracebacks import format_thread_stack
 
-__all__ = ["Executor", "JobOwner", "WorkerResources"]
-
 _ASSIGN_SLOT, _EXIT = Event.ASSIGN_SLOT, Event.EXIT  # Looking up an enum member is slow in Python 3.11.
 _THREAD = TaskKind.THREAD
 _TASK_NAME: Final = "echomq-job"  # Cheaper than the numbered default.

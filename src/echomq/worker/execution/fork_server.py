@@ -33,8 +33,6 @@ from echomq._utils.signals import block_signals
 from echomq.worker.execution import process_main
 from echomq.worker.subprocesses import kill_session, open_child_channels
 
-__all__ = ["UNKNOWN_RETURNCODE", "ForkServer", "ForkedChild"]
-
 UNKNOWN_RETURNCODE: Final = 256
 """Stands for the return code of a process that is running, or that has outlived the server."""
 

@@ -23,8 +23,6 @@ from echomq.worker.job import CURRENT_JOB, ActiveJob
 from echomq.worker.log import LOG
 from echomq.worker.tracebacks import user_traceback
 
-__all__ = ["EncodedResult", "OutcomeHooks", "ProcessHooks"]
-
 _Hook = Callable[..., Any]
 
 

@@ -27,17 +27,6 @@ from echomq.worker.execution.dependencies import Injector
 from echomq.worker.job import ActiveBatch, ActiveJob
 from echomq.worker.log import LOG
 
-__all__ = [
-    "BatchInvoker",
-    "Invoker",
-    "MiddlewareChain",
-    "RawHandler",
-    "RawInvoker",
-    "Resolver",
-    "TaskInvoker",
-    "TaskResolver",
-]
-
 T = TypeVar("T")
 
 RawHandler = Callable[[Context], Awaitable[bytes | None]] | Callable[[Context], bytes | None]

@@ -28,23 +28,6 @@ from echomq.worker.attempt.outcome import BuryAction, DeferAction, RetryAction, 
 from echomq.worker.attempt.state import Event
 from echomq.worker.job import ActiveJob, EarlierAttempts
 
-__all__ = [
-    "SHARED_STACK",
-    "SHARED_STOP_MESSAGE",
-    "STOP_EVENTS",
-    "TASK_PROCESS_HOOKS",
-    "Preload",
-    "ProcessMessage",
-    "RunRequest",
-    "RunResult",
-    "SharedFlag",
-    "UpdateReply",
-    "UpdateRequest",
-    "WaitReport",
-    "read_shared",
-    "write_shared",
-]
-
 TASK_PROCESS_HOOKS: Final = ("on_enqueue", "around_send", "around", "on_process_start", "on_process_stop")
 
 

@@ -11,8 +11,6 @@ from typing import Final, NamedTuple
 from echomq.worker.attempt.state import Phase
 from echomq.worker.job import ActiveJob, ActiveJobSet
 
-__all__ = ["Isolation", "Replacement"]
-
 _TURN_TIMEOUT_S: Final = 1.0
 """How long a suspect waits for other suspects."""
 _POLL_INTERVAL_S: Final = 0.01

@@ -44,8 +44,6 @@ from echomq.worker.job_table import RecordState
 from echomq.worker.log import LOG, log_job_event
 from echomq.worker.options import WorkerOptions
 
-__all__ = ["JobPreparer"]
-
 T = TypeVar("T")
 
 _RUNNING, _WAITING = RecordState.RUNNING, RecordState.WAITING  # Looking up an enum member is slow in Python 3.11.

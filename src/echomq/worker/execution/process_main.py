@@ -66,17 +66,6 @@ from echomq.worker.stats import rss_bytes
 from echomq.worker.subprocesses import default_signals_in_forks, exit_with_parent, kill_own_group
 from echomq.worker.tracebacks import format_thread_stack, user_traceback
 
-__all__ = [
-    "MAIN_MODULE_NAME",
-    "PROCESS_MARKER",
-    "SETUP_HOOK_VARIABLE",
-    "TIMEOUT_SIGNAL",
-    "ModuleLoader",
-    "find_task",
-    "is_task_process",
-    "main",
-]
-
 PROCESS_MARKER: Final = "echomq-process"
 """A command-line argument that identifies task processes that are not forks, for example in `ps`."""
 

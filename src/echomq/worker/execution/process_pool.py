@@ -54,8 +54,6 @@ from echomq.worker.log import LOG
 from echomq.worker.programs import PROGRAMS
 from echomq.worker.subprocesses import ChildInterpreter, describe_exit, kill_session
 
-__all__ = ["ProcessPool", "TaskProcess", "available_cpus", "check_process_tasks", "locate_app"]
-
 _StartHandler = Callable[["TaskProcess"], Awaitable[None]]
 _UpdateHandler = Callable[[UpdateRequest], Awaitable[UpdateReply]]
 

@@ -19,8 +19,6 @@ from typing import Any, Final, TypeVar
 from echomq._utils.log_throttle import LogThrottle
 from echomq.worker.log import LOG
 
-__all__ = ["ThreadPool"]
-
 A = TypeVar("A")
 T = TypeVar("T")
 

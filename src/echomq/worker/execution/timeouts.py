@@ -10,8 +10,6 @@ from typing import Final
 
 from echomq.worker.job import ActiveJob
 
-__all__ = ["TimeoutTracker"]
-
 _MAX_IDLE_TIMERS: Final = 16
 """A timer without jobs is kept for the next job. The number is limited because every job may have its own timeout."""
 

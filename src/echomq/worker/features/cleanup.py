@@ -20,8 +20,6 @@ from echomq.worker.service import BatchResult, PeriodicService, ServiceContext
 from echomq.worker.services.leadership import Leadership
 from echomq.worker.stats import WorkerStats
 
-__all__ = ["Cleanup", "LaneReconciler"]
-
 # Unique keys that are still held are checked less often, which keeps the cost of a large backlog low.
 _KEY_RECHECK_INTERVALS: Final = 10
 _TAG_RECHECK_MS: Final = 600_000

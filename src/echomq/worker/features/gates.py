@@ -13,8 +13,6 @@ from echomq.worker.gates import GateKeeper
 from echomq.worker.service import BatchResult, ServiceContext
 from echomq.worker.services.leadership import Leadership
 
-__all__ = ["GateServices"]
-
 
 class GateServices(Feature):
     """Advances the gates of this worker's jobs, and every `interval_ms` any that are due.

@@ -20,8 +20,6 @@ from echomq.worker.service import BatchResult, ServiceContext
 from echomq.worker.services.leadership import Leadership
 from echomq.worker.stats import FetchStatus
 
-__all__ = ["NoticeReader", "NoticeService"]
-
 _BATCH_SIZE: Final = 100
 _INTERVAL_MS: Final = 1_000
 

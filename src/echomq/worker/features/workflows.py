@@ -24,8 +24,6 @@ from echomq.worker.service import BatchResult, ServiceContext
 from echomq.worker.services.leadership import Leadership
 from echomq.worker.stats import FetchStatus
 
-__all__ = ["WorkflowPump"]
-
 _BUSY_INTERVAL_MS: Final = 1_000
 _BACKLOG_DELAY_S: Final = 0.05
 """While jobs are waiting anyway, outcomes are collected for this long, so that one pump delivers many."""

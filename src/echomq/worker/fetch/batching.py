@@ -11,8 +11,6 @@ from typing import Final
 from echomq._utils.aio import wait_event
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
-__all__ = ["MAX_LINGER_MS", "Capacity", "Linger"]
-
 MAX_LINGER_MS: Final = 2
 """Upper bound on lingering, regardless of `batch_window`. Other workers are not woken for the delayed jobs."""
 

@@ -30,8 +30,6 @@ from echomq.worker.fetch.wakeups import QueueWakeups, SharedWakeups
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.stats import WorkerStats
 
-__all__ = ["NOT_WOKEN", "DueTimer", "IdleWaiter", "add_wakeups", "parse_wakeup_count"]
-
 T = TypeVar("T")
 
 NOT_WOKEN: Final = b"beat"

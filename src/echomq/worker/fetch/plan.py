@@ -4,8 +4,6 @@ from enum import Enum, auto
 
 from echomq.protocol import Taken
 
-__all__ = ["Step", "next_step"]
-
 
 class Step(Enum):
     """What comes before the next fetch."""

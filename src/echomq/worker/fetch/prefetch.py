@@ -10,8 +10,6 @@ from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
 
-__all__ = ["PrefetchLimit"]
-
 _BUFFER_S: Final = 0.02
 """How much work to prefetch per slot. Jobs that take longer than this on average are not prefetched."""
 _SAMPLE_S: Final = 0.05

@@ -28,20 +28,6 @@ from echomq.protocol.keys import check_queue
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.fetch.prefetch import PrefetchLimit
 
-__all__ = [
-    "MAX_QUEUES",
-    "MAX_QUEUE_WEIGHT",
-    "MAX_WORKER_SHARDS",
-    "ExclusiveSlots",
-    "JobLimit",
-    "ShardRotation",
-    "ShardSlots",
-    "SharedSlots",
-    "SlotAllocation",
-    "SlotPool",
-    "check_weights",
-]
-
 MAX_QUEUES: Final = 64
 MAX_QUEUE_WEIGHT: Final = 1_000
 MAX_WORKER_SHARDS: Final = 512

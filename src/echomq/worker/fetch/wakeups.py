@@ -20,8 +20,6 @@ from echomq.protocol.keys import QueueKeys
 from echomq.worker.log import LOG
 from echomq.worker.service import MAX_OUTAGE_BACKOFF_MS
 
-__all__ = ["QueueWakeups", "SharedWakeups"]
-
 _MAX_BLOCK_MS: Final = 10_000  # A connection that has gone silent is only noticed when a reply is due.
 
 

@@ -24,8 +24,6 @@ from echomq.worker.attempt.outcome import AckAction, BlockAction, BuryAction, De
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG
 
-__all__ = ["MAX_PENDING_EVENTS", "EventPublisher"]
-
 MAX_PENDING_EVENTS: Final = 10_000
 """Further events of a queue or shard are dropped until the server catches up."""
 

@@ -60,17 +60,6 @@ from echomq.worker.options import WorkerOptions
 from echomq.worker.service import Service
 from echomq.worker.stats import WorkerStats, rss_bytes
 
-__all__ = [
-    "CallRunner",
-    "Consumers",
-    "MarkWriter",
-    "Relays",
-    "Reporter",
-    "SeriesWriter",
-    "StatusReporter",
-    "run_reporters",
-]
-
 T = TypeVar("T")
 
 _MISSED_REPORTS: Final = 10

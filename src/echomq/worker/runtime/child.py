@@ -44,9 +44,6 @@ from echomq.worker.runtime.watchdog import Watchdog, is_suspended
 from echomq.worker.shutdown import ShutdownPhase
 from echomq.worker.subprocesses import ChildInterpreter
 
-__all__ = ["ChildListener", "ChildProcess", "ProcessState"]
-
-
 _HEALTHY_UPTIME_S: Final = 60.0  # A crash after this much uptime resets the backoff.
 _HEALTH_TIMEOUT_S: Final = 2.0
 _POLL_INTERVAL_S: Final = 0.1

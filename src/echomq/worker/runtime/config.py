@@ -14,9 +14,6 @@ from echomq.worker.options import WorkerOptions
 from echomq.worker.runtime.log_config import LogFormat
 from echomq.worker.shutdown import ShutdownPhase
 
-__all__ = ["RuntimeConfig", "StartMethod", "parse_queues", "parse_size"]
-
-
 _MAX_PROCESSES: Final = 256
 _MIN_STALL_MS: Final = 5_000
 _MIN_STALL_POLL_INTERVALS: Final = 2.5  # An idle worker fetches only once per interval.

@@ -33,20 +33,6 @@ from echomq.worker.runtime.health import HealthReport
 from echomq.worker.runtime.metrics_report import MetricsReport
 from echomq.worker.shutdown import ShutdownPhase
 
-__all__ = [
-    "ControlChannel",
-    "CredentialsUpdate",
-    "Handover",
-    "HealthRequest",
-    "ShutdownRequest",
-    "SupervisorMessage",
-    "TimedOutJob",
-    "WorkerFailed",
-    "WorkerMessage",
-    "WorkerReady",
-]
-
-
 _SEND_TIMEOUT_S: Final = 10
 
 

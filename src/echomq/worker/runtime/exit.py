@@ -22,20 +22,6 @@ from echomq.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.worker.stats import WorkerStats
 from echomq.worker.worker import Worker
 
-__all__ = [
-    "REASON_IDLE",
-    "REASON_OPERATOR",
-    "REASON_SIGNAL",
-    "REASON_STUCK",
-    "ExitReason",
-    "ExitReport",
-    "ForceExitTimer",
-    "WorkerExitCode",
-    "format_exit_report",
-    "report_fatal_error",
-]
-
-
 REASON_SIGNAL: Final = "signal received"
 REASON_IDLE: Final = "no jobs left"
 REASON_OPERATOR: Final = "requested by an operator"

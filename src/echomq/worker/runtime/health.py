@@ -22,9 +22,6 @@ from echomq.worker.runtime.log_config import LOG
 from echomq.worker.stats import ConsumerHealth, rss_bytes
 from echomq.worker.worker import Worker
 
-__all__ = ["HealthMonitor", "HealthReport", "ReportSource", "build_response", "serve_health"]
-
-
 _SAMPLE_INTERVAL_S: Final = 1.0
 
 

@@ -6,9 +6,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from http import HTTPStatus
 from typing import Final
 
-__all__ = ["encode_response", "parse_request", "serve_http"]
-
-
 _MAX_REQUEST_BYTES: Final = 8_192
 _MAX_CONNECTIONS: Final = 64
 _CLIENT_TIMEOUT_S: Final = 5.0

@@ -17,9 +17,6 @@ from echomq.app import EchoMQ, Lifespan
 from echomq.errors import EchoMQError, ValidationError
 from echomq.worker.runtime.log_config import LOG
 
-__all__ = ["check_queues", "import_target", "load_app", "select_queues", "wrap_lifespan"]
-
-
 _INTERNAL_FRAMES: Final = (str(Path(importlib.__file__).parent), "<frozen importlib", contextlib.__file__, __file__)
 _PACKAGE_DIR: Final = str(Path(__file__).parents[2])
 _MAX_LISTED_NAMES: Final = 10

@@ -15,16 +15,6 @@ from echomq.errors import InvalidOptionError
 from echomq.worker.execution.process_main import SETUP_HOOK_VARIABLE
 from echomq.worker.log import JOB_FIELDS, DefaultHandler, TextLogFormatter, current_secrets, is_job_event
 
-__all__ = [
-    "LEVELS",
-    "LOG",
-    "JsonLogFormatter",
-    "LogFormat",
-    "configure_logging",
-    "configure_task_process_logging",
-]
-
-
 LOG: Final = logging.getLogger("echomq.runtime")
 
 LEVELS: Final = ("debug", "info", "warning", "error", "critical")

@@ -26,8 +26,6 @@ from echomq.worker.shutdown import ShutdownPhase
 from echomq.worker.subprocesses import exec_interpreter
 from echomq.worker.worker import Worker
 
-__all__ = ["main", "run_single_process", "run_supervisor"]
-
 # These end a process by default. Not every system has all of them.
 _STRAY_SIGNALS: Final = ("USR2", "ALRM", "VTALRM", "PROF", "IO", "PWR", "STKFLT", "XCPU")
 _PRESSES_TO_CANCEL: Final = 2  # Of Ctrl-C. One more ends the process.

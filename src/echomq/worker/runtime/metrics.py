@@ -9,9 +9,6 @@ from echomq.worker.runtime.http import encode_response, parse_request, serve_htt
 from echomq.worker.runtime.log_config import LOG
 from echomq.worker.runtime.metrics_report import MetricsReport
 
-__all__ = ["MetricsRenderer", "serve_metrics"]
-
-
 MetricsRenderer: TypeAlias = Callable[[MetricsReport], bytes]
 """Formats a report in the Prometheus text format. It is called in a thread."""
 

@@ -13,8 +13,6 @@ from echomq.worker.monitoring.metrics import Histogram, TaskMetrics
 from echomq.worker.stats import WorkerStats, rss_bytes
 from echomq.worker.worker import Worker
 
-__all__ = ["ExitCause", "MetricsAggregator", "MetricsReport"]
-
 _EMPTY: Final = Histogram((0,) * (len(BUCKET_BOUNDS) + 1), 0.0)
 
 

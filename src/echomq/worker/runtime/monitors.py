@@ -13,9 +13,6 @@ from echomq.worker.runtime.log_config import LOG
 from echomq.worker.stats import rss_bytes
 from echomq.worker.worker import Worker
 
-__all__ = ["Monitor", "enforce_memory_limit", "run_monitors", "stop_when_idle"]
-
-
 Monitor: TypeAlias = Coroutine[Any, Any, None]
 
 _MEMORY_CHECK_INTERVAL_S: Final = 1.0

@@ -19,8 +19,6 @@ from echomq.worker.runtime.config import RuntimeConfig, StartMethod
 from echomq.worker.runtime.loader import load_app
 from echomq.worker.runtime.log_config import LOG
 
-__all__ = ["preload"]
-
 
 def preload(config: RuntimeConfig, private_fds: Sequence[int]) -> tuple[EchoMQ, ForkServer | None]:
     """Return the application, and the fork server unless task processes are to be fresh interpreters."""

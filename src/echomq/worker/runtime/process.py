@@ -61,9 +61,6 @@ from echomq.worker.stats import rss_bytes
 from echomq.worker.subprocesses import exit_with_parent, kill_on_hangup
 from echomq.worker.worker import Supervision, Worker
 
-__all__ = ["create_worker", "main", "run_event_loop"]
-
-
 _BURST_POLL_INTERVAL_S: Final = 0.2  # Short, because a burst only ends after one more empty fetch.
 _TASK_CANCEL_TIMEOUT_S: Final = 1.0
 _TICK_S: Final = 0.25

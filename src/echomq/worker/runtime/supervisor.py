@@ -48,9 +48,6 @@ from echomq.worker.runtime.watchdog import Watchdog
 from echomq.worker.shutdown import ShutdownPhase
 from echomq.worker.subprocesses import describe_exit
 
-__all__ = ["Supervisor"]
-
-
 _INITIAL_RESTART_DELAY_MS: Final = 1_000
 _MAX_RESTART_DELAY_MS: Final = 30_000
 _MAX_REAPED_PER_SIGNAL: Final = 1_000

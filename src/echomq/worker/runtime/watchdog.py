@@ -28,8 +28,6 @@ from echomq.worker.runtime.control import TimedOutJob, WorkerReady
 from echomq.worker.runtime.log_config import LOG
 from echomq.worker.services.heartbeat import renewal_timeout_ms
 
-__all__ = ["Watchdog", "find_timed_out", "is_suspended"]
-
 _MAX_TICK_MS: Final = 250
 _MAX_LOGGED_JOBS: Final = 10
 _UNRESPONSIVE_MS: Final = 2_000

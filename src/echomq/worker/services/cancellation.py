@@ -28,8 +28,6 @@ from echomq.worker.log import LOG
 from echomq.worker.service import Service
 from echomq.worker.services.control import RemoteControl
 
-__all__ = ["CancellationListener", "CancellationTracker"]
-
 _CHECK_INTERVAL_MS: Final = 1_000
 _POLL_INTERVAL_MS: Final = 5_000
 _PUBSUB_RETRY_INTERVAL_S: Final = 60

@@ -28,8 +28,6 @@ from echomq.worker.monitoring.reporter import CallRunner, StatusReporter
 from echomq.worker.service import Service
 from echomq.worker.services.stacks import StackReader
 
-__all__ = ["RemoteControl"]
-
 _RETRY_DELAY_MS: Final = 1_000
 
 

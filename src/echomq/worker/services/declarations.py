@@ -41,8 +41,6 @@ from echomq.worker.services.leadership import Leadership
 from echomq.worker.services.scheduler import ScheduleFilter
 from echomq.worker.stats import WorkerStats
 
-__all__ = ["Declarations"]
-
 _INTERVAL_MS: Final = 5_000
 _TTL_MS: Final = 15_000
 

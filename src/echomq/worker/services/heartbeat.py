@@ -35,8 +35,6 @@ from echomq.worker.service import Service
 from echomq.worker.stats import WorkerStats
 from echomq.worker.tracebacks import format_thread_stack
 
-__all__ = ["Heartbeat", "LoopLagMonitor", "renewal_timeout_ms"]
-
 _MAX_TICK_MS: Final = 500
 _MAX_REPLY_TIMEOUT_MS: Final = 5_000
 _MIN_BLOCKED_MS: Final = 2_000

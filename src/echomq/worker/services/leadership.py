@@ -21,8 +21,6 @@ from echomq.protocol.schedules.calls import register_schedule
 from echomq.worker.options import WorkerOptions
 from echomq.worker.service import Service
 
-__all__ = ["Leadership", "group_name"]
-
 _MAX_TERM_MS: Final = 12_000
 _RENEWALS_PER_TERM: Final = 2.4
 _STOP_TIMEOUT_MS: Final = 500

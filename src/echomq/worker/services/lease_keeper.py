@@ -21,8 +21,6 @@ from echomq.worker.attempt.state import Event
 from echomq.worker.job import ActiveJob
 from echomq.worker.services.heartbeat import renewal_timeout_ms
 
-__all__ = ["LeaseKeeper"]
-
 _TICK_S: Final = 0.05
 
 

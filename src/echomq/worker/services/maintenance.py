@@ -33,8 +33,6 @@ from echomq.worker.services.recovery import JobRecovery
 from echomq.worker.services.scheduler import Scheduler
 from echomq.worker.stats import FetchStatus, WorkerStats
 
-__all__ = ["Maintenance", "RecoveryWindow", "warn_about_eviction"]
-
 _SWEEP_INTERVAL_MS: Final = 15_000
 _OVERDUE_LEASE_SHARE: Final = 0.6  # A lease is renewed when two thirds of it are left.
 _TIMER_SLACK_MS: Final = 2  # A timer that fired early would leave the work to the next check.

@@ -17,8 +17,6 @@ from echomq.client.outbox.sender import LOG
 from echomq.client.records.activity import OutboxStatus
 from echomq.errors import EchoMQError
 
-__all__ = ["OutboxRelays"]
-
 POLL_INTERVAL_S = 1.0
 
 _STATUS_INTERVAL_S: Final = 5.0

@@ -20,8 +20,6 @@ from echomq.worker.feature import Feature
 from echomq.worker.job import ActiveJob, EarlierAttempts, QueueResources
 from echomq.worker.options import WorkerOptions
 
-__all__ = ["JobRecovery"]
-
 _INHERITED_TIMEOUT_MS: Final = 5_000
 _INHERITED_POLL_INTERVAL_S: Final = 0.01
 

@@ -34,8 +34,6 @@ from echomq.worker.options import WorkerOptions
 from echomq.worker.service import BatchResult, OutageLogger, ServiceContext
 from echomq.worker.stats import WorkerStats
 
-__all__ = ["RetentionKeeper"]
-
 _INTERVAL_MS: Final = 600_000
 _FIRST_CHECK_DELAY_S: Final = 120  # A worker that is soon replaced only checks if it has written enough.
 _CHECKS_PER_BUDGET: Final = 16

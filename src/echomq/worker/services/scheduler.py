@@ -25,8 +25,6 @@ from echomq.worker.log import LOG
 from echomq.worker.service import BatchResult
 from echomq.worker.stats import WorkerStats
 
-__all__ = ["ScheduleFilter", "Scheduler"]
-
 _JOB_CREATED: Final = (OccurrenceOutcome.ENQUEUED, OccurrenceOutcome.DEAD)
 _MISSED_TICKS_LOG_INTERVAL_MS: Final = 60_000
 _MIN_RESCAN_INTERVAL_MS: Final = 15_000

@@ -17,8 +17,6 @@ from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG, log_stack
 from echomq.worker.tracebacks import format_task_stack, format_thread_stack
 
-__all__ = ["StackReader"]
-
 _MAX_JOBS: Final = 100
 
 

@@ -37,8 +37,6 @@ from echomq.protocol.states import JobState
 from echomq.tasks.filters import JobFilter
 from echomq.tasks.serialization.celery_calls import is_celery_id
 
-__all__ = ["cancel", "move", "remove", "rerun", "retry", "run"]
-
 _Selection = Annotated[
     list[str],
     typer.Argument(metavar="JOBS...", help="Job ids, or a filter as in `echomq job list`, such as `mail retrying`."),

@@ -23,8 +23,6 @@ from echomq.cli.output import print_record
 from echomq.protocol import Duplicate, Enqueued, Scheduled
 from echomq.protocol.ids import JobId
 
-__all__ = ["add"]
-
 
 @command(
     group,

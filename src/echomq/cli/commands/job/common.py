@@ -16,8 +16,6 @@ from echomq.tasks import JobFilter
 from echomq.tasks.history import Attempt
 from echomq.tasks.serialization.celery_calls import is_celery_id
 
-__all__ = ["duration_s", "find_job", "get_state", "group", "has_completed", "locate", "resolve_target"]
-
 group = command_group("job", "Enqueue, inspect, cancel and retry jobs.")
 
 

@@ -35,8 +35,6 @@ from echomq.tasks.filters import ListedState
 from echomq.tasks.history import Attempt
 from echomq.tasks.serialization.secrets import redactor_for
 
-__all__ = ["show", "why"]
-
 _MAX_OUTPUT_LENGTH: Final = 4 * 1024 * 1024
 
 

@@ -33,8 +33,6 @@ from echomq.protocol.keys import is_lane_name
 from echomq.tasks.filters import JobFilter, ListedState
 from echomq.tasks.serialization.secrets import redactor_for
 
-__all__ = ["errors", "list_jobs"]
-
 T = TypeVar("T", JobScan, ErrorSummary)
 
 _MAX_ARGUMENTS_LENGTH: Final = 60

@@ -15,8 +15,6 @@ from echomq.protocol import Duplicate, Gone, JournalFull, Locked
 from echomq.protocol.steps.records import SignalSent
 from echomq.tasks.serialization.steps import signal_from_json
 
-__all__ = ["signal"]
-
 _REFUSALS: Final = {
     Gone: "has completed or was removed",
     JournalFull: "cannot store more signals",

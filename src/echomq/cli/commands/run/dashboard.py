@@ -16,8 +16,6 @@ from echomq.cli.output import notice, print_url
 from echomq.errors import InvalidOptionError, ValidationError
 from echomq.worker.runtime.loader import load_app
 
-__all__ = ["EXAMPLES", "dashboard"]
-
 EXAMPLES: Final = ("echomq dashboard", "echomq dashboard shop.tasks:app --read-only --port 9000")
 
 _PASSWORD_VARIABLE: Final = "ECHOMQ_DASHBOARD_PASSWORD"  # noqa: S105 - its name

@@ -24,9 +24,6 @@ from echomq.cli.output import Record, escape, format_table, notice, print_json, 
 from echomq.client.connections import ServerAddress
 from echomq.errors import ValidationError
 
-__all__ = ["EXAMPLES", "demo", "format_report", "report_to_json"]
-
-
 EXAMPLES: Final = ("echomq demo ~/photos --limit 5000 --json", "echomq demo --dashboard")
 
 _MAX_SHOWN_PROBLEMS: Final = 20

@@ -19,8 +19,6 @@ from echomq.errors import ValidationError
 from echomq.worker.runtime.config import parse_queues
 from echomq.worker.runtime.metrics import serve_metrics
 
-__all__ = ["EXAMPLES", "exporter"]
-
 EXAMPLES: Final = ("echomq exporter", "echomq exporter --queues default,mail --host 0.0.0.0")
 
 

@@ -16,9 +16,6 @@ from echomq.embedded.paths import ServerPaths, default_state_dir, socket_url
 from echomq.embedded.server import RunningServer, ServerConfig, has_unsaved_writes, reconnect, shut_down, start_or_adopt
 from echomq.errors import EmbeddedServerError, InvalidOptionError, ValidationError
 
-__all__ = ["EXAMPLES", "server"]
-
-
 EXAMPLES: Final = ("echomq server", "echomq server --port 6379 --data-dir /var/lib/echomq")
 
 _DEFAULT_BIND: Final = "127.0.0.1"

@@ -18,8 +18,6 @@ from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.protocol.keys import check_namespace
 
-__all__ = ["EXAMPLES", "tour"]
-
 EXAMPLES: Final = ("echomq tour", "echomq tour --url valkey://localhost:6379 --port 9000 --no-open")
 
 

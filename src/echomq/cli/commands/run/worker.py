@@ -12,9 +12,6 @@ from echomq.worker.runtime.config import RuntimeConfig, StartMethod, parse_queue
 from echomq.worker.runtime.log_config import LEVELS, LogFormat
 from echomq.worker.runtime.main import run_single_process, run_supervisor
 
-__all__ = ["EXAMPLES", "worker"]
-
-
 EXAMPLES: Final = (
     "echomq worker myapp.tasks:app --concurrency 100",
     "echomq worker myapp.tasks:app --queues critical:6,default:3,low --shutdown-timeout 60",

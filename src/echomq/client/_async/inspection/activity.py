@@ -31,8 +31,6 @@ from echomq.protocol.monitoring.calls import (
 )
 from echomq.protocol.series import ALL_TASKS, MAX_MINUTES, MINUTE_MS, covering_periods, minute_period
 
-__all__ = ["AsyncActivityReader"]
-
 T = TypeVar("T")
 
 _REPORTS_PER_CALL: Final = 100

@@ -28,8 +28,6 @@ from echomq.protocol.queries.calls import overview
 from echomq.protocol.queries.records import Overview
 from echomq.protocol.shards import ShardLayout
 
-__all__ = ["AsyncBacklogReader"]
-
 _LANES_PER_BATCH: Final = 500  # Blocks the server for about 5 ms, and an exporter pipelines several batches.
 _MIN_LANES_PER_SHARD: Final = 100
 _MAX_IDLE_REQUESTS: Final = 20

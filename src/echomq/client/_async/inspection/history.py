@@ -21,8 +21,6 @@ from echomq.tasks.history import (
     record_from_row,
 )
 
-__all__ = ["AsyncHistory", "find_completed", "find_job", "search_history"]
-
 
 class _Inspector(Protocol):
     async def queues(self) -> list[str]: ...

@@ -58,9 +58,6 @@ from echomq.tasks.filters import FilterMatcher, JobFilter
 from echomq.tasks.history import decode_journal, summarize_error
 from echomq.tasks.status import JobStatus, WaitReason
 
-__all__ = ["AsyncInspector"]
-
-
 _ASSESSED_SCHEDULES: Final = 200  # Per shard. Those that are due soonest come first.
 _STEPS_PER_BATCH: Final = 500
 _MAX_LANES_PER_PAGE: Final = 500

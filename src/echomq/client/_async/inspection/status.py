@@ -26,8 +26,6 @@ from echomq.protocol.workflows.calls import get_workflow
 from echomq.tasks import JobStatus
 from echomq.tasks.serialization.envelope import check_task
 
-__all__ = ["AsyncStatusReader"]
-
 
 class AsyncStatusReader:
     """Reads job statuses. Each takes several round trips, so this is not meant for tight polling."""

@@ -36,8 +36,6 @@ from echomq.protocol.steps.calls import save_step
 from echomq.protocol.steps.records import MIN_STEP_BYTES, Journal, JournalFull, NewRecord
 from echomq.protocol.workflows.calls import start_child
 
-__all__ = ["AsyncConsumerClient"]
-
 
 class AsyncConsumerClient(AsyncQueueBase):
     """Claims and acknowledges the jobs of one queue, as workers do. It is the `consumer` attribute of a jobs client.

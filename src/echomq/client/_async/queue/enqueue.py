@@ -27,8 +27,6 @@ from echomq.protocol.shards import ShardLayout, placement
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, check_sizes, select_batch_error, split_batches
 from echomq.protocol.validation import check_due
 
-__all__ = ["MAX_COLLISION_RETRIES", "AsyncEnqueuer"]
-
 T = TypeVar("T")
 _Verdict = Enqueued | Scheduled | Duplicate
 

@@ -27,8 +27,6 @@ from echomq.protocol.states import SetName
 from echomq.protocol.validation import check_limit
 from echomq.tasks.limits import LaneLimitOptions, check_lane_limits
 
-__all__ = ["AsyncLanes"]
-
 
 class AsyncLanes(AsyncQueueBase):
     """The lanes of one queue. Returned by `EchoMQ.alanes` (asyncio) or `EchoMQ.lanes`.

@@ -40,8 +40,6 @@ from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks.limits import DeclaredLimits, LimitChanges
 
-__all__ = ["AsyncLimitDeclarer", "AsyncLimitStore"]
-
 _PRODUCER_RETRY_S: Final = 10.0
 
 _log: Final = logging.getLogger("echomq.worker")

@@ -23,8 +23,6 @@ from echomq.protocol.moves.records import JobCopy, Move
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.states import JobState
 
-__all__ = ["find_moved", "finish_moves", "move_jobs"]
-
 _REFUSED: Final = "refused"
 
 

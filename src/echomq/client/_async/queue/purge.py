@@ -23,8 +23,6 @@ from echomq.protocol.search.records import ScanPosition, ScanSource
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import JobState
 
-__all__ = ["purge_lane", "purge_shard"]
-
 
 async def purge_shard(runner: AsyncCallRunner, keys: QueueKeys, *, schedule: bool) -> int:
     """Delete the blocked and pending jobs of a shard, with `schedule` also the scheduled ones, and count them."""

@@ -64,8 +64,6 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, Cron, FiringPlan, MisfirePolicy, Trigger, plan_firing
 from echomq.tasks.transactions import OnCommit
 
-__all__ = ["AsyncSchedules"]
-
 # The first retry uses the server's time, so another is only needed if a tick passes during the round trip.
 _MAX_CLOCK_RETRIES = 8
 

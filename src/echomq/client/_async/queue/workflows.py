@@ -42,8 +42,6 @@ from echomq.protocol.workflows.records import (
     WorkflowState,
 )
 
-__all__ = ["AsyncWorkflows", "find_workflow", "pump_change"]
-
 _SWEEP_BATCH_SIZE: Final = 100
 _MAX_SUBMISSIONS: Final = 5
 

@@ -23,8 +23,6 @@ from echomq.tasks.message import ResolvedOptions
 from echomq.tasks.middleware import MiddlewareStack, id_of
 from echomq.tasks.transactions import Deferral
 
-__all__ = ["AsyncHookedProducer", "subscribe_to_discards"]
-
 R = TypeVar("R")
 _Handles = list[JobHandle[R]]
 _SendAll = Callable[[Sequence[Message[R]]], Awaitable[_Handles[R]]]

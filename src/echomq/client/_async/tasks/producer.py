@@ -19,8 +19,6 @@ from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.handle import HandleBackend
 from echomq.tasks.message import ResolvedOptions
 
-__all__ = ["AsyncProducer", "shard_of"]
-
 R = TypeVar("R")
 _Verdict = Enqueued | Scheduled | Duplicate
 

@@ -15,8 +15,6 @@ from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.limits import BY_NAME_HINT, declare_limited_task
 from echomq.tasks.serialization.envelope import peek_task_name
 
-__all__ = ["AsyncReferenceChecker"]
-
 _RECHECK_S: Final = 60.0
 
 

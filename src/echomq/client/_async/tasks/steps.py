@@ -38,8 +38,6 @@ from echomq.tasks.serialization.exceptions import FailedCalls
 from echomq.tasks.serialization.steps import describe_shape, return_hint
 from echomq.tasks.serialization.values import ValueCodec
 
-__all__ = ["AsyncStepRunner", "request_journal"]
-
 _RETRY_DELAY_S: Final = 0.1
 _MIN_POLL_S: Final = 0.002
 _MAX_POLL_S: Final = 0.1

@@ -22,8 +22,6 @@ from echomq.tasks.history import (
     record_from_row,
 )
 
-__all__ = ["History", "find_completed", "find_job", "search_history"]
-
 
 class _Inspector(Protocol):
     def queues(self) -> list[str]: ...

@@ -40,8 +40,6 @@ from echomq.protocol.states import JobState
 from echomq.tasks.filters import SCHEDULED_STATES, FilterMatcher, JobFilter, ListedState
 from echomq.tasks.history import CompletedJob, JobRecord, decode_completions, record_from_completion, record_from_row
 
-__all__ = ["SyncJobScanner"]
-
 _MIN_JOBS_PER_SHARD: Final = 100
 
 

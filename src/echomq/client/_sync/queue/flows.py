@@ -15,8 +15,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_queue
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 
-__all__ = ["SyncFlowEnqueuer"]
-
 
 class _Placement(Struct, frozen=True):
     """A job and its shard. `shard_depth` counts the changes of shard between the root and the job."""

@@ -73,8 +73,6 @@ from echomq.protocol.steps.records import SignalSent
 from echomq.tasks.limits import LimitOptions, TaskLimitOptions, check_queue_limits, check_task_limits
 from echomq.tasks.naming import check_task_name
 
-__all__ = ["Jobs"]
-
 T = TypeVar("T")
 
 

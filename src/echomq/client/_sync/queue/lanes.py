@@ -28,8 +28,6 @@ from echomq.protocol.states import SetName
 from echomq.protocol.validation import check_limit
 from echomq.tasks.limits import LaneLimitOptions, check_lane_limits
 
-__all__ = ["Lanes"]
-
 
 class Lanes(SyncQueueBase):
     """The lanes of one queue. Returned by `EchoMQ.alanes` (asyncio) or `EchoMQ.lanes`.

@@ -9,8 +9,6 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import index_lanes, recount_lanes
 from echomq.protocol.maintenance.records import MiscountedLane
 
-__all__ = ["SyncLaneIndexer", "correct_counts", "find_miscounts"]
-
 _MAX_ACTIVE_TO_CHECK: Final = 10_000  # Blocks the server for up to 50 ms.
 
 

@@ -9,8 +9,6 @@ from echomq.errors import EchoMQError, PartialEnqueueError, QueueFullError
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.tasks import JobHandle, Message
 
-__all__ = ["enqueue_many_with_wait", "enqueue_with_wait"]
-
 R = TypeVar("R")
 _Handles = list[JobHandle[R]]
 

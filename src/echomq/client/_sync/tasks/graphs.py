@@ -51,8 +51,6 @@ from echomq.tasks.workflows.inputs import (
     result_steps,
 )
 
-__all__ = ["SyncChildWorkflows", "SyncGraphClient", "load_inputs", "load_result"]
-
 Draft = tuple[JobId, bytes]
 """The id of a draft workflow, and the token that commits it."""
 

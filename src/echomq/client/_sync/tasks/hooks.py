@@ -24,8 +24,6 @@ from echomq.tasks.message import ResolvedOptions
 from echomq.tasks.middleware import MiddlewareStack, id_of
 from echomq.tasks.transactions import Deferral
 
-__all__ = ["SyncHookedProducer", "subscribe_to_discards"]
-
 R = TypeVar("R")
 _Handles = list[JobHandle[R]]
 _SendAll = Callable[[Sequence[Message[R]]], _Handles[R]]

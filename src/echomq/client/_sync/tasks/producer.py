@@ -20,8 +20,6 @@ from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.handle import HandleBackend
 from echomq.tasks.message import ResolvedOptions
 
-__all__ = ["SyncProducer", "shard_of"]
-
 R = TypeVar("R")
 _Verdict = Enqueued | Scheduled | Duplicate
 

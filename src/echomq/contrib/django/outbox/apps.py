@@ -6,8 +6,6 @@ from django.core.exceptions import ImproperlyConfigured
 from echomq.contrib.django.conf import APP_NAME
 from echomq.contrib.django.outbox.celery import patch_celery
 
-__all__ = ["OutboxConfig"]
-
 
 class OutboxConfig(AppConfig):
     """Adds the outbox table to the project."""

@@ -11,8 +11,6 @@ from typing import Any
 
 from echomq.contrib.django.conf import get_app
 
-__all__ = ["patch_celery"]
-
 
 def patch_celery() -> None:
     """Replace the two methods, if Celery is installed. They behave as before for other brokers, and in eager mode."""

@@ -4,8 +4,6 @@
 
 from django.db import models
 
-__all__ = ["Row"]
-
 
 class Row(models.Model):
     """A job or workflow that waits for a worker to confirm that it has been sent."""

@@ -18,8 +18,6 @@ from echomq.connector.credentials import CREDENTIALS_VARIABLE, ImportedCallback
 from echomq.connector.options import VERSION_VARIABLE
 from echomq.contrib.django.conf import get_app
 
-__all__ = ["Command"]
-
 _TARGET: Final = "echomq.contrib.django.worker:app"
 _CREDENTIALS: Final = "echomq.contrib.django.conf:get_project_credentials"
 
