@@ -18,7 +18,7 @@ from echomq.errors import CANCELLED, COMPENSATED, EXPIRED
 from echomq.protocol.call import Call
 from echomq.protocol.results.records import HistoryBatch
 from echomq.protocol.steps.records import RecordKind
-from echomq.tasks.history import convert_batch
+from echomq.tasks.history import decrypt_batch
 from echomq.tasks.serialization.encryption import Keyring, escape_marker
 from echomq.tasks.serialization.envelope import decrypt_payload, encrypt_payload
 
@@ -155,8 +155,7 @@ def decrypt_verdict(keyring: Keyring, verdict: T) -> T:
             return {key: convert(item, key) for key, item in value.items()}
         if isinstance(value, HistoryBatch):
             with suppress(msgspec.DecodeError, ValueError):  # A batch in an unknown format is ignored later.
-                records = convert_batch(value.records, lambda payload: convert(payload, "payload"), keyring.decrypt)
-                return replace(value, records=records)
+                return replace(value, records=decrypt_batch(keyring, value.records))
         elif isinstance(value, Struct):
             return replace(value, **convert(asdict(value)))
         return value

@@ -26,10 +26,12 @@ from echomq.protocol.steps.records import Journal, Record, RecordKind
 from echomq.protocol.waits import WaitKind
 from echomq.tasks.serialization.celery_calls import is_celery_call, read_celery_arguments, read_celery_id
 from echomq.tasks.serialization.codecs import Encoding
+from echomq.tasks.serialization.encryption import Keyring
 from echomq.tasks.serialization.envelope import (
     EARLIER_ATTEMPTS_HEADER,
     MAX_DISPLAYED_BYTES,
     decode_envelope,
+    decrypt_payload,
     peek_task_name,
 )
 from echomq.tasks.serialization.secrets import redactor_for
@@ -257,19 +259,17 @@ def encode_batch(worker: str, origin_s: float, jobs: Sequence[StoredCompletion])
     return _encode((worker, origin_s, jobs))
 
 
-def convert_batch(
-    records: bytes, convert_payload: Callable[[bytes], bytes], convert_value: Callable[[bytes], bytes]
-) -> bytes:
-    """Return a batch in which the payloads, and the results, failures and steps, are replaced."""
+def decrypt_batch(keyring: Keyring, records: bytes) -> bytes:
+    """Decrypt the payloads, results, failures and steps of a batch, as far as the keys allow."""
 
-    def convert(job: StoredCompletion) -> StoredCompletion:
+    def decrypt(job: StoredCompletion) -> StoredCompletion:
         job_id, token, task, lane, payload, result, started_s, finished_s, failures, attempt, steps = job
-        payload = payload and convert_payload(payload)
-        result, failures, steps = (value and convert_value(value) for value in (result, failures, steps))
+        payload = payload and decrypt_payload(keyring, payload)
+        result, failures, steps = (value and keyring.decrypt(value) for value in (result, failures, steps))
         return job_id, token, task, lane, payload, result, started_s, finished_s, failures, attempt, steps
 
     worker, origin_s, jobs = _decode_batch(records)
-    return encode_batch(worker, origin_s, [*map(convert, jobs)])
+    return encode_batch(worker, origin_s, [*map(decrypt, jobs)])
 
 
 def decode_completions(batch: HistoryBatch) -> Iterator[tuple[JobId, CompletedJob]]:
