@@ -91,7 +91,7 @@ def output_shows_the_work_that_counted(facts: Facts) -> Iterator[str]:
 
 
 def gaps_are_real(facts: Facts) -> Iterator[str]:
-    """A reader is told of a gap, or has to start again, only after a loss. Plans emit too little for trimming."""
+    """Only lost chunks cause a gap or restart a reader. Plans emit too little for trimming."""
     for job, read in _reads(facts):
         if not _has_gap(read) and all(chunk.part is not None for chunk in read.chunks):
             continue
