@@ -3,12 +3,11 @@
 import contextlib
 import os
 import shutil
+import socket
 import subprocess
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-
-import pymysql
 
 from tests.support.subprocesses import wait_until
 
@@ -23,22 +22,23 @@ def mariadb_server() -> Iterator[str]:
     program = shutil.which("mariadbd", path=f"{os.environ['PATH']}:/usr/sbin")
     assert program is not None, "these tests need a MariaDB server: install it, or add `mariadbd` to PATH"
     with tempfile.TemporaryDirectory(prefix="emq-maria-") as directory:
-        socket, log = f"{directory}/socket", Path(directory, "log")
+        path, log = f"{directory}/socket", Path(directory, "log")
         # Without grant tables, an empty directory needs no installation step.
-        command = [program, *_OPTIONS, f"--datadir={directory}", f"--socket={socket}", f"--tmpdir={directory}"]
+        command = [program, *_OPTIONS, f"--datadir={directory}", f"--socket={path}", f"--tmpdir={directory}"]
         command += ["--skip-grant-tables", "--skip-networking", *(["--user=root"] if os.geteuid() == 0 else [])]
         with log.open("wb") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
 
             def responds() -> bool:
                 assert process.poll() is None, log.read_text()
-                with contextlib.suppress(pymysql.OperationalError):
-                    if Path(socket).exists():
-                        pymysql.connect(unix_socket=socket, user="root").close()
-                        return True
+                # PyMySQL would leak the socket of a refused connection, which fails whichever test collects it.
+                with socket.socket(socket.AF_UNIX) as probe, contextlib.suppress(OSError):
+                    probe.settimeout(1)
+                    probe.connect(path)
+                    return bool(probe.recv(1))  # The server starts the handshake once it is ready.
                 return False
 
             try:
                 wait_until(responds)
-                yield socket
+                yield path
             finally:
                 process.kill()
