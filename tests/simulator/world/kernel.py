@@ -87,12 +87,18 @@ class Thread(greenlet):  # type: ignore[misc]
             raise GreenletExit
         if timeout is not None:
             kernel.call_at(kernel.now + timeout + _TIMER_LATENESS, self._resume, self._turn)
-        loop = asyncio._get_running_loop()  # Python keeps this for each real thread.
+        # Python keeps the loop for each real thread, and since 3.14 the task as well.
+        loop = asyncio._get_running_loop()
+        task = asyncio.current_task() if loop else None
+        if task:
+            asyncio._leave_task(task.get_loop(), task)
         asyncio._set_running_loop(None)
         try:
             kernel.scheduler.switch()
         finally:
             asyncio._set_running_loop(loop)
+            if task:
+                asyncio._enter_task(task.get_loop(), task)
 
     def wake(self) -> None:
         self.kernel.call_at(self.kernel.now, self._resume, self._turn)
