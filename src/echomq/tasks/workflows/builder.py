@@ -1,7 +1,7 @@
 """`Workflow`, and the functions that combine workflows.
 
-A workflow is an immutable description. It has entry nodes, which wait for whatever precedes it in a chain, and one exit
-node, which completes if it succeeds. A step that is used in several places is one node, which is how graphs are formed.
+A workflow is an immutable description. It has entry vertices, which wait for whatever precedes it in a chain, and one exit
+vertex, which completes if it succeeds. A step that is used in several places is one vertex, which is how graphs are formed.
 """
 
 # ruff: noqa: SLF001 - the members are hidden from users, not from this module
@@ -24,7 +24,7 @@ from echomq.tasks.message import Message, ResolvedOptions
 from echomq.tasks.serialization.arguments import OpenArgument
 from echomq.tasks.workflows.compatibility import describe_mismatch
 from echomq.tasks.workflows.empty import empty_handle
-from echomq.tasks.workflows.graph import Graph, Node, Source
+from echomq.tasks.workflows.graph import Graph, Source, Vertex
 from echomq.tasks.workflows.handle import WorkflowBackend, WorkflowHandle, WorkflowRequest
 from echomq.tasks.workflows.inputs import StepFailure
 
@@ -54,7 +54,7 @@ class Workflow(Generic[R_co]):
 
     _parts: Sequence["Workflow[Any]"]
     _entries: Sequence["Workflow[Any]"]
-    _exit: Node
+    _exit: Vertex
     _result: "_Result"
 
     if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
@@ -195,10 +195,10 @@ class Workflow(Generic[R_co]):
         raise NotImplementedError
 
     def _connect(self, builder: "_GraphBuilder") -> None:
-        """Add the nodes and edges that this workflow contributes to those of its parts."""
+        """Add the vertices and edges that this workflow contributes to those of its parts."""
 
-    def _receive(self, builder: "_GraphBuilder", previous: Node, result: "_Result") -> None:
-        """As an entry, wait for the node that precedes it."""
+    def _receive(self, builder: "_GraphBuilder", previous: Vertex, result: "_Result") -> None:
+        """As an entry, wait for the vertex that precedes it."""
         builder.add(self._exit, previous)
 
     def _check_previous(self, result: "_Result") -> None:
@@ -206,12 +206,12 @@ class Workflow(Generic[R_co]):
 
 
 class _Result:
-    """The value that a workflow produces: that of one node, or a list.
+    """The value that a workflow produces: that of one vertex, or a list.
 
     Attributes:
-        source: The nodes that supply the value.
+        source: The vertices that supply the value.
         hint: The type of the value.
-        optional_hint: Its type if any of those nodes may fail.
+        optional_hint: Its type if any of those vertices may fail.
         definitions: The tasks that supply the value, by name.
     """
 
@@ -271,7 +271,7 @@ class Step(Workflow[R_co]):
         self._open_arguments = open_arguments
         self._parts = [argument.value for argument in open_arguments if argument.value is not _PREVIOUS]
         self._entries = (self,)
-        self._exit = Node(self._message)
+        self._exit = Vertex(self._message)
         self._result = _Result(self._exit, hint, Optional[hint], {definition.name: definition})  # noqa: UP045
         for argument in open_arguments:
             if argument.value is not _PREVIOUS:
@@ -305,7 +305,7 @@ class Step(Workflow[R_co]):
                 builder.add(self._exit, argument.value._exit)
                 builder.inputs.setdefault(self._exit, {})[argument.key] = argument.value._result.source
 
-    def _receive(self, builder: "_GraphBuilder", previous: Node, result: _Result) -> None:
+    def _receive(self, builder: "_GraphBuilder", previous: Vertex, result: _Result) -> None:
         builder.add(self._exit, previous)
         for argument in self._open_arguments:
             if argument.value is _PREVIOUS:
@@ -346,7 +346,7 @@ class _Group(Workflow[Any]):
         results = [member._result for member in members]
         self._parts = members
         self._entries = [entry for member in members for entry in member._entries] if members else (self,)
-        self._exit = Node()
+        self._exit = Vertex()
         self._result = _Result(
             [result.source for result in results],
             _list_hint([result.hint for result in results]),
@@ -406,7 +406,7 @@ class _Optional(Workflow[Any]):
     def __init__(self, inner: Workflow[Any]) -> None:
         self._parts = (inner,)
         self._entries = [*inner._entries, self]
-        self._finished, self._exit = Node(trigger=Trigger.DONE), Node()
+        self._finished, self._exit = Vertex(trigger=Trigger.DONE), Vertex()
         self._result = inner._result.as_optional()
 
     def _format(self, depth: int) -> str:
@@ -423,7 +423,7 @@ class _Guarded(Workflow[Any]):
     def __init__(self, inner: Workflow[Any], callback: Workflow[Any]) -> None:
         self._parts = (inner, callback)
         self._entries, self._exit, self._result = inner._entries, inner._exit, inner._result
-        self._failed = Node(trigger=Trigger.FAILURE)
+        self._failed = Vertex(trigger=Trigger.FAILURE)
         self._failure = _Result(self._failed, StepFailure, StepFailure, {})
         for entry in callback._entries:
             entry._check_previous(self._failure)
@@ -446,7 +446,7 @@ class _WithCleanup(Workflow[Any]):
 
     def __init__(self, inner: Workflow[Any], cleanup: Step[Any]) -> None:
         self._parts, self._cleanup = (inner, cleanup), cleanup
-        self._entries, self._exit, self._result = inner._entries, Node(), inner._result
+        self._entries, self._exit, self._result = inner._entries, Vertex(), inner._result
         for argument in cleanup._open_arguments:
             source = inner if argument.value is _PREVIOUS else argument.value
             cleanup._check_argument(argument, source._result.as_optional())
@@ -462,21 +462,21 @@ class _WithCleanup(Workflow[Any]):
 
 
 class _GraphBuilder:
-    """Collects the nodes and edges of a workflow."""
+    """Collects the vertices and edges of a workflow."""
 
     def __init__(self, root: Workflow[Any]) -> None:
         self.backend: WorkflowBackend | None = None
-        self.inputs: dict[Node, dict[str, Source]] = {}
-        self.unfilled: dict[Node, tuple[Step[Any], OpenArgument]] = {}
+        self.inputs: dict[Vertex, dict[str, Source]] = {}
+        self.unfilled: dict[Vertex, tuple[Step[Any], OpenArgument]] = {}
         self.guards: dict[int, _Guarded] = {}  # By the id of the callback.
-        self.cleanups: set[Node] = set()
+        self.cleanups: set[Vertex] = set()
         self._root = root
-        self._dependencies: dict[Node, list[Node]] = {}
+        self._dependencies: dict[Vertex, list[Vertex]] = {}
         for workflow in _walk(root):
             workflow._connect(self)
 
-    def add(self, node: Node, *dependencies: Node) -> None:
-        self._dependencies.setdefault(node, []).extend(dependencies)
+    def add(self, vertex: Vertex, *dependencies: Vertex) -> None:
+        self._dependencies.setdefault(vertex, []).extend(dependencies)
 
     def add_step(self, step: Step[Any]) -> None:
         self.backend = self.backend or step._backend

@@ -17,8 +17,8 @@ from echomq.tasks.serialization.envelope import StepInput, StepLink
 _MIN_RANGE: Final = 4
 
 
-class Node:
-    """A step of a workflow: a job, or a join if it has no message. Nodes are compared by identity. Internal."""
+class Vertex:
+    """A step of a workflow: a job, or a join if it has no message. Vertices are compared by identity. Internal."""
 
     __slots__ = ("message", "trigger")
 
@@ -27,7 +27,7 @@ class Node:
         self.trigger = trigger
 
 
-Source = Node | list["Source"]
+Source = Vertex | list["Source"]
 """Where a value comes from: a job's result, the failure that triggered a join, or a list of sources."""
 
 
@@ -35,9 +35,9 @@ class Graph:
     """The steps of a workflow in topological order. The last one decides its outcome. Internal.
 
     Args:
-        dependencies: The nodes that each node waits for. Every node is a key.
+        dependencies: The vertices that each vertex waits for. Every vertex is a key.
         inputs: The sources of each job's arguments.
-        last: The node that completes if the workflow succeeds.
+        last: The vertex that completes if the workflow succeeds.
         output: The source of the workflow's result.
         cleanups: The jobs that run in every case.
 
@@ -51,29 +51,29 @@ class Graph:
 
     def __init__(
         self,
-        dependencies: dict[Node, list[Node]],
-        inputs: dict[Node, dict[str, Source]],
-        last: Node,
+        dependencies: dict[Vertex, list[Vertex]],
+        inputs: dict[Vertex, dict[str, Source]],
+        last: Vertex,
         output: Source,
-        cleanups: Collection[Node],
+        cleanups: Collection[Vertex],
     ) -> None:
         self._inputs = inputs
         self._cleanups = cleanups
-        self._indexes: dict[Node, int] = {}
-        self._steps: list[tuple[Node, tuple[int, ...]]] = []
+        self._indexes: dict[Vertex, int] = {}
+        self._steps: list[tuple[Vertex, tuple[int, ...]]] = []
         self._described: dict[int, StepInput] = {}
-        for node in _sort(dependencies):
-            self._add(node, dependencies[node])
+        for vertex in _sort(dependencies):
+            self._add(vertex, dependencies[vertex])
         if self._indexes[last] != len(self._steps) - 1:
-            self._steps.append((Node(), (self._indexes[last],)))
+            self._steps.append((Vertex(), (self._indexes[last],)))
         if len(self._steps) > MAX_STEPS:
             raise invalid_workflow_error(
                 f"it has {len(self._steps):,} steps and the limit is {MAX_STEPS:,}."
                 " Give each step more items, or split the work with `ctx.wait_for`."
             )
-        self._gates = {node: node.message.ordered_gate() for node, _ in self._steps if node.message is not None}
+        self._gates = {vertex: vertex.message.ordered_gate() for vertex, _ in self._steps if vertex.message is not None}
         self._check_ordered_steps()
-        self.messages = [node.message for node, _ in self._steps if node.message is not None]
+        self.messages = [vertex.message for vertex, _ in self._steps if vertex.message is not None]
         self.output = msgspec.json.encode(self._describe(output))
 
     @property
@@ -84,7 +84,9 @@ class Graph:
     @property
     def ordered_tasks(self) -> dict[str, str]:
         """Maps each gate whose line a step joins to the name of that step's task."""
-        tasks = {gate: node.message.definition.name for node, gate in self._gates.items() if gate and node.message}
+        tasks = {
+            gate: vertex.message.definition.name for vertex, gate in self._gates.items() if gate and vertex.message
+        }
         return {name: task for gate, task in tasks.items() for name in split_pair(gate)}
 
     def build_steps(
@@ -102,12 +104,12 @@ class Graph:
         jobs = zip(messages, job_ids, strict=True)
         name = str(workflow_id)
         steps = []
-        for index, (node, dependencies) in enumerate(self._steps):
-            if node.message is None:
-                steps.append(NewStep("", None, dependencies, node.trigger))
+        for index, (vertex, dependencies) in enumerate(self._steps):
+            if vertex.message is None:
+                steps.append(NewStep("", None, dependencies, vertex.trigger))
                 continue
             message, job_id = next(jobs)
-            inputs = {key: self._describe(source) for key, source in self._inputs.get(node, {}).items()}
+            inputs = {key: self._describe(source) for key, source in self._inputs.get(vertex, {}).items()}
             options, definition = message.options, message.definition
             is_inlined = definition.encoding == "json" and len(dependencies) == 1 and len(inputs) == 1
             is_inlined = is_inlined and next(iter(inputs.values())).step == dependencies[0]
@@ -120,27 +122,27 @@ class Graph:
                 max_attempts=options.max_attempts,
                 priority=options.priority,
                 delay_ms=options.delay_ms or 0,
-                ordered_gate=self._gates[node],
+                ordered_gate=self._gates[vertex],
             )
-            trigger = Trigger.ALWAYS if node in self._cleanups else Trigger.SUCCESS
+            trigger = Trigger.ALWAYS if vertex in self._cleanups else Trigger.SUCCESS
             steps.append(NewStep(definition.name, job, dependencies, trigger))
         return steps
 
-    def _add(self, node: Node, dependencies: list[Node]) -> None:
+    def _add(self, vertex: Vertex, dependencies: list[Vertex]) -> None:
         indexes = tuple({self._indexes[dependency]: None for dependency in dependencies}) if dependencies else ()
-        if node.message is None and node.trigger is Trigger.SUCCESS and len(indexes) == 1:
-            self._indexes[node] = indexes[0]  # Such a join adds nothing to its dependency.
+        if vertex.message is None and vertex.trigger is Trigger.SUCCESS and len(indexes) == 1:
+            self._indexes[vertex] = indexes[0]  # Such a join adds nothing to its dependency.
         else:
-            self._indexes[node] = len(self._steps)
-            self._steps.append((node, indexes))
+            self._indexes[vertex] = len(self._steps)
+            self._steps.append((vertex, indexes))
 
     def _check_ordered_steps(self) -> None:
         """Reject steps that could wait behind a dead step of this workflow, which would then never end."""
         latest: dict[str, int] = {}
-        for index, (node, _) in enumerate(self._steps):
-            if (message := node.message) is None or (limit := message.definition.limit) is None:
+        for index, (vertex, _) in enumerate(self._steps):
+            if (message := vertex.message) is None or (limit := message.definition.limit) is None:
                 continue
-            if limit.on_dead == "block" and (gate := self._gates[node]) is not None:
+            if limit.on_dead == "block" and (gate := self._gates[vertex]) is not None:
                 if gate in latest and not self._depends_on(index, latest[gate]):
                     raise invalid_workflow_error(
                         f"{message.definition.name} shares its ordered key with a parallel step, which would block the"
@@ -159,7 +161,7 @@ class Graph:
         return earlier in seen
 
     def _describe(self, source: Source) -> StepInput:
-        if isinstance(source, Node):
+        if isinstance(source, Vertex):
             index = self._indexes[source]
             return StepInput(failure=index) if source.message is None else StepInput(step=index)
         if id(source) not in self._described:  # Every step of a group may receive the same long list.
@@ -167,7 +169,7 @@ class Graph:
         return self._described[id(source)]
 
     def _describe_list(self, sources: list[Source]) -> StepInput:
-        indexes = [self._indexes[item] for item in sources if isinstance(item, Node) and item.message is not None]
+        indexes = [self._indexes[item] for item in sources if isinstance(item, Vertex) and item.message is not None]
         if len(indexes) == len(sources) >= _MIN_RANGE and (stride := indexes[1] - indexes[0]) > 0:
             span = (indexes[0], indexes[-1] + 1, stride)
             if indexes == list(range(*span)):
@@ -175,19 +177,19 @@ class Graph:
         return StepInput(items=[self._describe(item) for item in sources])
 
 
-def _sort(dependencies: dict[Node, list[Node]]) -> list[Node]:
-    """Return the nodes in topological order. Keeps the order in which they were written if that is one."""
-    seen: set[Node] = set()
-    for node, required in dependencies.items():
+def _sort(dependencies: dict[Vertex, list[Vertex]]) -> list[Vertex]:
+    """Return the vertices in topological order. Keeps the order in which they were written if that is one."""
+    seen: set[Vertex] = set()
+    for vertex, required in dependencies.items():
         if not seen.issuperset(required):
             break
-        seen.add(node)
+        seen.add(vertex)
     else:
         return list(dependencies)
     try:
         return list(TopologicalSorter(dependencies).static_order())
     except CycleError as error:
-        names = [node.message.definition.name for node in error.args[1] if node.message is not None]
+        names = [vertex.message.definition.name for vertex in error.args[1] if vertex.message is not None]
         raise invalid_workflow_error(
             f"its steps form a cycle: {' -> '.join(names[:10])}. To run a task twice, call `step()` twice."
         ) from None
