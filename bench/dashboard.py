@@ -47,7 +47,7 @@ SMALL: Final = Size(waiting=1_000, dead=1_000, lanes=1_000)
 LARGE: Final = Size(waiting=1_000_000, dead=100_000, lanes=10_000)
 QUEUE: Final = "default"
 # These are the same at both sizes.
-COMPLETED, SCHEDULED, ACTIVE, SCHEDULES, STEPS = 1_000, 1_000, 10, 50, 1_000
+COMPLETED, SCHEDULED, ACTIVE, SCHEDULES, NODES = 1_000, 1_000, 10, 50, 1_000
 
 # The query strings to measure, by route name. Every other GET route is measured without one. A filter that matches
 # nothing is the worst case, because it examines the most jobs.
@@ -260,8 +260,8 @@ async def seeded_site(size: Size) -> AsyncIterator[Site]:
                 await charge.options(delay=86_400).aenqueue_many((n, "later@example.com") for n in range(SCHEDULED))
                 for number in range(SCHEDULES):
                     await app.aschedule(f"export-{number}", export.message(), every=86_400)
-                steps = [export.options(queue="workflows").step() for _ in range(STEPS)]
-                workflow = await workflows.group(steps).aenqueue()
+                nodes = [export.options(queue="workflows").node() for _ in range(NODES)]
+                workflow = await workflows.group(nodes).aenqueue()
                 group = (await anext(app.ainspector().scan_errors("state:dead"))).groups[0].key
                 backlog = await app.ainspector().backlog(QUEUE)
                 assert (backlog.pending, backlog.lanes_total) == (size.waiting, size.lanes), backlog.pending

@@ -138,7 +138,7 @@ EXTENSION_KEYS = [
     ("control:<control id>", "hash", "The [desired state](monitoring.md#worker-control) of a worker; has a TTL"),
     ("stacks:<worker id>", "string", "The stacks of a worker's jobs, as JSON; has a TTL"),
     ("series:<period>", "hash", "[Statistics](monitoring.md#series) of a minute or hour by task; has a TTL"),
-    ("workflow:<id>", "hash", "A [workflow](workflows.md#storage) and its steps"),
+    ("workflow:<id>", "hash", "A [workflow](workflows.md#storage) and its nodes"),
     ("workflows", "zset", "`<state>:<id>` of every committed workflow; score 0"),
     ("workflows:due", "zset", "Workflow ids; score is the expiry, or the next check of a running one"),
     ("workflows:busy", "zset", "Workflows with work for the pump; score 0"),

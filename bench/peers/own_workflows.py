@@ -26,9 +26,9 @@ def total(numbers: list[int]) -> int:
 def run(kind: str, count: int) -> int:
     """Build and submit a workflow, and wait for its result."""
     if kind == "chord":
-        workflow = group(increment.step(0) for _ in range(count)) | total.step()
+        workflow = group(increment.node(0) for _ in range(count)) | total.node()
     else:
-        workflow = chain([increment.step(0), *[increment.step() for _ in range(count - 1)]])
+        workflow = chain([increment.node(0), *[increment.node() for _ in range(count - 1)]])
     return workflow.enqueue().result(timeout=600)
 
 

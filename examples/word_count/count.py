@@ -15,7 +15,7 @@ parser.add_argument("--limit", type=int, default=10)
 options = parser.parse_args()
 
 paths = sorted(options.directory.resolve().rglob(options.pattern))
-workflow = chain(group(count_words.step(path) for path in paths), most_common.step(limit=options.limit))
+workflow = chain(group(count_words.node(path) for path in paths), most_common.node(limit=options.limit))
 handle = workflow.enqueue(name="word count")
 
 while True:

@@ -453,12 +453,12 @@ class StepFailedError(EchoMQError):
 
 
 class WorkflowFailedError(EchoMQError):
-    """A step of the workflow failed, or the workflow was cancelled.
+    """A node of the workflow failed, or the workflow was cancelled.
 
     Attributes:
-        job_id: The job of a step that failed, or None if the workflow was cancelled.
-        task: The task of that step, or None.
-        error: The last error of that step, including the traceback, or None.
+        job_id: The job of a node that failed, or None if the workflow was cancelled.
+        task: The task of that node, or None.
+        error: The last error of that node, including the traceback, or None.
     """
 
     def __init__(

@@ -13,7 +13,7 @@ import uvicorn
 from starlette.types import ASGIApp
 
 from echomq import Backoff, Context, EchoMQ, JobId, JobState, Worker
-from echomq.workflows import StepFailure, StepState, WorkflowHandle, chain, group
+from echomq.workflows import NodeFailure, NodeState, WorkflowHandle, chain, group
 from tests.browser.checks import HOSTILE, HOSTILE_STRINGS
 from tests.support.subprocesses import wait_until
 from tests.support.workers import fast_options
@@ -165,20 +165,20 @@ def seed_workflows(app: EchoMQ) -> dict[str, WorkflowHandle[object]]:
     def publish(renditions: list[int], thumbnail: int | None = None) -> None: ...
 
     @app.task(name="video.alert", queue="video")
-    def alert(failure: StepFailure) -> None: ...
+    def alert(failure: NodeFailure) -> None: ...
 
-    source = encode.step(1, 2160)
-    renditions = [encode.step(source, height) for height in (480, 1080)]
-    thumbnail = encode.step(source, 90).optional()
-    graph = publish.step([*renditions, source], thumbnail).on_error(alert.step())
-    parts = group(encode.options(delay=3600 if part < 10 else 0).step(part, 720) for part in range(600))
+    source = encode.node(1, 2160)
+    renditions = [encode.node(source, height) for height in (480, 1080)]
+    thumbnail = encode.node(source, 90).optional()
+    graph = publish.node([*renditions, source], thumbnail).on_error(alert.node())
+    parts = group(encode.options(delay=3600 if part < 10 else 0).node(part, 720) for part in range(600))
     handles: dict[str, WorkflowHandle[object]] = {
         "failed": graph.enqueue(name="<b>Publish</b> the trailer"),
-        "running": chain(parts, publish.step()).enqueue(name="Encode the film"),
+        "running": chain(parts, publish.node()).enqueue(name="Encode the film"),
     }
     with running(Worker(app, "video", options=fast_options())):
         wait_until(lambda: handles["failed"].status().finished_at is not None)
-        wait_until(lambda: handles["running"].status().counts[StepState.COMPLETED] == 590)
+        wait_until(lambda: handles["running"].status().counts[NodeState.COMPLETED] == 590)
     is_seeded.set()
     return handles
 

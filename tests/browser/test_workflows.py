@@ -5,7 +5,7 @@ from collections.abc import Callable
 from playwright.sync_api import Page, expect
 
 from echomq import EchoMQ, Worker
-from echomq.workflows import StepFailure, WorkflowState
+from echomq.workflows import NodeFailure, WorkflowState
 from tests.browser.checks import PHONE, check_page
 from tests.browser.deployment import running, seed_workflows
 from tests.support.workers import fast_options
@@ -27,7 +27,7 @@ def test_failed_workflow_is_drawn_and_can_be_retried(page: Page, app: EchoMQ, da
     page.locator(".graph:visible .bad a").click()
     expect(page.get_by_role("heading", level=1)).to_contain_text("Dead")
     page.locator("#details a.mono").click()
-    page.get_by_role("button", name="Retry unfinished steps").click()
+    page.get_by_role("button", name="Retry unfinished nodes").click()
     with running(Worker(app, "video", options=fast_options())):
         expect(page.get_by_role("heading", level=1)).to_contain_text("Completed")
     expect(page.locator(".graph:visible .bad")).to_have_count(0)
@@ -60,14 +60,14 @@ def test_wide_graph_fits_its_card_and_unused_callback_does_not_count(
     def publish_listing(photos: list[int]) -> None: ...
 
     @app.task(name="media.report_failure")
-    def report_failure(failure: StepFailure) -> None: ...
+    def report_failure(failure: NodeFailure) -> None: ...
 
-    photos = [resize_image.step(number) for number in range(13)]
-    handle = publish_listing.step(photos).on_error(report_failure.step()).enqueue(name="Launch")
+    photos = [resize_image.node(number) for number in range(13)]
+    handle = publish_listing.node(photos).on_error(report_failure.node()).enqueue(name="Launch")
     with running(Worker(app, options=fast_options())):
         handle.result()
     page.goto(f"{dashboard(app)}/workflows")
-    expect(page.get_by_text("14 steps completed, 1 skipped")).to_be_visible()
+    expect(page.get_by_text("14 nodes completed, 1 skipped")).to_be_visible()
     expect(page.get_by_role("progressbar")).to_have_attribute("value", "1.0000")
     check_page(page, "list")
 

@@ -13,8 +13,8 @@ import msgspec
 
 from echomq import ConnectionOptions, Context, EchoMQ, Fail, HistoryOptions
 from echomq.worker.job import CURRENT_JOB
-from echomq.workflows import StepFailure, Workflow
-from tests.chaos.graphs import DOOMED, SHAPES, build_children, step_number, workflow_of
+from echomq.workflows import NodeFailure, Workflow
+from tests.chaos.graphs import DOOMED, SHAPES, build_children, node_number, workflow_of
 from tests.chaos.history import Attempt, History, Received, Started
 
 SETTINGS_VARIABLE = "CHAOS_SETTINGS"
@@ -34,7 +34,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     durability: Any = "memory"
     shards: dict[str, int] = {}
     reply_timeout_s: float = 5
-    step_queues: tuple[str, ...] = ()
+    workflow_queues: tuple[str, ...] = ()
     sabotage: str | None = None
 
 
@@ -44,7 +44,7 @@ def hold_marker(directory: Path, name: str) -> Path:
 
 
 class Application:
-    """An `EchoMQ` with an async task that stores a result, a sync task that stores none, and the tasks of steps."""
+    """An `EchoMQ` with an async task that stores a result, a sync task that stores none, and the tasks of nodes."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
@@ -68,8 +68,8 @@ class Application:
             while marker and marker.exists():
                 time.sleep(_RUN_TIME_S)
 
-        @self.app.task(name="step", backoff=0.05)
-        async def step(ctx: Context, inputs: int | list[int | None], number: int) -> int:
+        @self.app.task(name="node", backoff=0.05)
+        async def node(ctx: Context, inputs: int | list[int | None], number: int) -> int:
             self.history.append(Received(number, inputs if isinstance(inputs, list) else [inputs], at=time.time()))
             return await self._work(ctx, number)
 
@@ -79,31 +79,31 @@ class Application:
             raise Fail(f"job {number} {DOOMED}")
 
         @self.app.task(name="alert", backoff=0.05)
-        async def alert(ctx: Context, failure: StepFailure, number: int) -> int:
+        async def alert(ctx: Context, failure: NodeFailure, number: int) -> int:
             failed = [int(match[1])] if (match := re.search(rf"job (\d+) {DOOMED}", failure.error)) else []
             self.history.append(Received(number, [*failed], at=time.time()))
             return await self._work(ctx, number)
 
         @self.app.task(name="parent", backoff=0.05)
         async def parent(ctx: Context, inputs: list[int | None], number: int) -> int:
-            result = await ctx.await_for("children", build_children(partial(self._step, workflow_of(number) or 0)))
+            result = await ctx.await_for("children", build_children(partial(self._node, workflow_of(number) or 0)))
             self.history.append(Received(number, [result], at=time.time()))
             return await self._work(ctx, number)
 
         self.tasks = (compute, notify)
-        self._step_tasks: dict[str, Any] = {"step": step, "doomed": doomed, "alert": alert, "parent": parent}
+        self._node_tasks: dict[str, Any] = {"node": node, "doomed": doomed, "alert": alert, "parent": parent}
 
     def workflow(self, number: int) -> tuple[str, Workflow[Any]]:
         """Return the name of a shape and a workflow of that shape."""
         shape = list(SHAPES)[number % len(SHAPES)]
-        return shape, SHAPES[shape].build(partial(self._step, number))
+        return shape, SHAPES[shape].build(partial(self._node, number))
 
-    def _step(self, workflow: int, task: str, index: int, *inputs: object) -> Workflow[Any]:
-        number, queues = step_number(workflow, index), self.settings.step_queues
+    def _node(self, workflow: int, task: str, index: int, *inputs: object) -> Workflow[Any]:
+        number, queues = node_number(workflow, index), self.settings.workflow_queues
         rng = random.Random(number)
         options = {"queue": rng.choice(queues), "lane": rng.choice([None, None, "tenant-1", "tenant-2", "tenant-3"])}
-        step: Workflow[Any] = self._step_tasks[task].options(**options).step(*inputs, number=number)
-        return step
+        node: Workflow[Any] = self._node_tasks[task].options(**options).node(*inputs, number=number)
+        return node
 
     async def _work(self, ctx: Context, number: int) -> int:
         marker = self._start(ctx, number)

@@ -96,7 +96,7 @@ def check(events: Sequence[Event], *, durability: str, lease_s: float) -> Report
     jobs = _group_by_job(events)
     for number in [number for number in jobs if workflow_of(number) in at_risk]:
         del jobs[number]
-    # A step that was delivered without its workflow, or whose inputs were rolled back, is dead.
+    # A job that was delivered without its workflow, or whose inputs were rolled back, is dead.
     unfinished = [e for e in _select(events, Unfinished) if e.state != "dead" or e.workflow not in at_risk]
 
     missing = {number for number in accepted if not jobs[number].stored}

@@ -32,7 +32,7 @@ _PAUSE_S = 0.05
 _DELAY_S = 0.3
 _WORKFLOW_PAUSE_S = 0.15
 _CUTS = (1, -2, -1, None)
-"""Ends a submission after its first chunk of steps, before its commit, before its pump, or before any delivery."""
+"""Ends a submission after its first chunk of nodes, before its commit, before its pump, or before any delivery."""
 
 
 class Worker:
@@ -119,7 +119,7 @@ def _submit_and_die(settings: Settings, numbers: Sequence[int]) -> None:
     send = Workflows._run_until_failure
 
     def send_part(self: Workflows, calls: Sequence[Any]) -> None:
-        assert len(calls) > 3, "each step must be drafted by a call of its own"
+        assert len(calls) > 3, "each node must be drafted by a call of its own"
         send(self, calls[: local.cut])
         end.wait()
 

@@ -1,6 +1,6 @@
-"""The workflows of a chaos run, and what each of their steps must receive.
+"""The workflows of a chaos run, and what each of their nodes must receive.
 
-A step is a job with a number of its own, which is also its result, so the checks for jobs apply to it too.
+A node is a job with a number of its own, which is also its result, so the checks for jobs apply to it too.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -10,10 +10,10 @@ from typing import Any
 from echomq.workflows import Workflow, chain, group
 
 DOOMED = "is meant to be dead"
-"""Part of the error of a step that always fails."""
+"""Part of the error of a node that always fails."""
 
-_FIRST_STEP = 1_000_000
-_MAX_STEPS = 10
+_FIRST_NODE = 1_000_000
+_MAX_NODES = 10
 
 
 @dataclass(frozen=True)
@@ -21,9 +21,9 @@ class Shape:
     """A kind of workflow.
 
     Attributes:
-        build: Builds it, given a function from a task name, a step index and optionally the inputs to a step.
-        inputs: For each step that must run, the steps whose results or failure it receives. None is a missing result.
-        doomed: The steps that fail.
+        build: Builds it, given a function from a task name, a node index and optionally the inputs to a node.
+        inputs: For each node that must run, the nodes whose results or failure it receives. None is a missing result.
+        doomed: The nodes that fail.
         state: The state that the workflow must end in.
     """
 
@@ -33,35 +33,35 @@ class Shape:
     state: str = "completed"
 
 
-def _chain(step: Callable[..., Workflow[Any]]) -> Workflow[Any]:
-    return chain(step("step", 0, []), step("step", 1), step("step", 2), step("step", 3))
+def _chain(node: Callable[..., Workflow[Any]]) -> Workflow[Any]:
+    return chain(node("node", 0, []), node("node", 1), node("node", 2), node("node", 3))
 
 
-def _chord(step: Callable[..., Workflow[Any]]) -> Workflow[Any]:
-    return group(step("step", index, []) for index in range(5)) | step("step", 5)
+def _chord(node: Callable[..., Workflow[Any]]) -> Workflow[Any]:
+    return group(node("node", index, []) for index in range(5)) | node("node", 5)
 
 
-def _diamond(step: Callable[..., Workflow[Any]]) -> Workflow[Any]:
-    base = step("step", 0, [])
-    return step("step", 3, [step("step", 1, base), step("step", 2, base), base])
+def _diamond(node: Callable[..., Workflow[Any]]) -> Workflow[Any]:
+    base = node("node", 0, [])
+    return node("node", 3, [node("node", 1, base), node("node", 2, base), base])
 
 
-def _failure(step: Callable[..., Workflow[Any]]) -> Workflow[Any]:
-    return (group(step("step", 0, []), step("doomed", 1, [])) | step("step", 2)).on_error(step("alert", 3))
+def _failure(node: Callable[..., Workflow[Any]]) -> Workflow[Any]:
+    return (group(node("node", 0, []), node("doomed", 1, [])) | node("node", 2)).on_error(node("alert", 3))
 
 
-def _optional(step: Callable[..., Workflow[Any]]) -> Workflow[Any]:
-    work = group(step("doomed", 0, []), step("step", 1, [])).optional() | step("step", 2)
-    return work.on_error(step("alert", 3))
+def _optional(node: Callable[..., Workflow[Any]]) -> Workflow[Any]:
+    work = group(node("doomed", 0, []), node("node", 1, [])).optional() | node("node", 2)
+    return work.on_error(node("alert", 3))
 
 
-def _parent(step: Callable[..., Workflow[Any]]) -> Workflow[Any]:
-    return step("parent", 0, []) | step("step", 4)
+def _parent(node: Callable[..., Workflow[Any]]) -> Workflow[Any]:
+    return node("parent", 0, []) | node("node", 4)
 
 
-def build_children(step: Callable[..., Workflow[Any]]) -> Workflow[Any]:
+def build_children(node: Callable[..., Workflow[Any]]) -> Workflow[Any]:
     """Return the workflow that the `parent` task waits for."""
-    return group(step("step", 1, []), step("step", 2, [])) | step("step", 3)
+    return group(node("node", 1, []), node("node", 2, [])) | node("node", 3)
 
 
 SHAPES = {
@@ -74,11 +74,11 @@ SHAPES = {
 }
 
 
-def step_number(workflow: int, index: int) -> int:
-    """Return the job number of a step."""
-    return _FIRST_STEP + _MAX_STEPS * workflow + index
+def node_number(workflow: int, index: int) -> int:
+    """Return the job number of a node."""
+    return _FIRST_NODE + _MAX_NODES * workflow + index
 
 
 def workflow_of(number: int) -> int | None:
-    """Return the workflow that a job is a step of, if any."""
-    return (number - _FIRST_STEP) // _MAX_STEPS if number >= _FIRST_STEP else None
+    """Return the workflow that a job is a node of, if any."""
+    return (number - _FIRST_NODE) // _MAX_NODES if number >= _FIRST_NODE else None

@@ -87,15 +87,15 @@ class Run:
         self, url: str, queues: Sequence[str] = ("jobs",), *, second_worker_url: str | None = None, **options: Any
     ) -> None:
         """Start the workers and then the producers, and wait until jobs flow through all of them."""
-        shards = options.setdefault("shards", {"steps": 2})
-        step_queues = tuple(dict.fromkeys([*queues, *shards]))
+        shards = options.setdefault("shards", {"workflows": 2})
+        workflow_queues = tuple(dict.fromkeys([*queues, *shards]))
 
         def settings(name: str, url: str) -> Settings:
-            options.update(durability=self.durability, sabotage=self.sabotage, step_queues=step_queues)
+            options.update(durability=self.durability, sabotage=self.sabotage, workflow_queues=workflow_queues)
             return Settings(name=name, url=url, directory=str(self.directory), **options)
 
         self._cleanup_settings = msgspec.structs.replace(settings("cleanup", url), durability="memory")
-        arguments = ["tests.chaos.worker_app:app", "--queues", ",".join(step_queues), "--lease", str(LEASE_S)]
+        arguments = ["tests.chaos.worker_app:app", "--queues", ",".join(workflow_queues), "--lease", str(LEASE_S)]
         arguments += ["--concurrency", "40", "--no-log-completed"]
         for name, worker_url in (("worker-1", url), ("worker-2", second_worker_url or url)):
             environment = {SETTINGS_VARIABLE: msgspec.json.encode(settings(name, worker_url)).decode()}
@@ -184,7 +184,7 @@ class Run:
             primaries = [connection for connection in connections if _call(connection, "ROLE")[0] == b"master"]
 
             def is_drained() -> bool:
-                if fault.can_roll_back and self.durability == "memory":  # Only the check notices a lost step.
+                if fault.can_roll_back and self.durability == "memory":  # Only the check notices a lost workflow node.
                     for primary in primaries:
                         _make_workflows_due(primary, b"running")
                 return not any(_job_rows(primary) for primary in primaries)
@@ -205,7 +205,7 @@ class Run:
         for primary in primaries:
             _make_workflows_due(primary, b"draft", b"completed", b"failed")
         with Application(self._cleanup_settings).app as app:
-            for queue in self._cleanup_settings.step_queues:
+            for queue in self._cleanup_settings.workflow_queues:
                 app.workflows(queue).sweep()
                 app.workflows(queue).pump()
         for primary in primaries:
@@ -238,7 +238,7 @@ def _call(connection: RawConnection, *parts: str | bytes | int) -> Any:
 
 
 def _job_rows(primary: RawConnection) -> list[bytes]:
-    """Return the rows of all jobs and running workflows, except for the steps that are meant to be dead."""
+    """Return the rows of all jobs and running workflows, except for the jobs that are meant to be dead."""
     rows = _call(primary, "KEYS", "*}:job:" + "?" * 14)
     fields = {row: _call(primary, "HMGET", row, "state", "last_error") for row in rows}
     return [row for row, (state, error) in fields.items() if state != b"dead" or DOOMED.encode() not in error]

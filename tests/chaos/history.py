@@ -64,7 +64,7 @@ class Stored(_Event, frozen=True):
 
 
 class Unfinished(_Event, frozen=True):
-    """A job that is still on the server at the end of the run. `workflow` is set for a step."""
+    """A job that is still on the server at the end of the run. `workflow` is set for a node."""
 
     job_id: str
     state: str
@@ -86,7 +86,7 @@ class Submitted(_Event, frozen=True):
 
 
 class Received(_Event, frozen=True):
-    """A step was called with the results, or the failure, of the jobs with these numbers."""
+    """A node was called with the results, or the failure, of the jobs with these numbers."""
 
     job: int
     inputs: list[int | None]

@@ -38,8 +38,8 @@ def remove_deduplication() -> None:
 
 
 def remove_fan_in() -> None:
-    """Make this process enqueue a step as soon as one of its dependencies has finished."""
-    _edit_script("lib/advance_workflow.lua", "math.max(step.left - 1, 0)", "0")
+    """Make this process enqueue a node as soon as one of its dependencies has finished."""
+    _edit_script("lib/advance_workflow.lua", "math.max(node.left - 1, 0)", "0")
 
 
 SABOTAGES: dict[str, Callable[[], None]] = {

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.chaos.graphs import SHAPES, step_number
+from tests.chaos.graphs import SHAPES, node_number
 from tests.chaos.history import (
     Attempt,
     Event,
@@ -18,12 +18,12 @@ from tests.chaos.history import (
 )
 from tests.chaos.test_checker import AFTER, BEFORE, FAILOVER, PARTITION, accepted, attempt, report_for
 
-CALLBACK = step_number(1, 5)
+CALLBACK = node_number(1, 5)
 
 
-def run_step(index: int, at: float = BEFORE, *, token: int = 1, pid: int = 1, stored: bool = True) -> list[Event]:
+def run_node(index: int, at: float = BEFORE, *, token: int = 1, pid: int = 1, stored: bool = True) -> list[Event]:
     key = Attempt(f"S{index}", token, pid)
-    return [Started(step_number(1, index), key, f"worker-{pid}", at=at), *([Stored(key, at=at)] if stored else [])]
+    return [Started(node_number(1, index), key, f"worker-{pid}", at=at), *([Stored(key, at=at)] if stored else [])]
 
 
 def submitted(shape: str = "chord", at: float = BEFORE) -> list[Event]:
@@ -35,9 +35,9 @@ def finished(shape: str = "chord", *, state: str | None = None, without: int | N
     events: list[Event] = [StoredWorkflow(1, state or SHAPES[shape].state, at=AFTER)]
     for index, inputs in SHAPES[shape].inputs.items():
         if index != without:
-            numbers = [None if other is None else step_number(1, other) for other in inputs]
-            events += run_step(index, stored=index not in SHAPES[shape].doomed)
-            events.append(Received(step_number(1, index), numbers, at=BEFORE))
+            numbers = [None if other is None else node_number(1, other) for other in inputs]
+            events += run_node(index, stored=index not in SHAPES[shape].doomed)
+            events.append(Received(node_number(1, index), numbers, at=BEFORE))
     return events
 
 
@@ -54,16 +54,16 @@ def test_correct_workflow_passes(shape: str) -> None:
     ("events", "expected"),
     [
         ([], {"workflow lost"}),
-        (run_step(0, AFTER), {"workflow lost", "partial submission"}),
-        (finished(without=5), {"step lost"}),
+        (run_node(0, AFTER), {"workflow lost", "partial submission"}),
+        (finished(without=5), {"node lost"}),
         (finished(state="failed"), {"wrong outcome"}),
-        ([*finished(), Received(CALLBACK, [step_number(1, 0), None], at=AFTER)], {"wrong inputs"}),
-        ([*finished(), Received(step_number(1, 6), [], at=AFTER)], {"step not skipped"}),
+        ([*finished(), Received(CALLBACK, [node_number(1, 0), None], at=AFTER)], {"wrong inputs"}),
+        ([*finished(), Received(node_number(1, 6), [], at=AFTER)], {"node not skipped"}),
         (
-            [*finished(without=5), *run_step(5, AFTER), *run_step(5, AFTER, pid=2)],
+            [*finished(without=5), *run_node(5, AFTER), *run_node(5, AFTER, pid=2)],
             {"enqueued twice", "completed twice"},
         ),
-        ([*finished(without=5), *run_step(5, AFTER), *run_step(5, AFTER, pid=2, stored=False)], {"enqueued twice"}),
+        ([*finished(without=5), *run_node(5, AFTER), *run_node(5, AFTER, pid=2, stored=False)], {"enqueued twice"}),
         ([*finished(), Unfinished("S9", "dead", workflow=1, at=AFTER)], {"unfinished"}),
     ],
 )
@@ -86,12 +86,12 @@ def test_nothing_may_be_left_even_after_a_rollback_at_the_memory_level(event: Ev
     assert violations(*submitted(), event, fault=FAILOVER, durability="memory") == {expected}
 
 
-def test_step_may_be_attempted_again() -> None:
-    assert not violations(*submitted(), *finished(without=5), *run_step(5, stored=False), *run_step(5, token=2))
+def test_node_may_be_attempted_again() -> None:
+    assert not violations(*submitted(), *finished(without=5), *run_node(5, stored=False), *run_node(5, token=2))
 
 
 def test_token_may_repeat_after_a_rollback() -> None:
-    again = [*run_step(5, stored=False), *run_step(5, AFTER, pid=2)]
+    again = [*run_node(5, stored=False), *run_node(5, AFTER, pid=2)]
     assert not violations(*submitted(), *finished(without=5), *again, fault=FAILOVER)
 
 
@@ -99,11 +99,11 @@ def test_interrupted_submission_is_all_or_nothing() -> None:
     interrupted = Submitting(1, "chord", at=BEFORE)
     assert not violations(interrupted)
     assert not violations(interrupted, *finished())
-    assert violations(interrupted, *run_step(0)) == {"partial submission"}
-    assert violations(interrupted, *finished(without=0)) == {"step lost"}
+    assert violations(interrupted, *run_node(0)) == {"partial submission"}
+    assert violations(interrupted, *finished(without=0)) == {"node lost"}
 
 
-@pytest.mark.parametrize("events", [finished(), run_step(0, stored=False)])
+@pytest.mark.parametrize("events", [finished(), run_node(0, stored=False)])
 def test_workflow_must_not_start_without_a_commit(events: list[Event]) -> None:
     drafted = Submitting(1, "chord", commits=False, at=BEFORE)
     assert violations(drafted, *events, fault=FAILOVER, durability="memory") == {"partial submission"}

@@ -1,6 +1,6 @@
 """Checks the workflows in the history of a chaos run. No I/O.
 
-A rollback can make a step run again, like any job. It may do more harm only at the memory level, and only to workflows
+A rollback can make a node run again, like any job. It may do more harm only at the memory level, and only to workflows
 that were submitted before the workers had reached the new primary. Those must still end and be freed.
 """
 
@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
 from typing import TypeVar
 
-from tests.chaos.graphs import SHAPES, step_number, workflow_of
+from tests.chaos.graphs import SHAPES, node_number, workflow_of
 from tests.chaos.history import Event, Leftover, Received, Started, Stored, StoredWorkflow, Submitted, Submitting
 
 _E = TypeVar("_E", Started, Received)
@@ -39,9 +39,9 @@ def check_workflows(
         if not submission.commits and (number in states or starts[number]):
             problems.append(("partial submission", "started without a commit"))
         if number not in at_risk:
-            # A rollback removes an unconfirmed workflow together with the completions of its steps.
+            # A rollback removes an unconfirmed workflow together with the completions of its nodes.
             if number not in states and (completed or any(start.at >= rollback_end for start in starts[number])):
-                problems.append(("partial submission", "does not exist, but a step ran"))
+                problems.append(("partial submission", "does not exist, but a node ran"))
             if number not in states and number in accepted:
                 problems.append(("workflow lost", "does not exist"))
             if number in states:
@@ -66,12 +66,12 @@ def _by_workflow(events: Iterable[_E]) -> dict[int | None, list[_E]]:
 
 def _check_inputs(submission: Submitting, received: Iterable[Received]) -> Iterator[tuple[str, str]]:
     expected = {
-        step_number(submission.workflow, index): [i if i is None else step_number(submission.workflow, i) for i in of]
+        node_number(submission.workflow, index): [i if i is None else node_number(submission.workflow, i) for i in of]
         for index, of in SHAPES[submission.shape].inputs.items()
     }
     for event in received:
         if event.job not in expected:
-            yield "step not skipped", f"ran job {event.job}"
+            yield "node not skipped", f"ran job {event.job}"
         elif event.inputs != expected[event.job]:
             yield "wrong inputs", f"passed {event.inputs} to job {event.job}"
 
@@ -81,8 +81,8 @@ def _check_outcome(submission: Submitting, state: str, completed: AbstractSet[in
     if state != shape.state:
         yield "wrong outcome", f"is {state}"
     for index in shape.inputs.keys() - shape.doomed:
-        if (job := step_number(submission.workflow, index)) not in completed:
-            yield "step lost", f"never completed job {job}"
+        if (job := node_number(submission.workflow, index)) not in completed:
+            yield "node lost", f"never completed job {job}"
 
 
 def _check_enqueues(starts: Sequence[Started]) -> Iterator[tuple[str, str]]:

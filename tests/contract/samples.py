@@ -151,7 +151,7 @@ from tests.support.body import Body
 from tests.support.case import Case
 from tests.support.jobs import BLUE, GRANDPARENT, J1, J2, J3, J4, J5, J6, PARENT, RED
 from tests.support.state import HOUR, NEVER, Seed
-from tests.support.workflows import WORKFLOW, child_step, draft, seed_of, step
+from tests.support.workflows import WORKFLOW, child_step, draft, node, seed_of
 
 __all__ = ["ISOLATES_FAILURES", "SAMPLES", "TOLERATES_CORRUPT_ROWS", "UNCHECKED_KEYS", "Sample"]
 
@@ -321,11 +321,11 @@ def _with_subkeys(seed: Seed) -> Seed:
     return seed.list_items(row + b":logs", b"a").fields(row + b":processed", x=b"1")
 
 
-_CHAIN: Final = (step(1, lane=RED), step(2, 0), step(3, 0, delay_ms=HOUR))
+_CHAIN: Final = (node(1, lane=RED), node(2, 0), node(3, 0, delay_ms=HOUR))
 
 
 def _workflow(case: Case, *calls: Call[object]) -> Seed:
-    """A workflow whose first step has been enqueued, after these further calls."""
+    """A workflow whose first node has been enqueued, after these further calls."""
     start = [*draft(case.keys, _CHAIN), workflows.commit_workflow(case.keys, WORKFLOW, b"t"), workflows.pump(case.keys)]
     return seed_of(case.keys, [*start, *calls])
 
@@ -342,7 +342,7 @@ def _overdue_workflow(case: Case) -> Seed:
     return _failed_workflow(case).member(case.keys.workflows + b":due", WORKFLOW, -1)
 
 
-_ENQUEUE_STEP: Final = InstructionBatch(
+_ENQUEUE_NODE: Final = InstructionBatch(
     "", 7, (b"enqueue\0%b\0%b\0\0\0000\0000\0x" % (WORKFLOW.encode(), J1.encode()),)
 )
 
@@ -804,9 +804,9 @@ SAMPLES: Final = (
     Sample("delete_workflow", lambda c: (_failed_workflow(c), workflows.delete_workflow(c.keys, WORKFLOW))),
     Sample("sweep_workflows", lambda c: (_overdue_workflow(c), workflows.sweep_workflows(c.keys))),
     Sample("pump", lambda c: (_reporting_workflow(c), workflows.pump(c.keys))),
-    Sample("deliver", lambda c: (c.seed(), workflows.deliver(c.keys, QueueKeys("other"), _ENQUEUE_STEP))),
+    Sample("deliver", lambda c: (c.seed(), workflows.deliver(c.keys, QueueKeys("other"), _ENQUEUE_NODE))),
     Sample("get_workflow", lambda c: (_workflow(c), workflows.get_workflow(c.keys, WORKFLOW))),
-    Sample("get_steps", lambda c: (_workflow(c), workflows.get_steps(c.keys, WORKFLOW, [0, 2]))),
+    Sample("get_workflow_nodes", lambda c: (_workflow(c), workflows.get_workflow_nodes(c.keys, WORKFLOW, [0, 2]))),
     Sample("list_workflows", lambda c: (_workflow(c), workflows.list_workflows(c.keys, WorkflowState.RUNNING))),
     Sample("relay", lambda c: (c.seed(), _relay(c.keys))),
     Sample(

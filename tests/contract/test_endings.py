@@ -55,7 +55,7 @@ PLACES: dict[str, Callable[[Seed], Seed]] = {
     "lane": lambda seed: seed.pending(J1, group=RED.encode()),
     "scheduled": lambda seed: seed.scheduled(J1, 1, due=1),
     "parent": lambda seed: seed.awaiting_children(J1, 1).active(J3, 1, expires=1, parent=J1),
-    "step": lambda seed: seed.pending(J1).row(J1, parent=PARENT, parent_queue=b"home", parent_policy=b"id"),
+    "node": lambda seed: seed.pending(J1).row(J1, parent=PARENT, parent_queue=b"home", parent_policy=b"id"),
     "bad token": lambda seed: seed.pending(J1, b"x"),
     "bad counter": lambda seed: seed.active(J1, 1, expires=-1, unspent=b"x"),
     "bad lane": lambda seed: seed.scheduled(J1, due=-1, group=RED.encode()).string(seed.keys.lane(RED), b"x"),
@@ -79,7 +79,7 @@ class Ending(NamedTuple):
             case.body.run(call)
 
 
-def cancel_step(keys: QueueKeys) -> Call[int]:
+def cancel_node(keys: QueueKeys) -> Call[int]:
     instruction = f"cancel\0{PARENT}\0{J1}\0stop".encode()
     return deliver(keys, QueueKeys("home"), InstructionBatch(keys.wire_name, 1, (instruction,)))
 
@@ -110,7 +110,7 @@ REPORTED_ENDINGS = {
     ),
 }
 # The only ending that the job's parent has ordered, and that is therefore not reported to it.
-CANCEL_WORKFLOW = Ending("step", lambda k: [cancel_step(k)], Gone, DiscardReason.CANCELLED)
+CANCEL_WORKFLOW = Ending("node", lambda k: [cancel_node(k)], Gone, DiscardReason.CANCELLED)
 ENDINGS = {**REPORTED_ENDINGS, "cancel its workflow": CANCEL_WORKFLOW}
 every_ending = pytest.mark.parametrize("ending", ENDINGS.values(), ids=list(ENDINGS))
 every_reported_ending = pytest.mark.parametrize("ending", REPORTED_ENDINGS.values(), ids=list(REPORTED_ENDINGS))
@@ -176,7 +176,7 @@ def test_workflow_gets_one_report(case: Case, ending: Ending) -> None:
     assert report.startswith(f"{prefix}home\0{PARENT}\0{J1}\0".encode())
 
 
-def test_workflow_gets_no_report_of_a_step_that_it_cancels(case: Case) -> None:
+def test_workflow_gets_no_report_of_a_node_that_it_cancels(case: Case) -> None:
     case.given(CANCEL_WORKFLOW.seed(case))
     CANCEL_WORKFLOW.run(case)
     assert case.body.run(get_state(case.keys, J1)) is JobState.ABSENT

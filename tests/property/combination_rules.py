@@ -26,10 +26,10 @@ __all__ = ["COMBINATIONS", "CombinationRules"]
 
 COMBINATIONS = [
     f"{kind} with a priority {event}"
-    for kind in ("step", "unique job")
+    for kind in ("node", "unique job")
     for event in ("enters a throttled lane", "enters a rate-limited lane with a backlog limit", "starts under a rate")
 ] + [
-    "step with a priority enters a full lane",
+    "node with a priority enters a full lane",
     "job with a priority awaits a workflow under a rate",
     "job with a priority resumes in a throttled lane",
     "unique job with a priority awaits a workflow under a rate",
@@ -84,7 +84,7 @@ class CombinationRules(WorkflowRules, UniqueRules, BacklogRules, LimitRules, Pri
                 case "await":
                     self.await_in_lane(lane, pick + 1, chord[1:2])
                 case "finish":
-                    self.run_step(pick, fails=False, limit=100)
+                    self.run_node(pick, fails=False, limit=100)
                 case _:
                     self.work_under_limits(1, 20, "complete")
 
@@ -92,7 +92,7 @@ class CombinationRules(WorkflowRules, UniqueRules, BacklogRules, LimitRules, Pri
         """Have a job of the lane wait for a workflow, and finish that while the lane may be out of tokens."""
         self.advance_time(1)
         self.await_workflow(pick, graph, 0, 100, lane=lane)
-        self.run_step(pick, fails=False, limit=100)
+        self.run_node(pick, fails=False, limit=100)
         self.pump(100)
 
     def check(self, description: str, before: QueueView, may_delete: set[bytes]) -> None:
@@ -103,7 +103,7 @@ class CombinationRules(WorkflowRules, UniqueRules, BacklogRules, LimitRules, Pri
             old_state = before.jobs.get(job, {}).get(b"state")
             if row[b"state"] == old_state or b"group" not in row:
                 continue
-            kinds = ["job", *["step"] * (row.get(b"parent") in RAW_WORKFLOWS), *["unique job"] * (job in holders)]
+            kinds = ["job", *["node"] * (row.get(b"parent") in RAW_WORKFLOWS), *["unique job"] * (job in holders)]
             for event in self._events(before, after, row[b"group"], old_state, row[b"state"]):
                 self.seen.update(f"{kind}{' with a priority' * (b'priority' in row)} {event}" for kind in kinds)
 

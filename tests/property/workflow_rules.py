@@ -18,12 +18,12 @@ from echomq.protocol.records import Token
 from echomq.protocol.steps.calls import suspend
 from echomq.protocol.steps.records import Suspension
 from echomq.protocol.workflows import calls as workflows
-from echomq.protocol.workflows.records import NewStep, Pumped, Submission, Trigger, WorkflowState
+from echomq.protocol.workflows.records import NewNode, Pumped, Submission, Trigger, WorkflowState
 from tests.property.invariants import QueueView
 from tests.property.machine import GROUPS, Machine, Rejected, picks
 from tests.support.body import Body
 from tests.support.state import HOUR, make_job_id
-from tests.support.workflows import child_step, draft, join, step
+from tests.support.workflows import child_step, draft, join, node
 
 __all__ = ["WorkflowRules"]
 
@@ -32,17 +32,17 @@ WORKFLOWS = [make_job_id(number) for number in (100, 200)]
 RAW_WORKFLOWS = [workflow_id.encode() for workflow_id in WORKFLOWS]
 UNFINISHED = (b"waiting", b"enqueued")
 
-_step_options = st.sampled_from(
+_node_options = st.sampled_from(
     [None, {}, {}, {"queue": REMOTE.queue}, {"lane": GROUPS[0], "max_attempts": 1}, {"priority": 3}, {"delay_ms": HOUR}]
 )
 _triggers = st.sampled_from([Trigger.SUCCESS, Trigger.SUCCESS, *Trigger])
-graphs = st.lists(st.tuples(_step_options, _triggers, st.sets(st.integers(0, 4), max_size=3)), min_size=1, max_size=6)
+graphs = st.lists(st.tuples(_node_options, _triggers, st.sets(st.integers(0, 4), max_size=3)), min_size=1, max_size=6)
 batch_sizes = st.sampled_from([1, 2, 100, 100])
 Graph = Sequence[tuple[dict[str, object] | None, Trigger, set[int]]]
 
 
 class WorkflowRules(Machine):
-    """Submits, pumps and manages workflows, some of whose steps run on a second queue."""
+    """Submits, pumps and manages workflows, some of whose nodes run on a second queue."""
 
     @initialize(graph=st.none() | graphs)
     def populate_workflow(self, graph: Graph | None) -> None:
@@ -53,14 +53,14 @@ class WorkflowRules(Machine):
     @rule(pick=picks, graph=graphs, token=st.sampled_from([b"t", b"u"]), commits=st.sampled_from([True, True, False]))
     def submit_workflow(self, pick: int, graph: Graph, token: bytes, commits: bool) -> None:
         number = pick % len(WORKFLOWS)
-        steps: list[NewStep] = []
+        nodes: list[NewNode] = []
         for index, (options, trigger, after) in enumerate(graph):
             earlier = sorted({other % index for other in after}) if index else []
             job = 100 * (number + 1) + index + 1
-            steps.append(
-                join(*earlier, trigger=trigger) if options is None else step(job, *earlier, trigger=trigger, **options)  # type: ignore[arg-type]
+            nodes.append(
+                join(*earlier, trigger=trigger) if options is None else node(job, *earlier, trigger=trigger, **options)  # type: ignore[arg-type]
             )
-        (call,) = draft(self.keys, steps, WORKFLOWS[number], token=token)
+        (call,) = draft(self.keys, nodes, WORKFLOWS[number], token=token)
         if self.step(call) is Submission.ACCEPTED and commits:
             self.step(workflows.commit_workflow(self.keys, WORKFLOWS[number], token))
 
@@ -71,7 +71,7 @@ class WorkflowRules(Machine):
         jobs, active = QueueView(self.keys, self.state).jobs, self.members(self.keys.active)
         if lane is not None:
             jobs = {job: row for job, row in jobs.items() if row.get(b"group") == lane.encode()}
-        # A step must not wait for its own workflow, which new ids rule out in practice.
+        # A node must not wait for its own workflow, which new ids rule out in practice.
         if running := sorted(job for job in active & jobs.keys() if jobs[job].get(b"parent") not in RAW_WORKFLOWS):
             job = JobId(running[pick % len(running)])
             token = Token(max(int(jobs[job.encode()][b"attempts"]), 1) + offset)
@@ -84,7 +84,7 @@ class WorkflowRules(Machine):
 
     @rule(limit=batch_sizes)
     def pump(self, limit: int) -> None:
-        """Pump both queues once. Only the jobs of cancelled steps and the rows of finished workflows may vanish."""
+        """Pump both queues once. Only the jobs of cancelled nodes and the rows of finished workflows may vanish."""
         before = QueueView(self.keys, self.state)
         self.compare("pump", [_pump_once(body, self.keys, limit) for body in self.bodies])
         after = QueueView(self.keys, self.state)
@@ -93,8 +93,8 @@ class WorkflowRules(Machine):
         self.check("pump", before, {*RAW_WORKFLOWS, *jobs})
 
     @rule(pick=picks, fails=st.sampled_from([False, False, True]), limit=batch_sizes)
-    def run_step(self, pick: int, fails: bool, limit: int) -> None:
-        """Finish a job of a step on each queue. The general rules rarely get far into a workflow."""
+    def run_node(self, pick: int, fails: bool, limit: int) -> None:
+        """Finish a job of a node on each queue. The general rules rarely get far into a workflow."""
         self.step(take(self.keys, lease_ms=HOUR, size=20))
         jobs, active = QueueView(self.keys, self.state).jobs, self.members(self.keys.active)
         if running := sorted(job for job in active & jobs.keys() if jobs[job].get(b"parent") in RAW_WORKFLOWS):
@@ -117,7 +117,7 @@ class WorkflowRules(Machine):
             self.step(getattr(workflows, f"{operation}_workflow")(self.keys, workflow_id))
         self.pump(limit)
         self.step(workflows.get_workflow(self.keys, workflow_id))
-        self.step(workflows.get_steps(self.keys, workflow_id, range(7)))
+        self.step(workflows.get_workflow_nodes(self.keys, workflow_id, range(7)))
         self.step(workflows.list_workflows(self.keys, list(WorkflowState)[pick % 4]))
 
     @rule()
@@ -151,7 +151,7 @@ class WorkflowRules(Machine):
             key = self.keys.workflow(workflow_id)
             if (fields := after.fields(key)) and fields[b"state"] != b"draft":
                 indexed.add(b"%b:%b" % (fields[b"state"], workflow_id.encode()))
-                _check_steps(fields, before.fields(key))
+                _check_nodes(fields, before.fields(key))
             assert (workflow_id.encode() in after.members(self.keys.workflows + b":due")) == bool(fields)
             assert (workflow_id.encode() in after.members(self.keys.workflows + b":busy")) == _has_work(fields)
         assert after.members(self.keys.workflows).keys() == indexed
@@ -180,23 +180,23 @@ def _state(fields: dict[bytes, bytes], index: int) -> bytes:
     return fields.get(b"s%d" % index, b"waiting").split()[0]
 
 
-def _check_steps(fields: dict[bytes, bytes], old: dict[bytes, bytes]) -> None:
+def _check_nodes(fields: dict[bytes, bytes], old: dict[bytes, bytes]) -> None:
     states = [_state(fields, index) for index in range(int(fields[b"size"]))]
     with_jobs = [index for index in range(len(states)) if fields[b"p%d" % index]]
     counts = Counter(states[index] for index in with_jobs)
     for state in (*UNFINISHED, b"completed", b"failed", b"skipped", b"cancelled"):
-        assert int(fields.get(state, b"0")) == counts[state], f"{state!r} steps are miscounted"
+        assert int(fields.get(state, b"0")) == counts[state], f"{state!r} nodes are miscounted"
     for index, state in enumerate(states):
         edges = fields[b"a%d" % index]
         is_blocked = any(states[int(edges[at : at + 6])] in UNFINISHED for at in range(0, len(edges), 6))
         if state == b"enqueued" and (b"reason" not in fields or b"awaits_stop" in fields):
-            assert not is_blocked, f"step {index} was enqueued early"
+            assert not is_blocked, f"node {index} was enqueued early"
         if state == b"waiting" and not _has_work(fields):
-            assert is_blocked, f"step {index} is stranded"
+            assert is_blocked, f"node {index} is stranded"
         is_repeatable = fields[b"d%d" % index].startswith(b"always")
         if index in with_jobs and _state(old, index) == b"completed" and not is_repeatable:
-            assert (state, fields[b"r%d" % index]) == (b"completed", old[b"r%d" % index]), f"step {index} ran again"
+            assert (state, fields[b"r%d" % index]) == (b"completed", old[b"r%d" % index]), f"node {index} ran again"
     if fields[b"state"] == b"running":
         assert _has_work(fields) or counts[b"enqueued"], "a running workflow waits for nothing"
     else:
-        assert not set(states) & set(UNFINISHED), "a finished workflow has unfinished steps"
+        assert not set(states) & set(UNFINISHED), "a finished workflow has unfinished nodes"

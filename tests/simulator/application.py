@@ -309,7 +309,7 @@ class Behavior:
                 signal = await ctx.await_for_signal(step.name, names, timeout=SIGNAL_TIMEOUT, value_type=int)
                 step.value = signal and unmark(signal.value)
             case "wait_for":
-                step.value = unmark(await ctx.await_for(step.name, child.step(mark(step.serial))))
+                step.value = unmark(await ctx.await_for(step.name, child.node(mark(step.serial))))
             case "iterate":
                 step.value = []
                 async for item in ctx.aiterate(step.name, range(ITEMS)):

@@ -457,7 +457,7 @@ class _Generator:
                 options |= {"unique": unique, "unique_key": call.key}
             elif self._chance(0.05):
                 options["unique"] = False
-        if route == "workflow" and self._chance(0.9):  # A step has to turn these off.
+        if route == "workflow" and self._chance(0.9):  # A node has to turn these off.
             options = {name: value for name, value in options.items() if name in _ROUTE_OPTIONS[route]}
             declared = self._tasks[call.task]
             return options | {name: off for name, off in (("unique", False), ("expires_in", None)) if name in declared}

@@ -106,7 +106,7 @@ OPENINGS = {
             Event(0.2, "bulk.retry", queue=OTHER),
         ],
     ),
-    "a waiting step is removed": Opening(
+    "a waiting node is removed": Opening(
         "workflow hooks jobs.remove jobs.cancel",
         [{}],
         [_PAUSE, Event(0.05, "always", [Call(0, "a"), Call(0, "a")]), _act(0.3, "jobs.remove", "pending")],

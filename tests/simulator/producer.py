@@ -104,7 +104,7 @@ class Producer:
         ]
         task, arguments = calls[0]
         if event.do in SHAPES:
-            await self._submit(event, [task.step(*arguments) for task, arguments in calls], records)
+            await self._submit(event, [task.node(*arguments) for task, arguments in calls], records)
             return
         if event.do == "schedule":
             options = schedule_options(event)
@@ -145,8 +145,8 @@ class Producer:
                 job.signal(SIGNAL, mark(event.options.get("value", 1)), on_commit=session)
             getattr(session, event.options["transaction"])()
 
-    async def _submit(self, event: Event, steps: list[Workflow[Any]], records: list[Enqueue]) -> None:
-        *first, last = steps
+    async def _submit(self, event: Event, nodes: list[Workflow[Any]], records: list[Enqueue]) -> None:
+        *first, last = nodes
         workflow = SHAPES[event.do](first, last) if first else last
         handle = await workflow.aenqueue(**event.options)
         for record in records:

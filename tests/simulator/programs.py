@@ -190,5 +190,5 @@ class Interpreter:
                 signal = await ctx.await_for_signal(name, [SIGNAL], timeout=SIGNAL_TIMEOUT, value_type=int)
                 return signal and signal.value
             case "wait_for":
-                return await ctx.await_for(name, self._child.step(mark(self._run.serial)))
+                return await ctx.await_for(name, self._child.node(mark(self._run.serial)))
         return await ctx.options(**{option: STEP_OPTIONS[option] for option in statement.options}).astep(name, act)

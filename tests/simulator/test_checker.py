@@ -120,7 +120,7 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
     "durable_waits_end_on_time": lambda f: change(last_step(f, "sleep"), end=1.5),
     "signals_are_received_once": lambda f: change(last_step(f, "wait_for_signal"), value=2),
     "workflows_end": lambda f: change(wait(f, 14), answer=None),
-    "workflow_steps_follow_their_dependencies": lambda f: change(run(f, 15), start=0.55),
+    "workflow_nodes_follow_their_dependencies": lambda f: change(run(f, 15), start=0.55),
     "schedules_fire_once_per_tick": lambda f: change(f.events[17], options={"every": 10}),
     "waiters_get_an_answer": lambda f: change(wait(f, 1), end=3),
     "hooks_report_each_end": lambda f: f.history.records.remove(f.history.all(Hook)[-1]),

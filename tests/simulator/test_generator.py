@@ -87,7 +87,7 @@ CLIENTS: dict[type, Exclusions] = {
     AsyncBulk: {READS: "preview", "Called by the other methods": "apply"},
     AsyncSchedules: {WORKERS: "due fire_due fire_repeats register_many", LOW_LEVEL: "register"},
     AsyncWorkers: {READS: "find request_stacks"},
-    AsyncWorkflows: {READS: "steps", WORKERS: "draft pump submit sweep"},
+    AsyncWorkflows: {READS: "nodes", WORKERS: "draft pump submit sweep"},
 }
 
 

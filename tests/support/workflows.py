@@ -9,34 +9,34 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.steps.records import NewRecord, RecordKind
 from echomq.protocol.workflows.calls import draft_workflow
-from echomq.protocol.workflows.records import NewStep, StepJob, Submission, Trigger
+from echomq.protocol.workflows.records import NewNode, NodeJob, Submission, Trigger
 from tests.support.memory_body import MemoryBody
 from tests.support.state import HOUR, Seed, make_job_id
 
-__all__ = ["HOME", "WORKFLOW", "draft", "join", "seed_of", "step"]
+__all__ = ["HOME", "WORKFLOW", "draft", "join", "node", "seed_of"]
 
 WORKFLOW: Final = make_job_id(9_000_000)
 HOME: Final = "home"
 """Stands for the queue of the workflow, whatever its name is."""
 
 
-def step(number: int, *after: int, trigger: Trigger = Trigger.SUCCESS, queue: str = HOME, **options: Any) -> NewStep:
-    """Return a step whose job has the id `make_job_id(number)`."""
-    return NewStep(f"task{number}", StepJob(make_job_id(number), queue, b"p%d" % number, **options), after, trigger)
+def node(number: int, *after: int, trigger: Trigger = Trigger.SUCCESS, queue: str = HOME, **options: Any) -> NewNode:
+    """Return a node whose job has the id `make_job_id(number)`."""
+    return NewNode(f"task{number}", NodeJob(make_job_id(number), queue, b"p%d" % number, **options), after, trigger)
 
 
-def join(*after: int, trigger: Trigger = Trigger.SUCCESS) -> NewStep:
-    return NewStep("", None, after, trigger)
+def join(*after: int, trigger: Trigger = Trigger.SUCCESS) -> NewNode:
+    return NewNode("", None, after, trigger)
 
 
 def draft(
-    keys: QueueKeys, steps: Sequence[NewStep], workflow_id: JobId = WORKFLOW, *, token: bytes = b"t"
+    keys: QueueKeys, nodes: Sequence[NewNode], workflow_id: JobId = WORKFLOW, *, token: bytes = b"t"
 ) -> list[Call[Submission]]:
     """Return the calls that draft a workflow with a retention of two hours."""
-    queues = {step.job.queue for step in steps if step.job is not None}
+    queues = {node.job.queue for node in nodes if node.job is not None}
     layouts = {queue: ShardLayout([keys if queue == HOME else QueueKeys(queue)]) for queue in queues}
     return draft_workflow(
-        keys, workflow_id, steps, token=token, layouts=layouts, name="flow", retention_ms=2 * HOUR, output=b"out"
+        keys, workflow_id, nodes, token=token, layouts=layouts, name="flow", retention_ms=2 * HOUR, output=b"out"
     )
 
 

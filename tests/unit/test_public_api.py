@@ -119,7 +119,7 @@ async def run_line(line: str, **names: object) -> None:
         ("return await double.options(lane='a').enqueue(*[1], **{})", "aenqueue"),
         ("[await enqueue(1) for enqueue in [double.enqueue]]", "aenqueue"),
         ("await double.enqueue_many([(1,)])", "aenqueue_many"),
-        ("await double.step(1).enqueue()", "aenqueue"),
+        ("await double.node(1).enqueue()", "aenqueue"),
         ("await app.jobs('default').enqueue(double.message(1).payload())", "app.ajobs"),
     ],
 )
@@ -140,7 +140,7 @@ async def test_await_is_detected_after_the_interpreter_has_specialized_the_call(
 
 
 @pytest.mark.usefixtures("memory")
-@pytest.mark.parametrize("line", ["await double.enqueue(1).result()", "await double.step(1).enqueue().result()"])
+@pytest.mark.parametrize("line", ["await double.enqueue(1).result()", "await double.node(1).enqueue().result()"])
 async def test_awaited_wait_fails_instead_of_blocking_the_loop(line: str) -> None:
     with pytest.raises(TypeError, match=r"no effect.*await aresult"):
         await run_line(line)
@@ -182,7 +182,7 @@ def test_objects_show_no_password(monkeypatch: pytest.MonkeyPatch, show: Callabl
     monkeypatch.setenv("ECHOMQ_URL", url)
     app = EchoMQ()
     task = app.task_by_name("other")
-    objects = [app, app.server, task, task.message(), task.step(), task.handle("JOB0JZGkP8smrw"), Worker(app)]
+    objects = [app, app.server, task, task.message(), task.node(), task.handle("JOB0JZGkP8smrw"), Worker(app)]
     objects += [app.jobs("q"), app.alanes("q"), app.inspector(), app.events("q"), app.workflow_handle("JOB0JZGkP8smrw")]
     assert [value for value in objects if "hunter2" in show(value)] == []
     assert "hunter2" not in repr(ConnectionOptions(url=url))

@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session
 
 from echomq import BatchItem, Context, EchoMQ, EchoMQError, Fail, Limit, Retry, Unique, Worker
 from echomq.contrib.sqlalchemy import install, outbox_table
-from echomq.workflows import StepFailure, chain, group
+from echomq.workflows import NodeFailure, chain, group
 
 WAIT_S = 2
 _TIMEOUT_S = 60
@@ -44,7 +44,7 @@ class Application:
         self._notes.touch()
         install(self.app, self.engine, outbox=True)
         self._define_jobs()
-        self._define_steps_and_batches()
+        self._define_nodes_and_batches()
         self._define_durable_jobs()
 
     @property
@@ -103,7 +103,7 @@ class Application:
         def debounced(document: int, text: str) -> str:
             return note(f"{text} {document}")
 
-    def _define_steps_and_batches(self) -> None:
+    def _define_nodes_and_batches(self) -> None:
         @self._task()
         def add(x: int, y: int) -> int:
             return x + y
@@ -117,7 +117,7 @@ class Application:
             raise Fail(f"not {number}")
 
         @self._task()
-        def alert(failure: StepFailure) -> None:
+        def alert(failure: NodeFailure) -> None:
             self.note(f"{failure.task} failed")
 
         @self.app.batch_task(name="double", max_wait=0.1)
@@ -146,7 +146,7 @@ class Application:
         def parent(ctx: Context) -> object:
             ctx.step("before", note, "parent")
             add = self.tasks["add"]
-            return ctx.wait_for("children", group(add.step(1, 1), add.options(delay=WAIT_S).step(2, 2)))
+            return ctx.wait_for("children", group(add.node(1, 1), add.options(delay=WAIT_S).node(2, 2)))
 
         @self._task()
         def checkpointed(ctx: Context) -> object:
@@ -197,9 +197,9 @@ class Application:
         self.enqueue("output", None, "streaming")
         add, total, refuse, alert = (self.tasks[name] for name in ("add", "total", "refuse", "alert"))
         later = add.options(delay=WAIT_S)
-        self._submit("chain", 113, chain(add.step(1, 2), later.step(10), add.step(100)))
-        self._submit("group", 10, chain(group(add.step(1, 2), later.step(3, 4)), total.step()))
-        self._submit("error callback", "failed", chain(later.step(1, 1), refuse.step()).on_error(alert.step()))
+        self._submit("chain", 113, chain(add.node(1, 2), later.node(10), add.node(100)))
+        self._submit("group", 10, chain(group(add.node(1, 2), later.node(3, 4)), total.node()))
+        self._submit("error callback", "failed", chain(later.node(1, 1), refuse.node()).on_error(alert.node()))
 
     def enqueue_waiting(self) -> None:
         """Enqueue the work that no worker has seen."""
@@ -218,7 +218,7 @@ class Application:
     def enqueue_in_transaction(self) -> None:
         with Session(self.engine) as session, session.begin():
             self.enqueue("outbox job", "relayed", "echo", "relayed")
-            self._submit("outbox workflow", 6, chain(self.tasks["add"].step(1, 2), self.tasks["add"].step(3)))
+            self._submit("outbox workflow", 6, chain(self.tasks["add"].node(1, 2), self.tasks["add"].node(3)))
             self.handle("outbox signal").signal("approved", "sure")
 
     def resume(self) -> None:

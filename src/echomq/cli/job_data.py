@@ -42,7 +42,7 @@ def payload_fields(payload: bytes | None, redactor: Redactor | None) -> Record:
         "args": redactor.arguments(envelope.task, arguments),
         "headers": headers and redactor(envelope.task, headers),
     }
-    # The link to a workflow can contain the result of the previous step.
+    # The link to a workflow can contain the result of the previous node.
     if shown == {"args": arguments, "headers": headers} and not (envelope.workflow and envelope.workflow.previous):
         return bytes_fields("payload", redact(decompress_payload(payload)))
     return {"payload": to_json({"task": envelope.task} | {name: part for name, part in shown.items() if part})}

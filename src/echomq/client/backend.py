@@ -218,7 +218,7 @@ class ClientBackend:
     def output(
         self, handle: JobHandle[Any] | WorkflowHandle[Any], cursor: str, keepalive_ms: int | None
     ) -> Generator[Chunk, None, None]:
-        """Follow the output of a job, or of a workflow's last step, until it has ended."""
+        """Follow the output of a job, or of a workflow's last node, until it has ended."""
         return follow_output(self.sessions, self.sync.output_reader(handle, cursor), keepalive_ms)
 
     def aoutput(

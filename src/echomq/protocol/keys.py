@@ -384,7 +384,7 @@ class QueueKeys:
         return b"%bhandover:%b" % (self.base, check_schedule(name))
 
     def workflow(self, workflow_id: JobId) -> bytes:
-        """Return the key that stores a workflow and its steps."""
+        """Return the key that stores a workflow and its nodes."""
         return b"%bworkflow:%b" % (self.base, workflow_id.encode())
 
     def move_receipt(self, move_id: str) -> bytes:

@@ -350,7 +350,7 @@ class TaskDefinition:
     def check_beside_outbox(self) -> None:
         """Raise `InvalidOptionError` if the job of a schedule or workflow could overtake rows of the outbox."""
         if (limit := self.limit) is not None and limit.ordered:
-            expected = "unordered for a schedule or workflow step, which cannot wait for jobs in the outbox"
+            expected = "unordered for a schedule or workflow node, which cannot wait for jobs in the outbox"
             hint = "Schedule or chain another task that enqueues this one, or use `Limit(concurrency=1)`."
             raise InvalidOptionError(f"the limit of {self.name}", limit, expected, hint=hint)
 

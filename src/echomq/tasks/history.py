@@ -213,7 +213,7 @@ class JobRecord:
 
     @property
     def workflow_id(self) -> str | None:
-        """The id of the workflow that the job is a step of."""
+        """The id of the workflow that the job is a node of."""
         try:
             link = decode_envelope(self.payload)[0].workflow
         except DecodeError:

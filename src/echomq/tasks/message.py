@@ -19,7 +19,7 @@ from echomq.protocol.validation import check_max_attempts, check_priority
 from echomq.tasks.definition import TaskDefinition, TaskOptions, timeouts_ms
 from echomq.tasks.job_tags import render_tags, template_parameters
 from echomq.tasks.limits import Limit, hash_gate
-from echomq.tasks.serialization.envelope import StepLink
+from echomq.tasks.serialization.envelope import NodeLink
 from echomq.tasks.serialization.values import decode_stored_arguments
 from echomq.tasks.transactions import OnCommit, check_on_commit
 from echomq.tasks.unique import Unique, check_unique, check_unique_key
@@ -53,8 +53,8 @@ _MAX_ERROR_LENGTH: Final = 4096
 _OPTION_NAMES: Final = tuple(EnqueueOptions.__annotations__)
 # A stray `name=` is far more likely to be a wrong function argument than an attempt to rename the task.
 _CELERY_HINTS: Final = {
-    "link": "Use a workflow: `chain(task.step(...), callback.step())`.",
-    "link_error": "Use a workflow: `task.step(...).on_error(callback.step())`.",
+    "link": "Use a workflow: `chain(task.node(...), callback.node())`.",
+    "link_error": "Use a workflow: `task.node(...).on_error(callback.node())`.",
 }
 _TASK_ONLY_OPTIONS: Final = frozenset(TaskOptions.__annotations__) - {*_OPTION_NAMES, "name"}
 
@@ -196,7 +196,7 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         return msgspec.structs.replace(self, options=msgspec.structs.replace(self.options, **changes))
 
     def payload(
-        self, *, expires_at: int | None = None, expires_in_ms: int | None = None, workflow: StepLink | None = None
+        self, *, expires_at: int | None = None, expires_in_ms: int | None = None, workflow: NodeLink | None = None
     ) -> bytes:
         """Return the job's payload, with an expiry time from `expires_at()`, or one relative to a schedule's tick."""
         options = self.options

@@ -14,7 +14,7 @@ from echomq.protocol.gates.records import Blocker
 from echomq.protocol.ids import JobId
 from echomq.protocol.states import JobState
 from echomq.protocol.steps.records import Journal, Suspension
-from echomq.protocol.workflows.records import StepState, WorkflowInfo, WorkflowState
+from echomq.protocol.workflows.records import NodeState, WorkflowInfo, WorkflowState
 
 TEST_SERVER: Final = "the test server"
 """The value of `JobStatus.server` while the application is under test."""
@@ -248,11 +248,11 @@ def parse_progress(report: str | bytes | None) -> Progress:
 
 
 def _describe_workflow(info: WorkflowInfo) -> WaitReason:
-    counts = [f"{count} {state}" for state in StepState if (count := info.counts[state])]
+    counts = [f"{count} {state}" for state in NodeState if (count := info.counts[state])]
     hint = None
     if info.state is WorkflowState.FAILED:
-        hint = "Retry the workflow or its dead jobs. Completed steps do not run again."
-    return WaitReason("workflow", f"a {info.state} workflow; steps: {', '.join(counts) or 'none'}", hint)
+        hint = "Retry the workflow or its dead jobs. Completed nodes do not run again."
+    return WaitReason("workflow", f"a {info.state} workflow; nodes: {', '.join(counts) or 'none'}", hint)
 
 
 def _describe_unsent(status: JobStatus) -> WaitReason:

@@ -26,7 +26,7 @@ from echomq.tasks.serialization.arguments import ArgumentCodec
 
 if TYPE_CHECKING:
     from echomq.tasks.workflows import builder
-    from echomq.tasks.workflows.builder import Step
+    from echomq.tasks.workflows.builder import Node
     from echomq.tasks.workflows.handle import WorkflowBackend
 else:
     builder = LazyModule("echomq.tasks.workflows.builder")
@@ -39,7 +39,7 @@ CallR = TypeVar("CallR")
 UpgradeT = TypeVar("UpgradeT", bound=Upgrade)
 
 _NO_OVERRIDES: Final[Mapping[str, object]] = {}  # Distinguishes a task from the copies that `options()` returns.
-_STEP_OPTIONS: Final = frozenset(
+_NODE_OPTIONS: Final = frozenset(
     {"queue", "lane", "priority", "delay", "max_attempts", "timeout", "hard_timeout", "headers", "tags", "on_commit"}
 )
 
@@ -51,7 +51,7 @@ class TaskBackend(Protocol):
 
     @property
     def workflow_backend(self) -> "WorkflowBackend":
-        """Performs the I/O for the workflows that the task is a step of."""
+        """Performs the I/O for the workflows that the task is a node of."""
         ...
 
     def send(self, message: Message[R], /) -> JobHandle[R]:
@@ -104,9 +104,9 @@ class Task(Generic[P, R]):
         apply_async = AttributeHint("`task.options(...).enqueue(...)` or `await task.options(...).aenqueue(...)`")
         delay_on_commit = AttributeHint("`task.options(on_commit=True).enqueue(...)`")
         apply = AttributeHint("`task(...)` to call the function, or `echomq.testing` to run jobs in a test")
-        s = AttributeHint("`task.step(...)` in a workflow, or `task.message(...)` for `enqueue_many` or `app.schedule`")
-        si = AttributeHint("`task.step(...)` with all of its arguments, which then receives no result")
-        signature = AttributeHint("`task.options(...).step(...)` in a workflow, or `task.options(...).message(...)`")
+        s = AttributeHint("`task.node(...)` in a workflow, or `task.message(...)` for `enqueue_many` or `app.schedule`")
+        si = AttributeHint("`task.node(...)` with all of its arguments, which then receives no result")
+        signature = AttributeHint("`task.options(...).node(...)` in a workflow, or `task.options(...).message(...)`")
         retry = AttributeHint("`raise echomq.Retry(delay)` in the task. Other exceptions are retried by default")
         request = AttributeHint("a first parameter `ctx: Context`")
         AsyncResult = AttributeHint("`task.handle(job_id)`")
@@ -207,31 +207,31 @@ class Task(Generic[P, R]):
         """
         return self._build_message(args, kwargs)
 
-    def step(self, /, *args: Any, **kwargs: Any) -> "Step[R]":
-        """Describe a call as a step of a workflow, without sending it. See `echomq.workflows`.
+    def node(self, /, *args: Any, **kwargs: Any) -> "Node[R]":
+        """Describe a call as a node of a workflow, without sending it. See `echomq.workflows`.
 
-        An argument can be another step, chain or group, or a list of them. This step then waits for it and receives
+        An argument can be another node, chain or group, or a list of them. This node then waits for it and receives
         its result. In a chain, leave out the first argument to receive the previous result.
 
         Raises:
             InvalidArgumentsError: The arguments do not match the function's signature or cannot be serialized.
-            ValidationError: The result of another step does not match the type of its parameter.
-            InvalidOptionError: The task is unique or expires, or an option from `options()` does not apply to steps.
+            ValidationError: The result of another node does not match the type of its parameter.
+            InvalidOptionError: The task is unique or expires, or an option from `options()` does not apply to nodes.
         """
         resolved = self.resolved_options
         conditions = {"unique": resolved.unique, "expires_in": resolved.expires_in_ms and resolved.expires_in_ms / 1000}
         for name, value in conditions.items():
             if value is not None:
-                hint = f"A step always runs. Use `task.options({name}=None).step(...)`, or enqueue it from a step."
-                raise InvalidOptionError(name, value, "unset for a workflow step", hint=hint)
-        for name in self.overrides.keys() - _STEP_OPTIONS - conditions.keys():
-            hint = f"Steps accept these options: {', '.join(sorted(_STEP_OPTIONS))}."
-            raise InvalidOptionError(name, self.overrides[name], "unset for a workflow step", hint=hint)
+                hint = f"A node always runs. Use `task.options({name}=None).node(...)`, or enqueue it from a node."
+                raise InvalidOptionError(name, value, "unset for a workflow node", hint=hint)
+        for name in self.overrides.keys() - _NODE_OPTIONS - conditions.keys():
+            hint = f"Nodes accept these options: {', '.join(sorted(_NODE_OPTIONS))}."
+            raise InvalidOptionError(name, self.overrides[name], "unset for a workflow node", hint=hint)
         codec = self._codec or self._load_codec()
         if kwargs and (unknown := codec.unknown_names(kwargs)):
             raise unexpected_keyword_error(self.name, min(unknown), codec.names)
         backend = self._backend.workflow_backend
-        return builder.Step(self.definition, self.resolved_options, backend, args, kwargs, self.overrides)
+        return builder.Node(self.definition, self.resolved_options, backend, args, kwargs, self.overrides)
 
     def options(self, **options: Unpack[EnqueueOptions]) -> "Task[P, R]":
         """Return a copy of the task that enqueues jobs with these options.

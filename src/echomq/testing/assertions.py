@@ -17,7 +17,7 @@ from echomq.protocol.states import SetName
 from echomq.tasks import Task
 from echomq.tasks.registry import TaskRegistry, TaskRequest
 from echomq.tasks.serialization.arguments import Arguments
-from echomq.tasks.serialization.envelope import peek_step, peek_task_name
+from echomq.tasks.serialization.envelope import peek_node_link, peek_task_name
 
 _MAX_JOBS_SHOWN: Final = 20
 _PAGE_SIZE: Final = 1_000
@@ -195,8 +195,8 @@ def _decode_job(app: EchoMQ, registry: TaskRegistry, queue: str, row: StoredJob,
     request, decode_error = None, None
     try:
         payload = row.payload
-        if payload is not None and (step := peek_step(payload)) is not None and step.inputs:
-            payload = load_inputs(app.workflows(step.queue).shard(step.shard), payload, step)
+        if payload is not None and (link := peek_node_link(payload)) is not None and link.inputs:
+            payload = load_inputs(app.workflows(link.queue).shard(link.shard), payload, link)
         request = registry.decode(payload)
     except EchoMQError as error:
         decode_error = str(error)

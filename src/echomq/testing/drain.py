@@ -220,7 +220,7 @@ class Drain:
                 while self._is_busy():
                     await self._wait_and_ack()
                 await self._release_collected()
-                for queue in self._queues:  # The last job may have caused steps to be skipped.
+                for queue in self._queues:  # The last job may have caused workflow nodes to be skipped.
                     await queue.read_notices()
             except BaseException:
                 await self._abort()

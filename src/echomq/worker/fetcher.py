@@ -46,7 +46,7 @@ from echomq.worker.stats import FetchStatus, WorkerStats
 _MAX_BACKOFF_MS: Final = 2_000
 _FORWARD_TIMEOUT_S: Final = 1.0
 
-# How long a fetch may reserve slots that other queues and shards could use, in case its node has stopped responding.
+# How long a fetch may reserve slots that other queues and shards could use, in case its server has stopped responding.
 _MAX_RESERVATION_S: Final = 0.2
 
 # How long a queue or shard keeps a wake-up token while it waits for its turn.
@@ -150,10 +150,10 @@ class Fetcher(Service):
         self._backlog_since_ms: int | None = None
 
     def expect_job(self) -> None:
-        """Report that the calls that are being sent will probably enqueue the next step of a workflow.
+        """Report that the calls that are being sent will probably enqueue the next node of a workflow.
 
         A fetch that is pipelined behind them claims it without a wake-up and a second round trip. A parked worker
-        would receive the token anyway, so the fetcher lingers instead for as long as such steps keep arriving.
+        would receive the token anyway, so the fetcher lingers instead for as long as such nodes keep arriving.
         """
         self._expects_job = True
         self._linger.interrupt()

@@ -31,7 +31,7 @@ from echomq.tasks.batch import BatchItem
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.registry import TaskRequest
 from echomq.tasks.serialization.encryption import NO_KEYS, Keyring
-from echomq.tasks.serialization.envelope import StepLink, decode_envelope
+from echomq.tasks.serialization.envelope import NodeLink, decode_envelope
 from echomq.tasks.serialization.secrets import list_parts, read_secrets
 from echomq.tasks.workflows.handle import WorkflowBackend
 from echomq.worker.attempt.lease import Lease
@@ -111,8 +111,8 @@ class ActiveJob(AttemptState):
     checkpoint_data: bytes | None = None
     start_deadline: float | None = None
     """The event loop time at which the job expires unless it has started."""
-    step: StepLink | None = None
-    """Set if the job is a step of a workflow."""
+    node_link: NodeLink | None = None
+    """Set if the job is a node of a workflow."""
     replay: Replay | None = None
     """Set once the handler has used a durable step or a checkpoint."""
     records: dict[tuple[bool, str], Record] | None = None
@@ -165,7 +165,7 @@ class ActiveJob(AttemptState):
     def set_request(self, request: TaskRequest | None) -> None:
         """Take over the decoded payload. An attempt limit that the server has stored takes precedence."""
         if request is not None:
-            self.request, self.task_name, self.step = request, request.definition.name, request.envelope.workflow
+            self.request, self.task_name, self.node_link = request, request.definition.name, request.envelope.workflow
             self.max_attempts = self.max_attempts or request.max_attempts
 
     @property

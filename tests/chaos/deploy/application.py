@@ -87,7 +87,7 @@ class Application:
         @app.task(name="parent")
         def parent(ctx: Context, job: Job, child: Job) -> int:
             with self._attempt(ctx, job):
-                return int(ctx.wait_for("children", self.task(child).step(child)))
+                return int(ctx.wait_for("children", self.task(child).node(child)))
 
         self.tasks: dict[str, Any] = {task.name: task for task in (thread, timed, unique, coroutine, batch, parent)}
         self.tasks["process"] = app.task(name="process", executor="process", queue="processes")(_run_in_process)

@@ -65,7 +65,7 @@ class _Life:
     """A job from its enqueue, or from an explicit retry, until it finished. It is lost if the server restarted."""
 
     job: Job
-    is_step: bool
+    is_node: bool
     enqueued_at: int
     attempts: list[_Attempt] = field(default_factory=list)
     finished: Finished | None = None
@@ -92,7 +92,7 @@ class _Life:
 def check(events: Sequence[Event]) -> dict[str, str]:
     """Return the broken guarantees, by name, with examples. The result is empty if the run passed."""
     lives = _collect_lives(events)
-    checks = [_check_overlaps(lives), _check_steps(lives), _check_deadlines(events), _check_ticks(events)]
+    checks = [_check_overlaps(lives), _check_nodes(lives), _check_deadlines(events), _check_ticks(events)]
     checks.append(_check_rates(events, lives))
     for life in lives:
         checks += [_check_attempts(life), _check_end(life)]
@@ -149,7 +149,7 @@ def _collect_lives(events: Sequence[Event]) -> list[_Life]:
             case Cancelling(number):
                 current[number].is_cancelled = True
             case Retrying(number):
-                current[number] = _Life(current[number].job, is_step=False, enqueued_at=position)
+                current[number] = _Life(current[number].job, is_node=False, enqueued_at=position)
                 lives.append(current[number])
     _add_faults(events, lives)
     return lives
@@ -228,7 +228,7 @@ def _may_be_dead(life: _Life, error: str) -> bool:
 
 def _check_all_finished(lives: Sequence[_Life]) -> _Violations:
     for life in lives:
-        is_done = life.finished or (life.is_step and (life.has_returned or life.job.behavior in ("raise", "fail")))
+        is_done = life.finished or (life.is_node and (life.has_returned or life.job.behavior in ("raise", "fail")))
         if not is_done and not life.is_lost:
             yield "unfinished", str(life.job)
 
@@ -246,13 +246,13 @@ def _check_overlaps(lives: Sequence[_Life]) -> _Violations:
                 yield "attempts overlapped", f"{kind} {number}: {earlier.start.attempt} and {later.start.attempt}"
 
 
-def _check_steps(lives: Sequence[_Life]) -> _Violations:
+def _check_nodes(lives: Sequence[_Life]) -> _Violations:
     returned = {
         life.job.number: min((a.last for a in life.attempts if a.outcome == "returned"), default=inf) for life in lives
     }
     for life in lives:
         if life.attempts and any(returned[number] > life.attempts[0].first for number in life.job.after):
-            yield "step started early", str(life.job)
+            yield "node started early", str(life.job)
 
 
 def _check_deadlines(events: Sequence[Event]) -> _Violations:

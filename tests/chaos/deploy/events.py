@@ -41,7 +41,7 @@ class Job(msgspec.Struct, frozen=True, omit_defaults=True):
             `hang` ignores its timeout, inside `subprocess.run` if the task is `timed`. The others, from `hold` on, run
             until the driver lets them finish: `program` waits for an external program, and `allocate` exceeds the
             memory limit.
-        after: The workflow steps that must have returned before it starts.
+        after: The workflow nodes that must have returned before it starts.
         key: What a unique job is compared by.
     """
 
@@ -90,7 +90,7 @@ class Ticked(_Event, frozen=True):
 
 
 class Enqueued(_Event, frozen=True):
-    """The server has accepted a job. The driver does not learn the id or the final state of a workflow step."""
+    """The server has accepted a job. The driver does not learn the id or the final state of a workflow node."""
 
     job: Job
     job_id: str | None = None

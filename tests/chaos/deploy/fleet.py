@@ -93,7 +93,7 @@ class Fleet:
         self._ids: dict[Job, str] = {}
         self._unfinished: set[Job] = set()
         self._dead: set[Job] = set()
-        self._last_steps: set[int] = set()
+        self._last_nodes: set[int] = set()
         finish_marker(directory, 0).parent.mkdir()
 
     # Workers and the server
@@ -135,7 +135,7 @@ class Fleet:
             self.server.kill()
             self.server.start()
         self._unfinished.clear()
-        self._last_steps.clear()
+        self._last_nodes.clear()
 
     def create_runtime_schedule(self) -> None:
         message = self._application.tasks[RUNTIME_SCHEDULE].message()
@@ -196,7 +196,7 @@ class Fleet:
             events = self.history.read()
             returned = {event.attempt for event in events if isinstance(event, Ended) and event.outcome == "returned"}
             done = {event.job for event in events if isinstance(event, Started) and event.attempt in returned}
-            return not self._unfinished and self._last_steps <= done
+            return not self._unfinished and self._last_nodes <= done
 
         self.has_load = False
         self.poll(is_drained)
@@ -289,9 +289,9 @@ class Fleet:
             self._send_workflow(first, middle, last)
 
     def _send_workflow(self, first: Job, middle: Sequence[Job], last: Job) -> None:
-        def step(job: Job) -> Any:
-            return self._application.task(job).step(job)
+        def node(job: Job) -> Any:
+            return self._application.task(job).node(job)
 
         self.history.append(*(Enqueued(job) for job in (first, *middle, last)))
-        chain(step(first), group(*map(step, middle)), step(last)).enqueue()
-        self._last_steps.add(last.number)
+        chain(node(first), group(*map(node, middle)), node(last)).enqueue()
+        self._last_nodes.add(last.number)

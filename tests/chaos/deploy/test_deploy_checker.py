@@ -122,7 +122,7 @@ FORBIDDEN: list[tuple[str, list[Event]]] = [
     ("lost", [job(), Finished(1)]),
     ("unfinished", [*fault("restart"), job()]),
     ("unfinished", [Enqueued(Job(1))]),
-    ("step started early", [Enqueued(Job(1)), Enqueued(Job(2, after=(1,))), *run("b", number=2), *run("a")]),
+    ("node started early", [Enqueued(Job(1)), Enqueued(Job(2, after=(1,))), *run("b", number=2), *run("a")]),
     ("tick ran twice", [tick("moved", 500), tick("moved", 500, "other")]),
     ("tick did not run", [tick("steady", 500), tick("steady", 1500)]),
     ("ticks did not resume", [tick("moved", 500), TicksDue(("moved",), since=1), tick("moved", 1500)]),

@@ -20,7 +20,7 @@ from echomq.protocol.workflows.records import WorkflowState
 from tests.support.case import Case
 from tests.support.jobs import J1, PARENT, RED
 from tests.support.state import HOUR
-from tests.support.workflows import WORKFLOW, child_step, draft, step
+from tests.support.workflows import WORKFLOW, child_step, draft, node
 
 ONE, TWO = Token(1), Token(2)
 WAIT = Suspension("a", 10**14, workflows=(WORKFLOW,))
@@ -28,10 +28,10 @@ WAIT = Suspension("a", 10**14, workflows=(WORKFLOW,))
 
 @pytest.fixture(autouse=True)
 def _running_parent(case: Case) -> None:
-    """A running job in a lane, which has drafted a workflow of one step."""
+    """A running job in a lane, which has drafted a workflow of one node."""
     for call in (genqueue(case.keys, PARENT, b"x", lane=RED), gclaim(case.keys, lease_ms=HOUR)):
         case.body.run(call)
-    case.body.run(draft(case.keys, [step(1)])[0])
+    case.body.run(draft(case.keys, [node(1)])[0])
 
 
 def settle(case: Case) -> tuple[JobState, WorkflowState | None]:
@@ -50,7 +50,7 @@ def start(case: Case) -> None:
     assert settle(case) == (JobState.SCHEDULED, WorkflowState.RUNNING)
 
 
-def run_step(case: Case, *, fails: bool = False) -> None:
+def run_node(case: Case, *, fails: bool = False) -> None:
     job = case.body.run(claim(case.keys, lease_ms=HOUR))
     assert isinstance(job, Claimed)
     case.body.run(bury(case.keys, J1, job.token, error="e") if fails else complete(case.keys, J1, job.token))
@@ -60,7 +60,7 @@ def run_step(case: Case, *, fails: bool = False) -> None:
 def test_job_returns_to_its_lane_when_the_workflow_ends(case: Case, state: WorkflowState) -> None:
     start(case)
     assert case.keys.group_active not in case.body.dump()
-    run_step(case, fails=state is WorkflowState.FAILED)
+    run_node(case, fails=state is WorkflowState.FAILED)
     assert settle(case) == (JobState.PENDING, state)
     case.assert_no_change(suspend(case.keys, PARENT, ONE, WAIT), Stale(PARENT))
     assert case.body.run(gclaim(case.keys, lease_ms=HOUR)) == Claimed(PARENT, b"x", TWO, RED)
@@ -88,7 +88,7 @@ def test_cancelled_job_is_woken_and_kept(case: Case) -> None:
 @pytest.mark.parametrize("ends_first", [False, True])
 def test_job_can_wait_again_for_a_retried_workflow(case: Case, ends_first: bool) -> None:
     start(case)
-    run_step(case, fails=True)
+    run_node(case, fails=True)
     settle(case)
     case.body.run(gclaim(case.keys, lease_ms=HOUR))
     case.body.run(retry_workflow(case.keys, WORKFLOW))
@@ -96,7 +96,7 @@ def test_job_can_wait_again_for_a_retried_workflow(case: Case, ends_first: bool)
     if not ends_first:
         case.body.run(suspend(case.keys, PARENT, TWO, WAIT))
         assert settle(case) == (JobState.SCHEDULED, WorkflowState.RUNNING)
-    run_step(case)
+    run_node(case)
     settle(case)
     if ends_first:
         case.body.run(suspend(case.keys, PARENT, TWO, WAIT))
@@ -112,7 +112,7 @@ def test_deleting_the_job_cancels_the_workflow(case: Case) -> None:
 
 def test_finished_workflow_outlives_its_retention_while_the_job_exists(case: Case) -> None:
     start(case)
-    run_step(case)
+    run_node(case)
     settle(case)
     case.body.advance(3)
     assert settle(case) == (JobState.PENDING, WorkflowState.COMPLETED)

@@ -19,17 +19,17 @@ from echomq.protocol.workflows.calls import (
     commit_workflow,
     delete_workflow,
     deliver,
-    get_steps,
     get_workflow,
+    get_workflow_nodes,
     list_workflows,
     pump,
     retry_workflow,
     sweep_workflows,
 )
 from echomq.protocol.workflows.records import (
-    NewStep,
-    StepJob,
-    StepState,
+    NewNode,
+    NodeJob,
+    NodeState,
     Submission,
     Trigger,
     WorkflowInfo,
@@ -38,10 +38,10 @@ from echomq.protocol.workflows.records import (
 from tests.support.case import Case
 from tests.support.jobs import GRANDPARENT, J1, J2, J3, PARENT, RED
 from tests.support.state import HOUR, Entry, make_job_id
-from tests.support.workflows import HOME, WORKFLOW, draft, join, step
+from tests.support.workflows import HOME, WORKFLOW, draft, join, node
 
 OTHER = QueueKeys("other")
-CHORD = (step(1), step(2), step(3, 0, 1))
+CHORD = (node(1), node(2), node(3, 0, 1))
 
 
 class Driver:
@@ -52,8 +52,8 @@ class Driver:
         self._limit = limit
         self._claims: dict[JobId, tuple[QueueKeys, Token]] = {}
 
-    def submit(self, steps: Sequence[NewStep], workflow_id: JobId = WORKFLOW) -> None:
-        for call in (*draft(self.keys, steps, workflow_id), commit_workflow(self.keys, workflow_id, b"t")):
+    def submit(self, nodes: Sequence[NewNode], workflow_id: JobId = WORKFLOW) -> None:
+        for call in (*draft(self.keys, nodes, workflow_id), commit_workflow(self.keys, workflow_id, b"t")):
             assert self.run(call) is Submission.ACCEPTED
         self.pump()
 
@@ -101,11 +101,11 @@ class Driver:
         return info
 
     def states(self) -> str:
-        """Return the states of the steps, after checking the counts against them."""
+        """Return the states of the nodes, after checking the counts against them."""
         info = self.info()
-        steps = [step for step in self.run(get_steps(self.keys, WORKFLOW, range(info.size))) if step]
-        assert info.counts == {state: sum(s.state is state for s in steps if s.job_id) for state in StepState}
-        return " ".join(step.state for step in steps)
+        nodes = [node for node in self.run(get_workflow_nodes(self.keys, WORKFLOW, range(info.size))) if node]
+        assert info.counts == {state: sum(s.state is state for s in nodes if s.job_id) for state in NodeState}
+        return " ".join(node.state for node in nodes)
 
     def leftovers(self) -> set[bytes]:
         """Return the keys other than those of which a queue has a fixed number."""
@@ -124,8 +124,8 @@ def queue(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-def test_step_is_enqueued_once_after_all_its_dependencies(driver: Driver) -> None:
-    driver.submit([step(1), step(2, 0, queue="other"), step(3, 0, lane=RED), step(4, 1, 2, queue="other", lane=RED)])
+def test_node_is_enqueued_once_after_all_its_dependencies(driver: Driver) -> None:
+    driver.submit([node(1), node(2, 0, queue="other"), node(3, 0, lane=RED), node(4, 1, 2, queue="other", lane=RED)])
     assert driver.claim() == {J1}
     driver.finish(J1)
     assert driver.claim() == {J2, J3}
@@ -135,7 +135,7 @@ def test_step_is_enqueued_once_after_all_its_dependencies(driver: Driver) -> Non
     assert driver.claim() == {make_job_id(4)}
     driver.finish(make_job_id(4))
     assert (driver.info().state, driver.info().output, driver.claim()) == (WorkflowState.COMPLETED, b"out", set())
-    last, missing = driver.run(get_steps(driver.keys, WORKFLOW, [3, 4]))
+    last, missing = driver.run(get_workflow_nodes(driver.keys, WORKFLOW, [3, 4]))
     assert last is not None
     assert (last.result, last.dependencies, last.queue, missing) == (
         b"r\0" + make_job_id(4).encode(),
@@ -146,7 +146,7 @@ def test_step_is_enqueued_once_after_all_its_dependencies(driver: Driver) -> Non
 
 
 def test_enqueued_job_has_its_options(driver: Driver) -> None:
-    driver.submit([step(1, lane=RED, max_attempts=4, priority=7), step(2, 0, delay_ms=2 * HOUR)])
+    driver.submit([node(1, lane=RED, max_attempts=4, priority=7), node(2, 0, delay_ms=2 * HOUR)])
     state = driver.body.dump()
     assert state[driver.keys.lane(RED)].value == {J1.encode(): -7}
     assert state[driver.keys.job(J1)].value == {
@@ -174,16 +174,16 @@ def test_enqueued_job_has_its_options(driver: Driver) -> None:
     [(None, "completed enqueued enqueued skipped enqueued"), ("boom", "failed skipped enqueued enqueued enqueued")],
 )
 def test_triggers(driver: Driver, error: str | None, states: str) -> None:
-    driver.submit([step(1), *(step(2 + n, 0, trigger=trigger) for n, trigger in enumerate(Trigger))])
+    driver.submit([node(1), *(node(2 + n, 0, trigger=trigger) for n, trigger in enumerate(Trigger))])
     driver.finish(J1, error=error)
     assert driver.states() == states
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("queue", [HOME, OTHER.queue])
-def test_always_step_waits_for_cancelled_jobs_and_runs_again_after_a_retry(driver: Driver, queue: str) -> None:
-    cleanup = step(3, 0, 1, trigger=Trigger.ALWAYS)
-    driver.submit([step(1, queue=queue), step(2, queue=queue, delay_ms=HOUR), cleanup, step(4, 2)])
+def test_always_node_waits_for_cancelled_jobs_and_runs_again_after_a_retry(driver: Driver, queue: str) -> None:
+    cleanup = node(3, 0, 1, trigger=Trigger.ALWAYS)
+    driver.submit([node(1, queue=queue), node(2, queue=queue, delay_ms=HOUR), cleanup, node(4, 2)])
     assert driver.claim() == {J1}
     driver.run(cancel_workflow(driver.keys, WORKFLOW))
     driver.pump()
@@ -200,8 +200,8 @@ def test_always_step_waits_for_cancelled_jobs_and_runs_again_after_a_retry(drive
     assert driver.states() == "enqueued enqueued waiting waiting"
 
 
-def test_removed_workflow_ends_if_the_job_of_its_always_step_vanishes(driver: Driver) -> None:
-    driver.submit([step(1), step(2, 0, trigger=Trigger.ALWAYS)])
+def test_removed_workflow_ends_if_the_job_of_its_always_node_vanishes(driver: Driver) -> None:
+    driver.submit([node(1), node(2, 0, trigger=Trigger.ALWAYS)])
     driver.run(remove(driver.keys, WORKFLOW))
     driver.sweep()
     assert driver.states() == "cancelled enqueued"
@@ -210,19 +210,19 @@ def test_removed_workflow_ends_if_the_job_of_its_always_step_vanishes(driver: Dr
     assert (driver.states(), driver.info().state) == ("cancelled failed", WorkflowState.CANCELLED)
 
 
-def test_failure_names_the_step_that_caused_it(driver: Driver) -> None:
-    driver.submit([step(1), join(0, trigger=Trigger.DONE), step(2, 1), step(3, 2), join(3)])
+def test_failure_names_the_node_that_caused_it(driver: Driver) -> None:
+    driver.submit([node(1), join(0, trigger=Trigger.DONE), node(2, 1), node(3, 2), join(3)])
     driver.finish(J1, error="tolerated")
     driver.finish(J2, error="fatal")
     assert driver.states() == "failed completed failed skipped skipped"
-    assert (driver.info().state, driver.info().failed_step) == (WorkflowState.FAILED, 2)
-    (failed,) = driver.run(get_steps(driver.keys, WORKFLOW, [2]))
+    assert (driver.info().state, driver.info().failed_node) == (WorkflowState.FAILED, 2)
+    (failed,) = driver.run(get_workflow_nodes(driver.keys, WORKFLOW, [2]))
     assert failed is not None
     assert (failed.error, failed.result) == ("fatal", None)
 
 
 def test_finishing_notifies_result_waiters(driver: Driver) -> None:
-    driver.submit([step(1)])
+    driver.submit([node(1)])
     assert isinstance(driver.run(watch_job(driver.keys, "me", WORKFLOW)), Waiting)
     driver.body.subscribe()
     driver.finish(J1, error="boom")
@@ -237,7 +237,7 @@ def test_finishing_notifies_result_waiters(driver: Driver) -> None:
 
 
 def test_uncommitted_workflow_is_invisible_and_expires(driver: Driver) -> None:
-    first, _ = draft(driver.keys, [step(n) for n in range(1, 1002)])
+    first, _ = draft(driver.keys, [node(n) for n in range(1, 1002)])
     driver.run(first)
     assert driver.run(commit_workflow(driver.keys, WORKFLOW, b"t")) is Submission.INTERRUPTED
     assert (driver.run(get_workflow(driver.keys, WORKFLOW)), driver.claim()) == (None, set())
@@ -250,14 +250,14 @@ def test_uncommitted_workflow_is_invisible_and_expires(driver: Driver) -> None:
 
 
 def test_later_submission_replaces_an_abandoned_one(driver: Driver) -> None:
-    driver.run(*draft(driver.keys, [step(2), step(3), step(4)], token=b"abandoned"))
-    driver.run(*draft(driver.keys, [step(1)]))
+    driver.run(*draft(driver.keys, [node(2), node(3), node(4)], token=b"abandoned"))
+    driver.run(*draft(driver.keys, [node(1)]))
     assert driver.run(commit_workflow(driver.keys, WORKFLOW, b"abandoned")) is Submission.INTERRUPTED
-    driver.submit([step(1)])
+    driver.submit([node(1)])
     assert (driver.claim(), driver.states()) == ({J1}, "enqueued")
 
 
-def test_submitting_again_never_reruns_or_waits_for_finished_steps(driver: Driver, case: Case) -> None:
+def test_submitting_again_never_reruns_or_waits_for_finished_nodes(driver: Driver, case: Case) -> None:
     driver.submit(CHORD)
     for job_id in (J1, J2, J3):
         driver.finish(job_id)
@@ -269,9 +269,9 @@ def test_submitting_again_never_reruns_or_waits_for_finished_steps(driver: Drive
 
 def test_ids_of_existing_jobs_are_not_taken_over(driver: Driver) -> None:
     driver.run(enqueue_many(driver.keys, [NewJob(J1, b"mine"), NewJob(J2, b"mine")]))
-    driver.run(*draft(driver.keys, [step(3)], J2))
+    driver.run(*draft(driver.keys, [node(3)], J2))
     assert driver.run(commit_workflow(driver.keys, J2, b"t")) is Submission.DUPLICATE
-    driver.submit([step(1)])
+    driver.submit([node(1)])
     assert (driver.states(), driver.claim()) == ("failed", {J1, J2})
 
 
@@ -281,7 +281,7 @@ def test_ids_of_existing_jobs_are_not_taken_over(driver: Driver) -> None:
 @pytest.mark.parametrize("ending", ["cancelled", "reaped", "removed", "evicted", "buried silently"])
 def test_workflow_ends_however_a_job_ends(driver: Driver, queue: str, ending: str) -> None:
     keys = OTHER if queue == "other" else driver.keys
-    driver.submit([step(1, queue=queue, max_attempts=1), step(2, 0)])
+    driver.submit([node(1, queue=queue, max_attempts=1), node(2, 0)])
     driver.sweep()
     assert driver.states() == "enqueued waiting"
     match ending:
@@ -304,14 +304,14 @@ def test_workflow_ends_however_a_job_ends(driver: Driver, queue: str, ending: st
 
 
 def test_check_does_not_overtake_an_undelivered_result(driver: Driver, queue: str) -> None:
-    driver.submit([step(1, queue=queue)])
+    driver.submit([node(1, queue=queue)])
     driver.finish(J1, pumps=False)
     driver.sweep()
     assert driver.states() == "completed"
 
 
 def test_outcomes_delivered_by_another_implementation_are_found(driver: Driver) -> None:
-    driver.submit([step(1), step(2), join(0, 1)])
+    driver.submit([node(1), node(2), join(0, 1)])
     driver.finish(J1, pumps=False)
     driver.finish(J2, error="boom", pumps=False)
     row = driver.keys.job(WORKFLOW)
@@ -323,13 +323,13 @@ def test_outcomes_delivered_by_another_implementation_are_found(driver: Driver) 
         }
     )
     driver.sweep()
-    steps = driver.run(get_steps(driver.keys, WORKFLOW, [0, 1]))
-    assert [(step.result, step.error) for step in steps if step] == [(b"r", None), (None, "e")]
+    nodes = driver.run(get_workflow_nodes(driver.keys, WORKFLOW, [0, 1]))
+    assert [(node.result, node.error) for node in nodes if node] == [(b"r", None), (None, "e")]
 
 
-def test_corrupt_lane_fails_only_its_step(driver: Driver) -> None:
+def test_corrupt_lane_fails_only_its_node(driver: Driver) -> None:
     driver.body.load({driver.keys.lane(RED): Entry("string", b"x")})
-    driver.submit([step(1, lane=RED), step(2)])
+    driver.submit([node(1, lane=RED), node(2)])
     assert driver.states() == "failed enqueued"
 
 
@@ -337,8 +337,8 @@ def test_corrupt_lane_fails_only_its_step(driver: Driver) -> None:
 def test_failed_workflows_leave_no_keys_after_retention(case: Case) -> None:
     driver = Driver(case, limit=500)
     for n in range(10, 70, 3):
-        driver.submit([step(n, queue="other"), step(n + 1), step(n + 2, 0, 1)], make_job_id(1000 + n))
-    driver.submit([step(1), *(step(n, 0) for n in range(100, 250))])
+        driver.submit([node(n, queue="other"), node(n + 1), node(n + 2, 0, 1)], make_job_id(1000 + n))
+    driver.submit([node(1), *(node(n, 0) for n in range(100, 250))])
     for job_id in driver.claim():
         driver.finish(job_id, error="boom", pumps=False)
     driver.sweep()
@@ -350,7 +350,7 @@ def test_failed_workflows_leave_no_keys_after_retention(case: Case) -> None:
 
 
 def test_evicted_workflow_wakes_its_waiters(driver: Driver) -> None:
-    driver.submit([step(1)])
+    driver.submit([node(1)])
     driver.body.delete([driver.keys.workflow(WORKFLOW)])
     driver.finish(J1)
     driver.sweep()
@@ -369,8 +369,8 @@ def test_removing_the_row_cancels_the_workflow(driver: Driver) -> None:
 
 def test_cancel_stops_every_job(driver: Driver, queue: str) -> None:
     keys = OTHER if queue == "other" else driver.keys
-    waiting = [step(3, 0, queue=queue, lane=RED), step(4, 0, queue=queue, delay_ms=HOUR)]
-    driver.submit([step(1), step(2, queue=queue), *waiting, step(5, 1, trigger=Trigger.DONE)])
+    waiting = [node(3, 0, queue=queue, lane=RED), node(4, 0, queue=queue, delay_ms=HOUR)]
+    driver.submit([node(1), node(2, queue=queue), *waiting, node(5, 1, trigger=Trigger.DONE)])
     driver.finish(J1)
     assert driver.run(cancel_workflow(driver.keys, WORKFLOW, "why"))
     driver.pump()
@@ -385,7 +385,7 @@ def test_cancel_stops_every_job(driver: Driver, queue: str) -> None:
 
 
 def test_retry_runs_only_what_did_not_complete(driver: Driver, queue: str) -> None:
-    driver.submit([step(1), step(2, queue=queue), join(0, 1), step(3, 2)])
+    driver.submit([node(1), node(2, queue=queue), join(0, 1), node(3, 2)])
     assert not driver.run(retry_workflow(driver.keys, WORKFLOW))
     assert not driver.run(delete_workflow(driver.keys, WORKFLOW))
     driver.finish(J1)
@@ -396,12 +396,12 @@ def test_retry_runs_only_what_did_not_complete(driver: Driver, queue: str) -> No
     assert (driver.claim(), driver.states()) == ({J2}, "completed enqueued waiting waiting")
     driver.finish(J2)
     driver.finish(J3)
-    assert (driver.info().state, driver.info().failed_step) == (WorkflowState.COMPLETED, None)
+    assert (driver.info().state, driver.info().failed_node) == (WorkflowState.COMPLETED, None)
     assert not driver.run(retry_workflow(driver.keys, WORKFLOW))
 
 
 def test_retry_after_cancel(driver: Driver, queue: str) -> None:
-    driver.submit([step(1, queue=queue), step(2, 0)])
+    driver.submit([node(1, queue=queue), node(2, 0)])
     driver.run(cancel_workflow(driver.keys, WORKFLOW))
     while driver.run(pump(driver.keys)).more:  # Leaves the instructions undelivered.
         pass
@@ -412,7 +412,7 @@ def test_retry_after_cancel(driver: Driver, queue: str) -> None:
 
 @pytest.mark.parametrize("has_finished", [True, False])
 def test_retrying_a_dead_job_resumes_the_workflow(driver: Driver, has_finished: bool) -> None:
-    driver.submit([step(1), step(2), step(3, 0)])
+    driver.submit([node(1), node(2), node(3, 0)])
     driver.finish(J1, error="boom")
     if has_finished:
         driver.finish(J2, error="stays dead")
@@ -428,7 +428,7 @@ def test_retrying_a_dead_job_resumes_the_workflow(driver: Driver, has_finished: 
 def test_large_workflow_is_not_evaluated_again_for_each_retried_job(case: Case) -> None:
     driver, last = Driver(case, limit=500), make_job_id(200)
     padding = [join() for _ in range(100)]
-    driver.submit([step(1), step(2), step(3), step(199, 0), *padding, step(200, 1, 2)])
+    driver.submit([node(1), node(2), node(3), node(199, 0), *padding, node(200, 1, 2)])
     for job_id in (J1, J2, J3):
         driver.finish(job_id, error="boom")
     for job_id in (J1, J2):
@@ -440,13 +440,13 @@ def test_large_workflow_is_not_evaluated_again_for_each_retried_job(case: Case) 
     assert driver.info().state is WorkflowState.FAILED
     driver.run(reprocess(driver.keys, J3))
     driver.finish(J3)
-    assert driver.claim() == {last}  # No failed step is left, so this needs no sweep.
+    assert driver.claim() == {last}  # No failed node is left, so this needs no sweep.
 
 
 def test_list_pages_by_state(driver: Driver) -> None:
     ids = [make_job_id(100 + n) for n in range(4)]
     for n, workflow_id in enumerate(ids):
-        driver.submit([step(n) if n else join()], workflow_id)
+        driver.submit([node(n) if n else join()], workflow_id)
     assert driver.run(list_workflows(driver.keys, WorkflowState.RUNNING, limit=2)) == (ids[3], ids[2])
     assert driver.run(list_workflows(driver.keys, WorkflowState.RUNNING, cursor=ids[2])) == (ids[1],)
     assert driver.run(list_workflows(driver.keys, WorkflowState.COMPLETED)) == (ids[0],)
@@ -456,7 +456,7 @@ def test_list_pages_by_state(driver: Driver) -> None:
 
 
 def test_repeated_delivery_does_not_rerun_a_completed_job(driver: Driver) -> None:
-    driver.run(*draft(driver.keys, [step(1, queue="other"), step(2, 0, queue="other")]))
+    driver.run(*draft(driver.keys, [node(1, queue="other"), node(2, 0, queue="other")]))
     driver.run(commit_workflow(driver.keys, WORKFLOW, b"t"))
     (batch,) = driver.run(pump(driver.keys)).batches
     driver.run(deliver(OTHER, driver.keys, batch))
@@ -466,7 +466,7 @@ def test_repeated_delivery_does_not_rerun_a_completed_job(driver: Driver) -> Non
 
 
 def test_concurrent_pumps_lose_no_instructions(driver: Driver) -> None:
-    driver.run(*draft(driver.keys, [step(n, queue="other") for n in range(1, 7)]))
+    driver.run(*draft(driver.keys, [node(n, queue="other") for n in range(1, 7)]))
     driver.run(commit_workflow(driver.keys, WORKFLOW, b"t"))
     for (batch,) in [driver.run(pump(driver.keys, limit=limit)).batches for limit in (2, 3, 2)]:
         driver.run(deliver(OTHER, driver.keys, batch))
@@ -476,19 +476,19 @@ def test_concurrent_pumps_lose_no_instructions(driver: Driver) -> None:
 
 
 def test_source_that_lost_its_data_is_not_ignored(driver: Driver) -> None:
-    driver.submit([step(1, queue="other")])
+    driver.submit([node(1, queue="other")])
     driver.body.delete([key for key in driver.body.dump() if key.startswith(driver.keys.base)])
-    driver.submit([step(2, queue="other")])
+    driver.submit([node(2, queue="other")])
     assert driver.claim() == {J1, J2}
 
 
 def test_large_fan_out_takes_many_calls_and_holds_up_no_other_workflow(driver: Driver) -> None:
     later = make_job_id(9_000_001)
-    for workflow_id, steps in ((WORKFLOW, [step(n) for n in range(10, 410)]), (later, [join()])):
-        driver.run(*draft(driver.keys, steps, workflow_id))
+    for workflow_id, nodes in ((WORKFLOW, [node(n) for n in range(10, 410)]), (later, [join()])):
+        driver.run(*draft(driver.keys, nodes, workflow_id))
         driver.run(commit_workflow(driver.keys, workflow_id, b"t"))
     assert driver.run(pump(driver.keys, limit=20)).more
-    assert driver.info().counts[StepState.ENQUEUED] == 20
+    assert driver.info().counts[NodeState.ENQUEUED] == 20
     assert driver.info(later).state is WorkflowState.COMPLETED
 
 
@@ -548,7 +548,7 @@ def test_small_result_of_the_only_dependency_is_inlined(
     driver: Driver, result: bytes | None, dependencies: tuple[int, ...], inlined: bytes
 ) -> None:
     payload = b'{"workflow":{"previous":[%b]}}'
-    driver.submit([step(1), join(), NewStep("next", StepJob(J2, HOME, payload % b""), dependencies)])
+    driver.submit([node(1), join(), NewNode("next", NodeJob(J2, HOME, payload % b""), dependencies)])
     first = driver.run(claim(driver.keys, lease_ms=HOUR))
     assert isinstance(first, Claimed)
     driver.run(complete(driver.keys, J1, first.token, result=result))

@@ -17,7 +17,7 @@ async def test_burst_finishes_a_workflow_of_process_tasks(server: RealServer, mo
     monkeypatch.setenv("ECHOMQ_URL", server.url)
     tasks = importlib.reload(importlib.import_module(MODULE))
     async with tasks.app:
-        handle = await chain(tasks.square.step(2), tasks.sum_squares.step(), tasks.square.step()).aenqueue()
+        handle = await chain(tasks.square.node(2), tasks.sum_squares.node(), tasks.square.node()).aenqueue()
         async with start_worker(server.url, "--burst", "--process-pool-size", "1", app=f"{MODULE}:app") as worker:
             assert await worker.exit_code() == 0
         assert await handle.aresult(0) == (0 + 1 + 4 + 9) ** 2

@@ -13,4 +13,4 @@ def square(number: int) -> int:
 
 @app.task(executor="process", max_attempts=1)
 def sum_squares(ctx: Context, count: int) -> int:
-    return sum(ctx.wait_for("children", group(square.step(number) for number in range(count))))
+    return sum(ctx.wait_for("children", group(square.node(number) for number in range(count))))

@@ -181,7 +181,7 @@ async def test_wait_for_waits_out_an_outage(scenario: Scenario, caplog: pytest.L
     def parent(ctx: Context) -> str:
         if ctx.attempt == 1:
             scenario.server.stop()
-        return ctx.wait_for("child", child.step())
+        return ctx.wait_for("child", child.node())
 
     caplog.set_level("DEBUG", "echomq.worker")
     await parent.aenqueue()

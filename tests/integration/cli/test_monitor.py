@@ -121,7 +121,7 @@ def test_dead_jobs_are_removed_by_group_after_confirmation(app: EchoMQ) -> None:
 
 
 def test_why_reports_the_state_of_a_workflow_and_not_that_of_its_row(app: EchoMQ) -> None:
-    handle = app.task_by_name("send").step().enqueue(name="mailing")
+    handle = app.task_by_name("send").node().enqueue(name="mailing")
     handle.cancel()
     headline = cli(f"job why {handle.workflow_id}").stdout.splitlines()[0]
     assert "mailing" in headline

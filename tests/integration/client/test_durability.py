@@ -22,7 +22,7 @@ from tests.support.connection import RawConnection, execute
 from tests.support.servers import RealServer, valkey_server
 from tests.support.topologies import wait_until
 from tests.support.workers import eventually, fast_options, running_worker, wait_for_counts
-from tests.support.workflows import WORKFLOW, step
+from tests.support.workflows import WORKFLOW, node
 
 REPLICATED = Durability("replicated", timeout=PATIENT)
 IMPATIENT = Durability("replicated", timeout=0.1)
@@ -125,7 +125,7 @@ async def test_workflow_submission_waits_for_the_replica(pair: Pair, queue: str)
         await warm_up(app, queue, is_sync=False)
         workflows = app.aworkflows(queue)
         with pair.lagging():
-            submit = asyncio.ensure_future(workflows.submit(WORKFLOW, [step(1, queue=queue)], name="w", retention_ms=0))
+            submit = asyncio.ensure_future(workflows.submit(WORKFLOW, [node(1, queue=queue)], name="w", retention_ms=0))
             await asyncio.to_thread(wait_until, pair.is_waiting, "the wait")
             assert not submit.done()
         assert await submit
@@ -133,24 +133,24 @@ async def test_workflow_submission_waits_for_the_replica(pair: Pair, queue: str)
 
 
 @both
-async def test_step_is_not_sent_to_another_queue_before_its_release_is_confirmed(
+async def test_node_is_not_sent_to_another_queue_before_its_release_is_confirmed(
     pair: Pair, queue: str, is_sync: bool
 ) -> None:
     """The queues may be on different primaries, where a failover would undo the release but not the job."""
     other = f"{queue}-other"
     async with EchoMQ(pair.primary.url) as plain, EchoMQ(pair.primary.url, durability=REPLICATED) as app:
         await warm_up(app, queue, is_sync=is_sync)
-        steps = [step(1, queue=queue), step(2, 0, queue=queue), step(3, 1, queue=other)]
-        await plain.aworkflows(queue).submit(WORKFLOW, steps, name="w", retention_ms=0)
+        nodes = [node(1, queue=queue), node(2, 0, queue=queue), node(3, 1, queue=other)]
+        await plain.aworkflows(queue).submit(WORKFLOW, nodes, name="w", retention_ms=0)
 
-        async def finish_step_and_pump() -> None:
+        async def finish_node_and_pump() -> None:
             claimed = claim_one(plain, queue)
             await plain.ajobs(queue).consumer.complete(claimed.job_id, claimed.token)
             await (asyncio.to_thread(app.workflows(queue).pump) if is_sync else app.aworkflows(queue).pump())
 
         with pair.lagging():
-            await finish_step_and_pump()  # The second step is on the same shard, so that needs no confirmation.
-            pumping = asyncio.ensure_future(finish_step_and_pump())
+            await finish_node_and_pump()  # The second node is on the same shard, so that needs no confirmation.
+            pumping = asyncio.ensure_future(finish_node_and_pump())
             await asyncio.to_thread(wait_until, pair.is_waiting, "the wait")
             assert execute(pair.primary, "ZCARD", plain.ajobs(other).keys.pending.decode()) == 0
         await pumping

@@ -19,7 +19,7 @@ from tests.faults.connector.scripted_server import Script, ScriptedConnection, s
 from tests.integration.client.helpers import define_double, define_no_result, run_ready_jobs
 from tests.support.errors import raises
 from tests.support.servers import RealServer, free_port
-from tests.support.workflows import WORKFLOW, step
+from tests.support.workflows import WORKFLOW, node
 
 PATIENT = 120
 Forward = Callable[[], bytes]
@@ -239,7 +239,7 @@ def test_workflow_is_submitted_once(server: RealServer, app: EchoMQ, queue: str,
         return len(command) == 6 and command[4] == WORKFLOW.encode()
 
     with app_behind(proxy(server, FAULTS[fault], is_commit), proxy(server)) as producer:
-        assert producer.workflows(queue).submit(WORKFLOW, [step(1, queue=queue)], name="w", retention_ms=1000)
+        assert producer.workflows(queue).submit(WORKFLOW, [node(1, queue=queue)], name="w", retention_ms=1000)
     assert stored(app, queue) == 1
     assert queue in app.inspector().queues()
 

@@ -138,11 +138,11 @@ def test_dead_job_holds_up_its_line(start: Start, ran: list[Any], earlier: str, 
     assert ran == [("Ada", number) for number in range(4)]
 
 
-def test_steps_and_schedules_share_keys_with_other_jobs(start: Start, ran: list[Any]) -> None:
+def test_nodes_and_schedules_share_keys_with_other_jobs(start: Start, ran: list[Any]) -> None:
     old, new = start("reading"), start("writing")
     first = old.ordered.options(delay=3600).enqueue("Ada", 1)
     holder = old.unique.options(delay=3600).enqueue("Alan", 1)
-    chain(new.ordered.step("Ada", 2), new.wait.step()).enqueue()
+    chain(new.ordered.node("Ada", 2), new.wait.node()).enqueue()
     new.drain()
     new.app.schedule("ordered", new.ordered.message("Ada", 3), every=3600)
     new.app.schedule("unique", new.unique.message("Alan", 2), every=3600)

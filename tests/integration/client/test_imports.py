@@ -40,7 +40,7 @@ def test_producer_does_not_import_worker(server: RealServer) -> None:
         import asyncio, echomq.contrib.sentry, echomq.observability.opentelemetry, echomq.workflows
         ping.enqueue().status()
         asyncio.run(ping.aenqueue())
-        echomq.workflows.chain(ping.step()).enqueue()
+        echomq.workflows.chain(ping.node()).enqueue()
     """
     assert not run(server, APP, program) & {"echomq.worker", "psutil"}
 

@@ -290,7 +290,7 @@ async def test_slow_wait_for_workflow_is_logged_and_continues(
     server: RealServer, queue: str, log: WaitableLog, is_sync: bool
 ) -> None:
     async with EchoMQ(server.url) as app:
-        handle = await chain(define_double(app, queue).step(21)).aenqueue()
+        handle = await chain(define_double(app, queue).node(21)).aenqueue()
         waiting = asyncio.ensure_future(asyncio.to_thread(handle.result) if is_sync else handle.aresult())
         message = await asyncio.to_thread(log.wait)
         async with Worker(app, queue):

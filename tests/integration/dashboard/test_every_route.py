@@ -59,7 +59,7 @@ async def crawl(client: httpx.AsyncClient) -> list[Example]:
         if (example := pending.pop(0)) is None:
             continue
         # Jobs in different states have different actions, so each one is visited.
-        job_id = None if example.params.get("queue") == "video" else example.path.get("job_id")  # Hundreds of steps.
+        job_id = None if example.params.get("queue") == "video" else example.path.get("job_id")  # Hundreds of nodes.
         distinct = example.params.get("state"), *map(example.path.get, ("queue", "workflow_id")), job_id
         kind = example.route.name, *sorted(example.params), *(distinct if example.method == "GET" else ())
         if found.setdefault(kind, example) is example and example.method == "GET":

@@ -53,7 +53,7 @@ async def test_no_view_shows_a_secret(app: EchoMQ, encoding: Any, caplog: pytest
 
     failed = await call.options(headers={"x-api-key": SECRET}).aenqueue(HEADERS, EMAIL, fails=True)
     done = await call.aenqueue(HEADERS, EMAIL, fails=False)
-    flow = await chain(call.step(HEADERS, EMAIL, fails=True)).aenqueue()
+    flow = await chain(call.node(HEADERS, EMAIL, fails=True)).aenqueue()
     app.schedule("daily", call.message(HEADERS, EMAIL, fails=False), every=86_400)
     with caplog.at_level(logging.INFO, "echomq"):
         async with running_worker(Worker(app, "default", options=fast_options())):
@@ -107,7 +107,7 @@ async def test_no_view_shows_a_declared_secret(app: EchoMQ, caplog: pytest.LogCa
         return f"accepted {code}"
 
     failed, done = await call.aenqueue(SECRET, fails=True), await call.aenqueue(SECRET, fails=False)
-    flow = await chain(call.options(unique=False).step(SECRET, fails=True)).aenqueue()
+    flow = await chain(call.options(unique=False).node(SECRET, fails=True)).aenqueue()
     app.schedule("daily", call.message(SECRET, fails=False), every=86_400)
     with caplog.at_level(logging.INFO, "echomq"):
         async with running_worker(Worker(app, "default", options=fast_options())):

@@ -67,13 +67,13 @@ async def test_lane_is_explained_when_the_search_names_it(app: EchoMQ) -> None:
 
 
 async def test_workflow_that_skipped_its_error_callback_is_complete(app: EchoMQ) -> None:
-    handle = await app.task_by_name("send").step().on_error(app.task_by_name("alert").step()).aenqueue()
-    assert cli("workflow list").stdout.count("0 of 2 steps completed") == 1
+    handle = await app.task_by_name("send").node().on_error(app.task_by_name("alert").node()).aenqueue()
+    assert cli("workflow list").stdout.count("0 of 2 nodes completed") == 1
 
     @app.task(name="send")
     def send() -> None: ...
 
     async with running_worker(Worker(app, "default", options=fast_options())):
         await handle.aresult()
-    assert str(await handle.astatus()) == "completed: 1 step completed, 1 skipped"
-    assert "1 step completed, 1 skipped" in cli(f"workflow show {handle.workflow_id}").stdout
+    assert str(await handle.astatus()) == "completed: 1 node completed, 1 skipped"
+    assert "1 node completed, 1 skipped" in cli(f"workflow show {handle.workflow_id}").stdout

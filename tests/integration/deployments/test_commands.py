@@ -113,12 +113,12 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
     assert run(f"queue purge {queue} --yes")["purged"] == 1
 
     with EchoMQ(cluster.url) as app:
-        steps = [app.task_by_name(name, queue=queue).step() for name in ("fetch", "store")]
-        workflow_id = str(chain(steps).enqueue().workflow_id)
+        nodes = [app.task_by_name(name, queue=queue).node() for name in ("fetch", "store")]
+        workflow_id = str(chain(nodes).enqueue().workflow_id)
     run(f"workflow cancel {workflow_id} --yes")
     assert [row["workflow_id"] for row in run("workflow list --state cancelled")["workflows"]] == [workflow_id]
     run(f"workflow retry {workflow_id}")
-    assert [(row["task"], row["after"], row["steps"]) for row in run(f"workflow show {workflow_id}")["stages"]] == [
+    assert [(row["task"], row["after"], row["nodes"]) for row in run(f"workflow show {workflow_id}")["stages"]] == [
         ("fetch", {}, {"enqueued": 1}),
         ("store", {"0": "success"}, {"waiting": 1}),
     ]

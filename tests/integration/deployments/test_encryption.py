@@ -30,7 +30,7 @@ async def test_keys_results_output_and_workflows_work_across_nodes(cluster: Clus
         record = await keyless.ahistory().get(jobs[0].job_id, queues=["default"])
         assert record is not None
         assert (record.task, record.arguments) == ("greet", None)
-        workflow = await chain(group([join.step([name]) for name in names]), join.step()).aenqueue()
+        workflow = await chain(group([join.node([name]) for name in names]), join.node()).aenqueue()
         async with running_worker(Worker(app, options=fast_options())):
             assert [await job.aresult() for job in jobs] == [f"Hello, {name}" for name in names]
             assert [chunk.value for job in jobs async for chunk in job.aoutput()] == names

@@ -22,7 +22,7 @@ NOT_CALLED = {
     *("audit_log", "workers"),
     *("history", "inspector", "jobs", "lanes", "schedules", "shared", "open", "close", "aclose"),
     *("decode", "handle", "message", "options", "upgrade", "shard", "shard_count", "with_layout"),
-    *("with_stored_shards", "workflows", "workflow_handle", "step"),
+    *("with_stored_shards", "workflows", "workflow_handle", "node"),
     *("limits", "bulk"),
     *("apply", "preview"),  # Every bulk action runs the code of these.
     *("send", "send_many", "send_uniform", "try_mint"),  # Every enqueue method calls one of these.

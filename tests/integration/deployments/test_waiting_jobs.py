@@ -15,7 +15,7 @@ async def test_jobs_wait_for_children_on_other_queues_and_shards(cluster: Cluste
 
         @app.task(name="sum_squares", queue="parents", max_attempts=1)
         async def sum_squares(ctx: Context, count: int) -> int:
-            return sum(await ctx.await_for("children", group(square.step(number) for number in range(count))))
+            return sum(await ctx.await_for("children", group(square.node(number) for number in range(count))))
 
         jobs = [await sum_squares.options(lane=count).aenqueue(count) for count in range(6)]
         async with running_worker(Worker(app, ["parents", "children"], options=fast_options())):

@@ -1,4 +1,4 @@
-"""The low-level workflow client moves steps between queues and shards on different cluster nodes."""
+"""The low-level workflow client moves jobs between queues and shards on different cluster nodes."""
 
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -11,10 +11,10 @@ from echomq.errors import InvalidOptionError
 from echomq.protocol import Claimed, Taken
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.workflows.records import NewStep, StepState, WorkflowState
+from echomq.protocol.workflows.records import NewNode, NodeState, WorkflowState
 from tests.support.state import HOUR, make_job_id
 from tests.support.topologies import ClusterDeployment
-from tests.support.workflows import HOME, WORKFLOW, join, step
+from tests.support.workflows import HOME, WORKFLOW, join, node
 
 WIDE = "wide"
 
@@ -25,8 +25,8 @@ def app(cluster: ClusterDeployment) -> Iterator[EchoMQ]:
         yield opened
 
 
-def submit(app: EchoMQ, steps: Sequence[NewStep], workflow_id: JobId = WORKFLOW, shard: int | None = None) -> bool:
-    return app.workflows(HOME).submit(workflow_id, steps, name="flow", retention_ms=HOUR, shard=shard)
+def submit(app: EchoMQ, nodes: Sequence[NewNode], workflow_id: JobId = WORKFLOW, shard: int | None = None) -> bool:
+    return app.workflows(HOME).submit(workflow_id, nodes, name="flow", retention_ms=HOUR, shard=shard)
 
 
 def run_ready_jobs(app: EchoMQ, queue: str) -> list[Claimed]:
@@ -42,11 +42,11 @@ def run_ready_jobs(app: EchoMQ, queue: str) -> list[Claimed]:
 
 
 @pytest.mark.slow
-def test_chord_across_nodes_runs_each_job_once_with_competing_pumps(app: EchoMQ) -> None:
+def test_chord_across_cluster_nodes_runs_each_job_once_with_competing_pumps(app: EchoMQ) -> None:
     size = 1200
-    members = [step(n, queue=WIDE, lane=f"t{n % 5}" if n % 2 else None) for n in range(size)]
-    assert submit(app, [*members, join(*range(size)), step(size, size, queue="reduce")])
-    assert not submit(app, [step(5000)])
+    members = [node(n, queue=WIDE, lane=f"t{n % 5}" if n % 2 else None) for n in range(size)]
+    assert submit(app, [*members, join(*range(size)), node(size, size, queue="reduce")])
+    assert not submit(app, [node(5000)])
     with ThreadPoolExecutor(3) as pool:
         runs = [pool.submit(run_ready_jobs, app, WIDE) for _ in range(3)]
     assert sorted(job.job_id for run in runs for job in run.result()) == [make_job_id(n) for n in range(size)]
@@ -54,15 +54,15 @@ def test_chord_across_nodes_runs_each_job_once_with_competing_pumps(app: EchoMQ)
     workflows = app.workflows(HOME)
     info = workflows.get(WORKFLOW)
     assert info is not None
-    assert (info.state, info.counts[StepState.COMPLETED]) == (WorkflowState.COMPLETED, size + 1)
-    steps = workflows.steps(WORKFLOW, [*range(size), size + 9])
-    assert [(found.result, found.queue) for found in steps] == [(b"p%d" % n, WIDE) for n in range(size)]
+    assert (info.state, info.counts[NodeState.COMPLETED]) == (WorkflowState.COMPLETED, size + 1)
+    nodes = workflows.nodes(WORKFLOW, [*range(size), size + 9])
+    assert [(found.result, found.queue) for found in nodes] == [(b"p%d" % n, WIDE) for n in range(size)]
 
 
 def test_workflows_are_found_and_listed_on_any_shard(app: EchoMQ) -> None:
     ids = [make_job_id(100 + n) for n in range(5)]
     for n, workflow_id in enumerate(ids):
-        submit(app, [step(n) if n % 2 else join()], workflow_id, shard=n % 3)
+        submit(app, [node(n) if n % 2 else join()], workflow_id, shard=n % 3)
     workflows = app.workflows(HOME)
     assert [info and info.shard for info in map(workflows.get, ids)] == [0, 1, 2, 0, 1]
     first = workflows.list(limit=3)
@@ -71,11 +71,11 @@ def test_workflows_are_found_and_listed_on_any_shard(app: EchoMQ) -> None:
     assert workflows.delete(ids[3])
     assert [info.workflow_id for info in workflows.list(state=WorkflowState.RUNNING).workflows] == [ids[1]]
     assert [job.job_id for job in run_ready_jobs(app, HOME)] == [make_job_id(1)]
-    assert (workflows.get(ids[3]), workflows.steps(ids[3], [0]), workflows.cancel(ids[3])) == (None, [], False)
+    assert (workflows.get(ids[3]), workflows.nodes(ids[3], [0]), workflows.cancel(ids[3])) == (None, [], False)
 
 
 def test_why_describes_a_workflow_rather_than_its_row(app: EchoMQ) -> None:
-    submit(app, [step(1), step(2, 0)])
+    submit(app, [node(1), node(2, 0)])
     inspector = app.inspector()
     for state in (WorkflowState.RUNNING, WorkflowState.FAILED):
         details = inspector.job(WORKFLOW, queue=HOME)
@@ -90,7 +90,7 @@ def test_why_describes_a_workflow_rather_than_its_row(app: EchoMQ) -> None:
 def test_unavailable_queue_delays_only_its_own_jobs(app: EchoMQ, cluster: ClusterDeployment) -> None:
     broken = QueueKeys("broken", "ns").pending
     cluster.owner(broken).call("SET", broken, "x")
-    assert submit(app, [step(1, queue="broken"), step(2, queue="healthy")])
+    assert submit(app, [node(1, queue="broken"), node(2, queue="healthy")])
     with pytest.raises(WrongTypeError):
         app.workflows(HOME).pump()
     assert app.jobs("healthy").counts()["pending"] == 1
@@ -105,27 +105,27 @@ def test_pump_does_not_carry_jobs_out_of_the_namespace(
     app: EchoMQ, cluster: ClusterDeployment, namespace: str | None
 ) -> None:
     source, target = QueueKeys("source", "ns"), QueueKeys("payments", namespace)
-    node, dispatch = cluster.owner(source.base), source.base + b"workflows:dispatch:" + target.wire_name.encode()
-    node.call(
+    server, dispatch = cluster.owner(source.base), source.base + b"workflows:dispatch:" + target.wire_name.encode()
+    server.call(
         "RPUSH",
         dispatch,
         b"\0".join([b"enqueue", WORKFLOW.encode(), make_job_id(1).encode(), b"", b"", b"0", b"0", b"forged"]),
     )
-    node.call("ZADD", source.base + b"workflows:targets", 0, target.wire_name)
+    server.call("ZADD", source.base + b"workflows:targets", 0, target.wire_name)
     app.workflows("source").pump()
     assert cluster.owner(target.base).call("EXISTS", target.pending) == 0
-    assert node.call("EXISTS", dispatch) == 0
+    assert server.call("EXISTS", dispatch) == 0
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "steps",
-    [[], [step(1, 0)], [step(1, 1), step(2)], [step(1), step(2, 0, 0)], [step(1), step(1)], [step(1, priority=101)]],
+    "nodes",
+    [[], [node(1, 0)], [node(1, 1), node(2)], [node(1), node(2, 0, 0)], [node(1), node(1)], [node(1, priority=101)]],
     ids=["empty", "loop", "forward", "repeated", "same id", "option"],
 )
 def test_invalid_graph_is_rejected_before_writing(
-    app: EchoMQ, cluster: ClusterDeployment, steps: list[NewStep]
+    app: EchoMQ, cluster: ClusterDeployment, nodes: list[NewNode]
 ) -> None:
     with pytest.raises(InvalidOptionError):
-        submit(app, steps)
-    assert not any(node.call("KEYS", "*workflow*") for node in cluster.primaries)
+        submit(app, nodes)
+    assert not any(server.call("KEYS", "*workflow*") for server in cluster.primaries)

@@ -23,7 +23,7 @@ from echomq.protocol.results.calls import save_failures, watch_job, watch_many
 from echomq.protocol.steps.calls import load_journal, suspend
 from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
 from echomq.protocol.timing import Every
-from echomq.protocol.workflows.records import NewStep, StepJob
+from echomq.protocol.workflows.records import NewNode, NodeJob
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
 from tests.support.workflows import child_step
 
@@ -328,23 +328,23 @@ class Tour:
     async def _workflows(self) -> None:
         workflows = self.workflows
         workflow_id, draft_id, *ids = await self.jobs.mint_many(4)
-        steps = [
-            NewStep("a", StepJob(ids[0], self._queue, b"x")),
-            NewStep("b", StepJob(ids[1], self._queue, b"x"), (0,)),
+        nodes = [
+            NewNode("a", NodeJob(ids[0], self._queue, b"x")),
+            NewNode("b", NodeJob(ids[1], self._queue, b"x"), (0,)),
         ]
-        await workflows.draft(draft_id, steps, name="draft", retention_ms=HOUR_MS)
+        await workflows.draft(draft_id, nodes, name="draft", retention_ms=HOUR_MS)
         await self.jobs.enqueue(b"parent")
         parent = await self.jobs.consumer.claim(lease_ms=LEASE_MS)
         await self.jobs.consumer.run_for_job(suspend, parent.job_id, parent.token, Suspension("nap"))
         parent = await self.jobs.consumer.claim(lease_ms=LEASE_MS)
         await self.jobs.consumer.save_step(parent.job_id, parent.token, child_step(draft_id))
         await self.jobs.remove(parent.job_id)
-        await workflows.submit(workflow_id, steps, name="chain", retention_ms=HOUR_MS)
+        await workflows.submit(workflow_id, nodes, name="chain", retention_ms=HOUR_MS)
         claimed = await self.jobs.consumer.claim(lease_ms=LEASE_MS)
         await self.jobs.consumer.complete(claimed.job_id, claimed.token, result=b"r")
         for call in (workflows.pump, workflows.sweep, workflows.list):
             await call()
-        await workflows.steps(workflow_id, [0, 1])
+        await workflows.nodes(workflow_id, [0, 1])
         await self.inspector.scan_workflow(await self.inspector.workflow(workflow_id))
         for call in (workflows.get, workflows.cancel, workflows.retry, workflows.delete):
             assert await call(workflow_id)

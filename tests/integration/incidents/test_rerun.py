@@ -73,11 +73,11 @@ def test_reports_what_it_cannot_run(app: EchoMQ) -> None:
         "ordered": {"limit": Limit(ordered=True)},
         "unique": {"unique": True},
     }
-    tasks, step = [app.task(name=name, **each)(echo) for name, each in options.items()], app.task(name="step")(echo)
+    tasks, node = [app.task(name=name, **each)(echo) for name, each in options.items()], app.task(name="node")(echo)
     with Worker(app):
         for task in tasks:
             task.enqueue("a").result(60)
-        chain(step.step("a")).enqueue().result(60)
+        chain(node.node("a")).enqueue().result(60)
         wait_until(lambda: app.inspector().count("state:completed") == 4)
 
         assert app.bulk().rerun("queue:mail").skipped == {"no_payload": 1, "needs_task": 2, "workflow": 1}

@@ -178,7 +178,7 @@ def test_work_continues_on_another_server(app: EchoMQ, own_server: RealServer, m
     app.jobs("mail").consumer.take(lease_ms=1, size=1)
     notify.options(lane="acme").enqueue("pending")
     notify.options(delay=0.5).enqueue("delayed")
-    chain(notify.step("first"), notify.step("second")).enqueue()
+    chain(notify.node("first"), notify.node("second")).enqueue()
     with valkey_server(tcp=True, exclusive=True) as new:
         if method == "snapshot":
             own_server.execute("SAVE")

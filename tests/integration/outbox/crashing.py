@@ -130,7 +130,7 @@ def produce(app: EchoMQ, transaction: Transaction, position: Any, end: int) -> N
         with contextlib.suppress(RolledBackError), transaction() as execute:
             execute(f"INSERT INTO orders VALUES ({number})")
             if number % 23 == 0:
-                chain(task.step(number)).enqueue()
+                chain(task.node(number)).enqueue()
             else:
                 kind = number % 7
                 (kinds[2].options(unique_key=number) if kind == 2 else kinds[min(kind, 3)]).enqueue(number)

@@ -34,7 +34,7 @@ def signals(job: JobHandle[Any]) -> list[bytes]:
 
 def prepare(shop: Shop, change: str) -> Request:
     app, schedules = shop.app, shop.app.schedules("default")
-    job, running, stopped = shop.ship.enqueue(1), shop.ship.step(2).enqueue(), shop.ship.step(3).enqueue()
+    job, running, stopped = shop.ship.enqueue(1), shop.ship.node(2).enqueue(), shop.ship.node(3).enqueue()
     stopped.cancel()
     for name in ("on", "off"):
         app.schedule(name, shop.ship.message(4), every=3600)
@@ -105,7 +105,7 @@ async def test_async_signal_follows_the_named_session(shop: Shop, async_engine: 
 
 @sqlite_only
 def test_relay_does_not_repeat_a_change_that_has_since_been_undone(shop: Shop) -> None:
-    workflow = shop.ship.step(1).enqueue()
+    workflow = shop.ship.node(1).enqueue()
     with shop.transaction():
         workflow.cancel()
     assert workflow.retry(on_commit=False)

@@ -133,7 +133,7 @@ def test_row_that_a_full_queue_refuses(shop: Shop) -> None:
 @sqlite_only
 def test_results_do_not_need_a_relay(shop: Shop, open_shop: OpenShop) -> None:
     with shop.crashing_transaction():
-        job, workflow = shop.ship.enqueue(1), chain(shop.ship.step(2)).enqueue()
+        job, workflow = shop.ship.enqueue(1), chain(shop.ship.node(2)).enqueue()
 
     with Worker(open_shop(outbox=False).app):
         assert (job.result(60), shop.app.workflow_handle(workflow.workflow_id).result(60)) == (1, 2)
@@ -142,7 +142,7 @@ def test_results_do_not_need_a_relay(shop: Shop, open_shop: OpenShop) -> None:
 @sqlite_only
 def test_workflow_handles_send_the_row(shop: Shop) -> None:
     with shop.crashing_transaction():
-        inspected, cancelled, retried = (chain(shop.ship.step(number)).enqueue() for number in range(3))
+        inspected, cancelled, retried = (chain(shop.ship.node(number)).enqueue() for number in range(3))
 
     assert (inspected.status().state, cancelled.cancel(), retried.retry()) == ("running", True, False)
 

@@ -188,9 +188,9 @@ def test_chosen_id_is_a_duplicate_but_a_colliding_one_waits(shop: Shop) -> None:
 @sqlite_only
 def test_workflow_runs_once_even_after_it_has_been_deleted(shop: Shop) -> None:
     with shop.transaction():
-        workflow = chain(shop.ship.step(1), shop.ship.step(2)).enqueue()
+        workflow = chain(shop.ship.node(1), shop.ship.node(2)).enqueue()
     with shop.crashing_transaction():
-        chain(shop.ship.step(3)).enqueue()
+        chain(shop.ship.node(3)).enqueue()
     assert shop.complete_jobs() == [1]
     shop.app.workflows("default").pump()
     assert shop.complete_jobs() == [2]
@@ -294,14 +294,14 @@ def test_doctor_reports_that_nothing_relays(shop: Shop, server: RealServer) -> N
 
 
 @pytest.mark.slow
-def test_ordered_steps_and_schedules_are_refused(shop: Shop) -> None:
+def test_ordered_nodes_and_schedules_are_refused(shop: Shop) -> None:
     """The server creates their jobs, which would overtake the rows of the table."""
 
     def apply() -> None: ...
 
     task = shop.app.task(limit=Limit(ordered=True))(apply)
     with pytest.raises(InvalidOptionError):
-        chain(task.step(), task.step()).enqueue()
+        chain(task.node(), task.node()).enqueue()
     with pytest.raises(InvalidOptionError):
         shop.app.schedule("nightly", task.message(), every=60)
     with pytest.raises(InvalidOptionError):
@@ -399,7 +399,7 @@ def test_requests_succeed_while_the_server_is_down(
             for number, shop in enumerate([warm, warm, cold]):
                 with shop.transaction():
                     shop.ship.options(expires_in=3600).enqueue(number)
-                    chain(shop.ship.step(10 + number)).enqueue()
+                    chain(shop.ship.node(10 + number)).enqueue()
         assert send.call_count <= 1
         server.thaw() if fault == "freeze" else server.start()
 
@@ -417,7 +417,7 @@ async def test_jobs_outside_a_transaction_are_stored_while_the_server_is_down(
     down = open_shop("valkey://localhost:1", enqueue_retry_timeout=0, connection=ConnectionOptions(reply_timeout=0.05))
     await asyncio.to_thread(down.ship.enqueue, 1)
     await down.ship.aenqueue(2)
-    await chain(down.ship.step(3)).aenqueue()
+    await chain(down.ship.node(3)).aenqueue()
     with pytest.raises(ConnectionFailedError):
         await down.ship.options(on_commit=False).aenqueue(4)
     await down.app.aclose()

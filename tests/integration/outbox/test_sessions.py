@@ -218,7 +218,7 @@ def test_job_from_a_listener_is_part_of_the_commit(shop: Shop, has_outbox: bool,
 def test_job_can_be_cancelled_before_the_commit(shop: Shop) -> None:
     with shop.transaction() as session:
         first, second = shop.ship.enqueue_many([shop.ship.message(1), shop.ship.message(2)])
-        workflow = shop.ship.step(3).enqueue()
+        workflow = shop.ship.node(3).enqueue()
         assert isinstance(first.cancel(), Cancelled)
         with session.begin_nested() as savepoint:
             second.cancel()
@@ -302,7 +302,7 @@ async def test_on_commit_without_an_integration_is_an_error(has_middleware: bool
         for send, asend in (
             (lambda: ship.enqueue(1), lambda: ship.aenqueue(1)),
             (lambda: ship.enqueue_many([ship.message(1)]), lambda: ship.aenqueue_many([ship.message(1)])),
-            (lambda: chain(ship.step(1)).enqueue(), lambda: chain(ship.step(1)).aenqueue()),
+            (lambda: chain(ship.node(1)).enqueue(), lambda: chain(ship.node(1)).aenqueue()),
         ):
             with pytest.raises(InvalidOptionError) as raised:
                 await asyncio.to_thread(send)

@@ -21,7 +21,7 @@ TEXT = "echo " * 1000
 
 
 @pytest.mark.parametrize("encoding", ["json", "msgpack"])
-async def test_jobs_steps_batches_and_schedules_run(
+async def test_jobs_nodes_batches_and_schedules_run(
     server: RealServer, queue: str, encoding: Literal["json", "msgpack"]
 ) -> None:
     app = EchoMQ(server.url, queue=queue, max_payload_bytes=1000)  # Only compressed payloads fit.
@@ -48,7 +48,7 @@ async def test_jobs_steps_batches_and_schedules_run(
             await sizes.aenqueue(TEXT),
         ]
         assert [await job.aresult() for job in jobs] == [5000] * 4
-        workflow = await chain(add.step(0, TEXT), add.step(text=TEXT)).aenqueue()
+        workflow = await chain(add.node(0, TEXT), add.node(text=TEXT)).aenqueue()
         assert await workflow.aresult() == 10_000
         await app.aschedule("tick", tick.message(TEXT), every=0.05)
         await ticked.wait()

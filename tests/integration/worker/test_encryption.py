@@ -19,7 +19,7 @@ from echomq._utils.errors import MissingKeyError
 from echomq.dashboard import Dashboard
 from echomq.errors import DecodeError, JobFailedError, WorkflowFailedError
 from echomq.tasks import JobProgressed
-from echomq.workflows import StepFailure, chain, group
+from echomq.workflows import NodeFailure, chain, group
 from tests.integration.outbox.shop import Recorder, Shop, create_engine
 from tests.integration.worker import serialization_tasks as samples
 from tests.support.cli import cli
@@ -34,7 +34,7 @@ FEATURES = {
     *("argument", "header", "result", "compressed", "msgpack", "many", "batch", "unique", "limit", "raw"),
     *("error", "retried", "progress", "log", "chunk", "checkpoint", "step", "failedstep", "item", "signal", "child"),
     *("chained", "callback", "tick", "delayed", "cancel", "running", "workflowcancel", "bulk", "filter"),
-    *("outbox", "outboxstep", "outboxsignal", "outboxcancel", "outboxschedule"),
+    *("outbox", "outboxnode", "outboxsignal", "outboxcancel", "outboxschedule"),
 }
 
 
@@ -82,7 +82,7 @@ async def use_every_feature(shop: Shop) -> bytes:  # noqa: C901 - one task per f
         seen.put_nowait(text)
 
     @app.task(name="callback")
-    async def callback(failure: StepFailure) -> None:
+    async def callback(failure: NodeFailure) -> None:
         seen.put_nowait(failure.error)
 
     @app.task(name="hang")
@@ -105,7 +105,7 @@ async def use_every_feature(shop: Shop) -> bytes:  # noqa: C901 - one task per f
             values.append(error.args[0])
         for item in ctx.iterate("items", [mark("item")]):
             ctx.step(f"item {len(item)}", str.lower, "")
-        values.append(ctx.wait_for("child", chain(echo.step(mark("child")))))
+        values.append(ctx.wait_for("child", chain(echo.node(mark("child")))))
         ctx.progress(0.5, mark("progress"))
         for name in ("direct", "stored"):
             signal = ctx.wait_for_signal(name, timeout=60)
@@ -120,7 +120,7 @@ async def use_every_feature(shop: Shop) -> bytes:  # noqa: C901 - one task per f
             story.signal("stored", mark("outboxsignal"))
             doomed.cancel(mark("outboxcancel"))
             app.schedule("stored", note.message(mark("outboxschedule")), every=3600)
-            return echo.enqueue(mark("outbox")), chain(echo.step(mark("outboxstep"))).enqueue()
+            return echo.enqueue(mark("outbox")), chain(echo.node(mark("outboxnode"))).enqueue()
 
     stored_job, stored_workflow = await asyncio.to_thread(use_outbox)
     table = b"".join(row.data + repr(row[:-1]).encode() for row in shop.rows())
@@ -137,7 +137,7 @@ async def use_every_feature(shop: Shop) -> bytes:  # noqa: C901 - one task per f
         names = ("checkpoint", "step", "failedstep", "child", "signal", "outboxsignal")
         assert await story.aresult() == [*map(mark, names)]
         assert await stored_job.aresult() == mark("outbox")
-        assert await stored_workflow.aresult() == mark("outboxstep")
+        assert await stored_workflow.aresult() == mark("outboxnode")
 
         job = await echo.options(headers={"user": mark("header")}).aenqueue(mark("argument"))
         assert await job.aresult() == mark("argument") + mark("header")
@@ -146,7 +146,7 @@ async def use_every_feature(shop: Shop) -> bytes:  # noqa: C901 - one task per f
         assert await (await batch.aenqueue(mark("batch"))).aresult() == mark("batch")
         binary = await packed.options(unique_key=mark("unique")).aenqueue(mark("msgpack").encode(), mark("limit"))
         assert await binary.aresult() == (mark("msgpack") + mark("result")).encode()
-        workflow = await chain(echo.step(mark("chained")), group(echo.step(), echo.step(suffix="!"))).aenqueue()
+        workflow = await chain(echo.node(mark("chained")), group(echo.node(), echo.node(suffix="!"))).aenqueue()
         assert await workflow.aresult() == [mark("chained"), mark("chained") + "!"]
 
         with pytest.raises(JobFailedError, match=mark("error")):
@@ -155,7 +155,7 @@ async def use_every_feature(shop: Shop) -> bytes:  # noqa: C901 - one task per f
         assert record is not None
         assert mark("retried") in (record.attempts[0].error or "")
         with pytest.raises(WorkflowFailedError, match=mark("callback")):
-            await (await chain(fail.step(mark("callback"))).on_error(callback.step()).aenqueue()).aresult()
+            await (await chain(fail.node(mark("callback"))).on_error(callback.node()).aenqueue()).aresult()
         assert mark("callback") in await seen.get()
         await app.aschedule("tick", note.message(mark("tick")), every=0.05)
         assert await seen.get() == mark("tick")
@@ -167,7 +167,7 @@ async def use_every_feature(shop: Shop) -> bytes:  # noqa: C901 - one task per f
         with pytest.raises(JobFailedError, match=f"was cancelled: {mark('running')}"):
             await running.aresult()
         await (await echo.options(delay=60).aenqueue(mark("delayed"))).acancel(mark("cancel") * 30)
-        waiting = await chain(echo.options(queue="idle").step("")).aenqueue()
+        waiting = await chain(echo.options(queue="idle").node("")).aenqueue()
         await waiting.acancel(mark("workflowcancel"))
         await echo.options(delay=60).aenqueue(mark("filter"))
         wanted = JobFilter(states=["scheduled"], args={"text": mark("filter")})
@@ -295,7 +295,7 @@ async def test_worker_without_the_key_defers_the_job(
         job, expected = keyed.approve.handle((await lacking.approve.aenqueue()).job_id), "yes"
         await job.asignal("approval", "yes")
     else:
-        flow = await chain(lacking.greet.step("Ada"), lacking.greet.step()).aenqueue()
+        flow = await chain(lacking.greet.node("Ada"), lacking.greet.node()).aenqueue()
         job, expected = keyed.app.workflow_handle(flow.workflow_id), "Hello, Hello, Ada"
         await Worker(keyed.app, keyed.queue, options=fast_options(), max_jobs=1).arun()
 
@@ -363,7 +363,7 @@ async def test_operators_without_the_key_see_placeholders_and_can_act(
     text = mark("argument")
     async with app, running_worker(Worker(app, options=fast_options())):
         done, failed = await call.aenqueue(text, fails=False), await call.aenqueue(text, fails=True)
-        flow = await chain(call.step(text, fails=True)).aenqueue()
+        flow = await chain(call.node(text, fails=True)).aenqueue()
         await app.aschedule("daily", call.message(text, fails=False), every=86_400)
         await asyncio.gather(done.aresult(), failed.aresult(), flow.aresult(), return_exceptions=True)
         await app.abulk().cancel(JobFilter(queues=[queue], states=["scheduled"]), reason=text)

@@ -167,14 +167,14 @@ def test_freeing_keeps_what_unfinished_jobs_depend_on() -> None:
 
     @app.task
     def parent(ctx: Context) -> str:
-        result = ctx.wait_for("child", plain.step("a"))
+        result = ctx.wait_for("child", plain.node("a"))
         ctx.log("asleep")
         ctx.sleep("nap", 60)
         return result
 
     with memory_app(app) as test:
         holder, dead, waiting = ordered.enqueue("a", fails=True), plain.enqueue("a", fails=True), parent.enqueue()
-        workflow = plain.step("b").enqueue()
+        workflow = plain.node("b").enqueue()
         test.drain(raise_errors=False)
         app.session.sync.run(
             record_series(app.jobs("default").keys, {"t": b"2 1"}, at_ms=app.backend.sessions.now_ms())
@@ -216,7 +216,7 @@ async def test_job_sleeps_while_the_server_is_too_full_for_its_workflow(small: R
         async def parent(ctx: Context) -> str:
             if ctx.attempt == 1:
                 small.execute("CONFIG", "SET", "maxmemory", "1")
-            return await ctx.await_for("child", child.step("done"))
+            return await ctx.await_for("child", child.node("done"))
 
         handle = await parent.aenqueue()
         async with running_worker(Worker(app)):

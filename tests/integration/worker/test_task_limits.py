@@ -172,7 +172,7 @@ async def test_enqueue_by_name_is_refused_if_it_would_bypass_a_declared_limit(ap
             ordered.aenqueue(),
             ordered.aenqueue_many([(), ()]),
             ordered.aenqueue_many([ordered.message()]),
-            ordered.step().aenqueue(),
+            ordered.node().aenqueue(),
             app.aschedule("hourly", ordered.message(), every=3600),
             exclusive.options(queue=f"{queue}-urgent").aenqueue(),
             asyncio.to_thread(ordered.enqueue),

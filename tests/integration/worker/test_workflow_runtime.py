@@ -10,11 +10,11 @@ from echomq.errors import WorkflowFailedError
 from echomq.protocol import Children, FlowJob, Taken
 from echomq.protocol.states import JobState
 from echomq.protocol.workflows.records import WorkflowState
-from echomq.workflows import StepFailure, chain, group
+from echomq.workflows import NodeFailure, chain, group
 from tests.integration.worker.helpers import wait_for_result
 from tests.support.servers import valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
-from tests.support.workflows import WORKFLOW, step
+from tests.support.workflows import WORKFLOW, node
 
 
 def define_add(app: EchoMQ, queue: str, **options: Any) -> Task[[int, int], int]:
@@ -26,19 +26,19 @@ def define_add(app: EchoMQ, queue: str, **options: Any) -> Task[[int, int], int]
 
 
 @pytest.mark.slow
-async def test_steps_follow_each_other_without_the_periodic_pump(
+async def test_nodes_follow_each_other_without_the_periodic_pump(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("echomq.worker.features.workflows._BUSY_INTERVAL_MS", 10**7)
     add, other = define_add(app, queue, result_ttl=None), f"{queue}-other"
-    steps = [add.options(queue=[queue, other][number % 2], lane="a").step(1) for number in range(10)]
+    nodes = [add.options(queue=[queue, other][number % 2], lane="a").node(1) for number in range(10)]
     async with running_worker(Worker(app, [queue, other], options=fast_options(poll_interval=600))):
-        handle = await chain([add.step(0, 0), *steps]).aenqueue()
+        handle = await chain([add.node(0, 0), *nodes]).aenqueue()
         assert await handle.aresult(WAIT_TIMEOUT_S) == 10
 
 
 @pytest.mark.slow
-async def test_steps_of_a_chain_are_fetched_without_a_wakeup_each(
+async def test_nodes_of_a_chain_are_fetched_without_a_wakeup_each(
     server_arguments: tuple[str, ...], queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A timer that fires or a script that is reloaded costs a wake-up, and a slow machine would see more of both.
@@ -48,8 +48,8 @@ async def test_steps_of_a_chain_are_fetched_without_a_wakeup_each(
         async with EchoMQ(server.url) as app:
             add = define_add(app, queue)
             async with running_worker(Worker(app, queue, options=fast_options())):  # Loads the scripts.
-                await (await chain(add.step(0, 0), add.step(1)).aenqueue()).aresult(WAIT_TIMEOUT_S)
-            handle = await chain([add.step(0, 0), *[add.step(1) for _ in range(30)]]).aenqueue()
+                await (await chain(add.node(0, 0), add.node(1)).aenqueue()).aresult(WAIT_TIMEOUT_S)
+            handle = await chain([add.node(0, 0), *[add.node(1) for _ in range(30)]]).aenqueue()
             worker = Worker(app, queue, options=fast_options(batch_window=600, poll_interval=600))
             async with running_worker(worker):
                 assert await handle.aresult(WAIT_TIMEOUT_S) == 30
@@ -73,26 +73,26 @@ async def test_idle_worker_pumps_an_outbox_that_nobody_else_does(
             await eventually(is_empty)
 
 
-def test_first_step_is_enqueued_when_the_commit_script_is_reloaded(
+def test_first_node_is_enqueued_when_the_commit_script_is_reloaded(
     server_arguments: tuple[str, ...], queue: str
 ) -> None:
     with valkey_server(*server_arguments, exclusive=True) as server, EchoMQ(server.url) as app:
         add = define_add(app, queue)
-        chain(add.step(1, 1), add.step(1)).enqueue()
+        chain(add.node(1, 1), add.node(1)).enqueue()
         server.execute("SCRIPT", "FLUSH")
-        app.workflows(queue).draft(WORKFLOW, [step(1, queue=queue)], name="loads all but the commit", retention_ms=0)
-        chain(add.step(1, 1), add.step(1)).enqueue()
+        app.workflows(queue).draft(WORKFLOW, [node(1, queue=queue)], name="loads all but the commit", retention_ms=0)
+        chain(add.node(1, 1), add.node(1)).enqueue()
         assert app.jobs(queue).counts()["pending"] == 2
 
 
-async def test_stopping_worker_enqueues_the_next_step(app: EchoMQ, queue: str) -> None:
+async def test_stopping_worker_enqueues_the_next_node(app: EchoMQ, queue: str) -> None:
     add = define_add(app, queue)
-    await chain(add.step(1, 1), add.options(queue=f"{queue}-next").step(1)).aenqueue()
+    await chain(add.node(1, 1), add.options(queue=f"{queue}-next").node(1)).aenqueue()
     await Worker(app, queue, options=fast_options(), max_jobs=1).arun()
     assert (await app.ajobs(f"{queue}-next").counts())["pending"] == 1
 
 
-async def test_error_callback_learns_of_the_step_that_failed(app: EchoMQ, queue: str) -> None:
+async def test_error_callback_learns_of_the_node_that_failed(app: EchoMQ, queue: str) -> None:
     add, failures = define_add(app, queue), []
 
     @app.task(name="broken", queue=queue)
@@ -100,10 +100,10 @@ async def test_error_callback_learns_of_the_step_that_failed(app: EchoMQ, queue:
         raise Fail("no paper")
 
     @app.task(name="alert", queue=queue)
-    async def alert(failure: StepFailure) -> None:
+    async def alert(failure: NodeFailure) -> None:
         failures.append(failure)
 
-    handle = await chain(broken.step(), add.step(1), add.step(2)).on_error(alert.step()).aenqueue()
+    handle = await chain(broken.node(), add.node(1), add.node(2)).on_error(alert.node()).aenqueue()
     async with running_worker(Worker(app, queue, options=fast_options())):
         with pytest.raises(WorkflowFailedError):
             await handle.aresult(WAIT_TIMEOUT_S)
@@ -132,8 +132,8 @@ async def test_waiting_jobs_need_no_slot_and_no_attempts(app: EchoMQ, queue: str
 
     @app.task(name="count_leaves", queue=queue, max_attempts=1)
     def count_leaves(ctx: Context, depth: int) -> int:
-        below = ctx.wait_for("children", group(count_leaves.step(depth - 1) for _ in range(2 if depth else 0)))
-        return ctx.wait_for("total", add.step(sum(below), 0 if depth else 1))
+        below = ctx.wait_for("children", group(count_leaves.node(depth - 1) for _ in range(2 if depth else 0)))
+        return ctx.wait_for("total", add.node(sum(below), 0 if depth else 1))
 
     job = await count_leaves.options(lane="acme").aenqueue(3)
     async with running_worker(Worker(app, queue, options=fast_options(concurrency=1))):
@@ -154,7 +154,7 @@ async def test_retry_of_the_dead_job_continues_its_failed_workflow(app: EchoMQ, 
     @app.task(name="parent", queue=queue, max_attempts=2, backoff=0)
     async def parent(ctx: Context) -> list[str]:
         try:
-            return await ctx.await_for("children", group(child.step("solid"), child.step("flaky")))
+            return await ctx.await_for("children", group(child.node("solid"), child.node("flaky")))
         except WorkflowFailedError:
             calls.append("raised")
             raise
@@ -180,7 +180,7 @@ async def test_release_of_a_resumed_job_does_not_retry_its_failed_workflow(app: 
     @app.task(name="parent", queue=queue)
     async def parent(ctx: Context) -> None:
         with pytest.raises(WorkflowFailedError):
-            await ctx.await_for("children", child.step())
+            await ctx.await_for("children", child.node())
 
     async def release_unstarted() -> None:
         """Do what a worker does with a prefetched job that gets no slot."""
@@ -217,7 +217,7 @@ async def test_cancelling_a_waiting_job_interrupts_its_children(app: EchoMQ, que
 
     @app.task(name="parent", queue=queue)
     async def parent(ctx: Context) -> None:
-        await ctx.await_for("children", child.step())
+        await ctx.await_for("children", child.node())
 
     job = await parent.aenqueue()
     async with running_worker(Worker(app, queue, options=fast_options())):
@@ -241,7 +241,7 @@ async def test_job_waits_for_several_workflows(app: EchoMQ, queue: str) -> None:
 
     @app.task(name="parent", queue=queue, max_attempts=1)
     async def parent(ctx: Context) -> int:
-        return sum(await asyncio.gather(ctx.await_for("a", add.step(1, 1)), ctx.await_for("b", add.step(2, 2))))
+        return sum(await asyncio.gather(ctx.await_for("a", add.node(1, 1)), ctx.await_for("b", add.node(2, 2))))
 
     job = await parent.aenqueue()
     async with running_worker(Worker(app, queue, options=fast_options())):

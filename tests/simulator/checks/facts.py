@@ -26,7 +26,7 @@ TRANSIT = 0.15
 """How long a claim, a notification or a delayed acknowledgement can be under way."""
 RECONNECT = 2.0
 IDLE_PUMP = 17.0
-"""How long idle workers can take to notice that an operator has removed a step of a workflow."""
+"""How long idle workers can take to notice that an operator has removed a node of a workflow."""
 
 WORKFLOWS = ("chain", "group", "chord", "optional", "always", "on_error")
 BY_NAME = ("task_by_name", RERUN)
@@ -274,7 +274,7 @@ class Facts:
         )
 
     def restarts(self, job: Job) -> list[Action]:
-        """Return the retries that may have created the job of a workflow's step again, such as that of a clean-up."""
+        """Return the retries that may have created the job of a workflow's node again, such as that of a clean-up."""
         call = job.origin.call
         if job.origin.route == "always" and call is self.events[call.number].calls[-1]:
             return [action for action in self.actions if action.event.do in REVIVALS and action.end > job.origin.start]

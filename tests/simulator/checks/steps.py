@@ -91,7 +91,7 @@ def signals_are_received_once(facts: Facts) -> Iterator[str]:
 
 
 def _workflows(facts: Facts) -> Iterator[tuple[Event, Wait, list[list[Run]]]]:
-    """Yield each accepted workflow with its caller's wait and the runs of each step."""
+    """Yield each accepted workflow with its caller's wait and the runs of each node."""
     for wait in facts.history.all(Wait):
         if wait.job_id is None:
             event = facts.events[wait.number]
@@ -103,26 +103,26 @@ def _has_succeeded(runs: list[Run], by: float = inf) -> bool:
 
 
 def workflows_end(facts: Facts) -> Iterator[str]:
-    """Every workflow ends with the outcome of its steps, and none waits for a dead job of its own."""
-    for event, wait, steps in _workflows(facts):
-        required = {"optional": steps[-1:], "on_error": steps[:-1] or steps}.get(event.do, steps)
+    """Every workflow ends with the outcome of its nodes, and none waits for a dead job of its own."""
+    for event, wait, nodes in _workflows(facts):
+        required = {"optional": nodes[-1:], "on_error": nodes[:-1] or nodes}.get(event.do, nodes)
         is_touched = any(action.event.do in DELETIONS and action.start <= wait.end for action in facts.actions)
         if wait.answer in (None, "error") or (wait.answer == "gone" and not is_touched):
             yield f"the workflow of #{wait.number} gave its caller no answer: {wait.answer} {wait.value}"
         elif wait.answer == "result" and not all(_has_succeeded(runs, wait.end) for runs in required):
-            yield f"the workflow of #{wait.number} completed without all of its steps"
+            yield f"the workflow of #{wait.number} completed without all of its nodes"
         elif wait.answer == "failed" and not is_touched and not facts.faults:
             if all(
                 runs and {facts.verdict(run) for run in runs} <= {"completed", "wait", "retry"} for runs in required
             ):
-                yield f"the workflow of #{wait.number} failed, although no step did"
-            if event.do in ("always", "on_error", "optional") and not steps[-1]:
-                yield f"the workflow of #{wait.number} failed without running its last step"
+                yield f"the workflow of #{wait.number} failed, although no node did"
+            if event.do in ("always", "on_error", "optional") and not nodes[-1]:
+                yield f"the workflow of #{wait.number} failed without running its last node"
         last_change = max(
-            [wait.start, *(run.end for runs in steps for run in runs), *(action.end for action in facts.actions)]
+            [wait.start, *(run.end for runs in nodes for run in runs), *(action.end for action in facts.actions)]
         )
         if last_change + IDLE_PUMP < wait.end < inf and not facts.faults:
-            yield f"the workflow of #{wait.number} ended at {wait.end:.3f}, long after its steps"
+            yield f"the workflow of #{wait.number} ended at {wait.end:.3f}, long after its nodes"
         yield from _find_deadlocks(facts, event)
 
 
@@ -131,32 +131,32 @@ def _find_deadlocks(facts: Facts, event: Event) -> Iterator[str]:
     if any(
         job.underwent(("jobs.reprocess", "bulk.retry")) for job in facts.jobs.values() if job.origin.call.number in own
     ):
-        return  # An operator has put a step in line behind its own handler.
+        return  # An operator has put a node in line behind its own handler.
     for snapshot in facts.snapshots:
         jobs = [(job, facts.gate(job.number, job.lane)) for job in snapshot.jobs.values() if job.number is not None]
         for job, gate in jobs if snapshot.is_settled else ():
             dead = {other.number for other, other_gate in jobs if other.state == "dead" and other_gate == gate}
             if job.number in own and job.state == "blocked" and dead and dead <= own:
-                yield f"step #{job.number} is blocked by a dead step of its own workflow"
+                yield f"node #{job.number} is blocked by a dead node of its own workflow"
 
 
-def workflow_steps_follow_their_dependencies(facts: Facts) -> Iterator[str]:
-    """A step becomes one job, which starts after its dependencies have succeeded or, for a handler, ended."""
+def workflow_nodes_follow_their_dependencies(facts: Facts) -> Iterator[str]:
+    """A node becomes one job, which starts after its dependencies have succeeded or, for a handler, ended."""
     is_retried = any(action.event.do in REVIVALS for action in facts.actions)
-    for event, _, steps in _workflows(facts):
-        for index, runs in enumerate(steps):
-            is_last = index == len(steps) - 1
+    for event, _, nodes in _workflows(facts):
+        for index, runs in enumerate(nodes):
+            is_last = index == len(nodes) - 1
             if len({run.job_id for run in runs}) > 1:
-                yield f"step #{runs[0].number} became several jobs"
+                yield f"node #{runs[0].number} became several jobs"
             if not runs or not index or event.do == "group" or (event.do == "chord" and not is_last):
                 continue
-            start, earlier = runs[0].start, [run for step in steps[:index] for run in step]
+            start, earlier = runs[0].start, [run for node in nodes[:index] for run in node]
             if not is_last or event.do in ("chain", "chord"):
-                if not all(_has_succeeded(step, start) for step in steps[:index]):
-                    yield f"step #{runs[0].number} started before its dependencies had succeeded"
+                if not all(_has_succeeded(node, start) for node in nodes[:index]):
+                    yield f"node #{runs[0].number} started before its dependencies had succeeded"
             elif not is_retried and any(run.end > start and facts.kept_lease(run) for run in earlier):
-                yield f"step #{runs[0].number} started before the earlier steps had ended"
-            elif not is_retried and event.do == "on_error" and "completed" in map(facts.verdict, steps[index - 1]):
+                yield f"node #{runs[0].number} started before the earlier nodes had ended"
+            elif not is_retried and event.do == "on_error" and "completed" in map(facts.verdict, nodes[index - 1]):
                 yield f"the error callback #{runs[0].number} ran without an error"
 
 

@@ -74,4 +74,4 @@ def misuse_batches(batch_task: BatchTaskDecorator) -> None:
 
 def misuse_wait_for(ctx: Context, count: Task[[], int]) -> None:
     ctx.wait_for("children", count)  # error: arg-type
-    ctx.wait_for("children", count.step()).upper()  # error: attr-defined
+    ctx.wait_for("children", count.node()).upper()  # error: attr-defined

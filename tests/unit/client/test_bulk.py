@@ -185,7 +185,7 @@ def test_dry_run_knows_which_jobs_are_bound_to_their_queue(app: EchoMQ, send: Ta
     def refresh() -> None: ...
 
     refresh.enqueue()
-    chain(send.step(1), send.step()).enqueue()
+    chain(send.node(1), send.node()).enqueue()
     preview = app.bulk().move("queue:mail state:pending", to="slow", dry_run=True)
     assert (preview.selected, preview.skipped) == (0, {"unique": 1, "workflow": 1})
 

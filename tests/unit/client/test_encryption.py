@@ -18,7 +18,7 @@ from echomq.protocol.output.calls import read_output
 from echomq.tasks.serialization.encryption import Keyring
 from echomq.tasks.serialization.envelope import (
     EnvelopeWriter,
-    StepLink,
+    NodeLink,
     decode_envelope,
     decrypt_payload,
     encrypt_payload,
@@ -82,7 +82,7 @@ def test_only_repeatable_ciphertexts_are_equal() -> None:
 
 @pytest.mark.parametrize("encoding", ["json", "msgpack"])
 def test_envelope_keeps_what_the_server_reads(encoding: Any) -> None:
-    link, headers = StepLink("JOB00000000000", "mail", 1, previous=[]), {"user": "Ada", "rerun-of": "JOB1"}
+    link, headers = NodeLink("JOB00000000000", "mail", 1, previous=[]), {"user": "Ada", "rerun-of": "JOB1"}
     arguments = getattr(msgspec, encoding).encode({"name": "Ada"})
     payload = EnvelopeWriter("greet", 2, encoding).write_with_options(
         arguments, headers=headers, workflow=link, tags=["vip"]

@@ -150,7 +150,7 @@ def test_every_way_of_enqueueing_indexes_tags(memory: MemoryApp, app: EchoMQ, en
     ship.options(delay=30, tags=long_tags).enqueue(3)
     ship.options(unique=True).enqueue(4)
     ship.enqueue_many([(5,), (6,)])
-    chain(ship.step(7), ship.options(tags=["last"]).step(8)).enqueue()
+    chain(ship.node(7), ship.options(tags=["last"]).node(8)).enqueue()
     app.schedule("tick", ship.message(9), every=60)
     memory.clock.advance(60)
     memory.drain()

@@ -22,7 +22,7 @@ from echomq.protocol import Cancelled, Gone
 from echomq.protocol.states import JobState
 from echomq.tasks import JobChanged
 from echomq.testing import MemoryApp, memory_app
-from echomq.workflows import StepState, WorkflowState, chain
+from echomq.workflows import NodeState, WorkflowState, chain
 
 Invoke = Callable[..., Any]
 
@@ -156,9 +156,9 @@ def test_cancellation_during_the_send_reaches_the_server(test: MemoryApp, monkey
 
 
 def test_workflow_awaits_the_commit_until_it_is_rolled_back(call: Invoke) -> None:
-    handle = chain(double.step(1), double.step()).enqueue()
+    handle = chain(double.node(1), double.node()).enqueue()
     status = call(handle, "status")
-    assert (status.state, status.counts[StepState.WAITING], status.awaits_commit) == (WorkflowState.RUNNING, 2, True)
+    assert (status.state, status.counts[NodeState.WAITING], status.awaits_commit) == (WorkflowState.RUNNING, 2, True)
     assert not call(handle, "retry")
     with pytest.raises(UsageError, match="transaction commits"):
         call(handle, "result")
@@ -170,8 +170,8 @@ def test_workflow_awaits_the_commit_until_it_is_rolled_back(call: Invoke) -> Non
 
 @pytest.mark.parametrize("has_cleanup", [False, True])
 def test_cancelled_workflow_runs_only_its_cleanup(test: MemoryApp, call: Invoke, has_cleanup: bool) -> None:
-    work = chain(double.step(1), double.step())
-    handle = (work.always(clean_up.step()) if has_cleanup else work).enqueue()
+    work = chain(double.node(1), double.node())
+    handle = (work.always(clean_up.node()) if has_cleanup else work).enqueue()
     assert call(handle, "cancel", "typo")
     assert call(handle, "status").state is WorkflowState.CANCELLED
     with pytest.raises(WorkflowFailedError):
@@ -186,7 +186,7 @@ def test_cancelled_workflow_runs_only_its_cleanup(test: MemoryApp, call: Invoke,
 
 
 def test_retry_before_the_commit_undoes_the_cancellation(test: MemoryApp, call: Invoke) -> None:
-    handle = double.step(1).enqueue()
+    handle = double.node(1).enqueue()
     assert [call(handle, name) for name in ("cancel", "cancel", "retry")] == [True, False, True]
     transaction.commit()
     test.drain()

@@ -32,7 +32,7 @@ def test_ids_of_handles_are_strings(memory: MemoryApp) -> None:
     @memory.app.task
     def task() -> None: ...
 
-    for value in (task.enqueue().job_id, task.enqueue_many([()])[0].job_id, task.step().enqueue().workflow_id):
+    for value in (task.enqueue().job_id, task.enqueue_many([()])[0].job_id, task.node().enqueue().workflow_id):
         text = json.loads(json.dumps({"job": value}))["job"]
         assert {text: 1}[value] == {value: 1}[text]
         assert type(str(value)) is type(f"/jobs/{value}") is str
@@ -65,7 +65,7 @@ def test_id_is_an_argument_and_a_result(encoding: Any, hint: Any, value: object)
     app = EchoMQ()
     task = app.task(encoding=encoding)(echo)
     with memory_app(app) as memory:
-        handles: list[Any] = [task.enqueue(value), *task.enqueue_many([(value,)]), task.step(value).enqueue()]
+        handles: list[Any] = [task.enqueue(value), *task.enqueue_many([(value,)]), task.node(value).enqueue()]
         memory.drain()
         assert [handle.result() for handle in handles] == [value] * 3
 
@@ -78,7 +78,7 @@ def test_id_is_the_value_of_any_string_option(memory: MemoryApp) -> None:
         return [ctx.lane, ctx.headers["parent"]]
 
     handle = child.options(lane=ID, unique_key=ID, headers={"parent": ID}).enqueue()
-    child.options(headers={"parent": ID}).step().enqueue(name=ID)
+    child.options(headers={"parent": ID}).node().enqueue(name=ID)
     memory.app.schedule(ID, child.message(), every=60)
     memory.drain()
     assert handle.result() == [TEXT, TEXT]

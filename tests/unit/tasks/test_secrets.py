@@ -117,7 +117,7 @@ def test_declaration_that_cannot_be_kept_is_rejected() -> None:
     with pytest.raises(InvalidOptionError):
         app.register_type(Login)
     with pytest.raises(ValidationError, match="Invalid workflow"):
-        app.task(run).step()
+        app.task(run).node()
 
 
 def test_validation_does_not_quote_a_secret(caplog: pytest.LogCaptureFixture) -> None:

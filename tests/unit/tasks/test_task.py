@@ -326,7 +326,7 @@ def test_calling_a_task_with_options_does_not_run_it(options: dict[str, Any]) ->
     ("name", "equivalent"),
     [
         ("s", "task.message"),
-        ("si", "task.step"),
+        ("si", "task.node"),
         ("retry", "Retry"),
         ("delay_on_commit", "on_commit=True"),
         ("send_task", "task_by_name"),

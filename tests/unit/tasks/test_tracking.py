@@ -189,15 +189,15 @@ def test_later_hook_rejects_a_batch(test: MemoryApp, rows: Tracking, echo: Echo)
 
 
 @pytest.mark.parametrize("is_deferred", [False, True])
-@pytest.mark.parametrize("is_step", [False, True])
+@pytest.mark.parametrize("is_node", [False, True])
 def test_oversized_job_is_not_sent(
-    test: MemoryApp, rows: Tracking, echo: Echo, is_deferred: bool, is_step: bool
+    test: MemoryApp, rows: Tracking, echo: Echo, is_deferred: bool, is_node: bool
 ) -> None:
     if is_deferred:
         defer_sends(test)
     text = "x" * 2_000_000
     with pytest.raises(PayloadTooLargeError):
-        chain(echo.step(text)).enqueue() if is_step else echo.enqueue(text)
+        chain(echo.node(text)).enqueue() if is_node else echo.enqueue(text)
     assert rows.outcomes == ["not_sent"]
 
 
@@ -228,13 +228,13 @@ def test_failed_send(
     assert rows.outcomes == [outcome]
 
 
-@pytest.mark.parametrize("is_step", [False, True])
+@pytest.mark.parametrize("is_node", [False, True])
 def test_server_is_down_before_there_is_an_id(
-    test: MemoryApp, rows: Tracking, echo: Echo, monkeypatch: pytest.MonkeyPatch, is_step: bool
+    test: MemoryApp, rows: Tracking, echo: Echo, monkeypatch: pytest.MonkeyPatch, is_node: bool
 ) -> None:
     sends = defer_sends(test)
     monkeypatch.setattr(AsyncJobs, "mint_many", AsyncMock(side_effect=DisconnectedError("down")))
-    call = chain(echo.step("a"), echo.step()).aenqueue() if is_step else echo.aenqueue_many([("a",), ("b",)])
+    call = chain(echo.node("a"), echo.node()).aenqueue() if is_node else echo.aenqueue_many([("a",), ("b",)])
     with pytest.raises(DisconnectedError):
         asyncio.run(call)
     assert (rows.outcomes, sends) == (["not_sent", "not_sent"], [])
@@ -270,33 +270,33 @@ def test_exception_from_on_discard_does_not_stop_the_others(test: MemoryApp, row
 # Workflows
 
 
-def test_steps_after_a_failure_are_skipped(test: MemoryApp, rows: Tracking, echo: Echo) -> None:
-    chain(echo.step("fail"), echo.step(), echo.options(queue="other").step()).enqueue()
+def test_nodes_after_a_failure_are_skipped(test: MemoryApp, rows: Tracking, echo: Echo) -> None:
+    chain(echo.node("fail"), echo.node(), echo.options(queue="other").node()).enqueue()
     test.drain()
     assert rows.outcomes == ["failed", "skipped", "skipped"]
 
 
 @pytest.mark.parametrize("first_queue", ["default", "other"])
-def test_cancelled_workflow_reports_released_and_waiting_steps(
+def test_cancelled_workflow_reports_released_and_waiting_nodes(
     test: MemoryApp, rows: Tracking, echo: Echo, first_queue: str
 ) -> None:
-    chain(echo.options(queue=first_queue).step("a"), echo.step()).enqueue().cancel()
+    chain(echo.options(queue=first_queue).node("a"), echo.node()).enqueue().cancel()
     test.drain()
     assert rows.outcomes == ["cancelled", "cancelled"]
 
 
-def test_steps_of_a_duplicate_workflow_are_discarded(test: MemoryApp, rows: Tracking, echo: Echo) -> None:
+def test_nodes_of_a_duplicate_workflow_are_discarded(test: MemoryApp, rows: Tracking, echo: Echo) -> None:
     workflow_id = test.app.jobs("default").mint()
     for _ in range(2):
-        chain(echo.step("a"), echo.step()).enqueue(workflow_id=workflow_id)
+        chain(echo.node("a"), echo.node()).enqueue(workflow_id=workflow_id)
     test.drain()
     assert rows.outcomes == ["returned 'a'", "returned 'a'", "duplicate", "duplicate"]
 
 
-def test_steps_that_a_task_waits_for(test: MemoryApp, rows: Tracking, echo: Echo) -> None:
+def test_nodes_that_a_task_waits_for(test: MemoryApp, rows: Tracking, echo: Echo) -> None:
     @test.app.task
     def parent(ctx: Context) -> str:
-        return f"got {ctx.wait_for('children', chain(echo.step('a')))}"
+        return f"got {ctx.wait_for('children', chain(echo.node('a')))}"
 
     parent.enqueue()
     test.drain()

@@ -337,15 +337,15 @@ def test_job_that_started_before_its_deadline_keeps_blocking(app: EchoMQ, test: 
 
 
 @pytest.mark.parametrize("option", [{"unique": True}, {"expires_in": 60}], ids=str)
-def test_step_is_refused_until_the_option_is_turned_off(app: EchoMQ, test: MemoryApp, option: dict[str, Any]) -> None:
+def test_node_is_refused_until_the_option_is_turned_off(app: EchoMQ, test: MemoryApp, option: dict[str, Any]) -> None:
     def work() -> int:
         return 7
 
     task: Any = app.task(**option)(work)
     with pytest.raises(InvalidOptionError) as raised:
-        task.step()
+        task.node()
     assert [raised.value.name] == [*option]
-    workflow = task.options(**dict.fromkeys(option)).step().enqueue()
+    workflow = task.options(**dict.fromkeys(option)).node().enqueue()
     test.drain()
     assert workflow.result() == 7
 

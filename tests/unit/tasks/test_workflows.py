@@ -1,4 +1,4 @@
-"""Building workflows: the steps that are stored, the arguments that they receive, and what is rejected."""
+"""Building workflows: the nodes that are stored, the arguments that they receive, and what is rejected."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -10,13 +10,13 @@ import pytest
 
 from echomq.errors import DecodeError, InvalidArgumentsError, InvalidOptionError, ValidationError
 from echomq.protocol.ids import JobId
-from echomq.protocol.workflows.records import NewStep, StepInfo, StepState, Trigger
+from echomq.protocol.workflows.records import NewNode, NodeInfo, NodeState, Trigger
 from echomq.tasks.serialization.envelope import decode_envelope
 from echomq.tasks.workflows import graph
 from echomq.tasks.workflows.builder import build_graph
 from echomq.tasks.workflows.compatibility import describe_mismatch
 from echomq.tasks.workflows.inputs import bind_inputs
-from echomq.workflows import StepFailure, Workflow, chain, group
+from echomq.workflows import NodeFailure, Workflow, chain, group
 from tests.unit.tasks.helpers import JOB_ID, make_app
 
 app = make_app()
@@ -58,7 +58,7 @@ def scale(value: int, /, factor: int = 2, *, offset: int) -> int:
 
 
 @app.task
-def alert(failure: StepFailure) -> None: ...
+def alert(failure: NodeFailure) -> None: ...
 
 
 def identity(value: int) -> int:
@@ -66,67 +66,67 @@ def identity(value: int) -> int:
 
 
 def one() -> Workflow[int]:
-    return subtract.step(3, 2)
+    return subtract.node(3, 2)
 
 
-def compile_steps(workflow: Workflow[Any]) -> list[NewStep]:
+def compile_nodes(workflow: Workflow[Any]) -> list[NewNode]:
     built = build_graph(workflow)
     ids = [JobId.from_snowflake(index) for index in range(len(built.messages))]
-    return built.build_steps(built.messages, ids, workflow_id=JOB_ID, queue="default", shard=0)
+    return built.build_nodes(built.messages, ids, workflow_id=JOB_ID, queue="default", shard=0)
 
 
 def shape(workflow: Workflow[Any]) -> list[tuple[str, tuple[int, ...]]]:
-    """Return the function name or join trigger, and the dependencies, of each step."""
-    return [(step.name.rpartition(".")[2] or step.trigger, step.dependencies) for step in compile_steps(workflow)]
+    """Return the function name or join trigger, and the dependencies, of each node."""
+    return [(node.name.rpartition(".")[2] or node.trigger, node.dependencies) for node in compile_nodes(workflow)]
 
 
 def evaluate(workflow: Workflow[Any]) -> Any:
-    """Run the steps in order as a worker would, and return the last job's result."""
-    finished: dict[int, StepInfo] = {}
+    """Run the nodes in order as a worker would, and return the last job's result."""
+    finished: dict[int, NodeInfo] = {}
     value = None
-    for index, step in enumerate(compile_steps(workflow)):
-        if step.job is not None:
-            request = app.registry.decode(bind_inputs(step.job.payload, finished, {}))
+    for index, node in enumerate(compile_nodes(workflow)):
+        if node.job is not None:
+            request = app.registry.decode(bind_inputs(node.job.payload, finished, {}))
             args, kwargs = request.to_call_args({})
             value = request.definition.function(*args, **kwargs)
-            result = request.definition.schema.results.encode(value, is_step=True)
-            finished[index] = StepInfo(index, step.name, StepState.COMPLETED, step.trigger, (), result=result)
+            result = request.definition.schema.results.encode(value, is_node=True)
+            finished[index] = NodeInfo(index, node.name, NodeState.COMPLETED, node.trigger, (), result=result)
     return value
 
 
 @pytest.mark.parametrize(
     ("build", "expected"),
     [
-        (lambda: subtract.step(10), -9),
-        (lambda: subtract.step(y=10), -9),
-        (lambda: subtract.step(x=10), 9),
-        (lambda: subtract.step(10, 5), 5),
-        (lambda: scale.step(offset=5), 7),
-        (lambda: scale.step(10, 3), 31),
+        (lambda: subtract.node(10), -9),
+        (lambda: subtract.node(y=10), -9),
+        (lambda: subtract.node(x=10), 9),
+        (lambda: subtract.node(10, 5), 5),
+        (lambda: scale.node(offset=5), 7),
+        (lambda: scale.node(10, 3), 31),
     ],
 )
 def test_previous_result_fills_the_missing_argument(build: Callable[[], Workflow[int]], expected: int) -> None:
     assert evaluate(one() | build()) == expected
 
 
-def test_steps_can_be_variadic_arguments() -> None:
-    assert evaluate(echo.step("a", one(), (1, 2), b=one(), c=[one(), one()])) == [
+def test_nodes_can_be_variadic_arguments() -> None:
+    assert evaluate(echo.node("a", one(), (1, 2), b=one(), c=[one(), one()])) == [
         ["a", 1, (1, 2)],
         {"b": 1, "c": [1, 1]},
     ]
 
 
 def test_generator_argument_is_read_once() -> None:
-    assert evaluate(total.step(subtract.step(n, 1) for n in (5, 7))) == 10
-    assert evaluate(total.step(n for n in (5, 7))) == 12
+    assert evaluate(total.node(subtract.node(n, 1) for n in (5, 7))) == 10
+    assert evaluate(total.node(n for n in (5, 7))) == 12
     for invalid in ((text for text in "ab"), map(str, (1, 2))):
         with pytest.raises(InvalidArgumentsError):
-            total.step(invalid)
+            total.node(invalid)
 
 
 def test_nested_groups_keep_their_structure() -> None:
-    pairs = group(subtract.step(n, 0) | subtract.step(1) for n in range(5))
-    assert evaluate(echo.step(group(pairs, group(), one()))) == [[[[-1, 0, 1, 2, 3], [], 1]], {}]
+    pairs = group(subtract.node(n, 0) | subtract.node(1) for n in range(5))
+    assert evaluate(echo.node(group(pairs, group(), one()))) == [[[[-1, 0, 1, 2, 3], [], 1]], {}]
 
 
 @pytest.mark.parametrize("encoding", ["json", "msgpack"])
@@ -139,12 +139,12 @@ def test_result_arrives_as_the_annotated_type(encoding: Literal["json", "msgpack
     def compare(reports: Sequence[Report]) -> bool:
         return list(reports) == [REPORT]
 
-    assert evaluate(group(create.step()) | compare.step()) is True
+    assert evaluate(group(create.node()) | compare.node()) is True
 
 
-def test_shared_step_is_stored_once() -> None:
+def test_shared_node_is_stored_once() -> None:
     base = one()
-    assert shape(subtract.step(subtract.step(base, 1), subtract.step(base, 2))) == [
+    assert shape(subtract.node(subtract.node(base, 1), subtract.node(base, 2))) == [
         ("subtract", ()),
         ("subtract", (0,)),
         ("subtract", (0,)),
@@ -153,26 +153,26 @@ def test_shared_step_is_stored_once() -> None:
 
 
 def test_consecutive_groups_need_a_linear_number_of_edges() -> None:
-    steps = compile_steps(group(one() for _ in range(50)) | group(total.step() for _ in range(50)))
-    assert sum(len(step.dependencies) for step in steps) == 150
+    nodes = compile_nodes(group(one() for _ in range(50)) | group(total.node() for _ in range(50)))
+    assert sum(len(node.dependencies) for node in nodes) == 150
 
 
 def test_callback_payload_does_not_grow_with_the_group() -> None:
-    callback = compile_steps(group(one() for _ in range(1000)) | total.step())[-1]
+    callback = compile_nodes(group(one() for _ in range(1000)) | total.node())[-1]
     assert callback.job is not None
     assert len(callback.job.payload) < 250
 
 
-def test_optional_step_does_not_excuse_an_earlier_failure() -> None:
-    steps = compile_steps(chain(one(), chain(one().optional(), echo.step())))
-    join = steps[steps[-1].dependencies[0]]
+def test_optional_node_does_not_excuse_an_earlier_failure() -> None:
+    nodes = compile_nodes(chain(one(), chain(one().optional(), echo.node())))
+    join = nodes[nodes[-1].dependencies[0]]
     assert join.trigger is Trigger.SUCCESS
-    assert {steps[index].trigger for index in join.dependencies} == {Trigger.SUCCESS, Trigger.DONE}
+    assert {nodes[index].trigger for index in join.dependencies} == {Trigger.SUCCESS, Trigger.DONE}
     assert 0 in join.dependencies
 
 
 def test_error_callback_does_not_decide_the_outcome() -> None:
-    assert shape(one().on_error(alert.step())) == [
+    assert shape(one().on_error(alert.node())) == [
         ("subtract", ()),
         ("failure", (0,)),
         ("alert", (1,)),
@@ -184,48 +184,48 @@ def test_error_callback_does_not_decide_the_outcome() -> None:
 def test_deep_nesting_does_not_recurse() -> None:
     by_argument = by_chain = one()
     for _ in range(3000):
-        by_argument, by_chain = subtract.step(by_argument, 1), by_chain | subtract.step(1)
-    assert len(compile_steps(by_argument)) == len(compile_steps(by_chain)) == 3001
+        by_argument, by_chain = subtract.node(by_argument, 1), by_chain | subtract.node(1)
+    assert len(compile_nodes(by_argument)) == len(compile_nodes(by_chain)) == 3001
 
 
-def test_step_keeps_its_options() -> None:
-    (step,) = compile_steps(subtract.options(queue="other", lane=7, delay=2, max_attempts=3, timeout=5).step(1, 2))
-    assert step.job is not None
-    assert (step.job.queue, step.job.lane, step.job.delay_ms, step.job.max_attempts) == ("other", "7", 2000, 3)
-    assert decode_envelope(step.job.payload)[0].timeout_ms == 5000
+def test_node_keeps_its_options() -> None:
+    (node,) = compile_nodes(subtract.options(queue="other", lane=7, delay=2, max_attempts=3, timeout=5).node(1, 2))
+    assert node.job is not None
+    assert (node.job.queue, node.job.lane, node.job.delay_ms, node.job.max_attempts) == ("other", "7", 2000, 3)
+    assert decode_envelope(node.job.payload)[0].timeout_ms == 5000
 
 
 def reversed_dependency() -> Workflow[Any]:
     first = one()
-    return chain(subtract.step(first, 1), first)
+    return chain(subtract.node(first, 1), first)
 
 
-def reused_open_step() -> Workflow[Any]:
-    shared = subtract.step(1)
+def reused_open_node() -> Workflow[Any]:
+    shared = subtract.node(1)
     return group(one() | shared, one() | shared)
 
 
 def other_application() -> Workflow[Any]:
-    return one() | make_app().task(name="other")(identity).step(1)
+    return one() | make_app().task(name="other")(identity).node(1)
 
 
 @pytest.mark.parametrize(
     "build",
     [
         reversed_dependency,
-        reused_open_step,
+        reused_open_node,
         other_application,
         lambda: chain([one()] * 2),
         lambda: group([one()] * 2),
-        lambda: chain([]) | subtract.step(1),
-        lambda: subtract.step(1),
-        lambda: group(one(), subtract.step(1)),
-        lambda: one() | total.step(),
-        lambda: group(one()) | subtract.step(1),
-        lambda: one().optional() | subtract.step(1),
-        lambda: total.step(group(one()).optional()),
-        lambda: one().on_error(total.step()),
-        lambda: one() | app.task(name="packed", encoding="msgpack")(identity).step(),
+        lambda: chain([]) | subtract.node(1),
+        lambda: subtract.node(1),
+        lambda: group(one(), subtract.node(1)),
+        lambda: one() | total.node(),
+        lambda: group(one()) | subtract.node(1),
+        lambda: one().optional() | subtract.node(1),
+        lambda: total.node(group(one()).optional()),
+        lambda: one().on_error(total.node()),
+        lambda: one() | app.task(name="packed", encoding="msgpack")(identity).node(),
         lambda: group([subtract]),  # type: ignore[list-item]
     ],
 )
@@ -235,7 +235,7 @@ def test_invalid_workflow_is_rejected(build: Callable[[], Workflow[Any]]) -> Non
 
 
 def test_oversized_workflow_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(graph, "MAX_STEPS", 3)
+    monkeypatch.setattr(graph, "MAX_NODES", 3)
     build_graph(chain(one(), one(), one()))
     with pytest.raises(ValidationError, match="Invalid workflow"):
         build_graph(chain(one(), one(), one(), one()))
@@ -246,7 +246,7 @@ def test_oversized_workflow_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None
     [(group(), []), (chain(), []), (group(group(), group()), [[], []]), (group().optional() | group(), [])],
     ids=repr,
 )
-async def test_workflow_without_steps_has_completed(workflow: Workflow[Any], result: object) -> None:
+async def test_workflow_without_nodes_has_completed(workflow: Workflow[Any], result: object) -> None:
     handle = await workflow.aenqueue()
     assert (await handle.aresult(0), await handle.acancel(), await handle.aretry()) == (result, False, False)
     status = await handle.astatus()
@@ -254,11 +254,11 @@ async def test_workflow_without_steps_has_completed(workflow: Workflow[Any], res
 
 
 def test_empty_chain_passes_the_previous_result_on() -> None:
-    assert chain(subtract.step(5, 1), chain([]), subtract.step(1)) == subtract.step(5, 1) | subtract.step(1)
+    assert chain(subtract.node(5, 1), chain([]), subtract.node(1)) == subtract.node(5, 1) | subtract.node(1)
 
 
-def test_cleanup_must_be_one_step_that_accepts_missing_results() -> None:
-    for cleanup in (group(one()), subtract.step(1), subtract.step(one(), 1)):
+def test_cleanup_must_be_one_node_that_accepts_missing_results() -> None:
+    for cleanup in (group(one()), subtract.node(1), subtract.node(one(), 1)):
         with pytest.raises(ValidationError, match="Invalid workflow"):
             one().always(cleanup)
 
@@ -266,13 +266,13 @@ def test_cleanup_must_be_one_step_that_accepts_missing_results() -> None:
 @pytest.mark.parametrize("args", [(), ("a",), (1, "a"), (1, 2, 3)])
 def test_invalid_arguments_are_rejected_at_once(args: tuple[Any, ...]) -> None:
     with pytest.raises(InvalidArgumentsError):
-        subtract.step(*args)
+        subtract.node(*args)
 
 
 @pytest.mark.parametrize("options", [{"job_id": JOB_ID}, {"at": REPORT.created_at}, {"expires_in": 1}])
 def test_options_that_do_not_apply_are_rejected(options: Any) -> None:
     with pytest.raises(InvalidOptionError):
-        subtract.options(**options).step(1, 2)
+        subtract.options(**options).node(1, 2)
 
 
 @pytest.mark.parametrize(
@@ -296,7 +296,7 @@ def test_options_that_do_not_apply_are_rejected(options: Any) -> None:
         (tuple[int, str], tuple[str, int], False),
         (tuple[int, str], list[int], False),
         (dict[str, int], dict[str, str], False),
-        (Report, StepFailure, False),
+        (Report, NodeFailure, False),
         (list[UUID], Any, True),
         (list[Report], Any, False),
         (dict[str, Report], dict, False),
@@ -308,17 +308,17 @@ def test_result_type_is_compared_with_the_parameter(result: Any, parameter: Any,
     assert (describe_mismatch(result, parameter, app.registry.types) is None) is fits
 
 
-@pytest.mark.parametrize("state", [StepState.WAITING, StepState.ENQUEUED])
-def test_result_that_a_failover_has_undone_is_not_passed_as_missing(state: StepState) -> None:
-    _, second = compile_steps(one() | subtract.step(1))
+@pytest.mark.parametrize("state", [NodeState.WAITING, NodeState.ENQUEUED])
+def test_result_that_a_failover_has_undone_is_not_passed_as_missing(state: NodeState) -> None:
+    _, second = compile_nodes(one() | subtract.node(1))
     assert second.job is not None
     with pytest.raises(DecodeError):
-        bind_inputs(second.job.payload, {0: StepInfo(0, "first", state, Trigger.SUCCESS, ())}, {})
+        bind_inputs(second.job.payload, {0: NodeInfo(0, "first", state, Trigger.SUCCESS, ())}, {})
 
 
 def test_result_that_could_not_be_stored_fails_the_dependent() -> None:
-    _, second = compile_steps(one() | subtract.step(1))
+    _, second = compile_nodes(one() | subtract.node(1))
     assert second.job is not None
-    first = StepInfo(0, "first", StepState.COMPLETED, Trigger.SUCCESS, (), result=b'{"$echomq":"error","value":"x"}')
+    first = NodeInfo(0, "first", NodeState.COMPLETED, Trigger.SUCCESS, (), result=b'{"$echomq":"error","value":"x"}')
     with pytest.raises(DecodeError):
         bind_inputs(second.job.payload, {0: first}, {})

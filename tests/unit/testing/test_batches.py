@@ -132,7 +132,7 @@ def test_drain_raises_the_exception_of_a_batch_once_and_returns_collected_jobs(t
     assert (len(test.enqueued(broken)), len(test.enqueued(collected))) == (2, 1)
 
 
-def test_workflow_steps_run_in_batches_and_pass_on_their_results(test: MemoryApp) -> None:
+def test_workflow_nodes_run_in_batches_and_pass_on_their_results(test: MemoryApp) -> None:
     sizes = []
 
     @test.app.batch_task
@@ -141,7 +141,7 @@ def test_workflow_steps_run_in_batches_and_pass_on_their_results(test: MemoryApp
         for item in items:
             item.complete(2 * item.value)
 
-    handle = group(double.step(number) | double.step() for number in (1, 2, 3)).enqueue()
+    handle = group(double.node(number) | double.node() for number in (1, 2, 3)).enqueue()
     test.drain()
     assert (handle.result(), sizes) == ([4, 8, 12], [3, 3])
 

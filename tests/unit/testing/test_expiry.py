@@ -56,7 +56,7 @@ def test_jobs_are_kept_until_expiry_is_enabled(test: MemoryApp) -> None:
 
 
 def test_workflows_are_kept_until_expiry_is_enabled(test: MemoryApp) -> None:
-    completed, failed = chain(double.step(1), double.step()).enqueue(), refuse.step().enqueue()
+    completed, failed = chain(double.node(1), double.node()).enqueue(), refuse.node().enqueue()
     test.run_for(MONTH)
     assert completed.result(0) == 4
     assert failed.status().state is WorkflowState.FAILED
@@ -69,7 +69,7 @@ def test_workflows_are_kept_until_expiry_is_enabled(test: MemoryApp) -> None:
 
 
 def test_retrying_a_kept_workflow_restarts_its_retention(test: MemoryApp) -> None:
-    handle = refuse.step().enqueue()
+    handle = refuse.node().enqueue()
     test.run_for(MONTH)
     handle.retry()
     assert len(test.drain()) == 1

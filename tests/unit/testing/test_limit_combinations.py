@@ -79,11 +79,11 @@ def test_retried_jobs_rejoin_their_order_before_a_worker_sees_them(test: MemoryA
     assert ledger.run() == [*"abcd"]
 
 
-def test_workflow_step_has_its_place_before_a_worker_sees_it(ledger: Ledger) -> None:
+def test_workflow_node_has_its_place_before_a_worker_sees_it(ledger: Ledger) -> None:
     apply = ledger.define(ORDERED)
-    chain(apply.options(delay=1).step("step")).enqueue()
+    chain(apply.options(delay=1).node("node")).enqueue()
     apply.enqueue("job")
-    assert ledger.run() == ["step", "job"]
+    assert ledger.run() == ["node", "job"]
 
 
 def test_job_of_a_schedule_has_its_place_before_a_worker_sees_it(test: MemoryApp, ledger: Ledger) -> None:
@@ -95,10 +95,10 @@ def test_job_of_a_schedule_has_its_place_before_a_worker_sees_it(test: MemoryApp
 
 
 @pytest.mark.parametrize("handler", ["always", "on_error"])
-def test_dead_step_blocks_its_key_but_not_its_own_handler(ledger: Ledger, handler: str) -> None:
+def test_dead_node_blocks_its_key_but_not_its_own_handler(ledger: Ledger, handler: str) -> None:
     apply = ledger.define(ORDERED)
     ledger.failing = {"a"}
-    workflow = getattr(apply.step("a"), handler)(apply.step("b")).enqueue()
+    workflow = getattr(apply.node("a"), handler)(apply.node("b")).enqueue()
     apply.enqueue("later")
     assert (ledger.run(), workflow.status().state) == (["b"], WorkflowState.FAILED)
 
@@ -106,7 +106,7 @@ def test_dead_step_blocks_its_key_but_not_its_own_handler(ledger: Ledger, handle
 def test_workflow_is_retried_although_its_cleanup_is_dead_too(ledger: Ledger) -> None:
     apply = ledger.define(ORDERED)
     ledger.failing = {"a", "b"}
-    workflow = apply.step("a").always(apply.step("b")).enqueue()
+    workflow = apply.node("a").always(apply.node("b")).enqueue()
     apply.enqueue("later")
     assert ledger.run() == []
     ledger.failing.clear()
@@ -114,30 +114,30 @@ def test_workflow_is_retried_although_its_cleanup_is_dead_too(ledger: Ledger) ->
     assert (ledger.run(), workflow.status().state) == (["a", "b", "later"], WorkflowState.COMPLETED)
 
 
-def test_ordered_step_may_receive_a_result_but_not_as_its_key(ledger: Ledger) -> None:
+def test_ordered_node_may_receive_a_result_but_not_as_its_key(ledger: Ledger) -> None:
     apply = ledger.define(ORDERED)
     with pytest.raises(ValidationError, match="Invalid workflow"):
-        apply.step("b", account=apply.step("a"))
-    chain(apply.step("a"), apply.step()).enqueue()
+        apply.node("b", account=apply.node("a"))
+    chain(apply.node("a"), apply.node()).enqueue()
     assert ledger.run() == ["a", "a"]
 
 
-def test_parallel_steps_are_refused_only_if_they_could_block_each_other(ledger: Ledger) -> None:
+def test_parallel_nodes_are_refused_only_if_they_could_block_each_other(ledger: Ledger) -> None:
     blocking, skipping = ledger.define(ORDERED), ledger.define(SKIPPING, name="skipping")
     with pytest.raises(ValidationError, match="Invalid workflow"):
-        group(blocking.step("a"), blocking.step("b")).enqueue()
-    parallel = group(blocking.step("c"), blocking.step("d", "bolt"), skipping.step("e"), skipping.step("f"))
-    chain(parallel, blocking.step("g")).enqueue()
+        group(blocking.node("a"), blocking.node("b")).enqueue()
+    parallel = group(blocking.node("c"), blocking.node("d", "bolt"), skipping.node("e"), skipping.node("f"))
+    chain(parallel, blocking.node("g")).enqueue()
     assert sorted(ledger.run()) == [*"cdefg"]
 
 
-def test_job_cannot_wait_for_a_step_of_its_own_key(test: MemoryApp, ledger: Ledger) -> None:
+def test_job_cannot_wait_for_a_node_of_its_own_key(test: MemoryApp, ledger: Ledger) -> None:
     apply = ledger.define(ORDERED)
 
     @test.app.task(limit=Limit(ordered=True, key="account", name="apply"))
     def settle(ctx: Context, account: str) -> None:
-        ctx.wait_for("other", apply.step("other", "bolt"))
-        ctx.wait_for("own", apply.step("own", account))
+        ctx.wait_for("other", apply.node("other", "bolt"))
+        ctx.wait_for("own", apply.node("own", account))
 
     settle.enqueue("acme")
     with pytest.raises(ValidationError, match="Invalid workflow"):
@@ -237,8 +237,8 @@ def test_worker_warns_of_a_producer_that_lacks_the_order(
 
 
 @pytest.mark.parametrize("action", ["queue", "lane", "bulk"])
-def test_workflow_fails_without_a_worker_when_its_step_is_deleted(test: MemoryApp, ledger: Ledger, action: str) -> None:
-    workflow = chain(ledger.define(ORDERED, lane="x").step("a")).enqueue()
+def test_workflow_fails_without_a_worker_when_its_node_is_deleted(test: MemoryApp, ledger: Ledger, action: str) -> None:
+    workflow = chain(ledger.define(ORDERED, lane="x").node("a")).enqueue()
     if action == "queue":
         test.app.jobs("default").purge()
     elif action == "lane":

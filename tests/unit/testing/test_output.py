@@ -270,10 +270,10 @@ def test_keepalive_ends_the_read_of_a_waiting_job(test: MemoryApp) -> None:
 
 
 @pytest.mark.parametrize(("ending", "expected"), [("completed", ["a", "b"]), ("failed", []), ("cancelled", [])])
-def test_workflow_output_waits_for_the_last_step(test: MemoryApp, ending: str, expected: list[str]) -> None:
+def test_workflow_output_waits_for_the_last_node(test: MemoryApp, ending: str, expected: list[str]) -> None:
     @test.app.task(name="ocr")
     def ocr(ctx: Context) -> str:
-        ctx.emit("not the last step")
+        ctx.emit("not the last node")
         if ending == "failed":
             ctx.fail("unreadable")
         return "a b"
@@ -284,7 +284,7 @@ def test_workflow_output_waits_for_the_last_step(test: MemoryApp, ending: str, e
             ctx.emit(word)
 
     clean_up = test.app.task(name="clean_up")(silent)
-    handle = chain(ocr.step(), summarize.step()).always(clean_up.step()).enqueue()
+    handle = chain(ocr.node(), summarize.node()).always(clean_up.node()).enqueue()
     reader = handle.output(keepalive=0.001)
     assert next(reader).type == "idle"
     if ending == "cancelled":
@@ -304,7 +304,7 @@ def test_workflow_output_waits_for_the_last_step(test: MemoryApp, ending: str, e
 def test_workflow_that_ends_in_a_group_has_no_output(test: MemoryApp, size: int) -> None:
     task = test.app.task(name="task")(silent)
     with pytest.raises(ValidationError, match="Invalid workflow"):
-        next(group(task.step() for _ in range(size)).enqueue().output())
+        next(group(task.node() for _ in range(size)).enqueue().output())
 
 
 def test_job_without_output_differs_from_a_missing_one(test: MemoryApp) -> None:

@@ -304,7 +304,7 @@ def test_limit_that_cannot_be_enforced_is_rejected_before_anything_is_written(te
     with pytest.raises(InvalidOptionError, match="per_lane"):
         sharded.enqueue_many([sharded.message(1), sharded.options(lane="acme").message(1)])
     for enqueue in (
-        lambda: chain(sharded.step(1)).enqueue(),
+        lambda: chain(sharded.node(1)).enqueue(),
         lambda: test.app.schedule("hourly", sharded.message(1), every=3600),
         lambda: test.app.every(3600, args=(1,))(sharded),
     ):

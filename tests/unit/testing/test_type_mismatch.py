@@ -73,7 +73,7 @@ def test_values_that_only_the_worker_checks(app: EchoMQ) -> None:
     text, number = define_echo(app, str, name="text"), define_echo(app, int)
     with memory_app(app) as test:
         by_name = app.task_by_name(number.name).enqueue("a")
-        chained = (text.step("b") | number.step()).enqueue()
+        chained = (text.node("b") | number.node()).enqueue()
         test.drain()
         assert (by_name.result(), chained.result()) == ("a", "b")
 

@@ -8,7 +8,7 @@ from echomq import Context, EchoMQ, Fail
 from echomq.errors import InvalidOptionError, WorkflowFailedError, WorkflowNotFoundError
 from echomq.protocol.states import JobState
 from echomq.testing import FakeJob, memory_app
-from echomq.workflows import StepState, WorkflowState, chain, group
+from echomq.workflows import NodeState, WorkflowState, chain, group
 
 app = EchoMQ(shards={"wide": 4})
 
@@ -26,21 +26,21 @@ def refuse() -> None:
 @app.task(queue="wide")
 def total(ctx: Context, count: int) -> int:
     try:
-        return sum(ctx.wait_for("children", group(add.options(queue="wide").step(n, 1) for n in range(count))))
+        return sum(ctx.wait_for("children", group(add.options(queue="wide").node(n, 1) for n in range(count))))
     except WorkflowFailedError:
         return -1
 
 
 def test_drain_runs_a_workflow_across_queues_and_shards() -> None:
     with memory_app(app) as jobs:
-        handle = chain(add.step(2, 3), total.step(), add.options(queue="elsewhere").step(100)).enqueue()
+        handle = chain(add.node(2, 3), total.node(), add.options(queue="elsewhere").node(100)).enqueue()
         jobs.drain()
         assert handle.result(0) == 115
 
 
-def test_delayed_step_follows_the_fake_clock() -> None:
+def test_delayed_node_follows_the_fake_clock() -> None:
     with memory_app(app) as jobs:
-        handle = chain(add.step(1, 1), add.options(delay=3600).step(1)).enqueue()
+        handle = chain(add.node(1, 1), add.options(delay=3600).node(1)).enqueue()
         assert len(jobs.run_for(3599)) == 1
         assert len(jobs.run_for(1)) == 1
         assert handle.result(0) == 3
@@ -57,9 +57,9 @@ def test_fake_job_supplies_the_outcomes_of_workflows() -> None:
 def test_only_workflows_with_a_failure_or_a_retention_are_kept_beyond_an_hour() -> None:
     with memory_app(app) as jobs:
         jobs.enable_expiry()
-        plain, kept = add.step(1, 1).enqueue(), add.step(1, 1).enqueue(retention=86_400)
-        failed = refuse.step().enqueue()
-        tolerant = chain(refuse.step().optional(), add.step(1, 1)).enqueue()
+        plain, kept = add.node(1, 1).enqueue(), add.node(1, 1).enqueue(retention=86_400)
+        failed = refuse.node().enqueue()
+        tolerant = chain(refuse.node().optional(), add.node(1, 1)).enqueue()
         jobs.run_for(3599)
         assert plain.result(0) == 2
         jobs.run_for(2)
@@ -71,7 +71,7 @@ def test_only_workflows_with_a_failure_or_a_retention_are_kept_beyond_an_hour() 
 
 def test_handle_without_a_queue_finds_the_workflow() -> None:
     with memory_app(app) as jobs:
-        submitted = add.options(queue="wide").step(1, 1).enqueue()
+        submitted = add.options(queue="wide").node(1, 1).enqueue()
         handle = app.workflow_handle(str(submitted.workflow_id))
         assert handle.cancel()
         jobs.drain()
@@ -86,24 +86,24 @@ def test_handle_without_a_queue_finds_the_workflow() -> None:
             missing.result(0)
 
 
-def test_assertions_see_the_result_that_a_step_receives() -> None:
+def test_assertions_see_the_result_that_a_node_receives() -> None:
     with memory_app(app) as jobs:
-        chain(add.step(1, 2), add.options(queue="wide").step(10)).enqueue()
+        chain(add.node(1, 2), add.options(queue="wide").node(10)).enqueue()
         jobs.drain("default")
         jobs.assert_enqueued_once(add, 3, 10)
 
 
 def test_celery_names_point_to_their_replacements() -> None:
-    options: dict[str, Any] = {"link_error": refuse.step()}
+    options: dict[str, Any] = {"link_error": refuse.node()}
     with pytest.raises(InvalidOptionError, match="on_error"):
         add.options(**options)
     with memory_app(app), pytest.raises(AttributeError, match="result"):
-        getattr(add.step(1, 1).enqueue(), "get")  # noqa: B009 - type checkers reject it
+        getattr(add.node(1, 1).enqueue(), "get")  # noqa: B009 - type checkers reject it
 
 
 @pytest.mark.parametrize("child_error", [OSError(), Fail("declined")], ids=["max_attempts", "Fail"])
 @pytest.mark.parametrize("reaction", ["propagate", "wrap", "snooze"])
-def test_only_an_explicit_retry_revives_an_awaited_step(child_error: BaseException, reaction: str) -> None:
+def test_only_an_explicit_retry_revives_an_awaited_node(child_error: BaseException, reaction: str) -> None:
     shop, charges = EchoMQ(), []
 
     @shop.task(max_attempts=5 if isinstance(child_error, Fail) else 1)
@@ -114,7 +114,7 @@ def test_only_an_explicit_retry_revives_an_awaited_step(child_error: BaseExcepti
     @shop.task(max_attempts=3, backoff=1)
     def order(ctx: Context) -> None:
         try:
-            ctx.wait_for("children", charge.step())
+            ctx.wait_for("children", charge.node())
         except WorkflowFailedError as error:
             if reaction == "snooze" and ctx.attempt == 2:
                 ctx.snooze(1)
@@ -132,7 +132,7 @@ def test_only_an_explicit_retry_revives_an_awaited_step(child_error: BaseExcepti
         assert (len(charges), job.status().state) == (2, JobState.DEAD)
 
 
-def test_retry_of_a_workflow_reaches_the_steps_that_its_steps_wait_for() -> None:
+def test_retry_of_a_workflow_reaches_the_nodes_that_its_nodes_wait_for() -> None:
     nested = EchoMQ()
 
     @nested.task
@@ -143,11 +143,11 @@ def test_retry_of_a_workflow_reaches_the_steps_that_its_steps_wait_for() -> None
 
     @nested.task
     def parent(ctx: Context) -> int:
-        return ctx.wait_for("children", child.step())
+        return ctx.wait_for("children", child.node())
 
     is_fixed = False
     with memory_app(nested) as jobs:
-        handle = parent.step().enqueue()
+        handle = parent.node().enqueue()
         jobs.drain(raise_errors=False)
         is_fixed = True
         assert handle.retry()
@@ -163,8 +163,8 @@ def count(numbers: list[int]) -> int:
 def test_empty_group_works_wherever_a_group_does() -> None:
     nothing: list[int] = []
     with memory_app(app) as jobs:
-        alone = group(add.step(n, n) for n in nothing).enqueue()
-        passed, awaited = count.step(add.step(n, n) for n in nothing).enqueue(), total.enqueue(0)
+        alone = group(add.node(n, n) for n in nothing).enqueue()
+        passed, awaited = count.node(add.node(n, n) for n in nothing).enqueue(), total.enqueue(0)
         jobs.drain()
         stored = app.workflow_handle(str(alone.workflow_id))
         assert (alone.result(0), stored.result(0), passed.result(0), awaited.result(0)) == ([], [], 0, 0)
@@ -184,7 +184,7 @@ class Site:
             action = self.script.pop(name, None)
             if action == "cancel":
                 self.handle.cancel()
-                self.calls.append(f"{self.handle.status().counts[StepState.ENQUEUED]} enqueued")
+                self.calls.append(f"{self.handle.status().counts[NodeState.ENQUEUED]} enqueued")
             self.calls.append(name)
             if action:
                 raise Fail(action)
@@ -196,8 +196,8 @@ class Site:
                 self.handle.cancel()
             self.calls.append(f"clean up {result}")
 
-        guarded = chain(work.step("a"), work.step("b")).always(clean_up.step())
-        self.workflow = chain(work.options(queue="default").step("first"), guarded, work.step("last"))
+        guarded = chain(work.node("a"), work.node("b")).always(clean_up.node())
+        self.workflow = chain(work.options(queue="default").node("first"), guarded, work.node("last"))
 
     def enqueue(self) -> None:
         self.handle = self.workflow.enqueue()
@@ -240,4 +240,4 @@ def test_cleanup_runs_if_the_workflow_is_cancelled_while_a_job_waits(done: list[
         jobs.drain("default")
         status = site.handle.status()
         assert (site.calls, status.state) == ([*done, "clean up None"], WorkflowState.CANCELLED)
-        assert (status.counts[StepState.CANCELLED], status.counts[StepState.FAILED]) == (4 - len(done), 0)
+        assert (status.counts[NodeState.CANCELLED], status.counts[NodeState.FAILED]) == (4 - len(done), 0)

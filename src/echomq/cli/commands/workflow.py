@@ -15,14 +15,14 @@ from echomq.client.records.outline import Stage
 from echomq.errors import ValidationError
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.workflows.records import StepState, Trigger, WorkflowInfo, WorkflowState
+from echomq.protocol.workflows.records import NodeState, Trigger, WorkflowInfo, WorkflowState
 from echomq.tasks.workflows.handle import WorkflowStatus
 
 group = command_group("workflow", "Inspect, cancel, delete and retry workflows.")
 
 _IdArgument = Annotated[str, typer.Argument(metavar="ID", help="Workflow id, such as JOB0NgWefAEJfs.")]
 _QueueOption = Annotated[
-    str | None, typer.Option(help="The queue of the workflow's first step. Defaults to all registered queues.")
+    str | None, typer.Option(help="The queue of the workflow's first node. Defaults to all registered queues.")
 ]
 
 _CONDITIONS: Final = {
@@ -70,13 +70,13 @@ def show(
 ) -> None:
     """Show a workflow's progress and its graph.
 
-    In a large workflow, the steps that run the same task at the same point share a row. Its job is one that has failed
+    In a large workflow, the nodes that run the same task at the same point share a row. Its job is one that has failed
     or is in progress, if there is any; pass it to `echomq job why`.
     """
     with open_app(url, namespace) as app:
         info = _find(app, workflow_id, queue)
         *_, outline = app.inspector().scan_workflow(info)
-        failed = app.workflows(info.queue).steps(info.workflow_id, info.reported_failures)
+        failed = app.workflows(info.queue).nodes(info.workflow_id, info.reported_failures)
     record: Record = {
         **_summary(info, json=json),
         "cancel_reason": redact(info.cancel_reason),
@@ -87,9 +87,9 @@ def show(
     if not json:
         print_record(record, json=False, multiline=["error"])
         typer.echo()
-    print_table("stages", rows, {**record, "omitted_steps": outline.omitted}, json=json)
+    print_table("stages", rows, {**record, "omitted_nodes": outline.omitted}, json=json)
     if outline.omitted:
-        notice(f"{outline.omitted} later steps are not shown")
+        notice(f"{outline.omitted} later nodes are not shown")
 
 
 @command(group, examples=["echomq workflow cancel JOB0NgWefAEJfs", "echomq workflow cancel JOB0NgWefAEJfs --delete"])
@@ -106,7 +106,7 @@ def cancel(
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Cancel the unfinished steps of a workflow.
+    """Cancel the unfinished nodes of a workflow.
 
     Waiting jobs are deleted, and workers are asked to stop the running ones.
     """
@@ -134,7 +134,7 @@ def retry(
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Continue a failed or cancelled workflow. Completed steps do not run again."""
+    """Continue a failed or cancelled workflow. Completed nodes do not run again."""
     with open_app(url, namespace) as app:
         info = _find(app, workflow_id, queue)
         if not app.workflows(info.queue).retry(info.workflow_id):
@@ -173,7 +173,7 @@ def _summary(info: WorkflowInfo, *, json: bool) -> Record:
         "name": info.name,
         "queue": info.queue,
         "state": str(info.state),
-        "steps": counts if json else status.summary,
+        "nodes": counts if json else status.summary,
         "created_at": format_timestamp(info.created_at_ms),
         "finished_at": format_timestamp(info.finished_at_ms),
     }
@@ -182,14 +182,14 @@ def _summary(info: WorkflowInfo, *, json: bool) -> Record:
 def _stage_row(position: int, stage: Stage, *, json: bool) -> Record:
     after: Record = {str(other): str(trigger) for other, trigger in stage.after.items()}
     counts: Record = {str(state): count for state, count in stage.counts.items()}
-    has_job = stage.sample.state not in (StepState.WAITING, StepState.SKIPPED)
+    has_job = stage.sample.state not in (NodeState.WAITING, NodeState.SKIPPED)
     return {
         "stage": position,
         "task": stage.task,
         "after": after
         if json
         else ", ".join(f"{i}{_CONDITIONS[trigger]}" for i, trigger in stage.after.items()) or None,
-        "steps": counts if json else ", ".join(f"{count} {state}" for state, count in counts.items()),
+        "nodes": counts if json else ", ".join(f"{count} {state}" for state, count in counts.items()),
         "queue": stage.sample.queue,
         "job_id": str(stage.sample.job_id) if has_job else None,
     }

@@ -13,7 +13,7 @@ from typing import Final
 
 from echomq.app import EchoMQ
 from echomq.tasks import Backoff, Context
-from echomq.workflows import StepFailure
+from echomq.workflows import NodeFailure
 
 app: Final = EchoMQ()
 
@@ -123,7 +123,7 @@ def publish_listing(images: list[list[str]], imported: dict[str, int]) -> int:
 
 
 @app.task(name="emails.report_failure", queue="emails")
-def report_failure(failure: StepFailure) -> None:
+def report_failure(failure: NodeFailure) -> None:
     """Tell a tenant that their catalog could not be published."""
     time.sleep(_duration(0.12))
 
@@ -131,10 +131,10 @@ def report_failure(failure: StepFailure) -> None:
 @app.task(name="media.launch_catalog", queue="media")
 def launch_catalog(ctx: Context, filename: str, rows: int) -> None:
     """Start a workflow that imports a catalog and resizes its photos in parallel, and then publishes it."""
-    imported = import_catalog.options(lane=ctx.lane).step(filename, rows)
-    photos = [resize_image.options(lane=ctx.lane).step(f"{ctx.lane}/catalog/{n}.jpg", [320, 1280]) for n in range(12)]
-    published = publish_listing.options(lane=ctx.lane).step(photos, imported)
-    published.on_error(report_failure.step()).enqueue(name=f"Launch {filename} for {ctx.lane}")
+    imported = import_catalog.options(lane=ctx.lane).node(filename, rows)
+    photos = [resize_image.options(lane=ctx.lane).node(f"{ctx.lane}/catalog/{n}.jpg", [320, 1280]) for n in range(12)]
+    published = publish_listing.options(lane=ctx.lane).node(photos, imported)
+    published.on_error(report_failure.node()).enqueue(name=f"Launch {filename} for {ctx.lane}")
 
 
 @app.cron("*/5 * * * *", name="recent-sales", args=("last-5-minutes",))

@@ -189,7 +189,7 @@ class Bulk:
                     reasons = self._change(request, route, batch, rerun)
                     progress = progress.after_changes(reasons)
                     report(progress)
-                if deletes:  # Workflows may have lost steps.
+                if deletes:  # Workflows may have lost nodes.
                     pump_change(self._runner, route.source, len(job_ids))
             action.message, action.outcome = f"{progress.summary}.", "done" if progress.changed else "no effect"
         return replace(progress, phase=BulkPhase.DONE)

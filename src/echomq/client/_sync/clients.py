@@ -272,12 +272,12 @@ class SyncClients:
         return handle
 
     def output_reader(self, handle: JobHandle[Any] | WorkflowHandle[Any], cursor: str) -> SyncOutputReader:
-        """Return a reader of the output of a job, or of a workflow's last step."""
+        """Return a reader of the output of a job, or of a workflow's last node."""
         if isinstance(handle, JobHandle):
             return SyncOutputReader(self, self._find_missing, handle, cursor)
         row = JobHandle[Any](handle.workflow_id, self._workflow_row(handle.queue or "default"))
-        find_step = partial(self.graphs.find_last_step, handle)
-        return SyncWorkflowOutputReader(self, self._find_missing, find_step, row, cursor)
+        find_node = partial(self.graphs.find_last_node, handle)
+        return SyncWorkflowOutputReader(self, self._find_missing, find_node, row, cursor)
 
     def stored_output(self, queue: str, job_id: JobId) -> StoredOutput:
         """Return the output that a job has now, without waiting for more."""

@@ -18,7 +18,7 @@ from echomq.protocol.output.calls import read_output
 from echomq.protocol.output.records import GAP, START, OutputPage, StoredChunk
 from echomq.protocol.results.calls import watch_many
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.workflows.records import StepInfo, StepState
+from echomq.protocol.workflows.records import NodeInfo, NodeState
 from echomq.tasks import JobHandle, JobStatus
 from echomq.tasks.output import Chunk
 
@@ -111,12 +111,12 @@ class SyncOutputReader:
 
 
 class SyncWorkflowOutputReader(SyncOutputReader):
-    """Reads the output of a workflow's step, whose job may not exist yet.
+    """Reads the output of a workflow's node, whose job may not exist yet.
 
     Args:
         clients: The application's clients.
         find_missing: Looks for a job in the outbox and in other queues.
-        find_step: Returns the step, or None if it will not run. Its job id is None until the server has it.
+        find_node: Returns the node, or None if it will not run. Its job id is None until the server has it.
         row: The workflow's own row, which stands in for the job until then.
         cursor: Where to start.
     """
@@ -125,28 +125,28 @@ class SyncWorkflowOutputReader(SyncOutputReader):
         self,
         clients: _Clients,
         find_missing: Callable[[JobHandle[Any]], JobHandle[Any] | RowOutcome | None],
-        find_step: Callable[[], StepInfo | None],
+        find_node: Callable[[], NodeInfo | None],
         row: JobHandle[Any],
         cursor: str,
     ) -> None:
         super().__init__(clients, find_missing, row, cursor)
-        self._find_step = find_step
+        self._find_node = find_node
         self._has_found_job = False
 
     def _read_page(self) -> OutputPage | None:
         if self._has_found_job:
             return super()._read_page()
-        if (step := self._find_step()) is None:
+        if (node := self._find_node()) is None:
             return _NO_OUTPUT
-        if step.state is StepState.WAITING or step.job_id is None or step.queue is None:
+        if node.state is NodeState.WAITING or node.job_id is None or node.queue is None:
             return None
-        if step.job_id != self.job_id:
-            self._handle = JobHandle(step.job_id, self._handle.definition.on_queue(step.queue), is_new=True)
+        if node.job_id != self.job_id:
+            self._handle = JobHandle(node.job_id, self._handle.definition.on_queue(node.queue), is_new=True)
         page = super()._read_page()
         self._has_found_job = page is not None and page.state != "gone"
-        if not self._has_found_job and step.state is StepState.ENQUEUED:  # It is on its way to another shard.
+        if not self._has_found_job and node.state is NodeState.ENQUEUED:  # It is on its way to another shard.
             return None
-        has_never_run = step.state in (StepState.SKIPPED, StepState.CANCELLED) and self.position.cursor == START
+        has_never_run = node.state in (NodeState.SKIPPED, NodeState.CANCELLED) and self.position.cursor == START
         return _NO_OUTPUT if has_never_run and not self._has_found_job else page
 
 

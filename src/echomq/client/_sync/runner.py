@@ -125,7 +125,7 @@ class SyncSessionRunner:
     def _run_pumps(self, calls: Sequence[Call[Any]]) -> list[Any]:
         """Pipeline pumps, and repeat at the durability level those that have instructions for other shards.
 
-        If a failover undid an instruction that had been delivered, its shard would enqueue the step again, or give the
+        If a failover undid an instruction that had been delivered, its shard would enqueue the job again, or give the
         number to another instruction, which the target would ignore. Other pumps need not wait for a confirmation.
         """
         session = self._sessions.current

@@ -1,4 +1,4 @@
-"""A summary of a workflow's graph that stays small however many steps it has."""
+"""A summary of a workflow's graph that stays small however many nodes it has."""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -7,40 +7,40 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from echomq.protocol.workflows.records import StepInfo, StepState, Trigger, WorkflowInfo
+from echomq.protocol.workflows.records import NodeInfo, NodeState, Trigger, WorkflowInfo
 
 _MAX_STAGES: Final = 100
-_MAX_SEPARATE_STEPS: Final = 20
-"""In a workflow up to this size, every step is a stage of its own."""
+_MAX_SEPARATE_NODES: Final = 20
+"""In a workflow up to this size, every node is a stage of its own."""
 
 _BY_INTEREST: Final = (
-    StepState.FAILED,
-    StepState.ENQUEUED,
-    StepState.WAITING,
-    StepState.CANCELLED,
-    StepState.SKIPPED,
-    StepState.COMPLETED,
+    NodeState.FAILED,
+    NodeState.ENQUEUED,
+    NodeState.WAITING,
+    NodeState.CANCELLED,
+    NodeState.SKIPPED,
+    NodeState.COMPLETED,
 )
 
 
 class Stage(Struct, frozen=True):
-    """The steps that run the same task after the same stages.
+    """The nodes that run the same task after the same stages.
 
     Attributes:
         task: The task name.
-        after: The positions of the stages that these steps wait for, each with its condition.
-        counts: The number of steps in each state that occurs.
-        sample: The step that most deserves attention, such as the first that failed. It has no result.
+        after: The positions of the stages that these nodes wait for, each with its condition.
+        counts: The number of nodes in each state that occurs.
+        sample: The node that most deserves attention, such as the first that failed. It has no result.
     """
 
     task: str
     after: Mapping[int, Trigger]
-    counts: Mapping[StepState, int]
-    sample: StepInfo
+    counts: Mapping[NodeState, int]
+    sample: NodeInfo
 
     @property
     def total(self) -> int:
-        """The number of steps."""
+        """The number of nodes."""
         return sum(self.counts.values())
 
 
@@ -49,8 +49,8 @@ class WorkflowOutline(Struct, frozen=True):
 
     Attributes:
         stages: At most 100 stages, each after those that it waits for.
-        omitted: The number of steps that belong to further stages.
-        is_complete: Whether every step has been read.
+        omitted: The number of nodes that belong to further stages.
+        is_complete: Whether every node has been read.
     """
 
     stages: tuple[Stage, ...]
@@ -59,51 +59,51 @@ class WorkflowOutline(Struct, frozen=True):
 
 
 class OutlineBuilder:
-    """Groups steps into stages. Joins disappear, and their triggers become conditions on the edges."""
+    """Groups nodes into stages. Joins disappear, and their triggers become conditions on the edges."""
 
     def __init__(self, info: WorkflowInfo) -> None:
-        self._is_grouped = sum(info.counts.values()) > _MAX_SEPARATE_STEPS
+        self._is_grouped = sum(info.counts.values()) > _MAX_SEPARATE_NODES
         self._stages: list[Stage] = []
-        self._counts: list[Counter[StepState]] = []
+        self._counts: list[Counter[NodeState]] = []
         self._positions: dict[object, int] = {}
         self._omitted = 0
-        # For each step, the edges that a dependent gets. None if they include an omitted stage.
+        # For each node, the edges that a dependent gets. None if they include an omitted stage.
         self._edges: dict[int, Mapping[int, Trigger] | None] = {}
         self._direct_edges = [{position: Trigger.SUCCESS} for position in range(_MAX_STAGES)]
 
-    def add(self, step: StepInfo) -> None:
-        """Add the next step."""
-        after = self._collect_edges(step)
-        if step.job_id is None:
-            self._edges[step.index] = after
+    def add(self, node: NodeInfo) -> None:
+        """Add the next node."""
+        after = self._collect_edges(node)
+        if node.job_id is None:
+            self._edges[node.index] = after
             return
-        key = (step.name, frozenset(after.items())) if self._is_grouped and after is not None else step.index
+        key = (node.name, frozenset(after.items())) if self._is_grouped and after is not None else node.index
         position = self._positions.get(key, len(self._stages))
         if after is None or position == _MAX_STAGES:
             self._omitted += 1
-            self._edges[step.index] = None
+            self._edges[node.index] = None
             return
-        sample = StepInfo(
-            step.index, step.name, step.state, step.trigger, (), step.job_id, step.queue, None, step.error
+        sample = NodeInfo(
+            node.index, node.name, node.state, node.trigger, (), node.job_id, node.queue, None, node.error
         )
         if position == len(self._stages):
             self._positions[key] = position
-            self._stages.append(Stage(step.name, after, {}, sample))
+            self._stages.append(Stage(node.name, after, {}, sample))
             self._counts.append(Counter())
-        elif _BY_INTEREST.index(step.state) < _BY_INTEREST.index(self._stages[position].sample.state):
+        elif _BY_INTEREST.index(node.state) < _BY_INTEREST.index(self._stages[position].sample.state):
             self._stages[position] = replace(self._stages[position], sample=sample)
-        self._counts[position][step.state] += 1
-        self._edges[step.index] = self._direct_edges[position]
+        self._counts[position][node.state] += 1
+        self._edges[node.index] = self._direct_edges[position]
 
     def snapshot(self, *, is_complete: bool) -> WorkflowOutline:
-        """Return the outline of the steps so far."""
+        """Return the outline of the nodes so far."""
         stages = [replace(stage, counts=dict(counts)) for stage, counts in zip(self._stages, self._counts, strict=True)]
         return WorkflowOutline(tuple(stages), self._omitted, is_complete)
 
-    def _collect_edges(self, step: StepInfo) -> dict[int, Trigger] | None:
+    def _collect_edges(self, node: NodeInfo) -> dict[int, Trigger] | None:
         after: dict[int, Trigger] = {}
-        for dependency in step.dependencies:
+        for dependency in node.dependencies:
             if (edges := self._edges.get(dependency)) is None:
                 return None
             after.update(edges)
-        return after if step.trigger is Trigger.SUCCESS else dict.fromkeys(after, step.trigger)
+        return after if node.trigger is Trigger.SUCCESS else dict.fromkeys(after, node.trigger)

@@ -64,7 +64,7 @@ async def _workflows(request: Request) -> Response:
 
 
 async def _workflow(request: Request) -> Response:
-    """Show a workflow's progress, its graph and a page of its steps."""
+    """Show a workflow's progress, its graph and a page of its nodes."""
     app, params, workflow_id = get_app(request), request.query_params, JobId.parse(request.path_params["workflow_id"])
     inspector = app.ainspector()
     if (info := await inspector.workflow(workflow_id, queue=text_param(params, "queue"))) is None:
@@ -75,7 +75,7 @@ async def _workflow(request: Request) -> Response:
         ("workflow", info.queue, workflow_id, info.state), lambda: inspector.scan_workflow(info)
     )
     indexes, next_page = paginate(params, range(info.size), _PAGE_SIZE)
-    failed = await client.steps(workflow_id, info.reported_failures)
+    failed = await client.nodes(workflow_id, info.reported_failures)
     return render(
         request,
         "workflow.html",
@@ -85,21 +85,21 @@ async def _workflow(request: Request) -> Response:
         failed=failed[0] if failed else None,
         outline=outline,
         drawings={"wide": draw(outline.stages, columns=5), "narrow": draw(outline.stages, columns=2)},
-        steps=[step for step in await client.steps(workflow_id, indexes) if step.job_id is not None],
+        nodes=[node for node in await client.nodes(workflow_id, indexes) if node.job_id is not None],
         next_page=next_page,
         split_error=split_error,
     )
 
 
 async def _cancel(request: Request, form: FormData) -> ActionResult:
-    """Cancel the unfinished steps."""
+    """Cancel the unfinished nodes."""
     client, workflow_id = _target(request, form)
     is_done = await client.cancel(workflow_id, _CANCEL_REASON)
     return _result(request, client, "was cancelled" if is_done else "is no longer running", ok=is_done)
 
 
 async def _retry(request: Request, form: FormData) -> ActionResult:
-    """Continue from the failed steps."""
+    """Continue from the failed nodes."""
     client, workflow_id = _target(request, form)
     is_done = await client.retry(workflow_id)
     return _result(request, client, "is running again" if is_done else "is not failed or cancelled", ok=is_done)

@@ -36,19 +36,19 @@ from echomq.protocol.validation import (
 )
 from echomq.protocol.workflows.records import (
     InstructionBatch,
-    NewStep,
+    NewNode,
+    NodeInfo,
+    NodeJob,
+    NodeState,
     Pumped,
-    StepInfo,
-    StepJob,
-    StepState,
     Submission,
     Trigger,
     WorkflowInfo,
     WorkflowState,
 )
 
-MAX_STEPS: Final = 999_999
-"""The maximum number of steps in a workflow, including joins. Stored indexes have six digits."""
+MAX_NODES: Final = 999_999
+"""The maximum number of nodes in a workflow, including joins. Stored indexes have six digits."""
 
 PUMP_BATCH_SIZE: Final = 500
 """The default number of flow outbox entries per `pump`."""
@@ -77,7 +77,7 @@ DRAFT_WORKFLOW = Transition(
 def draft_workflow(
     keys: QueueKeys,
     workflow_id: JobId,
-    steps: Sequence[NewStep],
+    nodes: Sequence[NewNode],
     *,
     token: bytes,
     layouts: Mapping[str, ShardLayout],
@@ -91,21 +91,21 @@ def draft_workflow(
     Args:
         keys: The keys of the workflow's home shard.
         workflow_id: The id of the workflow.
-        steps: The steps, each after its dependencies. The last one decides the outcome.
+        nodes: The nodes, each after its dependencies. The last one decides the outcome.
         token: Unique to this submission, so that concurrent ones with the same id are not mixed up.
-        layouts: The layout of every queue that a step names.
+        layouts: The layout of every queue that a node names.
         name: A display name.
         retention_ms: How long to keep the workflow after it has finished.
         output: Opaque bytes that `get_workflow` returns.
-        success_retention_ms: Replaces `retention_ms` if the workflow completes and no step has failed.
+        success_retention_ms: Replaces `retention_ms` if the workflow completes and no node has failed.
 
     Raises:
-        ValidationError: A step or an option is invalid.
+        ValidationError: A node or an option is invalid.
     """
     keys.job(workflow_id)
-    dependents, roots = _invert(workflow_id, steps)
-    encoded = [_encode_step(step, dependents[index], layouts) for index, step in enumerate(steps)]
-    counts = (len(steps), sum(step.job is not None for step in steps))
+    dependents, roots = _invert(workflow_id, nodes)
+    encoded = [_encode_node(node, dependents[index], layouts) for index, node in enumerate(nodes)]
+    counts = (len(nodes), sum(node.job is not None for node in nodes))
     retention_ms = check_number("retention_ms", retention_ms, maximum=MAX_TIMESTAMP_MS)
     success_ms = retention_ms if success_retention_ms is None else success_retention_ms
     retentions = (retention_ms, check_number("success_retention_ms", success_ms, maximum=MAX_TIMESTAMP_MS))
@@ -120,37 +120,37 @@ def draft_workflow(
     return calls
 
 
-def _invert(workflow_id: JobId, steps: Sequence[NewStep]) -> tuple[list[list[int]], list[int]]:
-    """Validate the graph, and return the dependents of each step and the roots."""
-    if not 1 <= len(steps) <= MAX_STEPS:
-        raise InvalidOptionError("the number of steps", len(steps), f"from 1 to {MAX_STEPS}")
-    dependents: list[list[int]] = [[] for _ in steps]
+def _invert(workflow_id: JobId, nodes: Sequence[NewNode]) -> tuple[list[list[int]], list[int]]:
+    """Validate the graph, and return the dependents of each node and the roots."""
+    if not 1 <= len(nodes) <= MAX_NODES:
+        raise InvalidOptionError("the number of nodes", len(nodes), f"from 1 to {MAX_NODES}")
+    dependents: list[list[int]] = [[] for _ in nodes]
     ids = {workflow_id}
-    for index, step in enumerate(steps):
-        for earlier in step.dependencies:
+    for index, node in enumerate(nodes):
+        for earlier in node.dependencies:
             if type(earlier) is not int or not 0 <= earlier < index or dependents[earlier][-1:] == [index]:
-                raise InvalidOptionError(f"a dependency of step {index}", earlier, "a distinct earlier step's index")
+                raise InvalidOptionError(f"a dependency of node {index}", earlier, "a distinct earlier node's index")
             dependents[earlier].append(index)
-        if step.job is not None:
-            if step.job.job_id in ids:
-                raise InvalidOptionError(f"the job id of step {index}", step.job.job_id, "unique in the workflow")
-            ids.add(step.job.job_id)
-    return dependents, [index for index, step in enumerate(steps) if not step.dependencies]
+        if node.job is not None:
+            if node.job.job_id in ids:
+                raise InvalidOptionError(f"the job id of node {index}", node.job.job_id, "unique in the workflow")
+            ids.add(node.job.job_id)
+    return dependents, [index for index, node in enumerate(nodes) if not node.dependencies]
 
 
-def _encode_step(step: NewStep, dependents: list[int], layouts: Mapping[str, ShardLayout]) -> tuple[bytes, ...]:
-    job, job_id, target = step.job, "", ""
+def _encode_node(node: NewNode, dependents: list[int], layouts: Mapping[str, ShardLayout]) -> tuple[bytes, ...]:
+    job, job_id, target = node.job, "", ""
     if job is not None:
         job_id = JobId.parse(job.job_id)
         target = layouts[job.queue].for_job(job_id, job.lane).wire_name
-    name = truncate_utf8("name", step.name, _MAX_NAME_BYTES)
-    trigger = Trigger(step.trigger).encode()
-    definition = b"%b\0%d\0%b\0%b\0%b" % (trigger, len(step.dependencies), job_id.encode(), target.encode(), name)
+    name = truncate_utf8("name", node.name, _MAX_NAME_BYTES)
+    trigger = Trigger(node.trigger).encode()
+    definition = b"%b\0%d\0%b\0%b\0%b" % (trigger, len(node.dependencies), job_id.encode(), target.encode(), name)
     spec = b"" if job is None else _encode_job(job)
-    return definition, spec, _encode_indexes(step.dependencies), _encode_indexes(dependents)
+    return definition, spec, _encode_indexes(node.dependencies), _encode_indexes(dependents)
 
 
-def _encode_job(job: StepJob) -> bytes:
+def _encode_job(job: NodeJob) -> bytes:
     payload = check_bytes("payload", job.payload)
     return b"%b\0%b\0%b\0%d\0%b" % (
         b"" if job.lane is None else check_lane(job.lane),
@@ -224,7 +224,7 @@ RETRY_WORKFLOW = Transition(name="retry_workflow", keys=("base",), args=("id",),
 
 
 def retry_workflow(keys: QueueKeys, workflow_id: JobId) -> Call[bool]:
-    """Have the pump rerun the steps that did not complete.
+    """Have the pump rerun the nodes that did not complete.
 
     The verdict is False unless the workflow has failed or was cancelled. Safe to retry.
     """
@@ -323,7 +323,7 @@ def _decode_workflow(keys: QueueKeys, workflow_id: JobId, reply: Reply) -> Workf
         match reply:
             case []:
                 return None
-            case [state, name, size, bytes(output), created_at, finished_at, failed_step, reason, *counts]:
+            case [state, name, size, bytes(output), created_at, finished_at, failed_node, reason, *counts]:
                 return WorkflowInfo(
                     workflow_id=workflow_id,
                     queue=keys.queue,
@@ -331,8 +331,8 @@ def _decode_workflow(keys: QueueKeys, workflow_id: JobId, reply: Reply) -> Workf
                     name=decode_text(name),
                     state=WorkflowState(decode_text(state)),
                     size=decode_int(size),
-                    counts={key: decode_int(count or 0) for key, count in zip(StepState, counts, strict=True)},
-                    failed_step=None if failed_step is None else decode_int(failed_step),
+                    counts={key: decode_int(count or 0) for key, count in zip(NodeState, counts, strict=True)},
+                    failed_node=None if failed_node is None else decode_int(failed_node),
                     cancel_reason=None if reason is None else decode_text(reason),
                     output=output,
                     created_at_ms=decode_int(created_at),
@@ -341,28 +341,32 @@ def _decode_workflow(keys: QueueKeys, workflow_id: JobId, reply: Reply) -> Workf
     raise MalformedReplyError
 
 
-GET_STEPS = Transition(name="get_steps", keys=("base",), args=("id",), more_args=("index",), idempotent=True)
+GET_WORKFLOW_NODES = Transition(
+    name="get_workflow_nodes", keys=("base",), args=("id",), more_args=("index",), idempotent=True
+)
 
 
-def get_steps(keys: QueueKeys, workflow_id: JobId, indexes: Sequence[int]) -> Call[tuple[StepInfo | None, ...]]:
-    """Read up to 1000 steps in input order, with None for an index that the workflow does not have. Read-only.
+def get_workflow_nodes(
+    keys: QueueKeys, workflow_id: JobId, indexes: Sequence[int]
+) -> Call[tuple[NodeInfo | None, ...]]:
+    """Read up to 1000 nodes in input order, with None for an index that the workflow does not have. Read-only.
 
-    The verdict stops after 4 MiB; request the remaining steps again. It is only empty if the workflow does not exist.
+    The verdict stops after 4 MiB; request the remaining nodes again. It is only empty if the workflow does not exist.
     """
-    check_batch("steps", indexes)
+    check_batch("nodes", indexes)
     checked = [check_number("index", index) for index in indexes]
-    decode = partial(_decode_steps, checked)
-    return GET_STEPS.for_queue(keys, (workflow_id, *checked), decode, workflow_id)
+    decode = partial(_decode_nodes, checked)
+    return GET_WORKFLOW_NODES.for_queue(keys, (workflow_id, *checked), decode, workflow_id)
 
 
-def _decode_steps(indexes: Sequence[int], reply: Reply) -> tuple[StepInfo | None, ...]:
+def _decode_nodes(indexes: Sequence[int], reply: Reply) -> tuple[NodeInfo | None, ...]:
     with suppress(ValueError, InvalidNameError):
         if isinstance(reply, list):
-            return tuple(map(_decode_step, indexes, reply))
+            return tuple(map(_decode_node, indexes, reply))
     raise MalformedReplyError
 
 
-def _decode_step(index: int, reply: Reply) -> StepInfo | None:
+def _decode_node(index: int, reply: Reply) -> NodeInfo | None:
     if not isinstance(reply, list):
         raise MalformedReplyError
     definition, edges, status, value = reply
@@ -375,8 +379,8 @@ def _decode_step(index: int, reply: Reply) -> StepInfo | None:
     queue, name = _decode_task(rest)
     value = None if value is None else decode_bytes(value)
     # A job without a result reports its own id.
-    result = None if value is None or state is not StepState.COMPLETED else b"" if value == job_id else value
-    return StepInfo(
+    result = None if value is None or state is not NodeState.COMPLETED else b"" if value == job_id else value
+    return NodeInfo(
         index,
         name,
         state,
@@ -385,12 +389,12 @@ def _decode_step(index: int, reply: Reply) -> StepInfo | None:
         JobId.from_server(job_id) if job_id else None,
         queue,
         result,
-        decode_text(value) if state is StepState.FAILED else None,
+        decode_text(value) if state is NodeState.FAILED else None,
         cause,
     )
 
 
-# These decoders are cached, because most steps of a large workflow have the same values.
+# These decoders are cached, because most nodes of a large workflow have the same values.
 
 
 @lru_cache(maxsize=len(Trigger))
@@ -399,9 +403,9 @@ def _decode_trigger(trigger: bytes) -> Trigger:
 
 
 @lru_cache(maxsize=64)
-def _decode_status(status: bytes) -> tuple[StepState, int | None]:
+def _decode_status(status: bytes) -> tuple[NodeState, int | None]:
     state, _, cause = status.split(b" ")
-    return StepState(state.decode()), None if cause == b"-1" else int(cause)
+    return NodeState(state.decode()), None if cause == b"-1" else int(cause)
 
 
 @lru_cache(maxsize=1024)

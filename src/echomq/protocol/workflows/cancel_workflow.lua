@@ -1,4 +1,4 @@
--- cancel_workflow: Stop enqueuing the steps of a running workflow, and have the pump cancel its jobs.
+-- cancel_workflow: Stop enqueuing the nodes of a running workflow, and have the pump cancel its jobs.
 --
 -- Keys:
 --   base    the queue's key prefix
@@ -9,7 +9,7 @@
 --   `1`: the workflow is being cancelled
 --   `0`: the workflow does not exist or is not running
 --
--- Steps with the trigger `always` still run, once the jobs that they depend on have stopped.
+-- Nodes with the trigger `always` still run, once the jobs that they depend on have stopped.
 --@use or_raise
 --@use load_workflow
 --@use check_workflow_keys

@@ -1,15 +1,15 @@
--- commit_workflow: Start a workflow whose steps have all been drafted.
+-- commit_workflow: Start a workflow whose nodes have all been drafted.
 --
 -- Keys:
 --   base      the queue's key prefix
 -- Args:
 --   id        workflow id
---   token     the token that the steps were drafted with
+--   token     the token that the nodes were drafted with
 --   [reason]  cancel the workflow at once, with this reason of at most 4096 bytes
 -- Reply:
 --   `1`: committed, by this call or by an earlier one with this token
 --   `0`: another workflow or a job has this id
---   `-1`: the steps are not all drafted with this token; start again
+--   `-1`: the nodes are not all drafted with this token; start again
 --
 -- The next `pump` enqueues the roots.
 --@use or_raise

@@ -8,7 +8,7 @@
 --   `1`: deleted
 --   `0`: the workflow does not exist or has not finished
 --
--- The pump frees the memory of a workflow with more than 100 steps. Dead jobs stay in their queues.
+-- The pump frees the memory of a workflow with more than 100 nodes. Dead jobs stay in their queues.
 --@use or_raise
 --@use load_workflow
 --@use check_workflow_keys

@@ -1,26 +1,26 @@
--- draft_workflow: Store up to 1000 steps of a workflow that has not been committed.
+-- draft_workflow: Store up to 1000 nodes of a workflow that has not been committed.
 --
 -- Keys:
 --   base            the queue's key prefix
 -- Args:
 --   id              workflow id
 --   token           identifies this submission
---   first           index of the first step in this call
---   size            number of steps in the workflow, 1 to 999999
---   jobs            number of steps that have a job
+--   first           index of the first node in this call
+--   size            number of nodes in the workflow, 1 to 999999
+--   jobs            number of nodes that have a job
 --   retention_ms    how long to keep the workflow after it has finished
---   success_ms      how long to keep it instead if it has completed and no step has failed
+--   success_ms      how long to keep it instead if it has completed and no node has failed
 --   name            display name
 --   output          opaque bytes
---   roots           indexes of the steps without dependencies
+--   roots           indexes of the nodes without dependencies
 --   {definition}    trigger, number of dependencies, job id, target queue and name, joined by NUL
 --   {job}           lane, attempt limit, options, delay and payload, joined by NUL; empty for a join
---   {dependencies}  indexes of the steps that this one depends on
---   {dependents}    indexes of the steps that depend on this one
+--   {dependencies}  indexes of the nodes that this one depends on
+--   {dependents}    indexes of the nodes that depend on this one
 -- Reply:
 --   `1`: stored, or already committed with this token
 --   `0`: a workflow with this id has been committed
---   `-1`: another submission has taken over the id, or the earlier steps are missing; start again
+--   `-1`: another submission has taken over the id, or the earlier nodes are missing; start again
 --   `EMQKIND`: the id does not start with JOB
 --
 -- Indexes have six digits each. The arguments from `jobs` to `roots` are only stored if `first` is 0. The sweep frees a
@@ -41,7 +41,7 @@ parse_int('retention_ms', retention_ms, 0, 999999999999999)
 parse_int('success_ms', success_ms, 0, 999999999999999)
 local count = (#ARGV - more_args_at + 1) / more_args_width
 if count > 1000 or from + count > total then
-  return redis.error_reply('ERR draft_workflow takes at most 1000 steps, and no more than the size')
+  return redis.error_reply('ERR draft_workflow takes at most 1000 nodes, and no more than the size')
 end
 local workflow = or_raise(load_workflow(base_key, id))
 check_workflow_keys(base_key)
@@ -66,7 +66,7 @@ for offset = 0, count - 1 do
   local pos, index = more_args_at + offset * 4, string.format('%d', from + offset)
   local job = string.match(ARGV[pos], '^%Z*%z%Z*%z(%Z*)%z%Z*%z')
   if not job then
-    return redis.error_reply('ERR the definition of step ' .. index .. ' is malformed')
+    return redis.error_reply('ERR the definition of node ' .. index .. ' is malformed')
   end
   has_always = has_always or string.sub(ARGV[pos], 1, 7) == 'always\0'
   add('d' .. index, ARGV[pos])

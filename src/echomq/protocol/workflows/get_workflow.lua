@@ -8,7 +8,7 @@
 --   `[state, name, size, output, created_at, finished_at, failed_step, reason, count, ...]`: missing fields are nil
 --   `[]`: the workflow does not exist
 --
--- The counts are those of the waiting, enqueued, completed, failed, skipped and cancelled steps that have a job.
+-- The counts are those of the waiting, enqueued, completed, failed, skipped and cancelled nodes that have a job.
 
 local values = redis.call('HMGET', base_key .. 'workflow:' .. id, 'state', 'name', 'size', 'output', 'created_at',
   'finished_at', 'failed_step', 'reason', 'waiting', 'enqueued', 'completed', 'failed', 'skipped', 'cancelled')

@@ -8,7 +8,7 @@ from echomq.protocol.ids import JobId
 
 
 class Trigger(StrEnum):
-    """Whether a step runs once all of its dependencies have finished. If it does not, it is skipped.
+    """Whether a node runs once all of its dependencies have finished. If it does not, it is skipped.
 
     Attributes:
         SUCCESS: Every dependency completed.
@@ -23,15 +23,15 @@ class Trigger(StrEnum):
     ALWAYS = "always"
 
 
-class StepState(StrEnum):
-    """The state of a step.
+class NodeState(StrEnum):
+    """The state of a workflow node.
 
     Attributes:
-        WAITING: A dependency has not finished. The step's job does not exist yet.
+        WAITING: A dependency has not finished. The node's job does not exist yet.
         ENQUEUED: The job is waiting, running or being retried.
         COMPLETED: The job succeeded.
         FAILED: The job was dead-lettered, or it disappeared.
-        SKIPPED: The step's trigger was not met.
+        SKIPPED: The node's trigger was not met.
         CANCELLED: The workflow was cancelled first.
     """
 
@@ -44,7 +44,7 @@ class StepState(StrEnum):
 
 
 class WorkflowState(StrEnum):
-    """The state of a workflow. When every step has finished, it is completed if its last step is."""
+    """The state of a workflow. When every node has finished, it is completed if its last node is."""
 
     RUNNING = "running"
     COMPLETED = "completed"
@@ -52,8 +52,8 @@ class WorkflowState(StrEnum):
     CANCELLED = "cancelled"
 
 
-class StepJob(Struct, frozen=True, gc=False):
-    """The job of a step. When the step is enqueued, `delay_ms` starts and it joins the line of `ordered_gate`."""
+class NodeJob(Struct, frozen=True, gc=False):
+    """The job of a node. When the node is enqueued, `delay_ms` starts and it joins the line of `ordered_gate`."""
 
     job_id: JobId
     queue: str
@@ -65,34 +65,34 @@ class StepJob(Struct, frozen=True, gc=False):
     ordered_gate: str | None = None
 
 
-class NewStep(Struct, frozen=True, gc=False):
-    """A step to submit. Internal.
+class NewNode(Struct, frozen=True, gc=False):
+    """A node to submit. Internal.
 
     Attributes:
         name: The task name, or empty for a join.
         job: None for a join, which completes as soon as it is triggered.
-        dependencies: The distinct indexes of earlier steps.
+        dependencies: The distinct indexes of earlier nodes.
     """
 
     name: str
-    job: StepJob | None
+    job: NodeJob | None
     dependencies: tuple[int, ...] = ()
     trigger: Trigger = Trigger.SUCCESS
 
 
-class StepInfo(Struct, frozen=True, gc=False):
-    """A stored step. `job_id` and `queue` are None for a join.
+class NodeInfo(Struct, frozen=True, gc=False):
+    """A stored workflow node. `job_id` and `queue` are None for a join.
 
     Attributes:
         result: The job's result, if it completed.
         error: The job's last error, if it failed.
-        cause: The index of the step whose failure keeps this one from completing, which can be its own. A
-            completed `ALWAYS` step keeps that of its dependencies.
+        cause: The index of the node whose failure keeps this one from completing, which can be its own. A
+            completed `ALWAYS` node keeps that of its dependencies.
     """
 
     index: int
     name: str
-    state: StepState
+    state: NodeState
     trigger: Trigger
     dependencies: tuple[int, ...]
     job_id: JobId | None = None
@@ -106,9 +106,9 @@ class WorkflowInfo(Struct, frozen=True, kw_only=True):
     """A summary of a workflow.
 
     Attributes:
-        size: The number of steps, including joins.
-        counts: The number of steps in each state, without joins.
-        failed_step: The index of a step that failed, if any did. For a failed workflow, the one that caused that.
+        size: The number of nodes, including joins.
+        counts: The number of nodes in each state, without joins.
+        failed_node: The index of a node that failed, if any did. For a failed workflow, the one that caused that.
         output: The bytes that were passed to `submit`.
         shard: The shard of `queue` that stores the workflow.
         cancel_reason: Set from the moment that the workflow is cancelled.
@@ -119,8 +119,8 @@ class WorkflowInfo(Struct, frozen=True, kw_only=True):
     name: str
     state: WorkflowState
     size: int
-    counts: dict[StepState, int]
-    failed_step: int | None
+    counts: dict[NodeState, int]
+    failed_node: int | None
     output: bytes
     created_at_ms: int
     finished_at_ms: int | None
@@ -129,8 +129,8 @@ class WorkflowInfo(Struct, frozen=True, kw_only=True):
 
     @property
     def reported_failures(self) -> tuple[int, ...]:
-        """The indexes of the failed steps to show to an operator: `failed_step`, unless the workflow completed."""
-        return () if self.failed_step is None or self.state is WorkflowState.COMPLETED else (self.failed_step,)
+        """The indexes of the failed nodes to show to an operator: `failed_node`, unless the workflow completed."""
+        return () if self.failed_node is None or self.state is WorkflowState.COMPLETED else (self.failed_node,)
 
 
 class WorkflowPage(Struct, frozen=True):
@@ -146,7 +146,7 @@ class Submission(Enum):
     Attributes:
         ACCEPTED: The call succeeded, now or when it was first sent.
         DUPLICATE: Another workflow or a job has the id.
-        INTERRUPTED: The drafted steps expired or were replaced by another client's. Start again.
+        INTERRUPTED: The drafted nodes expired or were replaced by another client's. Start again.
     """
 
     ACCEPTED = auto()

@@ -1,4 +1,4 @@
--- retry_workflow: Have the pump run the steps of a failed or cancelled workflow that have not completed.
+-- retry_workflow: Have the pump run the nodes of a failed or cancelled workflow that have not completed.
 --
 -- Keys:
 --   base  the queue's key prefix

@@ -287,7 +287,7 @@ class ArgumentCodec:
         return msgspec.msgpack.encode(sorted(parts.items()))
 
     def decode_some(self, encoded: bytes, names: Container[str]) -> Arguments:
-        """Like `decode`, but leave all other arguments unset. Those of a workflow step may have no value yet."""
+        """Like `decode`, but leave all other arguments unset. Those of a workflow node may have no value yet."""
         values: dict[str, object] = dict.fromkeys(self._codecs, UNSET)
         for name, raw in self._assign(self._split(encoded)).items():
             if name in names:
@@ -322,7 +322,7 @@ class ArgumentCodec:
                 continue
             try:
                 value = getattr(self.decode_some(encoded, [name]), name)
-            except DecodeError:  # It is the placeholder for the result of another step.
+            except DecodeError:  # It is the placeholder for the result of another workflow node.
                 continue
             if value is not UNSET and derive(self._encode_each({name: value})) != derive(
                 self._encode_each({name: value})

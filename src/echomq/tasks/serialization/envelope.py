@@ -20,7 +20,7 @@ from echomq.errors import DecodeError
 from echomq.protocol.ids import JobId
 from echomq.protocol.tags import TAGS_FIELD
 from echomq.protocol.validation import MAX_PRIORITY
-from echomq.protocol.workflows.calls import MAX_STEPS
+from echomq.protocol.workflows.calls import MAX_NODES
 from echomq.tasks.serialization.codecs import Encoding, describe_codec_error, encode, make_decoder, split_map
 from echomq.tasks.serialization.encryption import MARKER, Keyring, is_encrypted, undecrypted_error
 
@@ -42,45 +42,45 @@ _MIN_COMPRESSED_BYTES: Final = 1024
 _MAX_DECOMPRESSED_BYTES: Final = 8 * 1024 * 1024
 _ZLIB_LEVEL: Final = 1  # Producers may compress on an event loop.
 
-_StepIndex = Annotated[int, Meta(ge=0, le=MAX_STEPS)]
+_NodeIndex = Annotated[int, Meta(ge=0, le=MAX_NODES)]
 _MISSING: Final = Raw()
 _READABLE_HEADERS: Final = (EARLIER_ATTEMPTS_HEADER, RERUN_HEADER)
 _EMPTY_MAP: Final[dict[Encoding, bytes]] = {"json": b"{}", "msgpack": b"\x80"}
 
 
-class StepInput(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A value that is made of the outcomes of other steps. One field is set.
+class NodeInput(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A value that is made of the outcomes of other workflow nodes. One field is set.
 
     Attributes:
-        step: The result of this step.
-        range: A list of the results of the steps in `range(start, stop, stride)`.
+        node: The result of this node.
+        range: A list of the results of the nodes in `range(start, stop, stride)`.
         items: A list of other inputs.
-        failure: A description of the failure that triggered this step.
+        failure: A description of the failure that triggered this node.
     """
 
-    step: _StepIndex | None = None
-    range: tuple[_StepIndex, _StepIndex, Annotated[int, Meta(ge=1)]] | None = None
-    items: "list[StepInput] | None" = None
-    failure: _StepIndex | None = None
+    node: _NodeIndex | None = msgspec.field(default=None, name="step")
+    range: tuple[_NodeIndex, _NodeIndex, Annotated[int, Meta(ge=1)]] | None = None
+    items: "list[NodeInput] | None" = None
+    failure: _NodeIndex | None = None
 
 
-class StepLink(msgspec.Struct, frozen=True, omit_defaults=True):
+class NodeLink(msgspec.Struct, frozen=True, omit_defaults=True):
     """The workflow that a job belongs to.
 
     Attributes:
         id: The id of the workflow.
         queue: The queue that stores the workflow.
-        step: The index of the job's step.
+        node: The index of the job's node.
         shard: The shard of that queue.
-        inputs: The arguments that other steps supply, by stored name.
+        inputs: The arguments that other nodes supply, by stored name.
         previous: Room for the result of the only dependency, which the server may add. It must end the payload.
     """
 
     id: Annotated[str, Meta(pattern="^JOB[0-9A-Za-z]{11}$")]
     queue: str
-    step: _StepIndex
+    node: _NodeIndex = msgspec.field(name="step")
     shard: Annotated[int, Meta(ge=0)] = 0
-    inputs: dict[str, StepInput] | None = None
+    inputs: dict[str, NodeInput] | None = None
     previous: list[Raw] | None = None
 
 
@@ -114,7 +114,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         due_at: Likewise, a copy of the time that the job was scheduled for, in Unix milliseconds.
         headers: User-defined metadata.
         secrets: The paths of the arguments that must not be shown.
-        workflow: Set if the job is a step of a workflow.
+        workflow: Set if the job is a node of a workflow.
         tags: The job's tags, separated by spaces. The server only indexes them if they are the first field.
     """
 
@@ -135,7 +135,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     due_at: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
     headers: dict[str, str] | None = None
     secrets: tuple[str, ...] | None = None
-    workflow: StepLink | None = None
+    workflow: NodeLink | None = None
 
     def arguments(self, encoding: Encoding, *, max_bytes: int | None = None) -> bytes | Raw:
         """Return the encoded arguments, or an empty map if `args` is absent.
@@ -281,7 +281,7 @@ def copy_payload(payload: bytes, *, tags: Sequence[str], headers: Mapping[str, s
     return encode(encoding, {TAGS_FIELD: " ".join(tags), **kept, "headers": headers, "by_name": True})
 
 
-def peek_step(payload: bytes | None) -> StepLink | None:
+def peek_node_link(payload: bytes | None) -> NodeLink | None:
     """Return the workflow that a job belongs to, if any."""
     # The search saves decoding most payloads twice, which takes 14 us for 10 kB of structured arguments.
     if payload is None or payload.find(b"workflow") < 0:  # `in` is three times slower on bytes.
@@ -353,7 +353,7 @@ class EnvelopeWriter:
         delay_ms: int | None = None,
         due_at: int | None = None,
         headers: Mapping[str, str] | None = None,
-        workflow: StepLink | None = None,
+        workflow: NodeLink | None = None,
         tags: Sequence[str] = (),
         secrets: Sequence[str] = (),
     ) -> bytes:

@@ -67,10 +67,10 @@ class ResultCodec:
         self.returns_none: bool = hint is types.NoneType
         self.has_warned = False
 
-    def encode(self, value: object, *, is_step: bool = False) -> bytes:
+    def encode(self, value: object, *, is_node: bool = False) -> bytes:
         """Serialize a result. Raises `InvalidResultError` if that fails or the value does not match the annotation.
 
-        The result of a workflow step is read with the annotations of later steps, so it describes its own types.
+        The result of a workflow node is read with the annotations of later nodes, so it describes its own types.
         """
         if type(value) is bool and bool not in self._scalars and self._scalars & _NUMBER_TYPES:
             value = int(value)  # Type checkers accept bool as int; msgspec does not.
@@ -78,7 +78,7 @@ class ResultCodec:
         if encoded is None:
             self.check_awaited(value)
             try:
-                encoded = self._codec(self._encoding).encode(value, with_tags=is_step)
+                encoded = self._codec(self._encoding).encode(value, with_tags=is_node)
             except InvalidValueError as error:
                 raise InvalidResultError(self._task, self._describe(value, error)) from error.__cause__
         return encoded if self._encoding == "json" else _MSGPACK_PREFIX + encoded

@@ -1,1 +1,1 @@
-"""Building workflows and passing results between their steps. `echomq.workflows` exports the public names."""
+"""Building workflows and passing results between their nodes. `echomq.workflows` exports the public names."""

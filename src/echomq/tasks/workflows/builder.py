@@ -1,7 +1,8 @@
 """`Workflow`, and the functions that combine workflows.
 
-A workflow is an immutable description. It has entry vertices, which wait for whatever precedes it in a chain, and one exit
-vertex, which completes if it succeeds. A step that is used in several places is one vertex, which is how graphs are formed.
+A workflow is an immutable description. It has entry vertices, which wait for whatever precedes it in a chain, and one
+exit vertex, which completes if it succeeds. A `Node` that is used in several places is one vertex, which is how graphs
+are formed.
 """
 
 # ruff: noqa: SLF001 - the members are hidden from users, not from this module
@@ -26,13 +27,13 @@ from echomq.tasks.workflows.compatibility import describe_mismatch
 from echomq.tasks.workflows.empty import empty_handle
 from echomq.tasks.workflows.graph import Graph, Source, Vertex
 from echomq.tasks.workflows.handle import WorkflowBackend, WorkflowHandle, WorkflowRequest
-from echomq.tasks.workflows.inputs import StepFailure
+from echomq.tasks.workflows.inputs import NodeFailure
 
 R_co = TypeVar("R_co", covariant=True)
 T = TypeVar("T")
 
 _PREVIOUS: Final = object()
-"""Stands for the result of the previous step in a chain."""
+"""Stands for the result of the previous node in a chain."""
 
 _MAX_REPR_PARTS: Final = 10
 _MAX_REPR_DEPTH: Final = 4
@@ -44,7 +45,7 @@ _MAX_TUPLE_LENGTH: Final = 16
 class Workflow(Generic[R_co]):
     """One or more task calls and their dependencies. Nothing is sent until `enqueue` is called.
 
-    Create one with `Task.step`, `chain` or `group`. The type parameter is its result. A workflow can be enqueued more
+    Create one with `Task.node`, `chain` or `group`. The type parameter is its result. A workflow can be enqueued more
     than once.
 
     Workflows are equal if they have the same structure, tasks, arguments and options. They are not hashable.
@@ -60,8 +61,8 @@ class Workflow(Generic[R_co]):
     if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
         delay = AttributeHint("`workflow.enqueue()` or `await workflow.aenqueue()`")
         apply_async = AttributeHint("`workflow.enqueue()` or `await workflow.aenqueue()`")
-        link_error = AttributeHint("`workflow.on_error(task.step())`, which returns a new workflow")
-        set = AttributeHint("`task.options(...).step(...)`")
+        link_error = AttributeHint("`workflow.on_error(task.node())`, which returns a new workflow")
+        set = AttributeHint("`task.options(...).node(...)`")
 
     def __or__(self, following: "Workflow[T]") -> "Workflow[T]":
         """Return `chain(self, following)`."""
@@ -79,9 +80,9 @@ class Workflow(Generic[R_co]):
                 if not left._matches(right) or len(left.parts) != len(right.parts):
                     return False
                 pairs += zip(left.parts, right.parts, strict=True)
-        # A step that is used twice is one job, whereas two equal steps are two.
-        steps = {id(step) for step in self.steps}
-        return sum(left in steps for left, _ in visited) == len(steps) == len(other.steps)
+        # A node that is used twice is one job, whereas two equal nodes are two.
+        nodes = {id(node) for node in self.nodes}
+        return sum(left in nodes for left, _ in visited) == len(nodes) == len(other.nodes)
 
     __hash__ = None  # type: ignore[assignment]
 
@@ -90,13 +91,13 @@ class Workflow(Generic[R_co]):
 
     @property
     def parts(self) -> list["Workflow[Any]"]:
-        """The members of a chain or group, the work and step of `on_error` or `always`, or a step's inputs."""
+        """The members of a chain or group, the work and node of `on_error` or `always`, or a node's inputs."""
         return list(self._parts)
 
     @property
-    def steps(self) -> list["Step[Any]"]:
-        """Every task call at any depth, once each. They are in the order written, with a step's inputs before it."""
-        return [workflow for workflow in _walk(self) if isinstance(workflow, Step)]
+    def nodes(self) -> list["Node[Any]"]:
+        """Every task call at any depth, once each. They are in the order written, with a node's inputs before it."""
+        return [workflow for workflow in _walk(self) if isinstance(workflow, Node)]
 
     def optional(self) -> "Workflow[Any]":
         """Return the same work as a dependency that may fail.
@@ -113,30 +114,30 @@ class Workflow(Generic[R_co]):
         that work has finished, if any of it failed.
 
         Args:
-            callback: Usually one step. If its call lacks an argument, it receives a `StepFailure`.
+            callback: Usually one node. If its call lacks an argument, it receives a `NodeFailure`.
 
         Raises:
-            ValidationError: The callback's parameter does not accept a `StepFailure`.
+            ValidationError: The callback's parameter does not accept a `NodeFailure`.
         """
         return _Guarded(self, *_check_members("on_error", (callback,), allow_iterable=False))
 
     def always(self, cleanup: "Workflow[Any]") -> "Workflow[R_co]":
-        """Return the same work with a step that runs after it in every case, like a `finally` clause.
+        """Return the same work with a node that runs after it in every case, like a `finally` clause.
 
-        The step runs once this work has completed, failed or been skipped. If the workflow is cancelled, it runs once
+        The node runs once this work has completed, failed or been skipped. If the workflow is cancelled, it runs once
         the running jobs of this work have stopped, and is not cancelled itself. The result is that of this work, which
-        fails if the step does.
+        fails if the node does.
 
         Args:
-            cleanup: One step. If its call lacks an argument, it receives the result of this work. That argument, and
-                any step among its arguments, has None in place of each missing result.
+            cleanup: One node. If its call lacks an argument, it receives the result of this work. That argument, and
+                any node among its arguments, has None in place of each missing result.
 
         Raises:
-            ValidationError: `cleanup` is not a single step, or its parameters do not accept those values.
+            ValidationError: `cleanup` is not a single node, or its parameters do not accept those values.
         """
-        if not isinstance(cleanup, Step):
+        if not isinstance(cleanup, Node):
             raise invalid_workflow_error(
-                f"`always` expects one step, got {cleanup!r:.200}. Call it once for each `task.step(...)`."
+                f"`always` expects one node, got {cleanup!r:.200}. Call it once for each `task.node(...)`."
             )
         return _WithCleanup(self, cleanup)
 
@@ -153,15 +154,15 @@ class Workflow(Generic[R_co]):
         Args:
             name: A label for the CLI and the dashboard. Defaults to the name of the first task.
             retention: How long to keep the workflow and its results after it has finished. Defaults to one hour,
-                or one day if a step has failed or the workflow was cancelled.
+                or one day if a node has failed or the workflow was cancelled.
             workflow_id: An id from `app.jobs(queue).mint()`. Submitting an id that is still stored has no effect.
 
         Returns:
-            A handle to wait for, inspect, cancel or retry the workflow. One without steps, such as an empty group, has
+            A handle to wait for, inspect, cancel or retry the workflow. One without nodes, such as an empty group, has
             completed already. It is not stored, and all such workflows have the same id.
 
         Raises:
-            ValidationError: The workflow is too large, has a cycle, or a step lacks an argument.
+            ValidationError: The workflow is too large, has a cycle, or a node lacks an argument.
             ConnectionFailedError: The server is unreachable. The workflow was not submitted.
             OutcomeUnknownError: It may have been submitted. To retry, pass the error's `job_id` as `workflow_id`.
         """
@@ -228,8 +229,8 @@ class _Result:
         return _Result(self.source, self.optional_hint, self.optional_hint, self.definitions)
 
 
-class Step(Workflow[R_co]):
-    """One call of a task in a workflow. Create one with `Task.step`.
+class Node(Workflow[R_co]):
+    """One call of a task in a workflow. Create one with `Task.node`.
 
     Attributes:
         args: The positional arguments, without the result that a chain supplies. A list of workflows is a group.
@@ -262,8 +263,8 @@ class Step(Workflow[R_co]):
         limit = definition.limit
         if limit is not None and limit.ordered and limit.parameters & {argument.name for argument in open_arguments}:
             raise invalid_workflow_error(
-                f"the key of the ordered task {definition.name} cannot be the result of another step."
-                " Pass it as a value, or enqueue the job from that step."
+                f"the key of the ordered task {definition.name} cannot be the result of another node."
+                " Pass it as a value, or enqueue the job from that node."
             )
         hint = NoneType if definition.kind is TaskKind.GENERATOR else definition.schema.signature.returns
         self._message: Message[Any] = Message(definition, encoded, resolved_options)
@@ -283,7 +284,7 @@ class Step(Workflow[R_co]):
         return self._message.definition.name
 
     def _matches(self, other: Workflow[Any]) -> bool:
-        return isinstance(other, Step) and self._describe_call() == other._describe_call()
+        return isinstance(other, Node) and self._describe_call() == other._describe_call()
 
     def _describe_call(self) -> object:
         """Return a value that does not depend on whether arguments were passed by position or by keyword."""
@@ -294,10 +295,10 @@ class Step(Workflow[R_co]):
 
     def _format(self, depth: int) -> str:
         options = f".options({_format_arguments((), self.options, depth)})" if self.options else ""
-        return f"{self.task}{options}.step({_format_arguments(self.args, self.kwargs, depth)})"
+        return f"{self.task}{options}.node({_format_arguments(self.args, self.kwargs, depth)})"
 
     def _connect(self, builder: "_GraphBuilder") -> None:
-        builder.add_step(self)
+        builder.add_node(self)
         for argument in self._open_arguments:
             if argument.value is _PREVIOUS:
                 builder.unfilled[self._exit] = (self, argument)
@@ -313,7 +314,7 @@ class Step(Workflow[R_co]):
                 inputs = builder.inputs.setdefault(self._exit, {})
                 if inputs.setdefault(argument.key, result.source) is not result.source:
                     raise invalid_workflow_error(
-                        f"{self.task}.step(...) follows two different steps. Call `step()` for each use."
+                        f"{self.task}.node(...) follows two different nodes. Call `node()` for each use."
                     )
 
     def _check_previous(self, result: _Result) -> None:
@@ -342,7 +343,7 @@ class _Group(Workflow[Any]):
 
     def __init__(self, members: Sequence[Workflow[Any]]) -> None:
         if len({*map(id, members)}) < len(members):
-            raise invalid_workflow_error("a group contains the same step twice. Call `step()` for each job.")
+            raise invalid_workflow_error("a group contains the same node twice. Call `node()` for each job.")
         results = [member._result for member in members]
         self._parts = members
         self._entries = [entry for member in members for entry in member._entries] if members else (self,)
@@ -424,7 +425,7 @@ class _Guarded(Workflow[Any]):
         self._parts = (inner, callback)
         self._entries, self._exit, self._result = inner._entries, inner._exit, inner._result
         self._failed = Vertex(trigger=Trigger.FAILURE)
-        self._failure = _Result(self._failed, StepFailure, StepFailure, {})
+        self._failure = _Result(self._failed, NodeFailure, NodeFailure, {})
         for entry in callback._entries:
             entry._check_previous(self._failure)
 
@@ -444,7 +445,7 @@ class _Guarded(Workflow[Any]):
 class _WithCleanup(Workflow[Any]):
     __slots__ = ("_cleanup",)
 
-    def __init__(self, inner: Workflow[Any], cleanup: Step[Any]) -> None:
+    def __init__(self, inner: Workflow[Any], cleanup: Node[Any]) -> None:
         self._parts, self._cleanup = (inner, cleanup), cleanup
         self._entries, self._exit, self._result = inner._entries, Vertex(), inner._result
         for argument in cleanup._open_arguments:
@@ -467,7 +468,7 @@ class _GraphBuilder:
     def __init__(self, root: Workflow[Any]) -> None:
         self.backend: WorkflowBackend | None = None
         self.inputs: dict[Vertex, dict[str, Source]] = {}
-        self.unfilled: dict[Vertex, tuple[Step[Any], OpenArgument]] = {}
+        self.unfilled: dict[Vertex, tuple[Node[Any], OpenArgument]] = {}
         self.guards: dict[int, _Guarded] = {}  # By the id of the callback.
         self.cleanups: set[Vertex] = set()
         self._root = root
@@ -478,19 +479,19 @@ class _GraphBuilder:
     def add(self, vertex: Vertex, *dependencies: Vertex) -> None:
         self._dependencies.setdefault(vertex, []).extend(dependencies)
 
-    def add_step(self, step: Step[Any]) -> None:
-        self.backend = self.backend or step._backend
-        if step._backend is not self.backend:
+    def add_node(self, node: Node[Any]) -> None:
+        self.backend = self.backend or node._backend
+        if node._backend is not self.backend:
             raise invalid_workflow_error(
-                f"{step.task}.step(...) belongs to another application. Use `app.task_by_name` for it."
+                f"{node.task}.node(...) belongs to another application. Use `app.task_by_name` for it."
             )
-        self.add(step._exit)
+        self.add(node._exit)
 
     def build(self) -> Graph:
-        for step, argument in self.unfilled.values():
+        for node, argument in self.unfilled.values():
             raise invalid_workflow_error(
-                f"{step.task}.step(...) has no value for `{argument.name}`."
-                " Pass one, or put the step after another in a chain."
+                f"{node.task}.node(...) has no value for `{argument.name}`."
+                " Pass one, or put the node after another in a chain."
             )
         return Graph(self._dependencies, self.inputs, self._root._exit, self._root._result.source, self.cleanups)
 
@@ -502,46 +503,46 @@ def chain(a: Workflow[Any], b: Workflow[Any], last: Workflow[T], /) -> Workflow[
 @overload
 def chain(a: Workflow[Any], b: Workflow[Any], c: Workflow[Any], last: Workflow[T], /) -> Workflow[T]: ...
 @overload
-def chain(*steps: Workflow[Any]) -> Workflow[Any]: ...
+def chain(*nodes: Workflow[Any]) -> Workflow[Any]: ...
 @overload
-def chain(steps: Iterable[Workflow[Any]], /) -> Workflow[Any]: ...
-def chain(*steps: Any) -> Workflow[Any]:
+def chain(nodes: Iterable[Workflow[Any]], /) -> Workflow[Any]: ...
+def chain(*nodes: Any) -> Workflow[Any]:
     """Run workflows one after another. The result is that of the last one. `a | b` is short for `chain(a, b)`.
 
-    A step whose call lacks an argument receives the previous result as its first argument. A step whose call is
-    complete only waits. If a step fails, the rest are skipped. An empty chain passes the previous result on, and on
+    A node whose call lacks an argument receives the previous result as its first argument. A node whose call is
+    complete only waits. If a node fails, the rest are skipped. An empty chain passes the previous result on, and on
     its own is like an empty group.
 
     Args:
-        *steps: Steps, chains or groups, or one iterable of them.
+        *nodes: Nodes, chains or groups, or one iterable of them.
 
     Raises:
         ValidationError: A result does not match the type of the parameter that receives it.
     """
-    members = [member for member in _check_members("chain", steps) if not isinstance(member, _EmptyChain)]
+    members = [member for member in _check_members("chain", nodes) if not isinstance(member, _EmptyChain)]
     return _Chain(members) if members else _EmptyChain(())
 
 
 @overload
-def group(*steps: Workflow[T]) -> Workflow[list[T]]: ...
+def group(*nodes: Workflow[T]) -> Workflow[list[T]]: ...
 @overload
-def group(steps: Iterable[Workflow[T]], /) -> Workflow[list[T]]: ...
-def group(*steps: Any) -> Workflow[list[Any]]:
+def group(nodes: Iterable[Workflow[T]], /) -> Workflow[list[T]]: ...
+def group(*nodes: Any) -> Workflow[list[Any]]:
     """Run workflows in parallel. The result is the list of their results, in order.
 
     If one fails, the others still run, and the group fails once they have finished.
 
     Args:
-        *steps: Steps, chains or groups, or one iterable of them.
+        *nodes: Nodes, chains or groups, or one iterable of them.
 
     Raises:
         ValidationError: An item is not a workflow, or is repeated.
     """
-    return _Group(_check_members("group", steps))
+    return _Group(_check_members("group", nodes))
 
 
 def build_graph(workflow: Workflow[Any]) -> Graph:
-    """Return the steps of a workflow, or raise `ValidationError`."""
+    """Return the nodes of a workflow, or raise `ValidationError`."""
     return _GraphBuilder(*_check_members("wait_for", (workflow,), allow_iterable=False)).build()
 
 
@@ -551,8 +552,8 @@ def _check_secret_inputs(definition: TaskDefinition, inputs: Iterable[OpenArgume
         stored = (f"*.{argument.key[1:]}", "*") if argument.key.startswith("*") else (argument.key,)
         if any(path in paths for path in (*stored, ALL_ARGUMENTS)):
             raise invalid_workflow_error(
-                f"`{argument.name}` of {definition.name} is a `Secret` and cannot be the result of another step,"
-                " because results are shown. Pass the secret's id, or enqueue the job from that step."
+                f"`{argument.name}` of {definition.name} is a `Secret` and cannot be the result of another node,"
+                " because results are shown. Pass the secret's id, or enqueue the job from that node."
             )
 
 
@@ -578,7 +579,7 @@ def _check_members(function: str, items: Sequence[Any], *, allow_iterable: bool 
     for member in members:
         if not isinstance(member, Workflow):
             raise invalid_workflow_error(
-                f"`{function}` expects steps, got {type(member).__name__}. Create a step with `task.step(...)`."
+                f"`{function}` expects nodes, got {type(member).__name__}. Create a node with `task.node(...)`."
             )
     return members
 

@@ -1,4 +1,4 @@
-"""Check that a step's return annotation fits the parameter that receives its result.
+"""Check that a node's return annotation fits the parameter that receives its result.
 
 Only a definite mismatch is reported. An annotation that is missing or not understood here is accepted, and the worker
 validates the value itself.

@@ -1,10 +1,10 @@
-"""Workflows without steps, such as a group over an empty query. They have no application, and so no server."""
+"""Workflows without nodes, such as a group over an empty query. They have no application, and so no server."""
 
 from typing import Any, Final, NoReturn
 
 from echomq._utils.errors import invalid_workflow_error
 from echomq.protocol.ids import JobId
-from echomq.tasks.workflows.handle import NO_LAST_STEP, WorkflowHandle, WorkflowStatus
+from echomq.tasks.workflows.handle import NO_LAST_NODE, WorkflowHandle, WorkflowStatus
 from echomq.tasks.workflows.inputs import assemble, decode_output
 
 EMPTY_WORKFLOW_ID: Final = JobId.from_snowflake(0)
@@ -37,7 +37,7 @@ class _EmptyBackend:
     retry = cancel
 
     def output(self, *_: object) -> NoReturn:
-        raise invalid_workflow_error(NO_LAST_STEP)
+        raise invalid_workflow_error(NO_LAST_NODE)
 
     aoutput = output
 
@@ -59,4 +59,4 @@ class _AsyncEmptyClient:
 
 
 def _unreachable(index: int) -> NoReturn:
-    raise AssertionError(f"a workflow without steps needs the result of step {index}")
+    raise AssertionError(f"a workflow without nodes needs the result of node {index}")

@@ -12,7 +12,7 @@ from echomq._utils.validation import Duration, to_ms, to_timeout_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.output.calls import check_cursor
-from echomq.protocol.workflows.records import StepState, WorkflowInfo, WorkflowState
+from echomq.protocol.workflows.records import NodeState, WorkflowInfo, WorkflowState
 from echomq.tasks.handle import to_keepalive_ms
 from echomq.tasks.output import Chunk
 from echomq.tasks.serialization.tags import TypeRegistry
@@ -23,7 +23,7 @@ R_co = TypeVar("R_co", covariant=True)
 _Status_co = TypeVar("_Status_co", covariant=True)
 _Bool_co = TypeVar("_Bool_co", covariant=True)
 
-NO_LAST_STEP: Final = "it ends in a group, so `output` has no last step to follow. Add a step after the group."
+NO_LAST_NODE: Final = "it ends in a group, so `output` has no last node to follow. Add a node after the group."
 
 _RETENTION_MS: Final = 86_400_000  # Time for an operator to retry.
 _SUCCESS_RETENTION_MS: Final = 3_600_000
@@ -66,7 +66,7 @@ class WorkflowStatus:
     """The state and progress of a workflow. `str()` gives a one-line summary.
 
     Attributes:
-        counts: The number of steps in each state.
+        counts: The number of nodes in each state.
         finished_at: None while it is running.
         awaits_commit: Whether it has not been sent yet, because a transaction of this process is open.
     """
@@ -75,7 +75,7 @@ class WorkflowStatus:
     name: str
     queue: str
     state: WorkflowState
-    counts: Mapping[StepState, int]
+    counts: Mapping[NodeState, int]
     created_at: datetime
     finished_at: datetime | None
     awaits_commit: bool = False
@@ -89,53 +89,53 @@ class WorkflowStatus:
             name=info.name,
             queue=info.queue,
             state=info.state,
-            counts={state: info.counts.get(state, 0) for state in StepState},
+            counts={state: info.counts.get(state, 0) for state in NodeState},
             created_at=datetime.fromtimestamp(info.created_at_ms / 1000, UTC),
             finished_at=None if finished_ms is None else datetime.fromtimestamp(finished_ms / 1000, UTC),
         )
 
     @classmethod
-    def unstarted(cls, workflow_id: JobId, name: str, queue: str, steps: int) -> Self:
-        """Return the status of a workflow that the server does not have. Without steps, it has completed. Internal."""
+    def unstarted(cls, workflow_id: JobId, name: str, queue: str, nodes: int) -> Self:
+        """Return the status of a workflow that the server does not have. Without nodes, it has completed. Internal."""
         now = SYSTEM_CLOCK.now()
         return cls(
             workflow_id=workflow_id,
             name=name,
             queue=queue,
-            state=WorkflowState.RUNNING if steps else WorkflowState.COMPLETED,
-            counts={**dict.fromkeys(StepState, 0), StepState.WAITING: steps},
+            state=WorkflowState.RUNNING if nodes else WorkflowState.COMPLETED,
+            counts={**dict.fromkeys(NodeState, 0), NodeState.WAITING: nodes},
             created_at=now,
-            finished_at=None if steps else now,
-            awaits_commit=steps > 0,
+            finished_at=None if nodes else now,
+            awaits_commit=nodes > 0,
         )
 
     @property
     def total(self) -> int:
-        """The number of steps, including error callbacks."""
+        """The number of nodes, including error callbacks."""
         return sum(self.counts.values())
 
     @property
     def finished(self) -> int:
-        """The number of steps that completed, failed, or were skipped or cancelled."""
-        return self.total - self.counts[StepState.WAITING] - self.counts[StepState.ENQUEUED]
+        """The number of nodes that completed, failed, or were skipped or cancelled."""
+        return self.total - self.counts[NodeState.WAITING] - self.counts[NodeState.ENQUEUED]
 
     @property
     def progress(self) -> float:
-        """The fraction of the steps that have finished, from 0 to 1."""
+        """The fraction of the nodes that have finished, from 0 to 1."""
         return self.finished / self.total if self.total else 1.0
 
     @property
     def summary(self) -> str:
-        """The progress in words, such as `2 of 4 steps completed, 1 failed`.
+        """The progress in words, such as `2 of 4 nodes completed, 1 failed`.
 
         A completed workflow has nothing left to do, even if it has skipped its error callbacks, so it shows no total.
         """
-        completed = self.counts[StepState.COMPLETED]
+        completed = self.counts[NodeState.COMPLETED]
         if self.state is WorkflowState.COMPLETED:
-            steps, others = pluralize(completed, "step"), [StepState.FAILED, StepState.SKIPPED]
+            nodes, others = pluralize(completed, "node"), [NodeState.FAILED, NodeState.SKIPPED]
         else:
-            steps, others = f"{completed:,} of {pluralize(self.total, 'step')}", [StepState.FAILED]
-        return ", ".join([f"{steps} completed", *(f"{self.counts[s]:,} {s}" for s in others if self.counts[s])])
+            nodes, others = f"{completed:,} of {pluralize(self.total, 'node')}", [NodeState.FAILED]
+        return ", ".join([f"{nodes} completed", *(f"{self.counts[s]:,} {s}" for s in others if self.counts[s])])
 
     def __str__(self) -> str:
         return f"{self.state}: {self.summary}"
@@ -150,7 +150,7 @@ class WorkflowHandle(Generic[R_co]):
 
     Attributes:
         workflow_id: The id of the workflow.
-        queue: The queue that stores it, which is that of its first step. None if it has no steps, or if the queue was
+        queue: The queue that stores it, which is that of its first node. None if it has no nodes, or if the queue was
             not passed to `EchoMQ.workflow_handle`.
     """
 
@@ -166,7 +166,7 @@ class WorkflowHandle(Generic[R_co]):
 
     @blocking_wait
     def result(self, timeout: Duration | None = None) -> R_co:
-        """Wait until every step has finished, and return the workflow's result.
+        """Wait until every node has finished, and return the workflow's result.
 
         Args:
             timeout: Maximum wait, in seconds or as a timedelta. None waits indefinitely. A timeout cancels nothing.
@@ -195,9 +195,9 @@ class WorkflowHandle(Generic[R_co]):
         return await self.backend.aio.status(self)
 
     def output(self, *, after: str | None = None, keepalive: Duration | None = None) -> Generator[Chunk, None, None]:
-        """Yield the chunks of the last step, whose result is the workflow's. See `JobHandle.output` for the arguments.
+        """Yield the chunks of the last node, whose result is the workflow's. See `JobHandle.output` for the arguments.
 
-        It waits for the step to start, and ends without chunks if the step is skipped or cancelled before that.
+        It waits for the node to start, and ends without chunks if the node is skipped or cancelled before that.
 
         Raises:
             ValidationError: The workflow ends in a group. Expect this and `WorkflowNotFoundError` while iterating.
@@ -210,7 +210,7 @@ class WorkflowHandle(Generic[R_co]):
 
     @blocking
     def cancel(self, reason: str = "", *, on_commit: OnCommit = None) -> bool:
-        """Cancel every unfinished step, like `JobHandle.cancel`, except for those added with `Workflow.always`.
+        """Cancel every unfinished node, like `JobHandle.cancel`, except for those added with `Workflow.always`.
 
         Args:
             reason: Stored with the workflow.
@@ -227,7 +227,7 @@ class WorkflowHandle(Generic[R_co]):
 
     @blocking
     def retry(self, *, on_commit: OnCommit = None) -> bool:
-        """Continue a failed or cancelled workflow. Completed steps keep their results and do not run again.
+        """Continue a failed or cancelled workflow. Completed nodes keep their results and do not run again.
 
         Args:
             on_commit: The database transaction to wait for, as in `Task.options`.
@@ -266,7 +266,7 @@ class WorkflowHandleBackend(Protocol):
 
     @property
     def output(self) -> Callable[[WorkflowHandle[Any], str, int | None], Generator[Chunk, None, None]]:
-        """Follows the last step's output, given a cursor and the keepalive in milliseconds."""
+        """Follows the last node's output, given a cursor and the keepalive in milliseconds."""
         ...
 
     @property

@@ -103,7 +103,7 @@ def involves_workflow(acks: Sequence[PendingAck]) -> bool:
     """Return whether any of the acks reports to a workflow or starts one."""
     for ack in acks:
         action = ack.action
-        if ack.job.step is not None or (isinstance(action, _MAY_WAIT) and action.wait and action.wait.workflows):
+        if ack.job.node_link is not None or (isinstance(action, _MAY_WAIT) and action.wait and action.wait.workflows):
             return True
     return False
 

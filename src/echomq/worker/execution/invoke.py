@@ -162,13 +162,13 @@ class TaskInvoker:
 
     def encode_result(self, job: ActiveJob, value: object) -> bytes | None:
         """Validate and encode the return value. Returns None if nothing stores it, not even a workflow."""
-        if self.result_ttl_ms is None and (job.step is None or not self.stores_result(job)):
+        if self.result_ttl_ms is None and (job.node_link is None or not self.stores_result(job)):
             if value is not None:
                 self._discard_result(value)
             return None
         codec = self._definition.schema.results
         try:
-            return codec.encode(value, is_step=job.step is not None)
+            return codec.encode(value, is_node=job.node_link is not None)
         except InvalidResultError as error:
             if not (codec.is_untyped or self._definition.schema.is_lenient) or inspect.isawaitable(value):
                 raise
@@ -178,7 +178,7 @@ class TaskInvoker:
 
     def stores_result(self, job: ActiveJob) -> bool:
         """Return whether the server or a workflow keeps the job's result."""
-        if self.result_ttl_ms is not None or job.step is None:
+        if self.result_ttl_ms is not None or job.node_link is None:
             return self.result_ttl_ms is not None
         return not (self.kind is TaskKind.GENERATOR or self._definition.schema.results.returns_none)
 

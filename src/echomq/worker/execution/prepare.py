@@ -27,7 +27,13 @@ from echomq.tasks.definition import TaskKind
 from echomq.tasks.limits import BY_NAME_ERROR, BY_NAME_HINT
 from echomq.tasks.retry import Backoff
 from echomq.tasks.serialization.encryption import check_decrypted
-from echomq.tasks.serialization.envelope import StepLink, decrypt_payload, find_undecrypted, peek_step, peek_task_name
+from echomq.tasks.serialization.envelope import (
+    NodeLink,
+    decrypt_payload,
+    find_undecrypted,
+    peek_node_link,
+    peek_task_name,
+)
 from echomq.worker.attempt.outcome import (
     BlockAction,
     BuryAction,
@@ -92,8 +98,8 @@ class JobPreparer:
             job.payload = decrypt_payload(self._keyring, stored)
             if job.payload is not stored and self._keyring.has_one_key:
                 job.ciphertext = job.payload, stored
-        job.step = step = job.step or peek_step(job.payload)
-        if job.token != 1 or (step is not None and step.inputs):
+        job.node_link = link = job.node_link or peek_node_link(job.payload)
+        if job.token != 1 or (link is not None and link.inputs):
             return None
         invoker = self._decode(job, None)
         if job.request is None:
@@ -124,9 +130,9 @@ class JobPreparer:
         if info is not None and self._may_crash_while_decoding(job, info):
             await self._isolate(job, info)
             await self._mark_started(job)
-        if job.step is not None:
+        if job.node_link is not None:
             try:
-                await self._bind_inputs(job, job.step)
+                await self._bind_inputs(job, job.node_link)
             except DecodeError as error:
                 raise self._reject(job, error, info) from None
         invoker = self._decode(job, info)
@@ -234,9 +240,9 @@ class JobPreparer:
             job.payload, job.lane = row.payload, row.lane
         await self._load_attempt_info(job)
         with contextlib.suppress(DecodeError, UnknownTaskError):  # The code has changed since it was claimed.
-            if (step := peek_step(job.payload)) is not None:
-                job.step = step
-                await self._bind_inputs(job, step)
+            if (link := peek_node_link(job.payload)) is not None:
+                job.node_link = link
+                await self._bind_inputs(job, link)
             job.set_request(self._resolver.decode(job.payload))
 
     def close(self) -> None:
@@ -295,15 +301,15 @@ class JobPreparer:
                 return row.tick_ms + envelope.expires_in_ms
         return envelope.expires_at
 
-    async def _bind_inputs(self, job: ActiveJob, step: StepLink) -> None:
-        """Put the results of earlier steps into the payload, so that it decodes like any other."""
-        if not step.inputs or (payload := job.payload) is None:
+    async def _bind_inputs(self, job: ActiveJob, link: NodeLink) -> None:
+        """Put the results of earlier workflow nodes into the payload, so that it decodes like any other."""
+        if not link.inputs or (payload := job.payload) is None:
             return
         try:
-            workflows = self._workflows(step.queue, step.shard)
+            workflows = self._workflows(link.queue, link.shard)
         except ValidationError as error:
             raise DecodeError(None, f"its workflow has an invalid queue: {error}") from None
-        job.payload = await _retry(job, "load the inputs", lambda: load_inputs(workflows, payload, step))
+        job.payload = await _retry(job, "load the inputs", lambda: load_inputs(workflows, payload, link))
 
     def _reject(self, job: ActiveJob, error: UnknownTaskError | DecodeError, info: AttemptInfo | None) -> EndAttempt:
         """Defer a job that another worker may be able to decode, and dead-letter any other."""

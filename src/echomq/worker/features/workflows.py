@@ -1,7 +1,7 @@
 """Keeps the workflows and flows of one queue or shard moving.
 
-A finished step only leaves an entry in its queue's outbox. The steps that follow are enqueued when a client pumps that
-outbox, so a worker pumps as soon as it has acknowledged a step. It also pumps within a second of any other job, which
+A finished node only leaves an entry in its queue's outbox. The nodes that follow are enqueued when a client pumps that
+outbox, so a worker pumps as soon as it has acknowledged a node. It also pumps within a second of any other job, which
 may be the child of a flow. Jobs that were deleted, and workers that died between the two calls, are found by the checks
 and sweeps of `Maintenance`.
 """
@@ -89,7 +89,7 @@ class WorkflowPump(Feature):
             service.trigger()
 
     def acks_sending(self, acks: Sequence[PendingAck]) -> bool:
-        """Pump without waiting for the reply to the completion of a single step. This saves chains a round trip."""
+        """Pump without waiting for the reply to the completion of a single node. This saves chains a round trip."""
         is_chain = len(acks) == 1 and involves_workflow(acks) and type(acks[0].action) is Completion
         if is_chain and not self._fetch.has_backlog:
             self._is_pipelined = not self._is_pumping
@@ -98,17 +98,17 @@ class WorkflowPump(Feature):
 
     def acks_flushed(self, acks: Sequence[PendingAck]) -> None:
         """Pump soon."""
-        self._record_ends(has_steps=involves_workflow(acks))
+        self._record_ends(has_nodes=involves_workflow(acks))
 
     def job_reaped(self, job_id: JobId) -> None:
         """Pump at once."""
-        self._record_ends(has_steps=True)
+        self._record_ends(has_nodes=True)
 
-    def _record_ends(self, *, has_steps: bool) -> None:
+    def _record_ends(self, *, has_nodes: bool) -> None:
         """Record that jobs have ended. Pumps soon if one is known to be part of a workflow."""
         self._is_due = True
-        self._is_urgent |= has_steps
-        if has_steps and not self._is_pipelined:
+        self._is_urgent |= has_nodes
+        if has_nodes and not self._is_pipelined:
             if not self._fetch.has_backlog:
                 self._pump_service.trigger()
             elif self._timer is None:
@@ -116,7 +116,7 @@ class WorkflowPump(Feature):
         self._is_pipelined = False
 
     async def close(self, *, timeout_ms: int) -> None:
-        """Stop the services, and enqueue the steps that follow the last ones that this worker ran."""
+        """Stop the services, and enqueue the nodes that follow the last ones that this worker ran."""
         self._cancel_timer()
         await super().close(timeout_ms=timeout_ms)
         if self._is_urgent:

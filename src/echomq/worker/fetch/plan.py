@@ -22,7 +22,7 @@ def next_step(verdict: Taken, size: int, *, is_streaming: bool, expects_job: boo
         verdict: The reply.
         size: How many jobs were requested.
         is_streaming: Whether jobs arrive in quick succession.
-        expects_job: Whether the fetch was for the next step of a chain. If that has arrived, another may follow.
+        expects_job: Whether the fetch was for the next node of a chain. If that has arrived, another may follow.
     """
     if verdict.more or len(verdict.jobs) >= size:
         return Step.FETCH if verdict.jobs or verdict.corrupt else Step.BACK_OFF

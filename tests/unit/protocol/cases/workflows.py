@@ -9,11 +9,11 @@ from echomq.protocol.steps.records import Journal, Record, RecordKind
 from echomq.protocol.workflows import calls as workflows
 from echomq.protocol.workflows.records import (
     InstructionBatch,
-    NewStep,
+    NewNode,
+    NodeInfo,
+    NodeJob,
+    NodeState,
     Pumped,
-    StepInfo,
-    StepJob,
-    StepState,
     Submission,
     Trigger,
     WorkflowInfo,
@@ -24,7 +24,7 @@ from tests.unit.protocol.cases.base import JOB, KEYS, OTHER_JOB, TOKEN, CallCase
 
 __all__ = ["CASES"]
 
-_STEPS = (NewStep("send", StepJob(OTHER_JOB, "mail", b"x", "red", 2, -5, 9)), NewStep("", None, (0,), Trigger.DONE))
+_NODES = (NewNode("send", NodeJob(OTHER_JOB, "mail", b"x", "red", 2, -5, 9)), NewNode("", None, (0,), Trigger.DONE))
 _DEFINITION = b"\0".join((b"success", b"0", OTHER_JOB.encode(), b"mail", b"send"))
 _JOIN = b"\0".join((b"done", b"1", b"", b"", b""))
 _BATCH = InstructionBatch("sms", 7, (b"a", b"b"))
@@ -35,8 +35,8 @@ _INFO = WorkflowInfo(
     name="w",
     state=WorkflowState.FAILED,
     size=2,
-    counts={**dict.fromkeys(StepState, 0), StepState.FAILED: 1},
-    failed_step=0,
+    counts={**dict.fromkeys(NodeState, 0), NodeState.FAILED: 1},
+    failed_node=0,
     output=b"o",
     created_at_ms=5,
     finished_at_ms=6,
@@ -61,7 +61,7 @@ CASES: tuple[CallCase, ...] = (
     ),
     call_case(
         workflows.draft_workflow(
-            KEYS, JOB, _STEPS, token=b"t", layouts={"mail": ShardLayout([KEYS])}, name="w", retention_ms=8, output=b"o"
+            KEYS, JOB, _NODES, token=b"t", layouts={"mail": ShardLayout([KEYS])}, name="w", retention_ms=8, output=b"o"
         )[0],
         ".",
         (
@@ -100,15 +100,15 @@ CASES: tuple[CallCase, ...] = (
         ([b"failed", b"w", b"2", b"o", b"5", b"6", b"0", None, b"0", b"0", None, b"1", None, None], _INFO),
     ),
     call_case(
-        workflows.get_steps(KEYS, JOB, [0, 1, 2]),
+        workflows.get_workflow_nodes(KEYS, JOB, [0, 1, 2]),
         ".",
         (JOB, 0, 1, 2),
         ([], ()),
         (
             [[_DEFINITION, b"", b"completed 0 -1", OTHER_JOB.encode()], [_JOIN, b"000000", None, None], [None] * 4],
             (
-                StepInfo(0, "send", StepState.COMPLETED, Trigger.SUCCESS, (), OTHER_JOB, "mail", b""),
-                StepInfo(1, "", StepState.WAITING, Trigger.DONE, (0,)),
+                NodeInfo(0, "send", NodeState.COMPLETED, Trigger.SUCCESS, (), OTHER_JOB, "mail", b""),
+                NodeInfo(1, "", NodeState.WAITING, Trigger.DONE, (0,)),
                 None,
             ),
         ),

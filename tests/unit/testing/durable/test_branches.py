@@ -63,9 +63,9 @@ def test_workflows_signals_and_sleeps_each_wake_the_job(jobs: MemoryApp) -> None
             await service.step(ctx, name)
 
         await asyncio.gather(
-            after(ctx.await_for("slow", child.options(delay=900).step()), "4"),
+            after(ctx.await_for("slow", child.options(delay=900).node()), "4"),
             after(ctx.asleep("nap", 600), "3"),
-            after(ctx.await_for("fast", child.options(delay=300).step()), "2"),
+            after(ctx.await_for("fast", child.options(delay=300).node()), "2"),
             after(ctx.await_for_signal("go", timeout=DAY), "1"),
         )
 

@@ -150,7 +150,7 @@ def test_awaited_workflow_is_cancelled_and_continues_with_its_job(jobs: MemoryAp
         return service.call("child")
 
     async def program(ctx: Context) -> str:
-        return await ctx.await_for("child", child.options(delay=60).step())
+        return await ctx.await_for("child", child.options(delay=60).node())
 
     job = start(program)
     cancel(jobs, job)
@@ -170,7 +170,7 @@ def test_retried_workflow_keeps_the_steps_of_its_cancelled_job(jobs: MemoryApp, 
         ctx.step("charge", service.call, "charge")
         return ctx.wait_for_signal("approved", timeout=DAY) is not None
 
-    workflow = fulfil.step().enqueue()
+    workflow = fulfil.node().enqueue()
     [attempt] = jobs.drain()
     assert workflow.cancel()
     if has_stopped:
@@ -192,7 +192,7 @@ def test_retried_workflow_only_continues_a_job_that_has_cleaned_up_if_forced(
     async def rental(ctx: Context) -> None:
         await rent(service, ctx)
 
-    workflow = rental.step().enqueue()
+    workflow = rental.node().enqueue()
     [attempt] = jobs.drain()
     workflow.cancel()
     if has_stopped:
@@ -217,7 +217,7 @@ def test_clean_up_waits_for_the_outcome_of_the_children(
 
     async def program(ctx: Context) -> None:
         try:
-            await ctx.await_for("child", child.step())
+            await ctx.await_for("child", child.node())
         except asyncio.CancelledError:
             await service.step(ctx, "refund")
             raise

@@ -97,7 +97,7 @@ def test_step_can_enqueue_jobs_and_workflows(jobs: MemoryApp) -> None:
             *ctx.step("many", double.enqueue_many, [(2,), (3,)]),
             ctx.step("annotated", annotated),
             ctx.step("lambda", lambda: {"job": double.enqueue(5)})["job"],
-            ctx.step("workflow", double.step(6).enqueue),
+            ctx.step("workflow", double.node(6).enqueue),
             ctx.step("deferred", lambda: DeferredHandle.expecting(double.enqueue(7))),
         ]
         ctx.sleep("nap", 1)
@@ -419,7 +419,7 @@ def test_suspended_jobs_are_listed_and_counted_by_what_they_wait_for(jobs: Memor
         "retrying": lambda ctx: ctx.options(max_attempts=2, backoff=DAY).step("a", fail_once, ctx),
         "sleeping": lambda ctx: ctx.sleep("a", DAY),
         "awaiting_signal": lambda ctx: ctx.wait_for_signal("a", timeout=DAY),
-        "awaiting_children": lambda ctx: ctx.wait_for("a", child.step()),
+        "awaiting_children": lambda ctx: ctx.wait_for("a", child.node()),
     }
     ids = {state: enqueue(jobs, body, name=state).job_id for state, body in bodies.items()}
     jobs.drain(raise_errors=False)
@@ -542,7 +542,7 @@ def test_retry_does_not_continue_a_workflow_whose_failure_was_compensated(jobs: 
 
     def body(ctx: Context) -> None:
         try:
-            ctx.wait_for("ship", ship.step())
+            ctx.wait_for("ship", ship.node())
         except WorkflowFailedError:
             ctx.step("refund", lambda: calls.append("refund"))
             raise
@@ -561,7 +561,7 @@ def test_wait_for_repeats_a_request_without_using_an_attempt(jobs: MemoryApp, mo
 
     child = jobs.app.task(pay)
     monkeypatch.setattr(Workflows, "get", disconnect)
-    job = enqueue(jobs, lambda ctx: ctx.wait_for("child", child.step()).amount)
+    job = enqueue(jobs, lambda ctx: ctx.wait_for("child", child.node()).amount)
     jobs.drain()
     assert job.result(0) == PAYMENT.amount
 

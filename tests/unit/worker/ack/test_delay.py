@@ -80,11 +80,11 @@ async def test_dependents_suspend_the_delay(stream: Stream, reply: object) -> No
     assert await stream.finish(104) == [4] + [1] * 100
 
 
-@pytest.mark.parametrize("reason", ["result", "step", "unique", "counted", "release", "backlog"])
+@pytest.mark.parametrize("reason", ["result", "node", "unique", "counted", "release", "backlog"])
 async def test_other_acks_are_sent_at_once_and_take_the_delayed_ones_along(stream: Stream, reason: str) -> None:
     await stream.start_delaying()
     ack = stream.new_ack(result=1 if reason == "result" else None)
-    ack.job.step = Mock() if reason == "step" else None
+    ack.job.node_link = Mock() if reason == "node" else None
     ack.job.request = Mock(definition=Mock(unique=Unique() if reason == "unique" else None))
     ack.job.lease.is_provisional = reason != "counted"
     ack.action = ReleaseAction() if reason == "release" else ack.action

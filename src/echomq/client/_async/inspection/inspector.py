@@ -59,7 +59,7 @@ from echomq.tasks.history import decode_journal, summarize_error
 from echomq.tasks.status import JobStatus, WaitReason
 
 _ASSESSED_SCHEDULES: Final = 200  # Per shard. Those that are due soonest come first.
-_STEPS_PER_BATCH: Final = 500
+_WORKFLOW_NODES_PER_BATCH: Final = 500
 _MAX_LANES_PER_PAGE: Final = 500
 
 
@@ -218,16 +218,16 @@ class AsyncInspector(AsyncActivityReader):
         return await get_from(queue)
 
     async def scan_workflow(self, info: WorkflowInfo) -> AsyncIterator[WorkflowOutline]:
-        """Summarize the graph of a workflow, reading 500 steps at a time.
+        """Summarize the graph of a workflow, reading 500 nodes at a time.
 
         Yields:
             A cumulative snapshot after each batch. The last has `is_complete` set.
         """
         workflows, builder = await self._workflows(info.queue), OutlineBuilder(info)
-        for start in range(0, info.size, _STEPS_PER_BATCH):
-            stop = min(start + _STEPS_PER_BATCH, info.size)
-            for step in await workflows.steps(info.workflow_id, range(start, stop)):
-                builder.add(step)
+        for start in range(0, info.size, _WORKFLOW_NODES_PER_BATCH):
+            stop = min(start + _WORKFLOW_NODES_PER_BATCH, info.size)
+            for node in await workflows.nodes(info.workflow_id, range(start, stop)):
+                builder.add(node)
             yield builder.snapshot(is_complete=stop == info.size)
 
     async def _workflows(self, queue: str) -> AsyncWorkflows:
@@ -362,7 +362,7 @@ class AsyncInspector(AsyncActivityReader):
             status = dataclasses.replace(status, task=record.task, journal=decode_journal(record.stored_steps))
         workers: list[WorkerInfo] = []
         if not status.state.is_terminal:
-            with suppress(EchoMQError):  # The registry may be on a failed node, or closed to this user.
+            with suppress(EchoMQError):  # The registry may be on a failed cluster node, or closed to this user.
                 workers = await self.workers(record.queue)
         return describe_job(record, status, workers)
 

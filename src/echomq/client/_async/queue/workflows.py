@@ -25,17 +25,17 @@ from echomq.protocol.workflows.calls import (
     commit_workflow,
     delete_workflow,
     draft_workflow,
-    get_steps,
     get_workflow,
+    get_workflow_nodes,
     list_workflows,
     pump,
     retry_workflow,
     sweep_workflows,
 )
 from echomq.protocol.workflows.records import (
-    NewStep,
+    NewNode,
+    NodeInfo,
     Pumped,
-    StepInfo,
     Submission,
     WorkflowInfo,
     WorkflowPage,
@@ -52,7 +52,7 @@ class AsyncWorkflows(AsyncQueueBase):
     """The workflows whose home is one queue. Returned by `EchoMQ.aworkflows` (asyncio) or `EchoMQ.workflows`.
 
     This is the low-level client, which deals in encoded payloads. The workers of the home queue keep its workflows
-    moving and free them, so that queue needs a worker even if every step runs elsewhere.
+    moving and free them, so that queue needs a worker even if every node runs elsewhere.
 
     Every method can raise `ConnectionFailedError`, `OutcomeUnknownError` or `ServerError`.
     """
@@ -62,7 +62,7 @@ class AsyncWorkflows(AsyncQueueBase):
     async def submit(
         self,
         workflow_id: JobId,
-        steps: Sequence[NewStep],
+        nodes: Sequence[NewNode],
         *,
         name: str,
         retention_ms: int,
@@ -71,38 +71,38 @@ class AsyncWorkflows(AsyncQueueBase):
         shard: int | None = None,
         cancel_reason: str | None = None,
     ) -> bool:
-        """Store a workflow and enqueue the steps that have no dependencies. All or nothing, and idempotent.
+        """Store a workflow and enqueue the nodes that have no dependencies. All or nothing, and idempotent.
 
         Args:
             workflow_id: The id of the workflow.
-            steps: The steps, each after its dependencies. The last one decides the outcome.
+            nodes: The nodes, each after its dependencies. The last one decides the outcome.
             name: A display name.
             retention_ms: How long to keep the workflow and its results after it has finished.
-            success_retention_ms: Replaces `retention_ms` if the workflow completes and no step has failed.
+            success_retention_ms: Replaces `retention_ms` if the workflow completes and no node has failed.
             output: Opaque bytes that `get` returns.
             shard: The home shard. By default, it follows from the id.
-            cancel_reason: If set, the workflow is cancelled before any step can start.
+            cancel_reason: If set, the workflow is cancelled before any node can start.
 
         Returns:
             False if a workflow or a job with this id exists.
 
         Raises:
-            ValidationError: A step or an option is invalid. Nothing was written.
+            ValidationError: A node or an option is invalid. Nothing was written.
         """
         keys, token = await self._home(workflow_id, shard), SYSTEM_RANDOM.token_hex(8).encode()
         calls: list[Call[Any]] = [
-            *await self._draft_calls(keys, workflow_id, steps, token, name, retention_ms, success_retention_ms, output),
+            *await self._draft_calls(keys, workflow_id, nodes, token, name, retention_ms, success_retention_ms, output),
             commit_workflow(keys, workflow_id, token, cancel_reason=cancel_reason),
         ]
         verdict, pumped = await self._run_submission(keys, workflow_id, calls)
         if pumped is None or pumped.more or pumped.batches:
-            await pump_change(self._runner, keys, len(steps), pumped)
+            await pump_change(self._runner, keys, len(nodes), pumped)
         return verdict is Submission.ACCEPTED
 
     async def draft(
         self,
         workflow_id: JobId,
-        steps: Sequence[NewStep],
+        nodes: Sequence[NewNode],
         *,
         name: str,
         retention_ms: int,
@@ -117,7 +117,7 @@ class AsyncWorkflows(AsyncQueueBase):
         """
         keys, token = await self._home(workflow_id, shard), SYSTEM_RANDOM.token_hex(8).encode()
         calls = await self._draft_calls(
-            keys, workflow_id, steps, token, name, retention_ms, success_retention_ms, output
+            keys, workflow_id, nodes, token, name, retention_ms, success_retention_ms, output
         )
         verdict, _ = await self._run_submission(keys, workflow_id, calls)
         return token if verdict is Submission.ACCEPTED else None
@@ -131,7 +131,7 @@ class AsyncWorkflows(AsyncQueueBase):
         self,
         keys: QueueKeys,
         workflow_id: JobId,
-        steps: Sequence[NewStep],
+        nodes: Sequence[NewNode],
         token: bytes,
         name: str,
         retention_ms: int,
@@ -139,14 +139,14 @@ class AsyncWorkflows(AsyncQueueBase):
         output: bytes,
     ) -> builtins.list[Call[Submission]]:
         layouts: dict[str, ShardLayout] = {}
-        for queue in {step.job.queue for step in steps if step.job is not None}:
+        for queue in {node.job.queue for node in nodes if node.job is not None}:
             layouts[queue] = ShardLayout([QueueKeys(queue, keys.namespace)])
             if self._directory is not None:
                 layouts[queue] = self._directory.checked().get(queue) or await self._directory.load(queue)
         return draft_workflow(
             keys,
             workflow_id,
-            steps,
+            nodes,
             token=token,
             layouts=layouts,
             name=name,
@@ -178,19 +178,19 @@ class AsyncWorkflows(AsyncQueueBase):
         parsed = JobId.parse(workflow_id)
         return await self._runner.run(get_workflow(await self._locate_workflow(parsed), parsed))
 
-    async def steps(self, workflow_id: JobId | str, indexes: Iterable[int]) -> builtins.list[StepInfo]:
-        """Return steps with their results, in the order of `indexes`.
+    async def nodes(self, workflow_id: JobId | str, indexes: Iterable[int]) -> builtins.list[NodeInfo]:
+        """Return nodes with their results, in the order of `indexes`.
 
         Indexes that the workflow does not have are left out. The list is empty if the workflow does not exist.
         """
         parsed, wanted = JobId.parse(workflow_id), [*indexes]
         keys = await self._locate_workflow(parsed)
-        found: builtins.list[StepInfo | None] = []
+        found: builtins.list[NodeInfo | None] = []
         while batch := wanted[len(found) : len(found) + MAX_BATCH_SIZE]:
-            if not (page := await self._runner.run(get_steps(keys, parsed, batch))):
+            if not (page := await self._runner.run(get_workflow_nodes(keys, parsed, batch))):
                 return []
             found += page
-        return [step for step in found if step is not None]
+        return [node for node in found if node is not None]
 
     async def list(
         self, *, state: WorkflowState | None = None, cursor: JobId | str | None = None, limit: int = 100
@@ -223,7 +223,7 @@ class AsyncWorkflows(AsyncQueueBase):
 
     @audited("cancel_workflow", routine=True)
     async def cancel(self, workflow_id: JobId | str, reason: str = "") -> bool:
-        """Cancel the unfinished steps of a workflow. Waiting jobs are deleted, and running ones are asked to stop.
+        """Cancel the unfinished nodes of a workflow. Waiting jobs are deleted, and running ones are asked to stop.
 
         Returns:
             False if the workflow does not exist or has finished.
@@ -234,7 +234,7 @@ class AsyncWorkflows(AsyncQueueBase):
 
     @audited("retry_workflow", routine=True)
     async def retry(self, workflow_id: JobId | str) -> bool:
-        """Run a failed or cancelled workflow again. Completed steps keep their results and do not run again.
+        """Run a failed or cancelled workflow again. Completed nodes keep their results and do not run again.
 
         Returns:
             False if the workflow does not exist, is running or has completed.
@@ -248,7 +248,7 @@ class AsyncWorkflows(AsyncQueueBase):
         """Delete a workflow and its results, after cancelling it if it is running. Dead jobs stay in their queues.
 
         Returns:
-            Whether the workflow was deleted. It is only cancelled if an `ALWAYS` step has yet to finish.
+            Whether the workflow was deleted. It is only cancelled if an `ALWAYS` node has yet to finish.
         """
         parsed = JobId.parse(workflow_id)
         keys = await self._locate_workflow(parsed)
@@ -283,7 +283,7 @@ class AsyncWorkflows(AsyncQueueBase):
         return await _pump(self._runner, await self._select_shards(shard), max_rounds)
 
     async def sweep(self, shard: int | None = None) -> int:
-        """Free expired workflows, and fail the steps whose jobs have disappeared. Internal.
+        """Free expired workflows, and fail the nodes whose jobs have disappeared. Internal.
 
         A running workflow is checked about every 30 seconds, and less often if it is large.
 
@@ -310,7 +310,7 @@ class AsyncWorkflows(AsyncQueueBase):
 
 
 async def pump_change(runner: AsyncCallRunner, keys: QueueKeys, size: int, pumped: Pumped | None = None) -> None:
-    """Carry out a stored change to `size` steps. Workers finish what is left, so the caller's wait is bounded."""
+    """Carry out a stored change to `size` nodes. Workers finish what is left, so the caller's wait is bounded."""
     try:
         await _pump(runner, [keys], 5 + size // 50, pumped)
     except EchoMQError as error:

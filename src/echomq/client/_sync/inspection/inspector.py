@@ -60,7 +60,7 @@ from echomq.tasks.history import decode_journal, summarize_error
 from echomq.tasks.status import JobStatus, WaitReason
 
 _ASSESSED_SCHEDULES: Final = 200  # Per shard. Those that are due soonest come first.
-_STEPS_PER_BATCH: Final = 500
+_WORKFLOW_NODES_PER_BATCH: Final = 500
 _MAX_LANES_PER_PAGE: Final = 500
 
 
@@ -216,16 +216,16 @@ class Inspector(SyncActivityReader):
         return get_from(queue)
 
     def scan_workflow(self, info: WorkflowInfo) -> Iterator[WorkflowOutline]:
-        """Summarize the graph of a workflow, reading 500 steps at a time.
+        """Summarize the graph of a workflow, reading 500 nodes at a time.
 
         Yields:
             A cumulative snapshot after each batch. The last has `is_complete` set.
         """
         workflows, builder = self._workflows(info.queue), OutlineBuilder(info)
-        for start in range(0, info.size, _STEPS_PER_BATCH):
-            stop = min(start + _STEPS_PER_BATCH, info.size)
-            for step in workflows.steps(info.workflow_id, range(start, stop)):
-                builder.add(step)
+        for start in range(0, info.size, _WORKFLOW_NODES_PER_BATCH):
+            stop = min(start + _WORKFLOW_NODES_PER_BATCH, info.size)
+            for node in workflows.nodes(info.workflow_id, range(start, stop)):
+                builder.add(node)
             yield builder.snapshot(is_complete=stop == info.size)
 
     def _workflows(self, queue: str) -> Workflows:
@@ -359,7 +359,7 @@ class Inspector(SyncActivityReader):
             status = dataclasses.replace(status, task=record.task, journal=decode_journal(record.stored_steps))
         workers: list[WorkerInfo] = []
         if not status.state.is_terminal:
-            with suppress(EchoMQError):  # The registry may be on a failed node, or closed to this user.
+            with suppress(EchoMQError):  # The registry may be on a failed cluster node, or closed to this user.
                 workers = self.workers(record.queue)
         return describe_job(record, status, workers)
 

@@ -199,7 +199,7 @@ class Jobs(SyncFlowEnqueuer):
         """Delete a job in any state, with its output, its result and the deduplication key `dedup_id`.
 
         A running job is `Locked` if the next would start beside it: one with a concurrency limit, a unique key or
-        `overlaps=False`, or a step of a workflow. Use `cancel`.
+        `overlaps=False`, or a node of a workflow. Use `cancel`.
         """
         return self._run_for_job(remove, job_id, dedup_id=dedup_id)
 

@@ -3,7 +3,7 @@
 
 Blocked jobs go first, because deleting the jobs ahead of them would let them start. Each loop ends after about as many
 jobs as were there when it began, because producers may enqueue faster than it deletes. A final pump fails the
-workflows that have lost a step, whose callers would otherwise wait for a worker to notice.
+workflows that have lost a node, whose callers would otherwise wait for a worker to notice.
 """
 
 from collections.abc import Sequence

@@ -1,5 +1,5 @@
 # Generated from client/_async/tasks/graphs.py by tools/generate_sync.py. Do not edit.
-"""Submit workflows of tasks, and read their results. `workflows.py` is the client for encoded steps underneath."""
+"""Submit workflows of tasks, and read their results. `workflows.py` is the client for encoded nodes underneath."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -31,24 +31,24 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.sizes import check_sizes
 from echomq.protocol.workflows.calls import cancel_workflow, commit_workflow, draft_workflow
-from echomq.protocol.workflows.records import NewStep, StepInfo, StepState, Trigger, WorkflowInfo, WorkflowState
+from echomq.protocol.workflows.records import NewNode, NodeInfo, NodeState, Trigger, WorkflowInfo, WorkflowState
 from echomq.tasks import Message
 from echomq.tasks.middleware import MiddlewareStack, id_of
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.serialization.encryption import check_decrypted, is_encrypted
-from echomq.tasks.serialization.envelope import StepLink
+from echomq.tasks.serialization.envelope import NodeLink
 from echomq.tasks.serialization.results import decode_stored_result
 from echomq.tasks.transactions import Deferral, OnCommit
 from echomq.tasks.workflows.builder import Workflow, build_graph
 from echomq.tasks.workflows.graph import Graph
-from echomq.tasks.workflows.handle import NO_LAST_STEP, WorkflowHandle, WorkflowRequest, WorkflowStatus
+from echomq.tasks.workflows.handle import NO_LAST_NODE, WorkflowHandle, WorkflowRequest, WorkflowStatus
 from echomq.tasks.workflows.inputs import (
-    StepFailure,
+    NodeFailure,
     assemble,
     bind_inputs,
     decode_output,
-    failure_steps,
-    result_steps,
+    failure_nodes,
+    result_nodes,
 )
 
 Draft = tuple[JobId, bytes]
@@ -65,14 +65,14 @@ class SyncGraphClient:
         get_workflows: Returns the workflows client of a queue.
         middleware: The application's middleware.
         registry: The application's tasks, whose return types decode the results.
-        references: Checks the steps that only name their task.
+        references: Checks the nodes that only name their task.
         list_queues: Returns the queues that are registered on the server.
         wait: Waits for the row of a workflow to disappear, given its queue, id and a timeout in milliseconds.
         send_deferred: The synchronous client's `send`.
         deferred: Tracks the deferred workflows.
         changes: Defers cancellations and retries.
         get_outbox: Returns the transactional outbox, if one is in use.
-        max_payload_bytes: The size limit of each step's payload.
+        max_payload_bytes: The size limit of each node's payload.
     """
 
     def __init__(
@@ -135,16 +135,16 @@ class SyncGraphClient:
     ) -> None:
         """Send a workflow whose messages have been through `on_enqueue`.
 
-        One that has been cancelled is stored as such, so that its clean-up steps run and it can be retried.
+        One that has been cancelled is stored as such, so that its clean-up nodes run and it can be retried.
         """
-        if cancel_reason is not None:  # The submission itself discards the steps.
+        if cancel_reason is not None:  # The submission itself discards the nodes.
             self._subscribe_to_discards(request, messages)
         with self._middleware.run_send_hooks(messages) as (final, sent_ids):
             home = self._get_jobs(request.queue).keys_for(workflow_id, None)
             try:
                 is_new = self._get_workflows(home.queue).submit(
                     workflow_id,
-                    self._build_steps(request.graph, workflow_id, home, final),
+                    self._build_nodes(request.graph, workflow_id, home, final),
                     name=request.name,
                     retention_ms=request.retention_ms,
                     success_retention_ms=request.success_retention_ms,
@@ -170,7 +170,7 @@ class SyncGraphClient:
             drafts = draft_workflow(
                 home,
                 workflow_id,
-                self._build_steps(request.graph, workflow_id, home, final),
+                self._build_nodes(request.graph, workflow_id, home, final),
                 token=token,
                 layouts={message.definition.queue: outbox.layout(message.definition.queue) for message in final},
                 name=request.name,
@@ -210,7 +210,7 @@ class SyncGraphClient:
             return WorkflowStatus.from_info(self.get(handle.queue, handle.workflow_id))
         if entry.cancel_reason is None:
             return entry.status
-        counts = {**dict.fromkeys(StepState, 0), StepState.CANCELLED: entry.status.total}
+        counts = {**dict.fromkeys(NodeState, 0), NodeState.CANCELLED: entry.status.total}
         return replace(entry.status, state=WorkflowState.CANCELLED, counts=counts)
 
     def result(self, handle: WorkflowHandle[Any], timeout_ms: int | None) -> Any:
@@ -230,20 +230,20 @@ class SyncGraphClient:
                 remaining_ms = timeout_ms - int((SYSTEM_CLOCK.monotonic() - start + _MIN_WAIT_INTERVAL_S) * 1000)
                 if remaining_ms <= 0:
                     status = WorkflowStatus.from_info(info)
-                    reason = f"the workflow is {status}. `echomq workflow show {workflow_id}` lists its steps"
+                    reason = f"the workflow is {status}. `echomq workflow show {workflow_id}` lists its nodes"
                     raise ResultTimeoutError(str(workflow_id), info.name, timeout_ms, reason)
             SyncWaits.sleep(_MIN_WAIT_INTERVAL_S)  # It was retried, or its row is missing until the next sweep.
 
-    def find_last_step(self, handle: WorkflowHandle[Any]) -> StepInfo | None:
-        """Return the step whose result is the workflow's, or None if the workflow has ended before it."""
+    def find_last_node(self, handle: WorkflowHandle[Any]) -> NodeInfo | None:
+        """Return the node whose result is the workflow's, or None if the workflow has ended before it."""
         if (entry := self._deferred.find(handle.workflow_id)) is not None:
-            return StepInfo(0, "", StepState.WAITING, Trigger.SUCCESS, ()) if entry.cancel_reason is None else None
+            return NodeInfo(0, "", NodeState.WAITING, Trigger.SUCCESS, ()) if entry.cancel_reason is None else None
         info = self.get(handle.queue, handle.workflow_id)
-        if (index := decode_output(info.output).step) is None:
-            raise invalid_workflow_error(NO_LAST_STEP)
-        if (step := _get_step(self._get_workflows(info.queue), str(info.workflow_id), index)) is None:
+        if (index := decode_output(info.output).node) is None:
+            raise invalid_workflow_error(NO_LAST_NODE)
+        if (node := _get_node(self._get_workflows(info.queue), str(info.workflow_id), index)) is None:
             raise WorkflowNotFoundError(str(info.workflow_id), info.queue)
-        return None if step.state is StepState.WAITING and info.state is not WorkflowState.RUNNING else step
+        return None if node.state is NodeState.WAITING and info.state is not WorkflowState.RUNNING else node
 
     def cancel(self, handle: WorkflowHandle[Any], reason: str, on_commit: OnCommit) -> bool:
         """Implement `WorkflowHandle.cancel`."""
@@ -289,10 +289,10 @@ class SyncGraphClient:
         request = WorkflowRequest.create(graph, None, None, None)
         workflow_id, messages, _ = self._run_enqueue_hooks(request.graph, workflows.queue, on_commit=False)
         with self._middleware.run_send_hooks(messages) as (final, sent_ids):
-            steps = self._build_steps(request.graph, workflow_id, workflows.keys, final)
+            nodes = self._build_nodes(request.graph, workflow_id, workflows.keys, final)
             submission = workflows.draft(
                 workflow_id,
-                steps,
+                nodes,
                 name=request.name,
                 retention_ms=request.retention_ms,
                 success_retention_ms=request.success_retention_ms,
@@ -317,13 +317,13 @@ class SyncGraphClient:
         messages = [message.with_options(job_id=job_id, **options) for message, job_id in pairs]
         return workflow_id, *self._middleware.run_enqueue_hooks(messages)
 
-    def _build_steps(
+    def _build_nodes(
         self, graph: Graph, workflow_id: JobId, home: QueueKeys, messages: Sequence[Message[Any]]
-    ) -> list[NewStep]:
+    ) -> list[NewNode]:
         job_ids = [*map(id_of, messages)]
-        steps = graph.build_steps(messages, job_ids, workflow_id=workflow_id, queue=home.queue, shard=home.shard)
-        check_sizes("payload", [step.job.payload for step in steps if step.job], self._max_payload_bytes)
-        return steps
+        nodes = graph.build_nodes(messages, job_ids, workflow_id=workflow_id, queue=home.queue, shard=home.shard)
+        check_sizes("payload", [node.job.payload for node in nodes if node.job], self._max_payload_bytes)
+        return nodes
 
 
 class SyncChildWorkflows:
@@ -340,7 +340,7 @@ class SyncChildWorkflows:
         """Return the summary of a workflow, or raise `WorkflowNotFoundError`."""
         if (info := self._workflows.get(workflow_id)) is None:
             raise WorkflowNotFoundError(str(workflow_id), self._workflows.queue)
-        if info.state is WorkflowState.CANCELLED and info.counts[StepState.COMPLETED] == sum(info.counts.values()):
+        if info.state is WorkflowState.CANCELLED and info.counts[NodeState.COMPLETED] == sum(info.counts.values()):
             # The cancellation came too late, so the job must not clean up as if the work had not been done.
             return structs.replace(info, state=WorkflowState.COMPLETED)
         return info
@@ -351,7 +351,7 @@ class SyncChildWorkflows:
 
 
 def _check_not_behind(jobs: Jobs, job_id: JobId, graph: Graph) -> None:
-    """Raise `ValidationError` if a step would wait behind the job that is about to wait for it."""
+    """Raise `ValidationError` if a node would wait behind the job that is about to wait for it."""
     tasks = graph.ordered_tasks
     job = jobs.get_job(job_id) if tasks else None
     if isinstance(job, StoredJob) and (task := tasks.get(job.gate or "")):
@@ -361,8 +361,8 @@ def _check_not_behind(jobs: Jobs, job_id: JobId, graph: Graph) -> None:
         )
 
 
-def load_inputs(workflows: Workflows, payload: bytes, link: StepLink) -> bytes:
-    """Return the payload of a step with the results of its dependencies among the arguments.
+def load_inputs(workflows: Workflows, payload: bytes, link: NodeLink) -> bytes:
+    """Return the payload of a node with the results of its dependencies among the arguments.
 
     Args:
         workflows: The client for the queue or shard that `link` names.
@@ -373,18 +373,18 @@ def load_inputs(workflows: Workflows, payload: bytes, link: StepLink) -> bytes:
         DecodeError: The workflow no longer exists or cannot be read, or a dependency has no usable result.
     """
     inputs = (link.inputs or {}).values()
-    indexes = result_steps(inputs)
+    indexes = result_nodes(inputs)
     if link.previous and len(indexes) == 1 and not is_encrypted(bytes(link.previous[0])):
-        step = StepInfo(indexes[0], "", StepState.COMPLETED, Trigger.SUCCESS, (), result=bytes(link.previous[0]))
-        return bind_inputs(payload, {step.index: step}, {})
+        node = NodeInfo(indexes[0], "", NodeState.COMPLETED, Trigger.SUCCESS, (), result=bytes(link.previous[0]))
+        return bind_inputs(payload, {node.index: node}, {})
     try:
-        steps = {step.index: step for step in workflows.steps(link.id, indexes)}
-        failures = {index: _find_failure(workflows, link.id, index) for index in failure_steps(inputs)}
+        nodes = {node.index: node for node in workflows.nodes(link.id, indexes)}
+        failures = {index: _find_failure(workflows, link.id, index) for index in failure_nodes(inputs)}
     except (NoPermissionError, WrongTypeError) as error:  # Unlike an outage, waiting does not fix these.
         raise DecodeError(
             None, f"its inputs in workflow {link.id} on queue {link.queue} are unreadable: {error}"
         ) from error
-    return bind_inputs(payload, steps, failures)
+    return bind_inputs(payload, nodes, failures)
 
 
 def load_result(workflows: Workflows, info: WorkflowInfo, registry: TaskRegistry) -> Any:
@@ -397,40 +397,40 @@ def load_result(workflows: Workflows, info: WorkflowInfo, registry: TaskRegistry
     """
     workflow_id = str(info.workflow_id)
     if info.state is not WorkflowState.COMPLETED:
-        failed_step = info.failed_step if info.state is WorkflowState.FAILED else None
-        if failed_step is not None and (failed := _get_step(workflows, workflow_id, failed_step)):
+        failed_node = info.failed_node if info.state is WorkflowState.FAILED else None
+        if failed_node is not None and (failed := _get_node(workflows, workflow_id, failed_node)):
             raise WorkflowFailedError(workflow_id, str(failed.job_id), failed.name, failed.error or "")
         raise WorkflowFailedError(workflow_id)
     output = decode_output(info.output)
-    indexes = result_steps([output])
-    steps = {step.index: step for step in workflows.steps(workflow_id, indexes)}
-    if len(steps) < len(indexes):
+    indexes = result_nodes([output])
+    nodes = {node.index: node for node in workflows.nodes(workflow_id, indexes)}
+    if len(nodes) < len(indexes):
         raise WorkflowNotFoundError(workflow_id, info.queue)
-    decoders = {name: _find_decoder(registry, name) for name in {step.name for step in steps.values()}}
+    decoders = {name: _find_decoder(registry, name) for name in {node.name for node in nodes.values()}}
 
     def value_of(index: int) -> Any:
-        step = steps[index]
-        if step.state is not StepState.COMPLETED or not step.result:
+        node = nodes[index]
+        if node.state is not NodeState.COMPLETED or not node.result:
             return None
-        return decoders[step.name](check_decrypted(step.name, step.result, "result"))
+        return decoders[node.name](check_decrypted(node.name, node.result, "result"))
 
     return assemble(output, value_of)
 
 
-def _find_failure(workflows: Workflows, workflow_id: str, join_index: int) -> StepFailure:
+def _find_failure(workflows: Workflows, workflow_id: str, join_index: int) -> NodeFailure:
     """Return the failure that triggered the join before an error callback."""
-    join = _get_step(workflows, workflow_id, join_index)
-    if join and (guarded := workflows.steps(workflow_id, join.dependencies)):
+    join = _get_node(workflows, workflow_id, join_index)
+    if join and (guarded := workflows.nodes(workflow_id, join.dependencies)):
         # There is no cause if the dead job has been retried since, and has completed.
-        cause = next((step.cause for step in guarded if step.cause is not None), guarded[0].index)
-        if (step := _get_step(workflows, workflow_id, cause)) is not None:
-            check_decrypted(step.name, (step.error or "").rpartition(": ")[2].encode(errors="replace"), "error")
-            return StepFailure(workflow_id, str(step.job_id), step.name, step.queue or "", step.error or "")
+        cause = next((node.cause for node in guarded if node.cause is not None), guarded[0].index)
+        if (node := _get_node(workflows, workflow_id, cause)) is not None:
+            check_decrypted(node.name, (node.error or "").rpartition(": ")[2].encode(errors="replace"), "error")
+            return NodeFailure(workflow_id, str(node.job_id), node.name, node.queue or "", node.error or "")
     raise DecodeError(None, f"workflow {workflow_id} no longer exists")
 
 
-def _get_step(workflows: Workflows, workflow_id: str, index: int) -> StepInfo | None:
-    return next(iter(workflows.steps(workflow_id, [index])), None)
+def _get_node(workflows: Workflows, workflow_id: str, index: int) -> NodeInfo | None:
+    return next(iter(workflows.nodes(workflow_id, [index])), None)
 
 
 def _find_decoder(registry: TaskRegistry, task: str) -> Callable[[bytes], Any]:

@@ -3,7 +3,7 @@
 -- A new job (`is_last`) goes to the end, whatever the clock of its producer says. A job that joins late or again finds
 -- its place by the time in its id. Jobs that have started have negative scores, so neither kind gets ahead of them.
 --
--- A dead step cannot hold up its own workflow, whose later steps handle that failure. They go in front of it.
+-- A dead node cannot hold up its own workflow, whose later nodes handle that failure. They go in front of it.
 --@use try_read
 --@use read_fields
 --@use format_int

@@ -1,5 +1,5 @@
 -- Check whether other jobs wait for any of up to 1000 running jobs: one that holds a slot at a gate, has a unique key,
--- is a step of a workflow, or belongs to a schedule that must not overlap.
+-- is a node of a workflow, or belongs to a schedule that must not overlap.
 --
 -- Deleting such a job does not stop its code, and would let the next job start beside it.
 --@use read_fields
@@ -8,9 +8,9 @@ local function excludes_others(base, ids)
   for _, id in ipairs(ids) do
     local job = read_fields(base .. 'job:' .. id, 'gate', 'unique', 'parent_queue', 'parent_policy', 'schedule')
     local is_admitted = job.gate and try_read('ZSCORE', base .. 'gate:holders:' .. job.gate, id) == '0'
-    local is_step = job.parent_queue and job.parent_policy == 'id'
+    local is_workflow_node = job.parent_queue and job.parent_policy == 'id'
     local skips_ticks = job.schedule and try_read('HGET', base .. 'schedules:' .. job.schedule, 'overlap') == 'skip'
-    if is_admitted or job.unique or is_step or skips_ticks then
+    if is_admitted or job.unique or is_workflow_node or skips_ticks then
       return true
     end
   end

@@ -15,7 +15,7 @@ local function load_workflow(base, id)
     if not fields.state then
       return nil, corruption
     end
-    local workflow = { base = base, id = id, key = key, fields = fields, changed = {}, steps = {}, stack = {}, top = 0 }
+    local workflow = { base = base, id = id, key = key, fields = fields, changed = {}, nodes = {}, stack = {}, top = 0 }
     workflows_by_id[id], loaded_workflows[#loaded_workflows + 1] = workflow, workflow
   end
   return workflows_by_id[id]
@@ -66,7 +66,7 @@ local function pop_work(workflow)
   return kind, index, tonumber(offset)
 end
 
--- Replace all work by a pass over the steps, from the last to the first.
+-- Replace all work by a pass over the nodes, from the last to the first.
 local function start_pass(workflow, kind)
   workflow.top = 0
   set_field(workflow, 'depth', 0)

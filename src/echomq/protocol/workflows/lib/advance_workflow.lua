@@ -1,4 +1,4 @@
--- record_outcome stores the outcome of a step's job. advance_workflow does the work that follows from it.
+-- record_outcome stores the outcome of a node's job. advance_workflow does the work that follows from it.
 --@use load_workflow
 --@use set_workflow_state
 --@use open_workflow
@@ -11,15 +11,15 @@
 --@use send_instruction
 --@use add_discard
 
--- A step has `left` unfinished dependencies. `cause` is the index of the step that made it fail, or '-1'.
-local function load_step(workflow, index)
-  local step = workflow.steps[index]
-  if not step then
+-- A node has `left` unfinished dependencies. `cause` is the index of the node that made it fail, or '-1'.
+local function load_node(workflow, index)
+  local node = workflow.nodes[index]
+  if not node then
     local definition, status = unpack(redis.call('HMGET', workflow.key, 'd' .. index, 's' .. index))
     local trigger, needs, job, target = string.match(definition or '', '^(%Z*)%z(%Z*)%z(%Z*)%z(%Z*)%z')
     local state, left, cause = string.match(status or '', '^(%l+) (%d+) (%-?%d+)$')
     needs = needs and needs ~= '0' and string.find(needs, '^%d+$') and tonumber(needs) or 0
-    step = {
+    node = {
       index = index,
       trigger = trigger or 'success',
       needs = needs,
@@ -29,49 +29,49 @@ local function load_step(workflow, index)
       left = left and tonumber(left) or needs,
       cause = cause or '-1',
     }
-    workflow.steps[index] = step
+    workflow.nodes[index] = node
   end
-  return step
+  return node
 end
 
-local function set_step(workflow, step, state)
-  if step.job and state ~= step.state then
-    set_field(workflow, step.state, get_number(workflow, step.state) - 1)
+local function set_node(workflow, node, state)
+  if node.job and state ~= node.state then
+    set_field(workflow, node.state, get_number(workflow, node.state) - 1)
     set_field(workflow, state, get_number(workflow, state) + 1)
   end
-  step.state = state
-  local left = step.left == 0 and '0' or string.format('%d', step.left)
-  set_field(workflow, 's' .. step.index, state .. ' ' .. left .. ' ' .. step.cause)
+  node.state = state
+  local left = node.left == 0 and '0' or string.format('%d', node.left)
+  set_field(workflow, 's' .. node.index, state .. ' ' .. left .. ' ' .. node.cause)
 end
 
 -- An instruction for this shard is applied at once, without being encoded.
-local function send_for_step(workflow, step, kind, rest, now)
-  local base, target = workflow.base, step.target
+local function send_for_node(workflow, node, kind, rest, now)
+  local base, target = workflow.base, node.target
   if target == queue_name(base) then
-    apply_instruction(base, target, kind, workflow.id, step.job, rest, now)
+    apply_instruction(base, target, kind, workflow.id, node.job, rest, now)
   else
-    send_instruction(base, target, table.concat({ kind, workflow.id, step.job, rest }, '\0'), now)
+    send_instruction(base, target, table.concat({ kind, workflow.id, node.job, rest }, '\0'), now)
   end
 end
 
--- A completed `always` step keeps the cause that it inherited, which makes a replay run it again.
-local function finish_step(workflow, step, state)
+-- A completed `always` node keeps the cause that it inherited, which makes a replay run it again.
+local function finish_node(workflow, node, state)
   if state == 'completed' then
-    step.cause = step.trigger == 'always' and step.cause or '-1'
-  elseif state == 'failed' or step.cause == '-1' then
-    step.cause = step.index
+    node.cause = node.trigger == 'always' and node.cause or '-1'
+  elseif state == 'failed' or node.cause == '-1' then
+    node.cause = node.index
   end
   if state == 'failed' and not get_field(workflow, 'failed_step') then
-    set_field(workflow, 'failed_step', step.index)
+    set_field(workflow, 'failed_step', node.index)
   end
-  set_step(workflow, step, state)
+  set_node(workflow, node, state)
   if not get_field(workflow, 'reason') or get_field(workflow, 'awaits_stop') then
-    push_work(workflow, 'notify', step.index)
+    push_work(workflow, 'notify', node.index)
   end
 end
 
-local function is_cancelled(workflow, step)
-  return step.trigger ~= 'always' and get_field(workflow, 'reason')
+local function is_cancelled(workflow, node)
+  return node.trigger ~= 'always' and get_field(workflow, 'reason')
 end
 
 -- Remove and return what another client's pump has stored for a job under the workflow's row.
@@ -84,7 +84,7 @@ local function take_foreign_outcome(workflow, suffix, id)
   return value
 end
 
--- A replay visits every step. While more dead jobs may follow, a large workflow leaves it to an early sweep.
+-- A replay visits every node. While more dead jobs may follow, a large workflow leaves it to an early sweep.
 local function request_replay(workflow)
   local size = get_number(workflow, 'size')
   if size <= 100 or get_number(workflow, 'failed') == 0 then
@@ -97,26 +97,26 @@ end
 
 local function record_outcome(workflow, id, is_success, value)
   local index = string.match(redis.call('HGET', workflow.key, 'j' .. id) or '', '^0*(%d+)$')
-  local step = index and load_step(workflow, index)
-  if not step or step.job ~= id then
+  local node = index and load_node(workflow, index)
+  if not node or node.job ~= id then
     return
   end
   local result = not is_success and take_foreign_outcome(workflow, ':processed', id)
   if result then
     is_success, value = true, result
   end
-  if step.state == 'enqueued' and not is_success and get_field(workflow, 'awaits_stop')
-    and is_cancelled(workflow, step) then
-    finish_step(workflow, step, 'cancelled')
-  elseif step.state == 'enqueued' then
+  if node.state == 'enqueued' and not is_success and get_field(workflow, 'awaits_stop')
+    and is_cancelled(workflow, node) then
+    finish_node(workflow, node, 'cancelled')
+  elseif node.state == 'enqueued' then
     set_field(workflow, 'r' .. index, value)
-    finish_step(workflow, step, is_success and 'completed' or 'failed')
-  elseif is_success and (step.state == 'failed' or step.state == 'cancelled') then
+    finish_node(workflow, node, is_success and 'completed' or 'failed')
+  elseif is_success and (node.state == 'failed' or node.state == 'cancelled') then
     -- The dead job was retried, or it ignored the cancellation. Its dependents have already counted a failure.
     set_field(workflow, 'r' .. index, value)
-    step.cause = '-1'
-    set_step(workflow, step, 'completed')
-    if get_field(workflow, 'failed_step') == step.index then
+    node.cause = '-1'
+    set_node(workflow, node, 'completed')
+    if get_field(workflow, 'failed_step') == node.index then
       set_field(workflow, 'failed_step', false)
     end
     if workflow.fields.state == 'failed' then
@@ -128,12 +128,12 @@ local function record_outcome(workflow, id, is_success, value)
   end
 end
 
--- If a payload has room for the result of the step's only dependency, put it there to save the worker a request.
+-- If a payload has room for the result of the node's only dependency, put it there to save the worker a request.
 local function inline_result(workflow, spec, index)
   if string.sub(spec, -15) ~= '"previous":[]}}' then
     return spec
   end
-  local source = load_step(workflow, index)
+  local source = load_node(workflow, index)
   local result = source.state == 'completed' and get_field(workflow, 'r' .. index)
   if not result or result == source.job or #result > 4096 or string.byte(result) == 0xC1 then
     return spec
@@ -141,110 +141,110 @@ local function inline_result(workflow, spec, index)
   return string.sub(spec, 1, -4) .. result .. ']}}'
 end
 
--- Enqueue, complete or skip a step whose dependencies have finished, `last` being the index of the last to do so.
+-- Enqueue, complete or skip a node whose dependencies have finished, `last` being the index of the last to do so.
 -- Returns the size of an enqueued job in bytes.
-local function trigger_step(workflow, step, now, last)
-  local reason, has_cause = is_cancelled(workflow, step), step.cause ~= '-1'
-  if reason or (step.trigger == 'success' and has_cause) or (step.trigger == 'failure' and not has_cause) then
+local function trigger_node(workflow, node, now, last)
+  local reason, has_cause = is_cancelled(workflow, node), node.cause ~= '-1'
+  if reason or (node.trigger == 'success' and has_cause) or (node.trigger == 'failure' and not has_cause) then
     local state = reason and 'cancelled' or 'skipped'
-    finish_step(workflow, step, state)
-    if step.job then
-      add_discard(workflow.base, step.job, state, reason)
+    finish_node(workflow, node, state)
+    if node.job then
+      add_discard(workflow.base, node.job, state, reason)
     end
-  elseif not step.job then
-    finish_step(workflow, step, 'completed')
+  elseif not node.job then
+    finish_node(workflow, node, 'completed')
   else
-    local spec = redis.call('HGET', workflow.key, 'p' .. step.index) or ''
-    if step.needs == 1 then
+    local spec = redis.call('HGET', workflow.key, 'p' .. node.index) or ''
+    if node.needs == 1 then
       spec = inline_result(workflow, spec, last)
     end
-    set_step(workflow, step, 'enqueued')
-    send_for_step(workflow, step, 'enqueue', spec, now)
+    set_node(workflow, node, 'enqueued')
+    send_for_node(workflow, node, 'enqueue', spec, now)
     return #spec
   end
   return 0
 end
 
--- Tell one dependent that the step `index` has finished. The roots are the dependents of -1.
+-- Tell one dependent that the node `index` has finished. The roots are the dependents of -1.
 local function notify_dependent(workflow, index, offset, now)
   local dependents = get_field(workflow, 'e' .. index) or ''
   if 6 * (offset + 1) < #dependents then
     push_work(workflow, 'notify', index, offset + 1)
   end
   local dependent = string.match(string.sub(dependents, 6 * offset + 1, 6 * offset + 6), '^0*(%d+)$')
-  local step = dependent and load_step(workflow, dependent)
-  if not step then
+  local node = dependent and load_node(workflow, dependent)
+  if not node then
     return 0
   end
-  -- After a replay, a step that keeps its outcome is notified again.
-  if step.state ~= 'waiting' then
+  -- After a replay, a node that keeps its outcome is notified again.
+  if node.state ~= 'waiting' then
     return 0
   end
-  if index ~= '-1' and step.cause == '-1' then
-    step.cause = load_step(workflow, index).cause
+  if index ~= '-1' and node.cause == '-1' then
+    node.cause = load_node(workflow, index).cause
   end
-  step.left = math.max(step.left - 1, 0)
-  if step.left == 0 then
-    return trigger_step(workflow, step, now, index)
+  node.left = math.max(node.left - 1, 0)
+  if node.left == 0 then
+    return trigger_node(workflow, node, now, index)
   end
-  set_step(workflow, step, 'waiting')
+  set_node(workflow, node, 'waiting')
   return 0
 end
 
--- A replay goes backwards, so the dependents of a step have been reset by the time that it notifies them.
-local function replay_step(workflow, step, is_retry, now)
-  local is_done = step.state == 'completed' and step.cause == '-1'
-  if step.job and (is_done or (step.state == 'failed' and not is_retry)) then
-    finish_step(workflow, step, step.state)
+-- A replay goes backwards, so the dependents of a node have been reset by the time that it notifies them.
+local function replay_node(workflow, node, is_retry, now)
+  local is_done = node.state == 'completed' and node.cause == '-1'
+  if node.job and (is_done or (node.state == 'failed' and not is_retry)) then
+    finish_node(workflow, node, node.state)
     return 0
   end
-  step.left, step.cause = step.needs, '-1'
-  set_field(workflow, 'r' .. step.index, false)
-  set_step(workflow, step, 'waiting')
-  return step.needs == 0 and trigger_step(workflow, step, now) or 0
+  node.left, node.cause = node.needs, '-1'
+  set_field(workflow, 'r' .. node.index, false)
+  set_node(workflow, node, 'waiting')
+  return node.needs == 0 and trigger_node(workflow, node, now) or 0
 end
 
-local function check_step(workflow, step, now)
-  local reason = take_foreign_outcome(workflow, ':unsuccessful', step.job)
-  local result = take_foreign_outcome(workflow, ':processed', step.job)
+local function check_node(workflow, node, now)
+  local reason = take_foreign_outcome(workflow, ':unsuccessful', node.job)
+  local result = take_foreign_outcome(workflow, ':processed', node.job)
   if result or reason then
-    record_outcome(workflow, step.job, result and true or false, result or reason)
-  elseif step.state == 'enqueued' then
-    send_for_step(workflow, step, 'check', '', now)
+    record_outcome(workflow, node.job, result and true or false, result or reason)
+  elseif node.state == 'enqueued' then
+    send_for_node(workflow, node, 'check', '', now)
   end
 end
 
-local function visit_step(workflow, kind, step, now)
+local function visit_node(workflow, kind, node, now)
   if kind == 'retry' or kind == 'resume' then
-    return replay_step(workflow, step, kind == 'retry', now)
-  elseif kind == 'check' and (step.state == 'enqueued' or step.state == 'failed') then
-    check_step(workflow, step, now)
+    return replay_node(workflow, node, kind == 'retry', now)
+  elseif kind == 'check' and (node.state == 'enqueued' or node.state == 'failed') then
+    check_node(workflow, node, now)
   elseif kind == 'cancel' and get_field(workflow, 'awaits_stop') then
     -- A clean-up waits for running jobs to stop. The check reports a job that the cancellation has deleted.
-    if step.state == 'enqueued' and is_cancelled(workflow, step) then
-      send_for_step(workflow, step, 'cancel', get_field(workflow, 'reason'), now)
-      send_for_step(workflow, step, 'check', '', now)
+    if node.state == 'enqueued' and is_cancelled(workflow, node) then
+      send_for_node(workflow, node, 'cancel', get_field(workflow, 'reason'), now)
+      send_for_node(workflow, node, 'check', '', now)
     end
-  elseif kind == 'cancel' and (step.state == 'waiting' or step.state == 'enqueued') then
-    if step.state == 'enqueued' then
-      send_for_step(workflow, step, 'cancel', get_field(workflow, 'reason') or '', now)
-    elseif step.job then
-      add_discard(workflow.base, step.job, 'cancelled', get_field(workflow, 'reason'))
+  elseif kind == 'cancel' and (node.state == 'waiting' or node.state == 'enqueued') then
+    if node.state == 'enqueued' then
+      send_for_node(workflow, node, 'cancel', get_field(workflow, 'reason') or '', now)
+    elseif node.job then
+      add_discard(workflow.base, node.job, 'cancelled', get_field(workflow, 'reason'))
     end
-    set_step(workflow, step, 'cancelled')
+    set_node(workflow, node, 'cancelled')
   elseif kind == 'free' then
-    local i = step.index
+    local i = node.index
     redis.call('HDEL', workflow.key, 'd' .. i, 'p' .. i, 'a' .. i, 'e' .. i, 's' .. i, 'r' .. i,
-      'j' .. (step.job or ''))
+      'j' .. (node.job or ''))
     workflow.is_freed = i == '0'
   end
   return 0
 end
 
 local function finish_workflow(workflow, now)
-  local last = load_step(workflow, tostring(get_number(workflow, 'size') - 1))
+  local last = load_node(workflow, tostring(get_number(workflow, 'size') - 1))
   local state = get_field(workflow, 'reason') and 'cancelled' or last.state == 'completed' and 'completed' or 'failed'
-  if last.cause ~= '-1' and load_step(workflow, last.cause).state == 'failed' then
+  if last.cause ~= '-1' and load_node(workflow, last.cause).state == 'failed' then
     set_field(workflow, 'failed_step', last.cause)
   end
   set_workflow_state(workflow, state)
@@ -280,7 +280,7 @@ local function advance_workflow(workflow, budget, now)
       if tonumber(index) > 0 then
         push_work(workflow, kind, tostring(index - 1))
       end
-      bytes = visit_step(workflow, kind, load_step(workflow, index), now)
+      bytes = visit_node(workflow, kind, load_node(workflow, index), now)
     end
     used = used + 1 + math.floor(bytes / 4096)
   end

@@ -23,20 +23,20 @@ local function check_instruction_keys(base)
   or_raise(load_wake_length(base))
 end
 
--- Return the row of a step's job, or nil if there is none, and an error message if the id cannot be used.
-local function read_step_row(job_key, workflow_id)
+-- Return the row of a node's job, or nil if there is none, and an error message if the id cannot be used.
+local function read_node_row(job_key, workflow_id)
   local row, corruption =
     read_fields(job_key, 'attempts', 'state', 'group', 'parent', 'last_error', 'cancel', 'steps', 'stage')
   if corruption or not row.attempts then
     return nil, corruption
   end
   if row.parent ~= workflow_id then
-    return nil, 'another job has the id of this step'
+    return nil, 'another job has the id of this node'
   end
   return row
 end
 
-local function create_step_job(base, job_key, fields, source, workflow_id, id, payload, lane, settings, now)
+local function create_node_job(base, job_key, fields, source, workflow_id, id, payload, lane, settings, now)
   local options, delay = { priority = 0 }, 0
   if settings ~= '\0\0' .. '0' then -- Skip parsing the defaults.
     local max_attempts, text, delay_ms = string.match(settings, '^(%Z*)%z(%Z*)%z(%Z*)$')
@@ -65,7 +65,7 @@ local function enqueue_job(base, source, workflow_id, id, spec, now)
   local job_key, group = base .. 'job:' .. id, lane_name ~= '' and lane_name or nil
   local exists, row, lane, problem = redis.call('EXISTS', job_key) == 1, nil, nil, nil
   if exists then
-    row, problem = read_step_row(job_key, workflow_id)
+    row, problem = read_node_row(job_key, workflow_id)
   end
   if problem or (row and row.state ~= 'dead') then
     if row and row.cancel then -- The workflow was retried before the job had stopped.
@@ -90,7 +90,7 @@ local function enqueue_job(base, source, workflow_id, id, spec, now)
     return nil
   end
   local payload = string.sub(spec, payload_at)
-  create_step_job(base, job_key, exists and 1 or 0, source, workflow_id, id, payload, lane, settings, now)
+  create_node_job(base, job_key, exists and 1 or 0, source, workflow_id, id, payload, lane, settings, now)
   return nil
 end
 
@@ -101,7 +101,7 @@ local function cancel_job(base, workflow_id, id, reason)
   --@use unlist_job
   --@use discard_job
   local job_key = base .. 'job:' .. id
-  local row = read_step_row(job_key, workflow_id)
+  local row = read_node_row(job_key, workflow_id)
   if not row or row.state == 'dead' then
     return
   end
@@ -119,7 +119,7 @@ end
 
 -- If the job has reported its outcome, that entry is ahead of this failure, which is then ignored.
 local function check_job(base, workflow_id, id)
-  local row, problem = read_step_row(base .. 'job:' .. id, workflow_id)
+  local row, problem = read_node_row(base .. 'job:' .. id, workflow_id)
   if not row then
     return problem or 'the job was removed'
   end

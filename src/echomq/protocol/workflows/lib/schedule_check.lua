@@ -1,4 +1,4 @@
--- Set the time of the next check. It visits every step, so larger workflows are checked less often.
+-- Set the time of the next check. It visits every node, so larger workflows are checked less often.
 --@use load_workflow
 --@use now_ms
 local function schedule_check(workflow)

@@ -1,10 +1,10 @@
--- Request the cancellation of a running workflow. The pump cancels its steps.
+-- Request the cancellation of a running workflow. The pump cancels its nodes.
 --@use load_workflow
 local function stop_workflow(workflow, reason)
   if not get_field(workflow, 'reason') then
     redis.call('HDEL', workflow.key, 'reason') -- allowed at maxmemory
     set_field(workflow, 'reason', reason)
-    if get_field(workflow, 'awaits_stop') then -- The remaining work has to reach any `always` steps.
+    if get_field(workflow, 'awaits_stop') then -- The remaining work has to reach any `always` nodes.
       push_work(workflow, 'cancel', tostring(get_number(workflow, 'size') - 1))
     else
       start_pass(workflow, 'cancel')

@@ -44,7 +44,7 @@ class OutboxTest(unittest.TestCase):
                 discarded = tasks.write.enqueue("savepoint")
                 raise KeyError
             from_async = async_to_sync(tasks.write.aenqueue)("async")
-            workflow = chain(tasks.write.step("step")).enqueue()
+            workflow = chain(tasks.write.node("node")).enqueue()
         with contextlib.suppress(KeyError), transaction.atomic():
             rolled_back = tasks.write.enqueue("rolled back")
             raise KeyError

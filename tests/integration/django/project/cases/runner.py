@@ -65,7 +65,7 @@ class OnCommitCases:
         with transaction.atomic():
             kept = write.enqueue("kept")
             with suppress(UsageError), transaction.atomic():
-                dropped, workflow = write.enqueue("dropped"), write.step("dropped").enqueue()
+                dropped, workflow = write.enqueue("dropped"), write.node("dropped").enqueue()
                 from_async = async_to_sync(write.aenqueue)("dropped")
                 assert dropped.status().awaits_commit
                 assert workflow.status().awaits_commit

@@ -33,13 +33,13 @@ def once() -> str:
 
 
 @app.task
-def step() -> str:
+def child() -> str:
     return "done"
 
 
 @app.task
 async def parent(ctx: Context) -> str:
-    return await ctx.await_for("children", step.step())
+    return await ctx.await_for("children", child.node())
 
 
 class TrackingTests(TransactionTestCase):
@@ -74,9 +74,9 @@ class TrackingTests(TransactionTestCase):
         async def view():
             await once.aenqueue()
             await once.aenqueue()
-            await step.aenqueue_many([(), ()])
-            await step.aenqueue_many([step.message()])
-            await step.step().aenqueue()
+            await child.aenqueue_many([(), ()])
+            await child.aenqueue_many([child.message()])
+            await child.node().aenqueue()
             await parent.aenqueue()
 
         async_to_sync(view)()
@@ -85,10 +85,10 @@ class TrackingTests(TransactionTestCase):
 
     def test_row_and_job_of_async_code_share_the_enclosing_transaction(self):
         with suppress(LookupError), transaction.atomic():
-            async_to_sync(step.aenqueue)()
+            async_to_sync(child.aenqueue)()
             raise LookupError
         with transaction.atomic():
-            job = async_to_sync(step.aenqueue)()
+            job = async_to_sync(child.aenqueue)()
             assert self.jobs.enqueued() == []
         self.jobs.drain("default")
         assert self.rows() == [(job.job_id, "done")]

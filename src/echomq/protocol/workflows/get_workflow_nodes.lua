@@ -1,18 +1,18 @@
--- get_steps: Read up to 1000 steps of a workflow.
+-- get_workflow_nodes: Read up to 1000 nodes of a workflow.
 --
 -- Keys:
 --   base     the queue's key prefix
 -- Args:
 --   id       workflow id
---   {index}  index of a step
+--   {index}  index of a node
 -- Reply:
---   `[[definition, dependencies, status, value], ...]`: the stored fields of each step; missing ones are nil
+--   `[[definition, dependencies, status, value], ...]`: the stored fields of each node; missing ones are nil
 --   `[]`: the workflow does not exist
 --
 -- The reply stops after 4 MiB, with at least one entry; request the rest again.
 
 if #ARGV - more_args_at >= 1000 then
-  return redis.error_reply('ERR get_steps takes at most 1000 steps')
+  return redis.error_reply('ERR get_workflow_nodes takes at most 1000 nodes')
 end
 local key, replies, bytes = base_key .. 'workflow:' .. id, {}, 0
 local state = redis.call('HGET', key, 'state')

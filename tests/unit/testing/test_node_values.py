@@ -1,4 +1,4 @@
-"""Values pass between the steps of a workflow as they do in a direct enqueue."""
+"""Values pass between the nodes of a workflow as they do in a direct enqueue."""
 
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
@@ -15,7 +15,7 @@ import pytest
 from echomq import Context, EchoMQ, Fail, Task
 from echomq.errors import InvalidArgumentsError, ValidationError
 from echomq.testing import memory_app
-from echomq.workflows import StepFailure, chain, group
+from echomq.workflows import NodeFailure, chain, group
 
 NOON = datetime(2030, 1, 31, 12, tzinfo=UTC)
 
@@ -101,17 +101,17 @@ def test_every_route_delivers_the_same_value(
     @pair.app.task
     def parent(ctx: Context) -> None:
         pair.consume_all.enqueue(
-            [ctx.wait_for("children", produce.step()), *ctx.wait_for("group", group(produce.step()))]
+            [ctx.wait_for("children", produce.node()), *ctx.wait_for("group", group(produce.node()))]
         )
 
     with memory_app(pair.app) as test:
         consume.enqueue(value)
         test.drain()
-        chain(produce.step(), consume.step()).enqueue()
-        consume.step(item=produce.step()).enqueue()
-        chain(group(produce.step(), produce.step()), pair.consume_all.step()).enqueue()
+        chain(produce.node(), consume.node()).enqueue()
+        consume.node(item=produce.node()).enqueue()
+        chain(group(produce.node(), produce.node()), pair.consume_all.node()).enqueue()
         parent.enqueue()
-        handle = produce.step().enqueue()
+        handle = produce.node().enqueue()
         test.drain()
         assert handle.result() == value
     direct, *others = map(repr, pair.received)
@@ -131,13 +131,13 @@ def test_class_that_needs_an_annotation_is_rejected_on_both_routes(value: object
     with pytest.raises(InvalidArgumentsError):
         pair.consume.message(value)
     with pytest.raises(ValidationError, match="Invalid workflow"):
-        chain(pair.produce.step(), pair.consume.step())
+        chain(pair.produce.node(), pair.consume.node())
 
 
 def test_result_without_a_tagged_form_is_still_stored() -> None:
     pair = Pair(msgspec.Raw(b"[1]"), msgspec.Raw, msgspec.Raw)
     with memory_app(pair.app) as test:
-        chain(pair.produce.step(), pair.consume.step()).enqueue()
+        chain(pair.produce.node(), pair.consume.node()).enqueue()
         test.drain()
     assert pair.received == [msgspec.Raw(b"[1]")]
 
@@ -150,10 +150,10 @@ def test_error_callback_receives_results_unchanged() -> None:
         raise Fail("no")
 
     @pair.app.task
-    def report(failure: StepFailure, table: dict) -> None:  # type: ignore[type-arg]
+    def report(failure: NodeFailure, table: dict) -> None:  # type: ignore[type-arg]
         pair.received += [failure.task, table]
 
     with memory_app(pair.app) as test:
-        refuse.step().on_error(report.step(table=pair.produce.step())).enqueue()
+        refuse.node().on_error(report.node(table=pair.produce.node())).enqueue()
         test.drain()
     assert pair.received == [refuse.name, {2030: (1,)}]
