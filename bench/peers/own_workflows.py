@@ -26,7 +26,7 @@ def total(numbers: list[int]) -> int:
 def run(kind: str, count: int) -> int:
     """Build and submit a workflow, and wait for its result."""
     if kind == "chord":
-        workflow = group(increment.node(0) for _ in range(count)) | total.node()
+        workflow = chain(group(increment.node(0) for _ in range(count)), total.node())
     else:
         workflow = chain([increment.node(0), *[increment.node() for _ in range(count - 1)]])
     return workflow.enqueue().result(timeout=600)

@@ -38,7 +38,7 @@ def _chain(node: Callable[..., Workflow[Any]]) -> Workflow[Any]:
 
 
 def _chord(node: Callable[..., Workflow[Any]]) -> Workflow[Any]:
-    return group(node("node", index, []) for index in range(5)) | node("node", 5)
+    return chain(group(node("node", index, []) for index in range(5)), node("node", 5))
 
 
 def _diamond(node: Callable[..., Workflow[Any]]) -> Workflow[Any]:
@@ -47,21 +47,21 @@ def _diamond(node: Callable[..., Workflow[Any]]) -> Workflow[Any]:
 
 
 def _failure(node: Callable[..., Workflow[Any]]) -> Workflow[Any]:
-    return (group(node("node", 0, []), node("doomed", 1, [])) | node("node", 2)).on_error(node("alert", 3))
+    return chain(group(node("node", 0, []), node("doomed", 1, [])), node("node", 2)).on_error(node("alert", 3))
 
 
 def _optional(node: Callable[..., Workflow[Any]]) -> Workflow[Any]:
-    work = group(node("doomed", 0, []), node("node", 1, [])).optional() | node("node", 2)
+    work = chain(group(node("doomed", 0, []), node("node", 1, [])).optional(), node("node", 2))
     return work.on_error(node("alert", 3))
 
 
 def _parent(node: Callable[..., Workflow[Any]]) -> Workflow[Any]:
-    return node("parent", 0, []) | node("node", 4)
+    return chain(node("parent", 0, []), node("node", 4))
 
 
 def build_children(node: Callable[..., Workflow[Any]]) -> Workflow[Any]:
     """Return the workflow that the `parent` task waits for."""
-    return group(node("node", 1, []), node("node", 2, [])) | node("node", 3)
+    return chain(group(node("node", 1, []), node("node", 2, [])), node("node", 3))
 
 
 SHAPES = {

@@ -35,7 +35,7 @@ def test_mypy_reports_exactly_the_expected_errors() -> None:
     assert sorted(REPORTED.findall(result.stdout)) == sorted(expected), result.stdout + result.stderr
 
 
-def test_pyright_accepts_injected_parameters() -> None:
+def test_pyright_accepts_injected_parameters_and_chains() -> None:
     command = [sys.executable, "-m", "pyright", "--pythonpath", sys.executable, "--project", str(Path(__file__).parent)]
     environ = {**os.environ, "PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}  # Skips the online check for a newer version.
     result = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=300, check=False)

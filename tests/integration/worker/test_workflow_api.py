@@ -61,7 +61,7 @@ async def test_graph_across_queues_and_lanes_passes_typed_results(shop: Shop) ->
         return UUID(int=number)
 
     base = shop.check.node(1)
-    workflow: Workflow[Any] = group(identify.node(base), shop.collect.node([base, base | shop.check.node()]))
+    workflow: Workflow[Any] = group(identify.node(base), shop.collect.node([base, chain(base, shop.check.node())]))
     async with running_worker(Worker(shop.app, other, options=fast_options())):
         assert await shop.run(workflow) == [UUID(int=2), [2, 3]]
     assert shop.calls == [1, 2]
@@ -69,7 +69,7 @@ async def test_graph_across_queues_and_lanes_passes_typed_results(shop: Shop) ->
 
 async def test_sync_handle_can_be_recreated_from_its_id(shop: Shop) -> None:
     def run() -> None:
-        submitted = (shop.check.node(1) | shop.check.node()).enqueue(name="pair")
+        submitted = chain(shop.check.node(1), shop.check.node()).enqueue(name="pair")
         handle = shop.app.workflow_handle(str(submitted.workflow_id), queue=submitted.queue)
         assert handle == submitted
         assert handle.result(WAIT_TIMEOUT_S) == 3
@@ -125,7 +125,7 @@ async def test_node_fails_if_its_worker_may_not_read_its_inputs(shop: Shop, serv
     other = f"{shop.queue}-other"
     with RawConnection(server.unix_path) as admin:
         admin.execute("ACL", "SETUSER", other, "on", ">secret", *acl_rules(Role.WORKER, queues=[other]))
-    await (group(shop.check.node(1)) | shop.collect.options(queue=other).node()).aenqueue()
+    await chain(group(shop.check.node(1)), shop.collect.options(queue=other).node()).aenqueue()
     await Worker(shop.app, shop.queue, options=fast_options(), max_jobs=1).arun()
     async with EchoMQ(server.url, credentials=lambda: (other, "secret")) as limited:
         Shop(limited, other)
@@ -148,7 +148,7 @@ async def test_retry_runs_only_what_did_not_complete(shop: Shop) -> None:
 
 
 async def test_cancelled_workflow_runs_nothing_until_it_is_retried(shop: Shop) -> None:
-    handle = await (shop.check.node(1) | shop.check.node()).on_error(shop.alert.node()).aenqueue()
+    handle = await chain(shop.check.node(1), shop.check.node()).on_error(shop.alert.node()).aenqueue()
     with pytest.raises(ResultTimeoutError):
         await handle.aresult(0.01)
     assert await handle.acancel()
@@ -163,7 +163,7 @@ async def test_cancelled_workflow_runs_nothing_until_it_is_retried(shop: Shop) -
 
 
 async def test_node_after_an_empty_group_receives_an_empty_list(shop: Shop) -> None:
-    assert await shop.run(group([]) | shop.collect.node()) == []
+    assert await shop.run(chain(group([]), shop.collect.node())) == []
 
 
 async def test_submitting_an_id_twice_runs_the_workflow_once(shop: Shop) -> None:
@@ -177,7 +177,7 @@ async def test_submitting_an_id_twice_runs_the_workflow_once(shop: Shop) -> None
 
 async def test_oversized_node_submits_nothing(shop: Shop) -> None:
     with pytest.raises(PayloadTooLargeError):
-        await (shop.check.node(1) | shop.collect.node([1_000_000] * 200_000)).aenqueue()
+        await chain(shop.check.node(1), shop.collect.node([1_000_000] * 200_000)).aenqueue()
     assert not (await shop.app.aworkflows(shop.queue).list()).workflows
 
 
@@ -201,7 +201,7 @@ async def test_middleware_adds_headers_and_defers_the_whole_workflow(shop: Shop)
         return f"{ctx.job_id} {ctx.headers['user']} {number}"
 
     shop.app.add_middleware(Transaction())
-    handle = await (shop.check.node(1) | describe.node()).aenqueue()
+    handle = await chain(shop.check.node(1), describe.node()).aenqueue()
     assert (await handle.astatus()).awaits_commit
     assert await shop.app.aworkflows(shop.queue).get(handle.workflow_id) is None
     (commit,) = deferred

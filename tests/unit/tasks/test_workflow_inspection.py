@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from functools import reduce
-from operator import or_
 from typing import Any
 
 import pytest
@@ -55,12 +54,12 @@ def test_workflow_equals_only_one_that_does_the_same() -> None:
 def test_equality_ignores_notation() -> None:
     assert add.node(1, 2) == add.node(y=2, x=1)
     assert show.node({"a": 1, "b": 2}) == show.node({"b": 2, "a": 1})
-    assert add.node(1, 2) | add.node(3) | show.node() == chain(add.node(1, 2), add.node(3), show.node())
+    assert chain(chain(add.node(1, 2), add.node(3)), show.node()) == chain(add.node(1, 2), add.node(3), show.node())
     assert show.node([add.node(1, 2)]) == show.node(group(add.node(1, 2)))
 
 
 def test_parts_and_nodes() -> None:
-    workflow = group(add.node(1, 2), add.options(delay=5).node(3, y=4)) | show.node()
+    workflow = chain(group(add.node(1, 2), add.options(delay=5).node(3, y=4)), show.node())
     assert workflow.parts == [group(workflow.nodes[:2]), show.node()]
     assert [(node.task, node.args, node.kwargs, node.options) for node in workflow.nodes] == [
         ("add", (1, 2), {}, {}),
@@ -78,7 +77,7 @@ def test_repr_is_the_expression_that_builds_it() -> None:
 @pytest.mark.slow
 def test_large_workflows_are_compared_without_recursion_and_abbreviated() -> None:
     def long_chain() -> Workflow[Any]:
-        return reduce(or_, [add.node(number, 1) for number in range(1500)])
+        return reduce(chain, [add.node(number, 1) for number in range(1500)])
 
     def deep_graph() -> Workflow[Any]:
         return reduce(lambda node, _: add.node(node, node), range(1500), add.node(1, 2))

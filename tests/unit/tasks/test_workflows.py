@@ -106,7 +106,7 @@ def evaluate(workflow: Workflow[Any]) -> Any:
     ],
 )
 def test_previous_result_fills_the_missing_argument(build: Callable[[], Workflow[int]], expected: int) -> None:
-    assert evaluate(one() | build()) == expected
+    assert evaluate(chain(one(), build())) == expected
 
 
 def test_nodes_can_be_variadic_arguments() -> None:
@@ -125,7 +125,7 @@ def test_generator_argument_is_read_once() -> None:
 
 
 def test_nested_groups_keep_their_structure() -> None:
-    pairs = group(subtract.node(n, 0) | subtract.node(1) for n in range(5))
+    pairs = group(chain(subtract.node(n, 0), subtract.node(1)) for n in range(5))
     assert evaluate(echo.node(group(pairs, group(), one()))) == [[[[-1, 0, 1, 2, 3], [], 1]], {}]
 
 
@@ -139,7 +139,7 @@ def test_result_arrives_as_the_annotated_type(encoding: Literal["json", "msgpack
     def compare(reports: Sequence[Report]) -> bool:
         return list(reports) == [REPORT]
 
-    assert evaluate(group(create.node()) | compare.node()) is True
+    assert evaluate(chain(group(create.node()), compare.node())) is True
 
 
 def test_shared_node_is_stored_once() -> None:
@@ -153,12 +153,12 @@ def test_shared_node_is_stored_once() -> None:
 
 
 def test_consecutive_groups_need_a_linear_number_of_edges() -> None:
-    nodes = compile_nodes(group(one() for _ in range(50)) | group(total.node() for _ in range(50)))
+    nodes = compile_nodes(chain(group(one() for _ in range(50)), group(total.node() for _ in range(50))))
     assert sum(len(node.dependencies) for node in nodes) == 150
 
 
 def test_callback_payload_does_not_grow_with_the_group() -> None:
-    callback = compile_nodes(group(one() for _ in range(1000)) | total.node())[-1]
+    callback = compile_nodes(chain(group(one() for _ in range(1000)), total.node()))[-1]
     assert callback.job is not None
     assert len(callback.job.payload) < 250
 
@@ -184,7 +184,7 @@ def test_error_callback_does_not_decide_the_outcome() -> None:
 def test_deep_nesting_does_not_recurse() -> None:
     by_argument = by_chain = one()
     for _ in range(3000):
-        by_argument, by_chain = subtract.node(by_argument, 1), by_chain | subtract.node(1)
+        by_argument, by_chain = subtract.node(by_argument, 1), chain(by_chain, subtract.node(1))
     assert len(compile_nodes(by_argument)) == len(compile_nodes(by_chain)) == 3001
 
 
@@ -202,11 +202,11 @@ def reversed_dependency() -> Workflow[Any]:
 
 def reused_open_node() -> Workflow[Any]:
     shared = subtract.node(1)
-    return group(one() | shared, one() | shared)
+    return group(chain(one(), shared), chain(one(), shared))
 
 
 def other_application() -> Workflow[Any]:
-    return one() | make_app().task(name="other")(identity).node(1)
+    return chain(one(), make_app().task(name="other")(identity).node(1))
 
 
 @pytest.mark.parametrize(
@@ -217,15 +217,15 @@ def other_application() -> Workflow[Any]:
         other_application,
         lambda: chain([one()] * 2),
         lambda: group([one()] * 2),
-        lambda: chain([]) | subtract.node(1),
+        lambda: chain(chain([]), subtract.node(1)),
         lambda: subtract.node(1),
         lambda: group(one(), subtract.node(1)),
-        lambda: one() | total.node(),
-        lambda: group(one()) | subtract.node(1),
-        lambda: one().optional() | subtract.node(1),
+        lambda: chain(one(), total.node()),
+        lambda: chain(group(one()), subtract.node(1)),
+        lambda: chain(one().optional(), subtract.node(1)),
         lambda: total.node(group(one()).optional()),
         lambda: one().on_error(total.node()),
-        lambda: one() | app.task(name="packed", encoding="msgpack")(identity).node(),
+        lambda: chain(one(), app.task(name="packed", encoding="msgpack")(identity).node()),
         lambda: group([subtract]),  # type: ignore[list-item]
     ],
 )
@@ -243,7 +243,7 @@ def test_oversized_workflow_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None
 
 @pytest.mark.parametrize(
     ("workflow", "result"),
-    [(group(), []), (chain(), []), (group(group(), group()), [[], []]), (group().optional() | group(), [])],
+    [(group(), []), (chain(), []), (group(group(), group()), [[], []]), (chain(group().optional(), group()), [])],
     ids=repr,
 )
 async def test_workflow_without_nodes_has_completed(workflow: Workflow[Any], result: object) -> None:
@@ -254,7 +254,7 @@ async def test_workflow_without_nodes_has_completed(workflow: Workflow[Any], res
 
 
 def test_empty_chain_passes_the_previous_result_on() -> None:
-    assert chain(subtract.node(5, 1), chain([]), subtract.node(1)) == subtract.node(5, 1) | subtract.node(1)
+    assert chain(subtract.node(5, 1), chain([]), subtract.node(1)) == chain(subtract.node(5, 1), subtract.node(1))
 
 
 def test_cleanup_must_be_one_node_that_accepts_missing_results() -> None:
@@ -310,14 +310,14 @@ def test_result_type_is_compared_with_the_parameter(result: Any, parameter: Any,
 
 @pytest.mark.parametrize("state", [NodeState.WAITING, NodeState.ENQUEUED])
 def test_result_that_a_failover_has_undone_is_not_passed_as_missing(state: NodeState) -> None:
-    _, second = compile_nodes(one() | subtract.node(1))
+    _, second = compile_nodes(chain(one(), subtract.node(1)))
     assert second.job is not None
     with pytest.raises(DecodeError):
         bind_inputs(second.job.payload, {0: NodeInfo(0, "first", state, Trigger.SUCCESS, ())}, {})
 
 
 def test_result_that_could_not_be_stored_fails_the_dependent() -> None:
-    _, second = compile_nodes(one() | subtract.node(1))
+    _, second = compile_nodes(chain(one(), subtract.node(1)))
     assert second.job is not None
     first = NodeInfo(0, "first", NodeState.COMPLETED, Trigger.SUCCESS, (), result=b'{"$echomq":"error","value":"x"}')
     with pytest.raises(DecodeError):

@@ -12,7 +12,7 @@ from echomq._utils.errors import SignatureMismatchError
 from echomq.errors import InvalidOptionError, InvalidTaskError
 from echomq.tasks import BatchItem
 from echomq.testing import AttemptOutcome, MemoryApp, memory_app
-from echomq.workflows import group
+from echomq.workflows import chain, group
 
 
 @dataclass
@@ -141,7 +141,7 @@ def test_workflow_nodes_run_in_batches_and_pass_on_their_results(test: MemoryApp
         for item in items:
             item.complete(2 * item.value)
 
-    handle = group(double.node(number) | double.node() for number in (1, 2, 3)).enqueue()
+    handle = group(chain(double.node(number), double.node()) for number in (1, 2, 3)).enqueue()
     test.drain()
     assert (handle.result(), sizes) == ([4, 8, 12], [3, 3])
 

@@ -11,6 +11,7 @@ from echomq import EchoMQ, Task
 from echomq.errors import DecodeError, InvalidArgumentsError, InvalidOptionError
 from echomq.tasks import BatchItem
 from echomq.testing import memory_app
+from echomq.workflows import chain
 
 
 @dataclass
@@ -73,7 +74,7 @@ def test_values_that_only_the_worker_checks(app: EchoMQ) -> None:
     text, number = define_echo(app, str, name="text"), define_echo(app, int)
     with memory_app(app) as test:
         by_name = app.task_by_name(number.name).enqueue("a")
-        chained = (text.node("b") | number.node()).enqueue()
+        chained = chain(text.node("b"), number.node()).enqueue()
         test.drain()
         assert (by_name.result(), chained.result()) == ("a", "b")
 

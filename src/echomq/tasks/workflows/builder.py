@@ -64,10 +64,6 @@ class Workflow(Generic[R_co]):
         link_error = AttributeHint("`workflow.on_error(task.node())`, which returns a new workflow")
         set = AttributeHint("`task.options(...).node(...)`")
 
-    def __or__(self, following: "Workflow[T]") -> "Workflow[T]":
-        """Return `chain(self, following)`."""
-        return chain(self, following)
-
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Workflow):
             return NotImplemented
@@ -381,7 +377,7 @@ class _Chain(Workflow[Any]):
 
     @property
     def parts(self) -> list[Workflow[Any]]:
-        """The members, with nested chains spliced in, so that `a | b | c` has the parts of `chain(a, b, c)`."""
+        """The members, with nested chains spliced in: `chain(chain(a, b), c)` has the parts of `chain(a, b, c)`."""
         members, stack = [], list(reversed(self._parts))
         while stack:
             if isinstance(part := stack.pop(), _Chain):
@@ -503,11 +499,20 @@ def chain(a: Workflow[Any], b: Workflow[Any], last: Workflow[T], /) -> Workflow[
 @overload
 def chain(a: Workflow[Any], b: Workflow[Any], c: Workflow[Any], last: Workflow[T], /) -> Workflow[T]: ...
 @overload
+def chain(
+    a: Workflow[Any],
+    b: Workflow[Any],
+    c: Workflow[Any],
+    d: Workflow[Any],
+    /,
+    *rest: *tuple[*tuple[Workflow[Any], ...], Workflow[T]],
+) -> Workflow[T]: ...
+@overload
 def chain(*nodes: Workflow[Any]) -> Workflow[Any]: ...
 @overload
 def chain(nodes: Iterable[Workflow[Any]], /) -> Workflow[Any]: ...
-def chain(*nodes: Any) -> Workflow[Any]:
-    """Run workflows one after another. The result is that of the last one. `a | b` is short for `chain(a, b)`.
+def chain(*nodes: Any) -> Workflow[Any]:  # type: ignore[misc]  # mypy cannot match `*rest` with `*nodes`
+    """Run workflows one after another. The result is that of the last one.
 
     A node whose call lacks an argument receives the previous result as its first argument. A node whose call is
     complete only waits. If a node fails, the rest are skipped. An empty chain passes the previous result on, and on
