@@ -1,4 +1,4 @@
-"""Measure the server memory that a job takes in each state, for the capacity plan in docs/how-to/deployment.md.
+"""Measure the server memory that a job takes in each state, for the capacity plan in docs/reference/capacity.md.
 
     python bench/capacity.py [--json]
 

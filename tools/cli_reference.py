@@ -22,8 +22,27 @@ HEADER = """\
 
 # CLI reference
 
-An option that shows an environment variable can be set through it; the option takes precedence. For common tasks and
-exit codes, see [Use the CLI](../how-to/cli.md) and [Run `echomq worker`](../how-to/worker-command.md)."""
+An option that shows an environment variable can be set through it; the option takes precedence. For common tasks,
+see [Find and manage jobs](../how-to/inspection.md) and [Run workers](../how-to/workers.md).
+
+## Output and exit codes
+
+Data goes to stdout, and diagnostics to stderr. Without a terminal, a command that asks for confirmation needs `--yes`.
+
+With `--json`, timestamps use ISO 8601 in UTC. A binary value that is not UTF-8 is `null`, and `<field>_base64` holds
+the data. Listings set `is_complete` to `false` if there are more entries.
+
+| Code | Meaning |
+| --- | --- |
+| 0 | Success. |
+| 1 | The command failed, the doctor found a problem, or a worker did not shut down cleanly. |
+| 2 | Invalid arguments. |
+| 3 | The target does not exist or is in the wrong state. |
+| 4 | The action was not confirmed. Nothing changed. |
+| 5 | The command took effect, but its output could not be written. |
+| 130 | Interrupted by Ctrl-C. |
+| 141 | The output pipe was closed. |
+| 143 | Terminated by SIGTERM. |"""
 
 
 def render() -> str:

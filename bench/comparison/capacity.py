@@ -1,4 +1,4 @@
-"""Calculate the capacity plan of docs/how-to/deployment.md from the `capacity` scenario."""
+"""Calculate the capacity plan of docs/reference/capacity.md from the `capacity` scenario."""
 
 from comparison.markdown import table
 from comparison.results import Results, Row
@@ -94,7 +94,8 @@ def _example(lua: Row, module: Row) -> str:
     savings = ((change, f"{cores:.1f} cores", f"{_primaries(cores)}") for change, cores in changes.items())
     return (
         f"{table(('Quantity', 'Calculation', 'Result'), steps)}\n\n"
-        f'That is {primaries} primaries with a replica each, [`shards={{"jobs": {primaries}}}`](sharding.md), and '
+        f"That is {primaries} primaries with a replica each, "
+        f'[`shards={{"jobs": {primaries}}}`](../how-to/high-availability.md), and '
         f"{processes} worker processes with a core each.\n"
         "Server CPU decides the size of this cluster, and you can reduce it:\n\n"
         f"{table(('Change', 'Server CPU', 'Primaries'), savings, is_numeric=True)}"

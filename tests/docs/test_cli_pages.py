@@ -29,7 +29,7 @@ def test_documented_commands_parse(path: str) -> None:
 
 
 def test_every_exit_code_is_documented() -> None:
-    documented = re.findall(r"^\| (\d+) \|", page("docs/how-to/cli.md"), re.MULTILINE)
+    documented = re.findall(r"^\| (\d+) \|", page("docs/reference/cli.md"), re.MULTILINE)
     assert list(map(int, documented)) == list(ExitCode)
     assert all(ExitCode[code.name].value == code.value for code in set(WorkerExitCode) - {WorkerExitCode.LIMIT_REACHED})
 

@@ -1,4 +1,4 @@
-"""The unit, image and manifests of the deployment guide, and its arithmetic."""
+"""The unit, image and manifests of the deployment guide, and the arithmetic of the capacity plan."""
 
 import json
 import re
@@ -27,6 +27,7 @@ from tests.support.servers import RealServer, free_port
 from tests.support.topologies import wait_until
 
 PAGE = page("docs/how-to/deployment.md")
+CAPACITY = page("docs/reference/capacity.md")
 WORKER_COMMAND = ROOT_COMMAND.commands["worker"]
 
 
@@ -74,7 +75,7 @@ def test_variables_flags_and_extras_exist() -> None:
     variables = {parameter.envvar for parameter in WORKER_COMMAND.params} | {"ECHOMQ_URL", "ECHOMQ_EMBEDDED"}
     assert set(re.findall(r"ECHOMQ_\w+", PAGE)) <= variables
     flags = {flag for parameter in WORKER_COMMAND.params for flag in parameter.opts}
-    assert set(re.findall(r"`(--[a-z-]+)`", PAGE)) <= flags
+    assert set(re.findall(r"`(--[a-z-]+)`", PAGE + CAPACITY)) <= flags
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["optional-dependencies"]
     assert set(find(r"\.whl\)\[(.*)\]").split(",")) <= extras.keys()
 
@@ -103,7 +104,7 @@ def test_capacity_plan_adds_up() -> None:
     units = {"ms": "/ 1e3", "kB": "* 1e3", "bytes": "", "s": "", "×": "*"}
     scales = {"GB": 1e9, "MB/s": 1e6}
     rows = re.findall(
-        r"^\| (.+?) \| (\d.*?)(?:, (\w+).*)? \| ([\d,.]+) ?(\S*) \|$", PAGE.partition("| Quantity")[2], re.M
+        r"^\| (.+?) \| (\d.*?)(?:, (\w+).*)? \| ([\d,.]+) ?(\S*) \|$", CAPACITY.partition("| Quantity")[2], re.M
     )
     rows = [row for row in rows if "cores" not in row[1]]
     assert len(rows) == 12

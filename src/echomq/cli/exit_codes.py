@@ -4,7 +4,7 @@ from enum import IntEnum
 
 
 class ExitCode(IntEnum):
-    """The exit codes shared by all commands. See docs/how-to/cli.md."""
+    """The exit codes shared by all commands. See docs/reference/cli.md."""
 
     OK = 0
     FAILED = 1

@@ -1,4 +1,4 @@
-"""A private, per-user Valkey server that starts and stops on demand. See docs/how-to/embedded-server.md."""
+"""A private, per-user Valkey server that starts and stops on demand. See docs/reference/connections.md."""
 
 from echomq.embedded.attach import LINGER_MS, START_TIMEOUT_MS, EmbeddedServer, acquire
 from echomq.embedded.paths import default_state_dir, socket_url

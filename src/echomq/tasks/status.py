@@ -28,7 +28,7 @@ class WaitReason:
     """One reason why a job is or is not running.
 
     Attributes:
-        code: A stable identifier, such as `queue_paused` or `no_worker`. The guide to inspection lists them all.
+        code: A stable identifier, such as `queue_paused` or `no_worker`. The inspection reference lists them all.
         message: A description in lower case, such as `the queue mail is paused`.
         hint: What to do about it, or None if there is no need to act.
     """
