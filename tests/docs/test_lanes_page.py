@@ -1,4 +1,4 @@
-"""The diagrams in docs/concepts/lanes.md show the order in which a real server starts jobs."""
+"""The diagrams in docs/how-to/lanes.md show the order in which a real server starts jobs."""
 
 import re
 from collections.abc import Iterator

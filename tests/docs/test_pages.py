@@ -11,8 +11,8 @@ from tests.docs.pages import PAGES, ROOT, files_of, page, programs_of
 
 LINK = re.compile(r"\]\((?!https?:)([^)#]*)(?:#([^)]*))?\)")
 CODE_BLOCK = re.compile(r"^```.*?^```", re.DOTALL | re.MULTILINE)
-# The frameworks guide imports packages without type annotations, and the serialization guide shows unannotated tasks.
-UNTYPED_PAGES = ("frameworks.md", "serialization.md")
+# The Celery and frameworks guides import untyped packages, and the serialization guide shows unannotated tasks.
+UNTYPED_PAGES = ("celery.md", "frameworks.md", "serialization.md")
 TYPED_PAGES = [path for path in PAGES if "```python" in page(path) and not path.endswith(UNTYPED_PAGES)]
 
 

@@ -78,7 +78,7 @@ def test_check_reads_the_command_and_names_the_applications_scheduler(tmp_path: 
 
 
 def test_documentation_lists_the_differences() -> None:
-    page = (Path(__file__).parents[3] / "docs/how-to/celery.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/celery.md").read_text()
     table = page.partition("| Setting or feature | Report | Details |\n| --- | --- | --- |\n")[2].partition("\n\n")[0]
     rows = [f"| {row.subject} | {row.level.capitalize()} | {row.advice} |" for row in DIFFERENCES]
     assert table.splitlines() == rows

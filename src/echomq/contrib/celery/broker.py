@@ -21,7 +21,7 @@ _CERT_REQS: Final = {ssl.CERT_NONE: "none", ssl.CERT_OPTIONAL: "optional", ssl.C
 
 
 class BrokerOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """The `broker_transport_options` that echomq reads. docs/how-to/celery.md describes them."""
+    """The `broker_transport_options` that echomq reads. docs/reference/celery.md describes them."""
 
     app: Any = None
     at_least_once: bool = False

@@ -1,6 +1,6 @@
 """Finds the Celery settings, flags and features of a deployment that behave differently on echomq.
 
-A test compares the table in docs/how-to/celery.md with `DIFFERENCES`.
+A test compares the table in docs/reference/celery.md with `DIFFERENCES`.
 """
 
 import re
