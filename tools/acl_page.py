@@ -1,4 +1,4 @@
-"""Update the table of roles in docs/how-to/access-control.md. With `--check`, exit with 1 if it is outdated."""
+"""Update the table of roles in docs/reference/security.md. With `--check`, exit with 1 if it is outdated."""
 
 import re
 import sys
@@ -6,7 +6,7 @@ from pathlib import Path
 
 from echomq.cli.permissions import Role, role_commands
 
-PAGE = Path(__file__).resolve().parents[1] / "docs" / "how-to" / "access-control.md"
+PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "security.md"
 
 
 def update(page: str) -> str:

@@ -9,7 +9,7 @@ SERVER_LOAD = 0.55
 WORKER_LOAD = 0.5
 TASK_MS = 100
 TASK_CPU_MS = 2
-SHARD_COUNTS = (3, 4, 6, 12, 24, 48, 96, 192)  # These divide evenly; see docs/how-to/sharding.md.
+SHARD_COUNTS = (3, 4, 6, 12, 24, 48, 96, 192)  # These divide evenly; see docs/reference/sharding.md.
 # Measured by bench/capacity.py.
 JOB_BYTES = 510
 RESULT_BYTES = 160

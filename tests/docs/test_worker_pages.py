@@ -31,6 +31,6 @@ def test_reference_lists_every_counter() -> None:
 
 def test_documented_log_messages_exist() -> None:
     source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "src/echomq/worker").rglob("*.py"))
-    rows = read_table("how-to/production.md", "Troubleshoot from the log")
+    rows = read_table("reference/monitoring.md", "Log messages")
     assert rows
     assert [message for row in rows for message in row.split("`, `") if message not in source] == []

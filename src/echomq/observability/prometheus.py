@@ -1,4 +1,4 @@
-"""Collectors for prometheus-client. Requires the `prometheus` extra. See docs/how-to/prometheus.md.
+"""Collectors for prometheus-client. Requires the `prometheus` extra. See docs/how-to/monitoring.md.
 
 `echomq worker --metrics-port` and `echomq exporter` serve these metrics. Use the collectors to add them to an
 endpoint of your own instead.

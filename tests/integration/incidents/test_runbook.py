@@ -1,4 +1,4 @@
-"""Causes incidents, and runs the commands that the runbook and the guide to backups give for them."""
+"""Causes incidents, and runs the commands that the guides to troubleshooting and backups give for them."""
 
 import asyncio
 import re
@@ -22,12 +22,12 @@ from tests.support.workers import fast_options
 
 pytestmark = pytest.mark.slow
 
-RUNBOOK = (Path(__file__).parents[3] / "docs/how-to/runbook.md").read_text()
+RUNBOOK = (Path(__file__).parents[3] / "docs/how-to/troubleshooting.md").read_text()
 
 
 def drill(title: str, job_id: object = "") -> str:
     """Run the commands of a section, confirm them and return their output."""
-    section = RUNBOOK.split(f"## {title}\n")[1].split("\n## ")[0].replace("JOB0NgWefAEJfs", str(job_id))
+    section = RUNBOOK.split(f"## {title}\n")[1].split("\n##")[0].replace("JOB0NgWefAEJfs", str(job_id))
     commands = re.findall(r"^echomq (.*)", section, re.MULTILINE)
     results = [cli(command, reply="y\n", code=None if command == "doctor" else 0) for command in commands]
     return "".join(result.stdout + result.stderr for result in results)
@@ -53,7 +53,7 @@ def test_bad_release(app: EchoMQ) -> None:
 
     with worker(app, release="v41", concurrency=1):
         wait_until(lambda: app.inspector().workers())
-        assert "goes back to" in drill("Repeat the work of a bad release")
+        assert "goes back to" in drill("A bad release completed jobs wrongly")
         notify.enqueue("last").result(60)
     assert ran[3:] == ["v42", "last"]
     assert [mark.release for mark in app.inspector().marks()] == ["v41", "v42", "v41"]
@@ -70,14 +70,14 @@ def test_job_that_kills_its_process(app: EchoMQ) -> None:
     with worker(app), pytest.raises(JobFailedError):
         job.result(60)
 
-    assert "shop.notify" in drill("Find a job that kills its process")
+    assert "shop.notify" in drill("A job kills its process")
 
 
 def test_flood(app: EchoMQ) -> None:
     define(app, []).enqueue_many([("again",)] * 2_000)
     define(app, [], name="shop.urgent").enqueue("now")
 
-    drill("Clear a flood of jobs")
+    drill("A flood of jobs blocks the queue")
 
     assert (app.jobs("mail").counts()["pending"], app.jobs("mail").get_limits().max_backlog) == (1, 10_000)
 
@@ -88,7 +88,7 @@ def test_full_server(app: EchoMQ, own_server: RealServer) -> None:
     with pytest.raises(OutOfMemoryError):
         notify.enqueue("more")
 
-    drill("Free a full server")
+    drill("The server is full")
 
     assert notify.enqueue("more").is_new
 
@@ -97,7 +97,7 @@ def test_queue_without_workers(app: EchoMQ) -> None:
     notify = define(app, ran := list[str]())
     with worker(app):
         job = notify.options(queue="emails").enqueue("lost")
-        assert "no workers" in drill("Rescue jobs that no worker consumes")
+        assert "no workers" in drill("A queue has no workers")
         job.result(60)
     assert ran == ["lost"]
 
@@ -108,7 +108,7 @@ def test_unknown_task(app: EchoMQ) -> None:
         job = app.task_by_name("shop.renamed", queue="mail").enqueue(text="early")
         wait_until(lambda: old.stats.deferred > 0)
 
-    assert "shop.renamed" in drill("Run jobs whose task is unknown", job.job_id)
+    assert "shop.renamed" in drill("A task is unknown", job.job_id)
 
     assert (job.status().state, job.status().attempts) == ("pending", 0)
 
@@ -119,7 +119,7 @@ def test_stopped_schedule(app: EchoMQ) -> None:
     with worker(app) as running:
         wait_until(lambda: running.stats.skipped > 2)
         (stuck,) = app.inspector().jobs("queue:mail").jobs
-        assert f"job why {stuck.record.job_id}" in drill("Restart a schedule that has stopped", stuck.record.job_id)
+        assert f"job why {stuck.record.job_id}" in drill("A schedule has stopped", stuck.record.job_id)
         wait_until(lambda: running.stats.fired == 2)
 
 
@@ -143,14 +143,14 @@ def test_lost_data(app: EchoMQ, own_server: RealServer, expected: str, caplog: p
             lambda: "Data was lost" in caplog.text and b"mail" in own_server.execute("ZRANGE", "{emq}:queues", "0", "0")
         )
 
-    assert expected in drill("Recover after the server has lost its data")
+    assert expected in drill("The server has lost its data")
 
 
 def test_connection_limit(app: EchoMQ, own_server: RealServer) -> None:
     (notify := define(app, [])).enqueue("first")
     own_server.execute("CONFIG", "SET", "maxclients", "1")
 
-    assert "maxclients" in drill("Get below the connection limit")
+    assert "maxclients" in drill("New processes cannot connect")
     assert notify.enqueue("second").is_new
 
 
@@ -165,7 +165,7 @@ def test_refused_writes(app: EchoMQ, own_server: RealServer, cause: str) -> None
     else:
         own_server.execute("REPLICAOF", "127.0.0.1", "1")
     with worker(app):
-        assert re.search(f"^problem.*{cause}", drill("Resume after the server has refused writes"), re.MULTILINE)
+        assert re.search(f"^problem.*{cause}", drill("The server rejects writes"), re.MULTILINE)
         own_server.execute("CONFIG", "SET", "save", "")
         own_server.execute("REPLICAOF", "NO", "ONE")
         job.result(60)

@@ -12,13 +12,14 @@ import yaml
 from tests.docs.pages import ROOT, page
 from tests.support.subprocesses import Subprocess
 
-GUIDE = page("docs/how-to/prometheus.md")
+GUIDE = page("docs/how-to/monitoring.md")
+REFERENCE = page("docs/reference/metrics.md")
 ALERTS = ROOT / "docs" / "monitoring" / "alerts.yml"
 
 
 def yaml_example(name: str) -> Any:
-    """Return the guide's YAML block that starts with a file name."""
-    (text,) = re.findall(rf"^```yaml\n# {re.escape(name)}\n(.*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
+    """Return the documented YAML block that starts with a file name."""
+    (text,) = re.findall(rf"^```yaml\n# {re.escape(name)}\n(.*?)^```", GUIDE + REFERENCE, re.MULTILINE | re.DOTALL)
     return yaml.safe_load(text)
 
 

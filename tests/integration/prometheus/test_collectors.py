@@ -26,7 +26,7 @@ from echomq.observability.prometheus import QueueCollector, WorkerCollector, _ou
 from echomq.protocol import Claimed
 from echomq.protocol.retention.calls import measure_records
 from echomq.worker.runtime.metrics_report import MetricsAggregator, MetricsReport
-from tests.integration.prometheus.helpers import GUIDE, start_exporter
+from tests.integration.prometheus.helpers import REFERENCE, start_exporter
 from tests.support.acl import role_rules
 from tests.support.cli import cli
 from tests.support.metrics import Scrape, collect, metrics_url, scrape_until
@@ -257,7 +257,7 @@ async def test_embedded_workers_are_added_up_and_every_metric_is_documented(app:
         for family in [*queues.families, *_outbox_families([OutboxStatus()]), *worker_families(supervised.total())]
         if family.samples
     }
-    rows = re.findall(r"^\| `(echomq_\w+)` \| (\w+) \|([^|]*)\|", GUIDE, re.MULTILINE)
+    rows = re.findall(r"^\| `(echomq_\w+)` \| (\w+) \|([^|]*)\|", REFERENCE, re.MULTILINE)
     assert {name: (kind, set(re.findall(r"\w+", labels))) for name, kind, labels in rows} == exported
 
 

@@ -17,7 +17,7 @@ import yaml
 
 from echomq import EchoMQ
 from tests.faults.runtime.helpers import start_worker
-from tests.integration.prometheus.helpers import ALERTS, GUIDE, start_exporter, yaml_example
+from tests.integration.prometheus.helpers import ALERTS, REFERENCE, start_exporter, yaml_example
 from tests.support.metrics import metrics_url, scrape
 from tests.support.servers import free_port, valkey_server
 from tests.support.subprocesses import WAIT_TIMEOUT_S
@@ -117,7 +117,7 @@ def expand(query: str) -> str:
 
 
 def test_shipped_queries_use_documented_metrics() -> None:
-    documented = set(re.findall(r"^\| `(echomq_\w+)` \|", GUIDE, re.MULTILINE))
+    documented = set(re.findall(r"^\| `(echomq_\w+)` \|", REFERENCE, re.MULTILINE))
     queries = [*PANEL_QUERIES, *VARIABLES.values(), *(rule["expr"] for rule in RULES), KEDA_QUERY, HPA_QUERY]
     used = {
         re.sub("_seconds_(bucket|sum|count)$", "_seconds", name) for name in re.findall(r"echomq_\w+", str(queries))

@@ -1,4 +1,4 @@
-"""The `echomq task` commands, which include the runbook's drill "Stop one task"."""
+"""The `echomq task` commands, which include pausing one task as in the troubleshooting guide."""
 
 from collections.abc import Iterator
 from contextlib import nullcontext
