@@ -279,7 +279,7 @@ def keys_page() -> list[str]:
         ("Deduplication id", keys.DEDUP_ID_RULE),
     ]
     namespaces = (
-        "A queue in a [namespace](../how-to/routing.md#share-a-server) is named `<namespace>..<queue>` in its keys,\n"
+        "A queue in a [namespace](../how-to/tasks.md#share-a-server) is named `<namespace>..<queue>` in its keys,\n"
         "with at most 128 characters in total. Other implementations use that as the queue name."
     )
     names = _table(("Name", "Format"), rules)

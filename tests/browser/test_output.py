@@ -79,7 +79,7 @@ def test_event_source_shows_each_token_once_through_failures(
     page.context.add_cookies([{"name": "customer", "value": "acme", "url": url}])
     page.goto(f"{url}/ready")
     ticket = page.request.post(f"{url}/shout/{'%20'.join(map(str.strip, TOKENS))}", headers={"Customer": "acme"})
-    page.add_script_tag(content=re.findall(r"```js\n(.*?)```", GUIDE, re.DOTALL)[0])
+    page.add_script_tag(content=re.findall(r"```js\n(.*?)```", pages.page("docs/reference/output.md"), re.DOTALL)[0])
     source = page.evaluate_handle("(url) => follow(url, document.body)", f"/output/{ticket.json()['job']}")
     expect_tokens(100)
 

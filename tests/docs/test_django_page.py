@@ -1,7 +1,9 @@
-"""Serve the Django guide's view for server-sent events under ASGI and WSGI."""
+"""Run the Django guide's project, and serve the documented view for server-sent events under ASGI and WSGI."""
 
 import json
 import re
+import subprocess
+import sys
 import threading
 from pathlib import Path
 
@@ -9,7 +11,7 @@ import httpx
 import pytest
 
 from echomq import Context, EchoMQ, Worker
-from tests.docs.pages import page
+from tests.docs.pages import environment, page
 from tests.support.servers import valkey_server
 from tests.support.subprocesses import WAIT_TIMEOUT_S
 from tests.support.web import web_process
@@ -17,7 +19,7 @@ from tests.support.web import web_process
 FILES = {
     "views.py": next(
         block
-        for block in re.findall(r"^```py\n(.*?)^```", page("docs/how-to/django.md"), re.DOTALL | re.MULTILINE)
+        for block in re.findall(r"^```py\n(.*?)^```", page("docs/reference/output.md"), re.DOTALL | re.MULTILINE)
         if "to_sse" in block
     ),
     "settings.py": """
@@ -45,6 +47,37 @@ SERVERS = {
     "asgi": "uvicorn --factory django.core.asgi:get_asgi_application --port {port}",
     "wsgi": "gunicorn --threads 4 --bind 127.0.0.1:{port} django.core.wsgi:get_wsgi_application()",
 }
+
+# What a project has before it follows the guide.
+SHOP = {
+    "config/settings.py": """
+SECRET_KEY, DEBUG, ROOT_URLCONF = "test", True, "config.urls"
+INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "django.contrib.sessions", "shop"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
+""",
+    "shop/__init__.py": "",
+    "shop/models.py": """
+from django.db import models
+class Order(models.Model):
+    email = models.EmailField()
+""",
+}
+
+
+@pytest.mark.slow
+def test_shop_passes_its_tests(tmp_path: Path) -> None:
+    blocks = re.findall(r"^```py\n# (\S+\.py)\n(.*?)^```", page("docs/how-to/django.md"), re.DOTALL | re.MULTILINE)
+    for name, source in (*SHOP.items(), *blocks):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        with (tmp_path / name).open("a", encoding="utf-8") as file:
+            file.write(source)
+    command = [sys.executable, "-m", "django", "test", "--settings=config.settings"]
+    env = environment(tmp_path / "home")
+
+    result = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=120, check=False)
+
+    assert result.returncode == 0, result.stderr
+    assert "Ran 2 tests" in result.stderr
 
 
 @pytest.mark.slow

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import environment, files_of, page, running_worker
+from tests.docs.pages import environment, expected_output, files_of, page, running_worker
 
 pytestmark = pytest.mark.slow
 
 PAGE = page("docs/how-to/frameworks.md")
 FILES = files_of(PAGE)
-COMMANDS = re.findall(r"^(echomq .*)$", PAGE, re.MULTILINE)
+COMMANDS = re.findall(r"^(echomq worker (?:jobs|worker_flask):.*)$", PAGE, re.MULTILINE)
 
 # Each snippet defines `send` with the framework's test client.
 CLIENTS = {
@@ -142,6 +142,12 @@ def test_views_enqueue_jobs_and_return_results(framework: str, project: Path) ->
     assert "Acme Corp" in responses["invalid lane"][1]
     if framework == "fastapi":
         assert responses["output"][1].endswith('"HELLO "}\n\nevent: end\ndata:\n\n')
+
+
+def test_refund_waits_for_approval(project: Path) -> None:
+    # Not a `python` block, because those fail on the deprecation warning of Starlette's test client.
+    [program] = re.findall(r"^```py\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
+    assert run(program, project).splitlines() == expected_output(program)
 
 
 def test_connection_error_maps_to_503(project: Path) -> None:

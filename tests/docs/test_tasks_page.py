@@ -10,18 +10,21 @@ from echomq.tasks.definition import define_task
 from echomq.tasks.serialization.envelope import CompressingWriter, Envelope, decode_envelope
 from tests.docs.pages import page
 
-PAGE = page("docs/how-to/tasks.md")
+PAGE = page("docs/reference/tasks.md")
+
+
+def section(heading: str) -> str:
+    return PAGE.partition(f"## {heading}\n")[2].partition("\n## ")[0]
 
 
 def documented_defaults(heading: str) -> dict[str, str]:
     """Return the first two columns of the table in a section."""
-    section = PAGE.partition(f"## {heading}\n")[2].partition("\n## ")[0]
-    return dict(re.findall(r"^\| `(\w+)` \| `?(.*?)`? \|", section, re.MULTILINE))
+    return dict(re.findall(r"^\| `(\w+)` \| `?(.*?)`? \|", section(heading), re.MULTILINE))
 
 
 def test_lists_every_option() -> None:
-    assert list(documented_defaults("Set job options")) == list(EnqueueOptions.__annotations__)
-    assert sorted(documented_defaults("Set task options")) == sorted(TaskOptions.__annotations__)
+    assert re.findall(r"`(\w+)`", section("Job options")) == list(EnqueueOptions.__annotations__)
+    assert sorted(documented_defaults("Task options")) == sorted(TaskOptions.__annotations__)
 
 
 def test_docstrings_list_every_option() -> None:
@@ -62,10 +65,10 @@ def test_defaults_match_the_code() -> None:
         "limit": task.limit,
     }
     expected = {name: repr(value).replace("'", '"') for name, value in defaults.items()}
-    assert documented_defaults("Set task options") == {"name": "module.function", "aliases": "()", **expected}
+    assert documented_defaults("Task options") == {"name": "module.function", "aliases": "()", **expected}
     assert f"the worker's setting ({WorkerOptions().max_attempts})" in PAGE
     retry_timeout = inspect.signature(EchoMQ).parameters["enqueue_retry_timeout"].default
-    assert f"`enqueue_retry_timeout`\n({retry_timeout} seconds)" in PAGE
+    assert f"`enqueue_retry_timeout`\n({retry_timeout} seconds)" in page("docs/how-to/tasks.md")
 
 
 def test_error_reference_lists_every_exception() -> None:

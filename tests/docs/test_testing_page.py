@@ -61,7 +61,8 @@ def test_usefixtures_setting_isolates_every_test(project: Path) -> None:
 
 
 def test_lists_every_outcome() -> None:
-    assert re.findall(r"^\| `([A-Z_]+)` \|", PAGE, re.MULTILINE) == [outcome.name for outcome in AttemptOutcome]
+    documented = re.findall(r"^\| `([A-Z_]+)` \|", page("docs/reference/tasks.md"), re.MULTILINE)
+    assert documented == [outcome.name for outcome in AttemptOutcome]
 
 
 @pytest.mark.extended
