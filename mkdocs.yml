@@ -45,73 +45,68 @@ plugins:
 nav:
   - Home: index.md
   - Tutorial: tutorial.md
-  - How-to guides:
-      - Write tasks:
+  - Guides:
+      - Get started:
           - how-to/tasks.md
-          - how-to/routing.md
-          - how-to/serialization.md
-          - how-to/results.md
-          - how-to/workflows.md
-          - how-to/durable-tasks.md
-          - how-to/retries.md
-          - how-to/timeouts.md
-          - how-to/dependencies.md
-          - how-to/hooks.md
-          - how-to/schedules.md
-          - how-to/batch-tasks.md
-          - how-to/unique-jobs.md
-          - how-to/lanes.md
-          - how-to/priorities.md
-          - how-to/rate-limits.md
-          - how-to/task-limits.md
-          - how-to/backpressure.md
-          - how-to/testing.md
-      - Integrate:
-          - how-to/celery.md
           - how-to/django.md
           - how-to/frameworks.md
-          - how-to/sqlalchemy.md
+          - how-to/celery.md
+          - how-to/retries.md
+          - how-to/results.md
+          - how-to/schedules.md
+          - how-to/testing.md
+          - how-to/choosing.md
+          - how-to/best-practices.md
+      - Go further:
+          - how-to/lanes.md
+          - how-to/limits.md
+          - how-to/unique-jobs.md
+          - how-to/workflows.md
+          - how-to/durable-tasks.md
+          - how-to/batch-tasks.md
+          - how-to/dependencies.md
+          - how-to/hooks.md
           - how-to/outbox.md
-          - how-to/sentry.md
-          - how-to/opentelemetry.md
-          - how-to/connections.md
-          - how-to/embedded-server.md
-          - how-to/low-level-api.md
-          - how-to/tour.md
-      - Operate:
-          - how-to/worker-command.md
+      - Run in production:
           - how-to/workers.md
-          - how-to/worker-control.md
           - how-to/deployment.md
-          - how-to/access-control.md
-          - how-to/secrets.md
-          - how-to/encryption.md
-          - how-to/production.md
-          - how-to/runbook.md
-          - how-to/prometheus.md
-          - how-to/high-availability.md
-          - how-to/durability.md
-          - how-to/sharding.md
-          - how-to/inspection.md
-          - how-to/search.md
-          - how-to/history.md
-          - how-to/bulk-actions.md
           - how-to/dashboard.md
-          - how-to/events.md
-          - how-to/cli.md
-          - how-to/native-module.md
-  - Concepts:
-      - concepts/job-lifecycle.md
-      - concepts/leases.md
-      - concepts/guarantees.md
-      - concepts/lanes.md
-      - architecture.md
-      - benchmarks.md
+          - how-to/inspection.md
+          - how-to/monitoring.md
+          - how-to/security.md
+          - how-to/high-availability.md
+          - how-to/backups.md
+          - how-to/troubleshooting.md
   - Reference:
-      - reference/cli.md
-      - reference/worker-options.md
-      - reference/errors.md
-      - reference/module.md
+      - Concepts:
+          - concepts/job-lifecycle.md
+          - concepts/leases.md
+          - concepts/guarantees.md
+      - Tasks:
+          - reference/tasks.md
+          - reference/serialization.md
+          - reference/frameworks.md
+          - reference/celery.md
+          - reference/output.md
+          - reference/limits.md
+          - reference/unique-and-batch.md
+          - reference/workflows.md
+          - reference/durable-tasks.md
+          - reference/hooks.md
+          - reference/errors.md
+      - Operations:
+          - reference/cli.md
+          - reference/workers.md
+          - reference/worker-options.md
+          - reference/connections.md
+          - reference/capacity.md
+          - reference/dashboard.md
+          - reference/inspection.md
+          - reference/metrics.md
+          - reference/monitoring.md
+          - reference/security.md
+          - reference/high-availability.md
+          - reference/sharding.md
       - Python API:
           - reference/stability.md
           - reference/api/application.md
@@ -132,8 +127,11 @@ nav:
           - reference/api/integration.md
           - reference/api/returned.md
           - reference/api/exceptions.md
-  - Protocol:
+  - Benchmarks: benchmarks.md
+  - Protocol and internals:
       - protocol/index.md
+      - protocol/tour.md
+      - protocol/low-level-api.md
       - protocol/connections.md
       - protocol/ids.md
       - protocol/keys.md
@@ -161,3 +159,6 @@ nav:
       - protocol/envelope.md
       - protocol/transitions.md
       - protocol/interoperability.md
+      - protocol/native-module.md
+      - reference/module.md
+      - architecture.md

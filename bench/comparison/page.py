@@ -84,7 +84,7 @@ def main() -> None:
     """Update or check the pages."""
     results, is_check = Results.load(RESULTS), "--check" in sys.argv
     blocks = {
-        "summary": _summary(results),
+        **_summary_blocks(results),
         "losses": table(("Scenario", "Configuration", "echomq", "Ahead of it"), _losses(results)),
         "machine": "Measured on {date} on {system} with {cpu} and {server}.".format(**results.machine),
         "queues": _queues(results),
@@ -104,7 +104,7 @@ def main() -> None:
             _draw(results, name)
 
 
-def _summary(results: Results) -> str:
+def _summary_blocks(results: Results) -> dict[str, str]:
     """Compare default settings in the steady state and on a backlog, without the module."""
     columns = [("steady-200", metric) for metric in METRICS["steady"] if metric.is_ranked]
     columns.append(("defaults", Metric("rate", "Draining a backlog, jobs per second", is_rate=True)))
@@ -124,14 +124,16 @@ def _summary(results: Results) -> str:
         "sync jobs.\nValues are medians, with the range of the rounds. cauli has a Rust core."
     )
     figures = table(("Queue", *(metric.heading for _, metric in columns)), cells.values(), is_numeric=True)
-    text = "\n\n".join((introduction, figures, "\n".join(verdicts)))
+    text = f"{introduction}\n\n{figures}"
     is_provisional = any(
         len(samples) < min(MIN_ROUNDS, SCENARIOS[name].rounds)
         for name in PUBLISHED
         for row in results.rows(name)
         for samples in row.samples.values()
     )
-    return f"{text}\n\n**These figures are provisional: they come from a trial run.**" if is_provisional else text
+    if is_provisional:
+        text += "\n\n**These figures are provisional: they come from a trial run.**"
+    return {"summary": text, "ratios": "\n".join(verdicts)}
 
 
 def _verdict(ours: Row, peers: list[Row], metric: Metric) -> str:

@@ -35,7 +35,7 @@ from tests.support.unloading import assert_server_survives
 from tests.support.workers import eventually, fast_options, running_worker
 from tools import module_page
 
-GUIDE, REFERENCE = page("docs/how-to/native-module.md"), page("docs/reference/module.md")
+GUIDE, REFERENCE = page("docs/protocol/native-module.md"), page("docs/reference/module.md")
 DOCUMENTED_PATH = "/usr/lib/valkey/emq.so"
 
 pytestmark = pytest.mark.skipif(built_module() is None, reason="no C compiler")

@@ -16,7 +16,7 @@ REBUILD_ADVICE: Final = (
     "Install a C compiler if needed, then reinstall echomq from source (pip install --force-reinstall --no-cache-dir)"
 )
 
-_GUIDE: Final = "docs/how-to/native-module.md"
+_GUIDE: Final = "docs/protocol/native-module.md"
 _INSTALL_PATH: Final = "/usr/lib/valkey/emq.so"
 _PYTHON_ENV_DIRS: Final = frozenset({"site-packages", "dist-packages", "venv", ".venv", "virtualenv"})
 _CONFIG_STEP: Final = f"Add to valkey.conf:  loadmodule {_INSTALL_PATH}"

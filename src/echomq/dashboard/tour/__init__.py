@@ -1,4 +1,4 @@
-"""The interactive protocol tour, an application of its own that dashboards do not include. See docs/how-to/tour.md.
+"""The interactive protocol tour, an application of its own that dashboards do not include. See docs/protocol/tour.md.
 
 A chapter runs once on a scratch queue, which is then deleted. Its pages show a recording kept in the web process, so
 going back or opening another tab runs nothing again.
