@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 
 from playwright.sync_api import Page, expect
 
-from echomq import Context, EchoMQ, Worker
+from echomq import Context, EchoMQ, Retry, Worker
 from tests.browser.checks import HOSTILE_STRINGS, PageMonitor, check_page
 from tests.docs import pages
 from tests.support.proxy import fault_proxy
@@ -110,7 +110,7 @@ def test_job_page_follows_the_output(page: Page, app: EchoMQ, dashboard: Callabl
         if ctx.attempt == 1:
             ctx.emit("A first draft", type="token")
             has_seen.wait(60)
-            ctx.retry(0)
+            raise Retry(0)
         for number in range(40):
             ctx.emit(f"Paragraph {number} looks good.\n", type="token")
         for text in HOSTILE_STRINGS:

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from echomq import ConnectionOptions, Context, EchoMQ, Fail, HistoryOptions
+from echomq import ConnectionOptions, Context, EchoMQ, Fail, HistoryOptions, Retry
 from echomq.worker.job import CURRENT_JOB
 from echomq.workflows import StepFailure, Workflow
 from tests.chaos.graphs import DOOMED, SHAPES, build_children, step_number, workflow_of
@@ -121,7 +121,7 @@ class Application:
         is_held = not fails and marker.exists()
         self.history.append(Started(number, _attempt(ctx), self.settings.name, fails, is_held, at=time.time()))
         if fails:
-            ctx.retry(reason="the first attempt is meant to fail")
+            raise Retry(reason="the first attempt is meant to fail")
         return marker if is_held else None
 
 

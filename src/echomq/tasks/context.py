@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from types import UnionType
-from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 from uuid import UUID, uuid5
 
 import msgspec
@@ -18,7 +18,7 @@ from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.output.records import LOG, check_chunk_type
 from echomq.protocol.validation import MAX_TIMESTAMP_MS, check_signal_name, check_step_name
-from echomq.tasks.retry import Backoff, Fail, Retry, RetryPolicy, Snooze
+from echomq.tasks.retry import Backoff, Fail, RetryPolicy
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -623,42 +623,17 @@ class Context:
         """Asynchronous version of `iterate`, for `async for`."""
         return cast("AsyncIterator[T]", self._backend.asteps(self._job).iterate(name, items, key))
 
-    def snooze(self, delay: Duration) -> NoReturn:
-        """Raise `Snooze` to run the job again later, without counting this attempt.
-
-        Args:
-            delay: The wait, in seconds or as a timedelta.
-        """
-        raise Snooze(delay)
-
-    def retry(self, delay: Duration | None = None, *, reason: str | None = None) -> NoReturn:
-        """Raise `Retry` to fail this attempt. The job runs again if it has attempts left.
-
-        Args:
-            delay: The wait, in seconds or as a timedelta. Defaults to the task's backoff.
-            reason: Stored as the attempt's error.
-        """
-        raise Retry(delay, reason=reason)
-
     def record_retry(self, error: BaseException, delay: Duration = 0) -> None:
         """Report that this attempt has failed and that the task has enqueued its own retry, as Celery tasks do.
 
         If the task then returns, its job ends without a result or a record in the history. Logs, metrics, events and
-        hooks see a failed attempt that is retried. Provisional: other tasks should use `retry`.
+        hooks see a failed attempt that is retried. Provisional: other tasks should raise `Retry`.
 
         Args:
             error: Why the attempt has failed.
             delay: When the new job is due, in seconds or as a timedelta.
         """
         self._job.recorded_retry = (error, to_ms("delay", delay))
-
-    def fail(self, reason: str) -> NoReturn:
-        """Raise `Fail` to dead-letter the job, even if it has attempts left.
-
-        Args:
-            reason: Stored as the job's error.
-        """
-        raise Fail(reason)
 
 
 @dataclass(frozen=True, slots=True)

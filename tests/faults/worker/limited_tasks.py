@@ -5,7 +5,7 @@ import json
 import os
 import sys
 
-from echomq import Context, Limit
+from echomq import Context, Limit, Retry
 from tests.faults.worker.task_samples import app, main
 
 CONCURRENCY = 2
@@ -22,7 +22,7 @@ async def work(ctx: Context, log: str, key: str, number: int) -> None:
     await asyncio.sleep(0.01)  # The work that a kill interrupts.
     if number % 4 == 1 and ctx.retries == 0:
         record(log, ctx, "fail", key, number)
-        ctx.retry(0.02)
+        raise Retry(0.02)
     record(log, ctx, "end", key, number)
 
 

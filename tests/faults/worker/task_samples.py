@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from echomq import Context, EchoMQ, RateLimited
+from echomq import Context, EchoMQ, RateLimited, Retry
 from echomq.worker import Worker, WorkerOptions, arun_until_signal
 
 app = EchoMQ("valkey://nowhere.invalid:1")
@@ -66,7 +66,7 @@ def cpu_task(ctx: Context, mode: str, seconds: str = "") -> str:
             ctx.log("a line")
         case "checkpoint" if ctx.attempt == 1:
             ctx.checkpoint([1, 2])
-            ctx.retry(0)
+            raise Retry(0)
         case "checkpoint":
             return str(ctx.checkpoint_value)
         case "limited":
@@ -115,7 +115,7 @@ healthy_cpu = app.task(name="healthy_cpu", executor="process")(run_healthy)
 def describe_attempt(ctx: Context) -> str:
     """Fail the first attempt, and return the numbers of the second."""
     if ctx.attempt == 1:
-        ctx.retry(0)
+        raise Retry(0)
     return f"attempt {ctx.attempt}, token {ctx.token}, retries {ctx.retries}"
 
 

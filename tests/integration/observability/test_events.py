@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, Task, Worker
+from echomq import Context, EchoMQ, Snooze, Task, Worker
 from echomq.cli.permissions import Role
 from echomq.client.events import AsyncSubscription, EventGap, Subscription
 from echomq.errors import ServerError
@@ -51,7 +51,7 @@ def create_app(url: str, **options: Any) -> tuple[EchoMQ, Task[[str], None]]:
         if behavior == "raise":
             raise ValueError(behavior)
         if behavior == "snooze" and ctx.attempt == 1:
-            ctx.snooze(0.01)
+            raise Snooze(0.01)
         if behavior == "hang":
             await asyncio.Event().wait()
 

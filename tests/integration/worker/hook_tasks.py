@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from echomq import Context, EchoMQ, Middleware
+from echomq import Context, EchoMQ, Fail, Middleware, Snooze
 
 EVENTS_VARIABLE = "HOOK_TASKS_EVENTS"
 
@@ -51,9 +51,9 @@ def behave(ctx: Context, behavior: str) -> str | None:
         case "raise":
             raise PaymentError(code=51)
         case "fail":
-            ctx.fail("no such account")
+            raise Fail("no such account")
         case "snooze twice" if ctx.attempt <= 2:
-            ctx.snooze(0)
+            raise Snooze(0)
         case "snooze twice":
             raise PaymentError(code=51)
         case "record retry":

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, JobFailedError
+from echomq import Context, EchoMQ, JobFailedError, Snooze
 from echomq.protocol import CancelRequested, Claimed, Failed
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
@@ -87,7 +87,7 @@ async def test_job_snoozed_just_before_cancellation_is_buried_without_delay(
     async def cancel_then_snooze(ctx: Context) -> None:
         # The sync call blocks the event loop, so the worker receives the request only after the snooze.
         assert isinstance(app.jobs(queue).cancel(ctx.job_id, reason="enough"), CancelRequested)
-        ctx.snooze(3600)
+        raise Snooze(3600)
 
     monkeypatch.setattr(CancellationTracker, "poll", poll)
     worker = Worker(app, queue, options=fast_options(lease=3600))

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, JobFailedError
+from echomq import Context, EchoMQ, JobFailedError, Snooze
 from echomq.errors import ServerError
 from echomq.protocol import Claimed, Failed, Finished
 from echomq.protocol.queries.records import StoredJob
@@ -105,7 +105,7 @@ async def test_sync_task_resumes_from_checkpoint(app: EchoMQ, queue: str) -> Non
         previous = ctx.checkpoint_value
         ctx.checkpoint(ctx.attempt)
         if previous is None:
-            ctx.snooze(0)
+            raise Snooze(0)
         return [previous, ctx.checkpoint_value]
 
     async with Worker(app, queue, options=fast_options()):

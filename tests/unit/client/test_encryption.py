@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
-from echomq import Context, EchoMQ
+from echomq import Context, EchoMQ, Retry, Snooze
 from echomq._utils.errors import MissingKeyError
 from echomq.client.encryption import ENCRYPTED_ARGS
 from echomq.client.records.output import OutputPosition
@@ -159,7 +159,7 @@ def test_size_limits_apply_to_plain_data_in_memory() -> None:
             ctx.progress(message="x" * 4000)
             if ctx.checkpoint_value is None:
                 ctx.checkpoint(text[:65_000])
-                ctx.snooze(0)
+                raise Snooze(0)
             return f"{ctx.checkpoint_value}{text[65_000:]}"
 
         job = large.enqueue("x" * 69_000)
@@ -176,7 +176,7 @@ def test_checkpoint_cannot_imitate_a_ciphertext(keys: list[str]) -> None:
         def resume(ctx: Context) -> object:
             if ctx.attempt == 1:
                 ctx.checkpoint(imitation)
-                ctx.retry(0)
+                raise Retry(0)
             return ctx.checkpoint_value
 
         job = resume.enqueue()

@@ -7,7 +7,7 @@ from uuid import UUID
 
 import pytest
 
-from echomq import Context, EchoMQ, JobFilter, Retry
+from echomq import Context, EchoMQ, JobFilter, Retry, Snooze
 from echomq._utils.redaction import REDACTED, Redactor
 from echomq.protocol import Taken
 from echomq.protocol.search.calls import count_scheduled
@@ -85,7 +85,7 @@ def test_job_is_retrying_only_while_it_waits_because_of_a_failure(memory: Memory
     @app.task
     def flaky(ctx: Context) -> None:
         if ctx.attempt == 2:
-            ctx.snooze(60)
+            raise Snooze(60)
         raise Retry(60)
 
     job, inspector = flaky.options(delay=60).enqueue(), app.inspector()

@@ -12,7 +12,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import NoOpTracerProvider, SpanKind, StatusCode
 
-from echomq import Context, EchoMQ, EnqueueRequest, Fail, Middleware, Retry, Secret
+from echomq import Context, EchoMQ, EnqueueRequest, Fail, Middleware, Retry, Secret, Snooze
 from echomq.errors import ConnectionFailedError, InvalidOptionError
 from echomq.observability.opentelemetry import OpenTelemetryMiddleware
 from echomq.testing import memory_app
@@ -40,7 +40,7 @@ class Traced:
             if behavior in errors:
                 raise errors[behavior]
             if behavior == "snooze":
-                ctx.snooze(3600)
+                raise Snooze(3600)
             if behavior == "cancel":
                 await app.ajobs("mail").cancel(ctx.job_id)
             if behavior:

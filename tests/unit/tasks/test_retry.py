@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from echomq.errors import DecodeError, InvalidOptionError
 from echomq.tasks import Fail, Retry, Snooze
 from echomq.tasks.retry import ControlFlow, RetryDecision, RetryPolicy, RetryStrategy, decide_retry, find_control_flow
-from echomq.testing import FakeJob
 
 
 class NetworkError(Exception): ...
@@ -161,21 +160,13 @@ def test_decisions_validate_their_arguments() -> None:
         Fail(ValueError())  # type: ignore[arg-type]
 
 
-def test_context_methods_raise_decisions() -> None:
-    context = FakeJob().context
-    with pytest.raises(Snooze) as snoozed:
-        context.snooze(timedelta(minutes=1))
-    with pytest.raises(Retry) as retried:
-        context.retry(0.5, reason="the shop is closed")
-    with pytest.raises(Retry) as retried_by_policy:
-        context.retry()
-    with pytest.raises(Fail) as failed:
-        context.fail("no such user")
+def test_decisions_keep_their_delay_and_reason() -> None:
+    retry = Retry(0.5, reason="the shop is closed")
 
-    assert snoozed.value.delay_ms == 60_000
-    assert (retried.value.delay_ms, retried.value.reason) == (500, "the shop is closed")
-    assert retried_by_policy.value.delay_ms is None
-    assert failed.value.reason == "no such user"
+    assert Snooze(timedelta(minutes=1)).delay_ms == 60_000
+    assert (retry.delay_ms, retry.reason) == (500, "the shop is closed")
+    assert Retry().delay_ms is None
+    assert Fail("no such user").reason == "no such user"
 
 
 @pytest.mark.parametrize("decision", [Snooze(5), Retry(), Retry(5, "later"), Fail("no")])
@@ -205,10 +196,10 @@ def test_ignores_decision_nested_too_deeply() -> None:
     assert find_control_flow(error) is None
 
 
-def test_context_methods_validate_their_arguments() -> None:
+def test_snooze_and_fail_reject_invalid_arguments() -> None:
     with pytest.raises(InvalidOptionError):
-        FakeJob().context.snooze(-1)
+        Snooze(-1)
     with pytest.raises(InvalidOptionError):
-        FakeJob().context.snooze("1")  # type: ignore[arg-type]
+        Snooze("1")  # type: ignore[arg-type]
     with pytest.raises(InvalidOptionError, match="reason"):
-        FakeJob().context.fail(7)  # type: ignore[arg-type]
+        Fail(7)  # type: ignore[arg-type]

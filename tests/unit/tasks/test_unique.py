@@ -7,7 +7,7 @@ from typing import Any
 import pydantic
 import pytest
 
-from echomq import Context, DiscardedJob, EchoMQ, EnqueueRequest, Fail, Limit, Middleware, Unique
+from echomq import Context, DiscardedJob, EchoMQ, EnqueueRequest, Fail, Limit, Middleware, Snooze, Unique
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Duplicate
 from echomq.testing import MemoryApp, memory_app
@@ -258,7 +258,7 @@ def test_schedule_skips_ticks_while_the_key_is_held_and_continues(app: EchoMQ) -
     @app.task(name="refresh", unique=True)
     def refresh(ctx: Context) -> None:
         if ctx.attempt == 1 and ctx.job_id == manual.job_id:
-            ctx.snooze(5.5)
+            raise Snooze(5.5)
         runs.append(1)
 
     with memory_app(app) as test:

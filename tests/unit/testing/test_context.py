@@ -4,7 +4,6 @@ import pytest
 
 from echomq import Context
 from echomq.errors import InvalidOptionError
-from echomq.tasks import Fail, Retry, Snooze
 from echomq.testing import FakeJob
 
 
@@ -68,20 +67,6 @@ def test_validates_reports_like_a_worker() -> None:
         ctx.checkpoint(object())
     with pytest.raises(InvalidOptionError, match="a str"):
         ctx.log(5)  # type: ignore[arg-type]
-
-
-@pytest.mark.parametrize(
-    ("decide", "expected"),
-    [
-        (lambda ctx: ctx.snooze(1), Snooze),
-        (lambda ctx: ctx.retry(1), Retry),
-        (lambda ctx: ctx.fail("no"), Fail),
-    ],
-)
-def test_control_flow_methods_raise(decide: "object", expected: type[BaseException]) -> None:
-    assert callable(decide)
-    with pytest.raises(expected):
-        decide(FakeJob().context)
 
 
 def test_instances_are_independent() -> None:

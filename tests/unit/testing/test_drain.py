@@ -10,7 +10,7 @@ from typing import Annotated
 
 import pytest
 
-from echomq import Context, Depends, EchoMQ, JobFailedError, Worker, WorkerOptions
+from echomq import Context, Depends, EchoMQ, Fail, JobFailedError, Retry, Snooze, Worker, WorkerOptions
 from echomq._utils.errors import DrainLimitError
 from echomq.errors import DecodeError, InvalidOptionError, UsageError
 from echomq.protocol import CancelRequested, Claimed
@@ -106,11 +106,11 @@ class TestOutcomes:
         def decide(ctx: Context, action: str) -> None:
             match action:
                 case "snooze":
-                    ctx.snooze(60)
+                    raise Snooze(60)
                 case "retry":
-                    ctx.retry(30)
+                    raise Retry(30)
                 case _:
-                    ctx.fail("no use")
+                    raise Fail("no use")
 
         handles = [decide.enqueue(action) for action in ("snooze", "retry", "fail")]
         report = test.drain()

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, Fail
+from echomq import Context, EchoMQ, Fail, Snooze
 from echomq.client import EventType
 from echomq.client.events import EventGap, Subscription
 from echomq.errors import ClosedError, InvalidOptionError
@@ -26,7 +26,7 @@ async def send(ctx: Context, behavior: str = "succeed") -> str:
         case "fail":
             raise Fail("cancelled: secret")
         case "snooze":
-            ctx.snooze(5)
+            raise Snooze(5)
         case "report":
             await ctx.aprogress(0.5)
             await ctx.alog("line")

@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from echomq import Context, EchoMQ, Every, JobFailedError, ResultTimeoutError
+from echomq import Context, EchoMQ, Every, JobFailedError, ResultTimeoutError, Retry
 from echomq.errors import InvalidOptionError, UsageError
 from echomq.protocol import Cancelled, Duplicate, Enqueued
 from echomq.protocol.call import Reply
@@ -199,7 +199,7 @@ def test_stores_progress_logs_and_checkpoints(test: MemoryApp) -> None:
             ctx.progress(0.5, "half")
             ctx.log("started")
             ctx.checkpoint({"row": 10})
-            ctx.retry(60)
+            raise Retry(60)
         assert isinstance(ctx.checkpoint_value, dict)
         return int(ctx.checkpoint_value["row"])
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, JobHandle, JobId, Middleware
+from echomq import Context, EchoMQ, Fail, JobHandle, JobId, Middleware, Retry
 from echomq.client._sync.tasks.steps import SyncStepRunner
 from echomq.client.records.output import OutputOwners
 from echomq.errors import InvalidOptionError, PayloadTooLargeError, ValidationError
@@ -55,7 +55,7 @@ def test_retry_supersedes_everything_but_log_lines(test: MemoryApp, last: list[o
         if ctx.attempt == 1:
             ctx.log("first")
             ctx.emit("stale")
-            ctx.retry()
+            raise Retry
         for value in last:
             ctx.emit(value)
 
@@ -159,7 +159,7 @@ def test_branches_emit_for_the_task_beside_a_running_step(test: MemoryApp) -> No
         emitted.set()
         await background
         if ctx.attempt == 1:
-            ctx.retry()
+            raise Retry
 
     assert run(test, task) == ["main", "thread", "gathered", "awaited", "member"]
 
@@ -188,7 +188,7 @@ def test_only_the_unfinished_item_is_reset(test: MemoryApp, items: list[int]) ->
         for item in ctx.iterate("items", items):
             ctx.emit(item)
             if ctx.attempt == item:
-                ctx.retry()
+                raise Retry
         ctx.emit("tail")
 
     assert run(test, task) == ["head", *items, "tail"]
@@ -211,7 +211,7 @@ def test_chunks_are_final_exactly_if_their_checkpoint_was_saved(
                         patch.setattr(SyncStepRunner, "checkpoint", announce_only)
                     if crash != "between checkpoints":
                         ctx.checkpoint(row + 1)
-                ctx.retry()
+                raise Retry
             ctx.checkpoint(row + 1)
 
     assert run(test, task) == [0, 1, 2, 3]
@@ -225,7 +225,7 @@ def test_dead_job_keeps_its_output_and_takes_it_to_another_queue(test: MemoryApp
     def task(ctx: Context) -> None:
         ctx.emit("a")
         ctx.emit("b")
-        ctx.fail("no")
+        raise Fail("no")
 
     test.app.add_middleware(Report())
     job = start(test, task)
@@ -275,7 +275,7 @@ def test_workflow_output_waits_for_the_last_step(test: MemoryApp, ending: str, e
     def ocr(ctx: Context) -> str:
         ctx.emit("not the last step")
         if ending == "failed":
-            ctx.fail("unreadable")
+            raise Fail("unreadable")
         return "a b"
 
     @test.app.task(name="summarize", queue="other")

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, Fail
+from echomq import Context, EchoMQ, Fail, Snooze
 from echomq.errors import InvalidOptionError, WorkflowFailedError, WorkflowNotFoundError
 from echomq.protocol.states import JobState
 from echomq.testing import FakeJob, memory_app
@@ -117,7 +117,7 @@ def test_only_an_explicit_retry_revives_an_awaited_step(child_error: BaseExcepti
             ctx.wait_for("children", charge.step())
         except WorkflowFailedError as error:
             if reaction == "snooze" and ctx.attempt == 2:
-                ctx.snooze(1)
+                raise Snooze(1) from None
             if reaction == "wrap":
                 raise RuntimeError from error
             raise

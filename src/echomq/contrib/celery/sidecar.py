@@ -39,6 +39,7 @@ from echomq import (
     Middleware,
     Rate,
     Retry,
+    Snooze,
     Worker,
     WorkerOptions,
 )
@@ -207,7 +208,7 @@ class _Runner(Middleware):
         max_wait = _MAX_RATE_WAIT_AFTER_SNOOZE_S if ctx.attempt > 1 else _MAX_RATE_WAIT_S
         if (wait := await shared.reserve_token(f"celery.start.{bucket}", rate, max_wait=max_wait)) > max_wait:
             turn = await shared.reserve_token(f"celery.turn.{bucket}", rate)
-            ctx.snooze(turn + rate.period_ms / rate.count / 1000 if turn else wait)
+            raise Snooze(turn + rate.period_ms / rate.count / 1000 if turn else wait)
         await asyncio.sleep(wait)
 
     async def _run_in_pool(self, ctx: Context, run: Run, *, records_start: bool) -> Reply:
@@ -217,7 +218,7 @@ class _Runner(Middleware):
                 self.settings.concurrency - self.settings.occupied, 1
             ):
                 if ctx.stopping:
-                    ctx.snooze(0)
+                    raise Snooze(0)
                 await asyncio.sleep(_SHORT_WAIT_S)
         self._running += 1
         try:
@@ -306,7 +307,7 @@ def _conclude(ctx: Context, reply: Reply) -> None:
         case Outcome.UNACKNOWLEDGED | Outcome.NOT_STARTED if error is not None:
             raise Retry from error
         case Outcome.NOT_STARTED | Outcome.INTERRUPTED:
-            ctx.snooze(0)
+            raise Snooze(0)
 
 
 def _rebuild(failure: ExceptionInfo) -> BaseException:
@@ -339,7 +340,7 @@ async def _retry_request(ctx: Context, request: Callable[[], Awaitable[None]]) -
         else:
             if not ctx.cancelled:
                 return
-    ctx.snooze(0)
+    raise Snooze(0)
 
 
 @cache

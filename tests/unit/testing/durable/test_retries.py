@@ -12,7 +12,7 @@ from urllib.error import HTTPError
 
 import pytest
 
-from echomq import Backoff, Context, Fail, JobHandle, Middleware
+from echomq import Backoff, Context, Fail, JobHandle, Middleware, Snooze
 from echomq.errors import JobTimeoutError, StepFailedError
 from echomq.protocol import Compensated
 from echomq.protocol.states import JobState
@@ -132,7 +132,7 @@ def test_error_of_a_finished_item_is_not_raised_for_the_next(jobs: MemoryApp) ->
     def body(ctx: Context) -> None:
         for name in ctx.iterate("users", "abc"):
             if name == "b" and ctx.attempt == 1:
-                ctx.snooze(0)
+                raise Snooze(0)
             try:
                 service.call(name)
                 ctx.step(f"send{name}", service.call, f"send{name}")
@@ -415,7 +415,7 @@ def test_snooze_does_not_start_a_shielded_clean_up(jobs: MemoryApp) -> None:
     async def body(ctx: Context) -> None:
         try:
             if snoozes:
-                ctx.snooze(snoozes.pop())
+                raise Snooze(snoozes.pop())
             await service.step(ctx, "work")
         finally:
             await asyncio.shield(service.step(ctx, "release"))

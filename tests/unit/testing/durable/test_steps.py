@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from echomq import BatchItem, Context, EchoMQ, Fail, HistoryOptions, JobHandle, Limit, Signal
+from echomq import BatchItem, Context, EchoMQ, Fail, HistoryOptions, JobHandle, Limit, Signal, Snooze
 from echomq.client._sync.queue.workflows import Workflows
 from echomq.client.records.audit import Actor, acting_as
 from echomq.client.records.timeline import describe_journal
@@ -371,7 +371,7 @@ def test_range_continues_after_its_last_finished_number(jobs: MemoryApp, items: 
     def body(ctx: Context) -> None:
         for number in ctx.iterate("numbers", items):
             if len(seen) == ctx.attempt:
-                ctx.snooze(0)
+                raise Snooze(0)
             seen.append(number)
 
     enqueue(jobs, body)

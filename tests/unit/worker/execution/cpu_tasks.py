@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 from typing import Annotated
 
-from echomq import Context, Depends, EchoMQ, EchoMQError, current_job
+from echomq import Context, Depends, EchoMQ, EchoMQError, Fail, Retry, Snooze, current_job
 
 app = EchoMQ("valkey://nowhere.invalid:1")
 
@@ -74,10 +74,10 @@ def misbehave(mode: str) -> object:
 @app.task(executor="process")
 def end_with(ctx: Context, decision: str) -> None:
     if decision == "snooze":
-        ctx.snooze(5)
+        raise Snooze(5)
     if decision == "retry":
-        ctx.retry(5)
-    ctx.fail("permanent")
+        raise Retry(5)
+    raise Fail("permanent")
 
 
 @app.task(executor="process")

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, Fail, JobId, Retry
+from echomq import Context, Fail, JobId, Retry, Snooze
 from echomq.client import AsyncConsumerClient
 from echomq.errors import DisconnectedError
 from echomq.protocol import Completion
@@ -124,12 +124,18 @@ async def test_log_line_must_be_string(harness: ExecutorHarness, kind: str) -> N
 
 @async_and_sync
 async def test_snooze_defers_job(harness: ExecutorHarness, kind: str) -> None:
-    assert await harness.run(harness.task(kind, lambda ctx: ctx.snooze(3))) == DeferAction(3_000)
+    def snooze(_ctx: Context) -> None:
+        raise Snooze(3)
+
+    assert await harness.run(harness.task(kind, snooze)) == DeferAction(3_000)
 
 
 @async_and_sync
 async def test_fail_buries_job(harness: ExecutorHarness, kind: str) -> None:
-    action = await harness.run(harness.task(kind, lambda ctx: ctx.fail("no such account")))
+    def fail(_ctx: Context) -> None:
+        raise Fail("no such account")
+
+    action = await harness.run(harness.task(kind, fail))
     assert isinstance(action, BuryAction)
     assert action.error.splitlines()[0] == "no such account"
 
@@ -232,15 +238,15 @@ async def test_bug_in_retry_logic_falls_back_to_retry(
     assert action == RetryAction(7_000, 4, "ValueError: (applying the retry policy raised SystemExit)")
 
 
-@pytest.mark.parametrize("source", ["ctx.fail", "strategy fail", "strategy retry"])
+@pytest.mark.parametrize("source", ["task", "strategy fail", "strategy retry"])
 async def test_long_reason_is_truncated(harness: ExecutorHarness, source: str) -> None:
     reason = "y" * 1_000_000
     decisions: dict[str, Retry | Fail] = {"strategy fail": Fail(reason), "strategy retry": Retry(reason=reason)}
 
     @harness.app.task(retry_strategy=lambda *_: decisions.get(source))
     async def fail(ctx: Context) -> None:
-        if source == "ctx.fail":
-            ctx.fail(reason)
+        if source == "task":
+            raise Fail(reason)
         raise ValueError("boom")
 
     action = await harness.run(fail)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, JobId, Middleware, current_job
+from echomq import Context, EchoMQ, JobId, Middleware, Snooze, current_job
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Completion
 from echomq.worker import JobLogFilter
@@ -136,7 +136,7 @@ async def test_first_middleware_is_outermost(harness: ExecutorHarness, events: l
 async def test_hook_can_snooze_job(harness: ExecutorHarness, events: list[str], run_task: RunTask) -> None:
     class Throttle(Middleware):
         def around(self, ctx: Context) -> Any:
-            ctx.snooze(3)
+            raise Snooze(3)
 
     harness.app.add_middleware(Throttle())
     assert await run_task(7) == DeferAction(3_000)
@@ -186,7 +186,11 @@ async def test_hooks_see_invalid_result(harness: ExecutorHarness, events: list[s
 @pytest.mark.parametrize("kind", ["coroutine", "thread"])
 async def test_hook_that_suppresses_errors_lets_control_flow_through(harness: ExecutorHarness, kind: str) -> None:
     harness.app.add_middleware(Suppress(Exception))
-    assert await harness.run(harness.task(kind, lambda ctx: ctx.snooze(5))) == DeferAction(5_000)
+
+    def snooze(_ctx: Context) -> None:
+        raise Snooze(5)
+
+    assert await harness.run(harness.task(kind, snooze)) == DeferAction(5_000)
 
 
 @pytest.mark.parametrize("kind", ["coroutine", "thread", "generator"])

@@ -7,7 +7,7 @@ from django.test import TransactionTestCase
 from django.test.utils import isolate_apps
 
 from demo.models import Note
-from echomq import Context
+from echomq import Context, Snooze
 from echomq.contrib.django import app
 from echomq.errors import InvalidOptionError
 from echomq.testing import FakeJob, memory_app
@@ -51,7 +51,7 @@ def read_values(ctx: Context) -> None:
             seen.append(row)
             if ctx.attempt == number + 1 and row == rows.order_by("pk")[2]:
                 seen.pop()
-                ctx.snooze(0)
+                raise Snooze(0)
         assert seen == list(rows.order_by("pk"))
         seen.clear()
 
