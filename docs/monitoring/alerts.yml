@@ -81,7 +81,7 @@ groups:
           summary: "Queue {{ $labels.queue }} has had blocked jobs for over an hour. `echomq job why` has the reason."
 
       - alert: EchoMQJobsRetrying
-        expr: max by (job, queue) (echomq_queue_retrying_jobs) >= 100
+        expr: max by (job, queue) (echomq_queue_jobs{state="retrying"}) >= 100
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -24,7 +24,6 @@ from echomq.errors import (
     ResultTimeoutError,
 )
 from echomq.protocol.ids import JobId
-from echomq.protocol.states import JobState
 from echomq.protocol.timing.misfire import MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, Every
 from echomq.tasks import (
@@ -48,6 +47,7 @@ from echomq.tasks import (
 )
 from echomq.tasks.limits import Limit, Rate
 from echomq.tasks.serialization.secrets import Secret
+from echomq.tasks.states import JobState
 
 if TYPE_CHECKING:
     from echomq.tasks.filters import JobFilter

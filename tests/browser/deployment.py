@@ -12,7 +12,8 @@ from typing import Final
 import uvicorn
 from starlette.types import ASGIApp
 
-from echomq import Backoff, Context, EchoMQ, JobId, JobState, Worker
+from echomq import Backoff, Context, EchoMQ, JobId, Worker
+from echomq.protocol import StoredState
 from echomq.workflows import StepFailure, StepState, WorkflowHandle, chain, group
 from tests.browser.checks import HOSTILE, HOSTILE_STRINGS
 from tests.support.subprocesses import wait_until
@@ -187,5 +188,5 @@ def _wait_until_seeded(seeded: Deployment) -> None:
     jobs, schedules = seeded.app.jobs("default"), seeded.app.schedules("default")
     expected = {"completed": len(seeded.completed), "dead": len(seeded.dead) + 1}
     wait_until(lambda: all(jobs.counts([name])[name] == count for name, count in expected.items()))
-    wait_until(lambda: jobs.get_state(seeded.retrying) is JobState.SCHEDULED)
+    wait_until(lambda: jobs.get_state(seeded.retrying) is StoredState.SCHEDULED)
     wait_until(lambda: len(list(schedules.list_all())) == len(seeded.schedules))

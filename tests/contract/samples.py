@@ -141,7 +141,7 @@ from echomq.protocol.schedules.calls import (
 from echomq.protocol.search.calls import count_scheduled, estimate_jobs, scan_jobs, sweep_tags
 from echomq.protocol.search.records import ScanSource
 from echomq.protocol.shared.calls import add_markers, campaign, get_election, get_markers, reserve_token
-from echomq.protocol.states import CountName, JobState, SetName
+from echomq.protocol.states import CountName, SetName, StoredState
 from echomq.protocol.steps.calls import load_journal, save_step, send_signal, suspend
 from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
 from echomq.protocol.timing import Every, FiringPlan, MisfirePolicy
@@ -384,7 +384,7 @@ SAMPLES: Final = (
             ),
         ),
     ),
-    Sample("begin_move", lambda c: (_lanes(c), moves.begin_move(c.keys, "t", _TARGET, JobState.PENDING, [J1, J4]))),
+    Sample("begin_move", lambda c: (_lanes(c), moves.begin_move(c.keys, "t", _TARGET, StoredState.PENDING, [J1, J4]))),
     Sample("accept_move", lambda c: (c.seed(), moves.accept_move(c.keys, "t", [_COPY]))),
     Sample("finish_move", lambda c: (_moving(c), moves.finish_move(c.keys, "t", [J1]))),
     Sample("finish_move refused", lambda c: (_moving(c), moves.finish_move(c.keys, "t", []))),

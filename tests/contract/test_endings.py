@@ -36,7 +36,7 @@ from echomq.protocol.queries.calls import get_state, metrics
 from echomq.protocol.queues.calls import drain, obliterate
 from echomq.protocol.records import Token
 from echomq.protocol.results.calls import decode_notification
-from echomq.protocol.states import CountName, JobState
+from echomq.protocol.states import CountName, StoredState
 from echomq.protocol.workflows.calls import deliver, pump
 from echomq.protocol.workflows.records import InstructionBatch
 from tests.support.case import Case
@@ -147,7 +147,7 @@ def test_move_only_notifies_a_waiting_caller(case: Case) -> None:
     run(notices)
     case.body.subscribe()
     case.body.published()
-    run(begin_move(keys, "move", QueueKeys("target"), JobState.PENDING, [J1]))
+    run(begin_move(keys, "move", QueueKeys("target"), StoredState.PENDING, [J1]))
     assert outcomes(case) == []
     run(finish_move(keys, "move", [J1]))
     assert outcomes(case) == [Gone]
@@ -160,7 +160,7 @@ def test_flow_parent_stops_waiting(case: Case, ending: Ending) -> None:
     case.given(ending.seed(case).row(J1, parent=PARENT).awaiting_children(PARENT, 1))
     ending.run(case)
     case.body.run(pump(case.keys))
-    expected = JobState.PENDING if ending.outcome is Finished else JobState.DEAD
+    expected = StoredState.PENDING if ending.outcome is Finished else StoredState.DEAD
     assert case.body.run(get_state(case.keys, PARENT)) is expected
 
 
@@ -179,7 +179,7 @@ def test_workflow_gets_one_report(case: Case, ending: Ending) -> None:
 def test_workflow_gets_no_report_of_a_step_that_it_cancels(case: Case) -> None:
     case.given(CANCEL_WORKFLOW.seed(case))
     CANCEL_WORKFLOW.run(case)
-    assert case.body.run(get_state(case.keys, J1)) is JobState.ABSENT
+    assert case.body.run(get_state(case.keys, J1)) is StoredState.ABSENT
     assert case.keys.flow_outbox not in case.body.dump()
 
 

@@ -41,7 +41,7 @@ from echomq.protocol.queries.records import Counts, Logs, Metrics
 from echomq.protocol.queues.calls import drain, is_paused, obliterate, pause, resume
 from echomq.protocol.queues.records import Obliterated
 from echomq.protocol.records import Drained, Token, Updated
-from echomq.protocol.states import CountName, JobState, SetName
+from echomq.protocol.states import CountName, SetName, StoredState
 from tests.interop.foreign_client import ForeignClient
 from tests.support.base_protocol import without_extensions
 from tests.support.case import Case, with_args
@@ -91,7 +91,7 @@ def test_jobs_are_ordered_by_id(case: Case) -> None:
 def test_claim_makes_job_active(case: Case) -> None:
     enqueue_all(case, J1)
     assert case.body.run(claim(case.keys, lease_ms=HOUR)) == Claimed(J1, b"p", ONE)
-    assert case.body.run(get_state(case.keys, J1)) is JobState.ACTIVE
+    assert case.body.run(get_state(case.keys, J1)) is StoredState.ACTIVE
 
 
 def test_wrong_token_is_stale(case: Case) -> None:
@@ -164,9 +164,9 @@ def test_counts(case: Case) -> None:
 
 def test_state(case: Case) -> None:
     case.given(case.seed().pending(J1).scheduled(J2, due=1))
-    assert case.body.run(get_state(case.keys, J1)) is JobState.PENDING
-    assert case.body.run(get_state(case.keys, J2)) is JobState.SCHEDULED
-    assert case.body.run(get_state(case.keys, J3)) is JobState.ABSENT
+    assert case.body.run(get_state(case.keys, J1)) is StoredState.PENDING
+    assert case.body.run(get_state(case.keys, J2)) is StoredState.SCHEDULED
+    assert case.body.run(get_state(case.keys, J3)) is StoredState.ABSENT
 
 
 def test_metrics(case: Case) -> None:
@@ -259,7 +259,7 @@ def test_lock_extend(case: Case) -> None:
 
 def test_row_in_no_set_has_unknown_state(case: Case) -> None:
     case.given(case.seed().row(J1, state=b"pending"))
-    assert case.body.run(get_state(case.keys, J1)) is JobState.UNKNOWN
+    assert case.body.run(get_state(case.keys, J1)) is StoredState.UNKNOWN
 
 
 def test_extend_locks_batch(case: Case) -> None:

@@ -20,7 +20,7 @@ from echomq.protocol.queries.calls import get_job, get_state
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.queues.calls import is_paused, pause
 from echomq.protocol.records import Token
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 from tests.interop.foreign_client import ForeignClient
 from tests.support.case import Case
 from tests.support.features import needs
@@ -180,7 +180,7 @@ def test_jobs_remain_usable_after_foreign_stalled_sweep(echo: Case, foreign: For
     assert foreign.sweep_stalled(2, 1) == [[J1.encode()], []]
     assert echo.body.run(claim(echo.keys, lease_ms=HOUR)) == Claimed(J1, b"p", TWO)
     assert foreign.sweep_stalled(1) == [[], [J2.encode()]]
-    assert echo.body.run(get_state(echo.keys, J2)) is JobState.DEAD
+    assert echo.body.run(get_state(echo.keys, J2)) is StoredState.DEAD
     assert echo.body.run(reprocess(echo.keys, J2, reset_attempts=True)) == Reprocessed(J2)
     assert b"stalled" not in foreign.fields(J2)
 

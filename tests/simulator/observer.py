@@ -72,9 +72,11 @@ class Observer:
         inspector = self._app.ainspector()
         info = await inspector.queue_info(queue)
         names = ("active", "scheduled", "blocked", "moving", "dead", "completed", "dead_lettered")
-        counts = {name: getattr(info, name) for name in names}
+        counts = {
+            name: getattr(info, name)
+            for name in (*names, "retrying", "sleeping", "awaiting_signal", "awaiting_children")
+        }
         counts["pending"] = (await inspector.backlog(queue)).pending
-        counts |= (await inspector.count_scheduled(queue))._asdict() if info.scheduled else {}
         lanes = (await inspector.lanes(queue)).lanes if info.lanes else ()
         return counts | {"active_in_lanes": sum(lane.active for lane in lanes)}
 
@@ -92,8 +94,8 @@ def _to_listed(job: Any) -> Listed:
         task=record.task,
         queue=record.queue,
         lane=record.lane,
-        state="delayed" if job.state in DELAYED else job.state.value,
-        listed_as=job.state.value,
+        state="delayed" if record.state in DELAYED else record.state.value,
+        listed_as=record.state.value,
         priority=record.priority or 0,
         due=job.due_at and round(job.due_at.timestamp() - EPOCH, 3),
         tags=list(record.tags),

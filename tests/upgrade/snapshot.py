@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from echomq import JobState
 from echomq.client.backend import ClientBackend
 from echomq.client.outbox import producer
+from echomq.protocol import StoredState
 from echomq.protocol.claim.calls import claim
 from echomq.protocol.enqueue.records import FlowJob
 from echomq.protocol.keys import DATA_VERSION, QueueKeys
@@ -69,7 +69,7 @@ def record(path: Path, directory: Path) -> Snapshot:
         application.enqueue("expired lease", "crashed", "echo", "crashed")
         app.session.sync.run(claim(queue, lease_ms=1))
         moving = application.enqueue("move", "moved", "echo", "moved", queue=MOVE_SOURCE.queue)
-        app.session.sync.run(begin_move(MOVE_SOURCE, "a" * 24, queue, JobState.PENDING, [moving.job_id]))
+        app.session.sync.run(begin_move(MOVE_SOURCE, "a" * 24, queue, StoredState.PENDING, [moving.job_id]))
         parent, child = (echo.message(text).payload() for text in ("flow parent", "flow child"))
         root, _ = app.jobs("default").enqueue_flow(FlowJob(parent, [FlowJob(child)]))
         application.expected["flow"] = "echo", str(root.job_id), "flow parent"

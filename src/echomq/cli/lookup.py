@@ -17,7 +17,7 @@ from echomq.client.records.audit import Actor, acting_as
 from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
 from echomq.protocol.lanes.records import LaneInfo
-from echomq.tasks.filters import ListedState
+from echomq.tasks.states import LISTED_STATES
 
 _MAX_COMPARED_LANES: Final = 5_000  # Reading and comparing this many takes about 250 ms.
 
@@ -46,7 +46,7 @@ def suggestion(name: str, candidates: Iterable[str]) -> str:
 def warn_if_queue_unknown(app: EchoMQ, queue: str) -> bool:
     """Print a warning and return True if the queue is empty and not registered. Call this before writing to it."""
     inspector = app.inspector()
-    if any(app.jobs(queue).counts().by_name.values()) or inspector.queue_info(queue).lanes:
+    if any(app.jobs(queue).counts().by_name.values()) or inspector.queue_totals(queue).lanes:
         return False
     try:
         names = inspector.queues()
@@ -54,7 +54,7 @@ def warn_if_queue_unknown(app: EchoMQ, queue: str) -> bool:
         names = []
     if queue in names:
         return False
-    hint = f"; to select a state, write state:{queue}" if queue in set(ListedState) else suggestion(queue, names)
+    hint = f"; to select a state, write state:{queue}" if queue in LISTED_STATES else suggestion(queue, names)
     notice(f"queue {queue} has no data on {app.server}{hint}")
     return True
 

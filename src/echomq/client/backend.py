@@ -31,6 +31,7 @@ from echomq.errors import EchoMQError
 from echomq.protocol import Waiting
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.states import StoredState
 from echomq.tasks import JobChanged, JobHandle, JobStatus, Message
 from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.message import ResolvedOptions
@@ -295,7 +296,7 @@ class ClientBackend:
                 if not isinstance(verdict, Waiting):
                     return verdict
                 with self._diagnostics.lookup_slot() as acquired:
-                    return str(await self.aio.status(handle)) if acquired else f"the job is {verdict.state}"
+                    return str(await self.aio.status(handle)) if acquired else _describe_briefly(verdict.state)
         except (TimeoutError, *LOOKUP_ERRORS) as error:
             return describe_lookup_error(error)
 
@@ -305,6 +306,11 @@ class ClientBackend:
             if not isinstance(verdict, Waiting):
                 return verdict
             with self._diagnostics.lookup_slot() as acquired:
-                return str(self.sync.status(handle)) if acquired else f"the job is {verdict.state}"
+                return str(self.sync.status(handle)) if acquired else _describe_briefly(verdict.state)
         except LOOKUP_ERRORS as error:
             return describe_lookup_error(error)
+
+
+def _describe_briefly(state: StoredState) -> str:
+    """Only the job's row tells whether a scheduled job is delayed, retrying or sleeping."""
+    return "the job is waiting to run later" if state is StoredState.SCHEDULED else f"the job is {state}"

@@ -19,8 +19,8 @@ from echomq.protocol import Failed, Finished, Gone
 from echomq.protocol.events import EventType, QueueEvent, decode_event
 from echomq.protocol.jobs.records import Removed
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.states import JobState
 from echomq.tasks import JobChanged, JobHandle, JobProgressed, JobStatus
+from echomq.tasks.states import JobState
 from echomq.tasks.status import JobEvent
 
 _log: Final = logging.getLogger("echomq.results")

@@ -9,7 +9,7 @@ from starlette.requests import Request
 
 from echomq._utils.redaction import Redactor
 from echomq.client import ListedJob
-from echomq.client.records.inspection import QueueInfo
+from echomq.client.records.inspection import QueueInfo, add_scheduled
 from echomq.client.records.search import ErrorSummary
 from echomq.dashboard.formatting import clip
 from echomq.dashboard.job_data import summarize_arguments
@@ -19,8 +19,9 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.search.records import ScheduledCounts
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.tags import MAX_TAG_LENGTH, MAX_TAGS
-from echomq.tasks.filters import JobFilter, ListedState
+from echomq.tasks.filters import JobFilter
 from echomq.tasks.serialization.secrets import redactor_for
+from echomq.tasks.states import JobState
 
 _PAGE_SIZE: Final = 50
 _MAX_CURSOR_LENGTH: Final = 20_000  # It has a position for each shard.
@@ -33,7 +34,7 @@ class _Row(NamedTuple):
 
     job_id: JobId
     queue: str
-    state: ListedState
+    state: JobState
     task: str | None
     lane: str | None
     priority: int | None
@@ -81,20 +82,19 @@ async def read_errors(request: Request, job_filter: JobFilter) -> ErrorSummary:
     return await _latest(request, ("jobs", "errors", str(job_filter)), scan)
 
 
-async def read_scheduled(request: Request, info: QueueInfo) -> dict[str, int]:
-    """Count a queue's scheduled jobs by state. With many of them, that may be old or at first an estimate."""
+async def read_queue_info(request: Request, queue: str) -> QueueInfo:
+    """Like `Inspector.queue_info`. With many scheduled jobs, their division may be old or at first an estimate."""
     inspector, scans = get_app(request).ainspector(), request.state.scans
+    totals = await inspector.queue_totals(queue)
 
     async def count() -> AsyncIterator[_Count]:
-        is_exact = info.scheduled <= MAX_BATCH_SIZE
-        yield _Count(await inspector.count_scheduled(info.name, max_exact=0), is_exact)
+        is_exact = totals.scheduled <= MAX_BATCH_SIZE
+        yield _Count(await inspector.count_scheduled(queue, max_exact=0), is_exact)
         if not is_exact:
-            yield _Count(await inspector.count_scheduled(info.name), is_complete=True)
+            yield _Count(await inspector.count_scheduled(queue), is_complete=True)
 
-    found: _Count | None = await scans.latest(("jobs", "scheduled", info.name), count) if info.scheduled else None
-    latest = ScheduledCounts() if found is None else found.value
-    counts = {state: min(count, info.scheduled) for state, count in latest._asdict().items()}
-    return counts | {"delayed": max(info.scheduled - sum(latest), 0)}
+    found: _Count | None = await scans.latest(("jobs", "scheduled", queue), count) if totals.scheduled else None
+    return add_scheduled(totals, ScheduledCounts() if found is None else found.value)
 
 
 async def _latest(request: Request, key: tuple[object, ...], start: Callable[[], AsyncIterator[T]]) -> T:
@@ -120,7 +120,7 @@ def _row(listed: ListedJob, redactor: Redactor) -> _Row:
     return _Row(
         job_id=job.job_id,
         queue=job.queue,
-        state=listed.state,
+        state=job.state,
         task=job.task,
         lane=job.lane and clip(job.lane, 128),
         priority=job.priority,

@@ -16,6 +16,7 @@ from prometheus_client.utils import floatToGoString
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.app import EchoMQ
 from echomq.client.records.activity import OutboxStatus
+from echomq.client.records.inspection import count_by_state
 from echomq.errors import InvalidOptionError
 from echomq.observability.queue_reader import QueueReader, QueueReading, Reading
 from echomq.protocol.keys import check_queue
@@ -106,14 +107,6 @@ class _QueueMetric(NamedTuple):
     merge: Callable[[list[float]], float] | None = None
 
 
-_STATES: Final[Mapping[str, Callable[[QueueReading], int]]] = {
-    "pending": lambda queue: queue.backlog.pending,
-    "active": lambda queue: queue.info.active,
-    "scheduled": lambda queue: queue.info.scheduled,
-    "blocked": lambda queue: queue.info.blocked,
-    "moving": lambda queue: queue.info.moving,
-    "dead": lambda queue: queue.info.dead,
-}
 _QUEUE_METRICS: Final = (
     _QueueMetric(
         GaugeMetricFamily,
@@ -128,13 +121,6 @@ _QUEUE_METRICS: Final = (
         "How long the oldest waiting job has been ready to run.",
         lambda queue: queue.backlog.oldest_wait or 0,
         max,
-    ),
-    _QueueMetric(
-        GaugeMetricFamily,
-        "retrying_jobs",
-        "The scheduled jobs whose last attempt failed.",
-        lambda queue: queue.retrying,
-        sum,
     ),
     _QueueMetric(GaugeMetricFamily, "lanes", "Lanes with pending or active jobs.", lambda queue: queue.info.lanes, sum),
     _QueueMetric(
@@ -205,8 +191,11 @@ def _queue_families(reading: Reading, max_queues: int) -> Iterator[Metric]:
 
     jobs = GaugeMetricFamily("echomq_queue_jobs", "Jobs by state, including lanes.", labels=["queue", "state"])
     for label, queues in groups.items():
-        for state, count in _STATES.items():
-            jobs.add_metric([label, state], sum(map(count, queues)))
+        counts: Counter[str] = Counter()
+        for queue in queues:
+            counts.update(count_by_state(queue.info, queue.backlog))
+        for state, count in counts.items():
+            jobs.add_metric([label, state], count)
     yield jobs
     yield _retained_family(groups)
     yield _findings_family(groups)

@@ -41,7 +41,6 @@ class QueueReading:
 
     info: QueueInfo
     backlog: Backlog
-    retrying: int
     findings: Sequence[HealthFinding]
     memory: QueueMemory
     measured_at: float
@@ -150,19 +149,17 @@ class _Poller:
         inspector = self._app.ainspector()
         try:  # This comes first, so that a queue on a failed node does not take a turn to scan.
             async with self._reads, asyncio.timeout(_RESPONSE_TIMEOUT_S):
-                info = await inspector.queue_info(name)
+                totals = await inspector.queue_totals(name)
         except TimeoutError as error:
             raise DisconnectedError(str(error) or f"no reply within {_RESPONSE_TIMEOUT_S:g}s") from error
-        async with self._scans if info.lanes or info.scheduled else self._reads:
-            retrying = min((await inspector.count_scheduled(name)).retrying, info.scheduled) if info.scheduled else 0
+        async with self._scans if totals.lanes or totals.scheduled else self._reads:
+            info = await inspector.complete_totals(totals)
             backlog, memory = await inspector.backlog(name), await self._measure(name)
         if self._workers.task is not None:  # The registry may be on a failed node.
             await asyncio.wait([self._workers.task], timeout=_WORKERS_TIMEOUT_S)
         async with self._reads:
-            findings = await inspector.assess(
-                info, backlog, retrying, None if self._workers.task else self._workers.value
-            )
-        return QueueReading(info, backlog, retrying, findings, *memory)
+            findings = await inspector.assess(info, backlog, None if self._workers.task else self._workers.value)
+        return QueueReading(info, backlog, findings, *memory)
 
     async def _measure(self, name: str) -> tuple[QueueMemory, float]:
         now, last = SYSTEM_CLOCK.monotonic(), self._queues[name].value if name in self._queues else None

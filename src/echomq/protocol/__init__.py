@@ -60,7 +60,7 @@ from echomq.protocol.schedules.records import (
     NewSchedule,
     ScheduleGone,
 )
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 from echomq.protocol.steps.records import JournalFull
 from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfireMode, MisfirePolicy
 
@@ -91,7 +91,6 @@ __all__ = [
     "Gone",
     "HasActiveJobs",
     "JobId",
-    "JobState",
     "JournalFull",
     "Locked",
     "MisfireMode",
@@ -107,6 +106,7 @@ __all__ = [
     "ScheduleGone",
     "Scheduled",
     "Stale",
+    "StoredState",
     "Taken",
     "UniqueKey",
     "UniqueRule",

@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 from echomq.protocol.call import ErrorReply, MalformedReplyError, Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Drained, Gone, Stale, Updated
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 from echomq.protocol.validation import MAX_PRIORITY
 
 __all__ = [
@@ -115,13 +115,12 @@ def decode_id_cursor(reply: Reply) -> JobId | None:
     return decode_job_id(reply) if reply != b"" else None
 
 
-def decode_state(reply: Reply) -> JobState:
-    """Decode a row's state. Unrecognized values become `JobState.UNKNOWN`."""
+def decode_state(reply: Reply) -> StoredState:
+    """Decode a row's state. Unrecognized values become `StoredState.UNKNOWN`."""
     try:
-        state = JobState(decode_text(reply))
+        return StoredState(decode_text(reply))
     except ValueError:
-        return JobState.UNKNOWN
-    return JobState.UNKNOWN if state is JobState.COMPLETED else state
+        return StoredState.UNKNOWN
 
 
 def decode_priority(field: bytes | None) -> int:

@@ -1,4 +1,4 @@
-"""Job states, and the names of a queue's sets and counters."""
+"""Stored job states, and the names of a queue's sets and counters."""
 
 from enum import StrEnum
 from typing import Final, Self
@@ -6,20 +6,19 @@ from typing import Final, Self
 from echomq.errors import InvalidOptionError
 
 
-class JobState(StrEnum):
-    """The state of a job.
+class StoredState(StrEnum):
+    """The state of a job in the protocol, which only the low-level client returns. Applications see `JobState`.
 
     Attributes:
         PENDING: Ready and waiting for a worker.
         ACTIVE: Leased to a worker.
-        SCHEDULED: Waiting for a delay or retry backoff to elapse.
+        SCHEDULED: Waiting for a due time: delayed, retrying, or suspended in a durable step.
         BLOCKED: Held back by a limit or a pause of its task or key.
         DEAD: Dead-lettered. It stays until it is reprocessed or deleted.
         AWAITING_CHILDREN: A flow parent whose children have not finished.
         MOVING: Being moved to another queue. It cannot be claimed or changed until the move has finished.
         UNKNOWN: The job exists, but is in no set or has an unrecognized state.
         ABSENT: The job does not exist.
-        COMPLETED: The job succeeded and its result is still stored.
     """
 
     PENDING = "pending"
@@ -31,12 +30,6 @@ class JobState(StrEnum):
     MOVING = "moving"
     UNKNOWN = "unknown"
     ABSENT = "absent"
-    COMPLETED = "completed"  # Never stored or sent: `JobHandle.status` infers it from a stored result.
-
-    @property
-    def is_terminal(self) -> bool:
-        """Whether the job is completed, dead or absent, and so will not run again on its own."""
-        return self in (JobState.COMPLETED, JobState.DEAD, JobState.ABSENT)
 
 
 class _NameEnum(StrEnum):
@@ -44,7 +37,7 @@ class _NameEnum(StrEnum):
 
     @classmethod
     def _missing_(cls, value: object) -> Self:
-        if value == JobState.SCHEDULED:
+        if value == StoredState.SCHEDULED:
             return cls("schedule")
         raise InvalidOptionError(cls.__name__, value, f"one of {', '.join(cls)}")
 

@@ -6,7 +6,6 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from enum import StrEnum
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -18,12 +17,11 @@ from echomq._utils.text import did_you_mean, format_duration_ms
 from echomq._utils.validation import Duration, check_number, parse_duration_ms, to_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import LaneName, check_queue, lane_name
-from echomq.protocol.states import JobState
 from echomq.protocol.tags import check_tags
-from echomq.protocol.waits import WaitKind
 from echomq.tasks.history import JobRecord, error_group, last_error, summarize_error
 from echomq.tasks.job_tags import to_text
 from echomq.tasks.serialization.secrets import redactor_for
+from echomq.tasks.states import LISTED_STATES, SCHEDULED_STATES, JobState
 
 T = TypeVar("T")
 
@@ -44,57 +42,12 @@ _COUNTS: Final = ("min_attempts", "max_attempts")
 _SCALARS: Final = (*_TEXTS, *_AGES, *_COUNTS)
 
 
-class ListedState(StrEnum):
-    """The state of a job as operators see it, which tells the kinds of scheduled job apart.
-
-    Attributes:
-        DELAYED: Waiting for a delay to elapse, or snoozed.
-        RETRYING: Its last attempt failed, and it is waiting for the next one.
-        SLEEPING: Suspended in `Context.sleep`.
-        AWAITING_SIGNAL: Suspended in `Context.wait_for_signal`.
-        BLOCKED: Held back by a limit or a pause of its task or key.
-        PENDING: Ready and waiting for a worker.
-        ACTIVE: Leased to a worker.
-        AWAITING_CHILDREN: Suspended in `Context.wait_for`. Also the parent of a flow, which is only found by its tags.
-        MOVING: On its way to another queue.
-        DEAD: Dead-lettered.
-        COMPLETED: It succeeded, and is still in the history.
-    """
-
-    DELAYED = "delayed"
-    RETRYING = "retrying"
-    SLEEPING = "sleeping"
-    AWAITING_SIGNAL = "awaiting_signal"
-    BLOCKED = "blocked"
-    PENDING = "pending"
-    ACTIVE = "active"
-    AWAITING_CHILDREN = "awaiting_children"
-    MOVING = "moving"
-    DEAD = "dead"
-    COMPLETED = "completed"
-
-    @classmethod
-    def of(cls, job: JobRecord) -> "ListedState | None":
-        """Return the state of a job, or None if it is in none of these."""
-        if job.state is JobState.SCHEDULED:
-            return cls.RETRYING if job.is_retrying else _SUSPENDED.get(job.wait, cls.DELAYED)
-        return cls.__members__.get(job.state.name)
-
-
-_SUSPENDED: Final[Mapping[WaitKind | None, ListedState]] = {
-    WaitKind.SLEEP: ListedState.SLEEPING,
-    WaitKind.SIGNAL: ListedState.AWAITING_SIGNAL,
-    WaitKind.WORKFLOW: ListedState.AWAITING_CHILDREN,
-}
-SCHEDULED_STATES: Final = (ListedState.DELAYED, ListedState.RETRYING, *_SUSPENDED.values())
-"""The states into which `JobState.SCHEDULED` is divided."""
-
-_STATES: Final[Mapping[str, tuple[ListedState, ...]]] = {
-    **{state.value: (state,) for state in ListedState},
+_STATES: Final[Mapping[str, tuple[JobState, ...]]] = {
+    **{state.value: (state,) for state in LISTED_STATES},
     "scheduled": SCHEDULED_STATES,
-    "failed": (ListedState.RETRYING, ListedState.DEAD),
-    "waiting": (ListedState.PENDING,),
-    "running": (ListedState.ACTIVE,),
+    "failed": (JobState.RETRYING, JobState.DEAD),
+    "waiting": (JobState.PENDING,),
+    "running": (JobState.ACTIVE,),
 }
 
 
@@ -106,8 +59,8 @@ class JobFilter:
 
     Attributes:
         queues: Any of these queues. By default, all registered ones.
-        states: Any of these `ListedState` values. `scheduled` stands for delayed, retrying, sleeping and awaiting,
-            and `failed` for retrying and dead.
+        states: Any of these `JobState` values. `failed` stands for retrying and dead, and the protocol's `scheduled`
+            for delayed, retrying, sleeping and awaiting.
         task: The task name.
         lane: The lane name.
         tags: All of these tags. They are indexed, whereas the other conditions need a scan.
@@ -128,7 +81,7 @@ class JobFilter:
     """
 
     queues: Sequence[str] = ()
-    states: Sequence[ListedState | str] = ()
+    states: Sequence[JobState | str] = ()
     task: str | None = None
     lane: LaneName | None = None
     tags: Sequence[str] = ()
@@ -147,7 +100,7 @@ class JobFilter:
         store = partial(object.__setattr__, self)
         store("queues", tuple(sorted({*_check_each("queues", self.queues, check_queue)})))
         states = {state for found in _check_each("states", self.states, _parse_state) for state in found}
-        store("states", tuple(state for state in ListedState if state in states))
+        store("states", tuple(state for state in LISTED_STATES if state in states))
         store("tags", check_tags(self.tags))
         store("args", _check_arguments(self.args))
         if self.lane is not None and type(self.lane) is not str:  # Other implementations allow more names.
@@ -229,10 +182,10 @@ def _parse_value(name: str, value: str) -> object:
     return value
 
 
-def _parse_state(name: str) -> tuple[ListedState, ...]:
+def _parse_state(name: str) -> tuple[JobState, ...]:
     if not isinstance(name, str) or name not in _STATES:
         raise InvalidOptionError(
-            "state", name, f"one of {', '.join(ListedState)}", hint=did_you_mean(str(name), _STATES)
+            "state", name, f"one of {', '.join(LISTED_STATES)}", hint=did_you_mean(str(name), _STATES)
         )
     return _STATES[name]
 
@@ -289,7 +242,7 @@ class FilterMatcher:
         max_attempts = math.inf if wanted.max_attempts is None else wanted.max_attempts
         moment = job.finished_at or job.enqueued_at
         return (
-            (not wanted.states or ListedState.of(job) in wanted.states)
+            (not wanted.states or job.state in wanted.states)
             and wanted.task in (None, job.task)
             and wanted.lane in (None, job.lane)
             and (wanted.min_attempts or 0) <= job.attempt_count <= max_attempts

@@ -21,9 +21,8 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.results.calls import MAX_FAILURES_BYTES
 from echomq.protocol.results.records import HistoryBatch
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 from echomq.protocol.steps.records import Journal, Record, RecordKind
-from echomq.protocol.waits import WaitKind
 from echomq.tasks.serialization.celery_calls import is_celery_call, read_celery_arguments, read_celery_id
 from echomq.tasks.serialization.codecs import Encoding
 from echomq.tasks.serialization.encryption import Keyring
@@ -36,6 +35,7 @@ from echomq.tasks.serialization.envelope import (
 )
 from echomq.tasks.serialization.secrets import redactor_for
 from echomq.tasks.serialization.values import decode_stored_arguments
+from echomq.tasks.states import SCHEDULED_STATES, JobState, to_job_state
 
 T = TypeVar("T")
 
@@ -135,8 +135,7 @@ class JobRecord:
         attempt_count: The number of attempts started, plus the `earlier-attempts` header that Celery's retries have.
         attempts: The most recent attempts that completed or failed, oldest first. The numbers skip attempts that are
             still running, were snoozed or released, or lost their worker.
-        is_retrying: Whether the job is scheduled because its last attempt failed.
-        wait: What else a scheduled job waits for. Internal.
+        is_flow_parent: Whether it awaits the children of a flow, and not a workflow in `Context.wait_for`. Internal.
         stored_steps: The encoded steps of a completed job. Internal; `Inspector.job` decodes them.
     """
 
@@ -153,9 +152,13 @@ class JobRecord:
     finished_at: datetime | None = None
     attempt_count: int = 0
     attempts: tuple[Attempt, ...] = ()
-    is_retrying: bool = False
-    wait: WaitKind | None = None
+    is_flow_parent: bool = False
     stored_steps: bytes | None = None
+
+    @property
+    def is_scheduled(self) -> bool:
+        """Whether the protocol stores the job as `scheduled`, with a due time. Internal."""
+        return self.state in SCHEDULED_STATES and not self.is_flow_parent
 
     @property
     def started_at(self) -> datetime | None:
@@ -346,7 +349,7 @@ def record_from_row(queue: str, row: StoredJob) -> JobRecord:
     return JobRecord(
         job_id=row.job_id,
         queue=queue,
-        state=row.state,
+        state=to_job_state(row.state, row.wait),
         task=peek_task_name(row.payload),
         lane=row.lane,
         priority=row.priority,
@@ -356,8 +359,7 @@ def record_from_row(queue: str, row: StoredJob) -> JobRecord:
         finished_at=from_unix_ms(row.died_at_ms or None),
         attempt_count=earlier + row.started_attempts,
         attempts=_to_attempts(_decode_failures(row.extra.get(b"failures")), enqueued_at, earlier),
-        is_retrying=row.state is JobState.SCHEDULED and row.wait is not None and row.wait.is_retry,
-        wait=None if row.wait is None else row.wait.kind,
+        is_flow_parent=row.state is StoredState.AWAITING_CHILDREN,
     )
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, assert_never
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -12,9 +12,9 @@ from echomq._utils.text import ellipsize, pluralize
 from echomq.errors import parse_dead_reason
 from echomq.protocol.gates.records import Blocker
 from echomq.protocol.ids import JobId
-from echomq.protocol.states import JobState
 from echomq.protocol.steps.records import Journal, Suspension
 from echomq.protocol.workflows.records import StepState, WorkflowInfo, WorkflowState
+from echomq.tasks.states import SCHEDULED_STATES, JobState
 
 TEST_SERVER: Final = "the test server"
 """The value of `JobStatus.server` while the application is under test."""
@@ -53,9 +53,9 @@ class JobStatus:
         attempts: The number of attempts started.
         lane: The job's lane.
         priority: The job's priority, or 0 once it has completed.
-        due_at_ms: When a scheduled job is due.
+        due_at_ms: When a delayed, retrying or sleeping job is due, or the wait of a durable step ends.
         lease_expires_at_ms: When an active job is taken from its worker, unless that renews the lease.
-        overdue_ms: How long a scheduled job has been due, or a lease has been expired, without a worker acting on it.
+        overdue_ms: How long such a job has been due, or a lease has been expired, without a worker acting on it.
         started_at_ms: When the current attempt started.
         ahead: The number of jobs ahead of a pending job in its lane, or among the jobs without a lane.
         higher_priority: How many of those have a higher priority.
@@ -82,14 +82,13 @@ class JobStatus:
         server: The server address, for display.
         progress: The last progress report, undecoded. See `fraction` and `message`.
         error: The error of the last failed attempt.
-        is_retrying: Whether the job is scheduled because of that error.
         cancel_reason: Set, possibly to an empty string, if the job has been asked to stop and has not ended yet.
         unknown_task_count: How many times in a row a worker deferred the job for an unknown task or argument.
         unique_rule: For a unique job, how long it blocks duplicates: `finished`, `started` or `debounce`.
         duplicates: How many enqueues have returned this job instead of creating one.
         follows: The id of an earlier job with the same unique key, beside which this one does not start.
         journal: The job's durable steps and signals, undecoded.
-        waiting_step: The name of the step in which a scheduled job is sleeping or waiting for a signal.
+        waiting_step: The name of the step in which the job is sleeping or waiting for a signal.
         awaited_signals: The names of the signals that end that wait.
         awaited_workflow: The id of the workflow that the job is waiting for in `Context.wait_for`.
         awaits_commit: Whether a pending job has not been sent yet, because a transaction of this process is open.
@@ -132,7 +131,6 @@ class JobStatus:
     server: str | None = None
     progress: bytes | None = None
     error: str | None = None
-    is_retrying: bool = False
     cancel_reason: str | None = None
     unknown_task_count: int = 0
     unique_rule: str | None = None
@@ -154,6 +152,12 @@ class JobStatus:
     def message(self) -> str | None:
         """The last reported progress message."""
         return parse_progress(self.progress).message
+
+    @property
+    def is_scheduled(self) -> bool:
+        """Whether the protocol stores the job as `scheduled`, with a due time. Internal."""
+        is_flow_parent = self.state is JobState.AWAITING_CHILDREN and self.waiting_step is None
+        return self.state in SCHEDULED_STATES and not is_flow_parent
 
     @property
     def has_no_workers(self) -> bool:
@@ -267,9 +271,7 @@ def _describe_state(status: JobStatus) -> WaitReason:
     if status.awaits_commit or status.awaits_relay:
         return _describe_unsent(status)
     match status.state:
-        case JobState.SCHEDULED | JobState.BLOCKED | JobState.PENDING | JobState.ACTIVE:
-            return _describe_unfinished(status)
-        case JobState.AWAITING_CHILDREN:
+        case JobState.AWAITING_CHILDREN if not status.is_scheduled:
             return WaitReason("awaiting_children", "waiting for its child jobs")
         case JobState.MOVING:
             hint = "if the move was interrupted, repeat it, or start a worker on this queue"
@@ -284,7 +286,7 @@ def _describe_state(status: JobStatus) -> WaitReason:
             message = "orphaned: the job exists but is not queued; recover it with `app.ajobs(queue).repair()`"
             return WaitReason("orphaned", message)
         case _:
-            assert_never(status.state)
+            return _describe_unfinished(status)
 
 
 def _describe_unfinished(status: JobStatus) -> WaitReason:
@@ -299,13 +301,13 @@ def _describe_unfinished(status: JobStatus) -> WaitReason:
             hint = "new jobs with a higher priority also run first; add workers if they keep arriving"
             return WaitReason("lower_priority", f"{message}, {status.higher_priority} with a higher priority", hint)
         return WaitReason("jobs_ahead" if status.ahead else "ready", message)
-    if status.state is JobState.SCHEDULED:
-        message = f"scheduled for {format_unix_ms(status.due_at_ms)}"
+    if status.is_scheduled:
+        message = f"{status.state.replace('_', ' ')}, due {format_unix_ms(status.due_at_ms)}"
         if overdue_s is not None:
             return WaitReason("overdue", f"{message}, overdue by {overdue_s}s")
         if status.waiting_step is not None:
             return _describe_suspension(status, status.waiting_step)
-        return WaitReason("retry_backoff" if status.is_retrying else "delayed", message)
+        return WaitReason("retry_backoff" if status.state is JobState.RETRYING else "delayed", message)
     if overdue_s is not None:
         message = f"the lease of attempt {status.attempts} expired {overdue_s}s ago"
         return WaitReason("lease_expired", message, "its worker crashed or hangs; another worker will recover the job")
@@ -324,7 +326,7 @@ def _describe_unfinished(status: JobStatus) -> WaitReason:
 def _describe_suspension(status: JobStatus, step: str) -> WaitReason:
     if status.awaited_workflow and not status.awaited_signals:
         return WaitReason("awaiting_children", f"waiting for workflow {status.awaited_workflow}")
-    wait = Suspension(step, signals=status.awaited_signals, is_backoff=status.is_retrying)
+    wait = Suspension(step, signals=status.awaited_signals, is_backoff=status.state is JobState.RETRYING)
     message = f"{wait} until {format_unix_ms(status.due_at_ms)}"
     if not wait.signals:
         return WaitReason("retry_backoff" if wait.is_backoff else "sleeping", message)
@@ -447,7 +449,7 @@ def _worker_problems(status: JobStatus) -> Iterator[WaitReason]:
 
 
 def _last_attempt(status: JobStatus) -> Iterator[WaitReason]:
-    if status.state not in (JobState.PENDING, JobState.SCHEDULED, JobState.BLOCKED):
+    if not status.is_scheduled and status.state not in (JobState.PENDING, JobState.BLOCKED):
         return
     if status.unknown_task_count:
         times = pluralize(status.unknown_task_count, "time")
@@ -468,7 +470,7 @@ def _uniqueness(status: JobStatus) -> Iterator[WaitReason]:
     if status.unique_rule != "debounce":
         yield WaitReason("unique", f"unique until it has {status.unique_rule}; {duplicates} dropped")
     elif status.attempts == 0:
-        effect = " and restarts its delay" if status.state is JobState.SCHEDULED else ""
+        effect = " and restarts its delay" if status.is_scheduled else ""
         yield WaitReason("debounced", f"debounced: a duplicate replaces its arguments{effect}; {duplicates} so far")
 
 

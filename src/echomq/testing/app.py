@@ -98,7 +98,7 @@ class AppUnderTest:
         return report
 
     def enqueued(self, task: Task[..., Any] | None = None, *, queue: str | None = None) -> list[EnqueuedJob]:
-        """Return the pending and scheduled jobs, oldest first.
+        """Return the jobs that are waiting to run, now or later, oldest first.
 
         Args:
             task: Return only jobs of this task.
@@ -114,7 +114,7 @@ class AppUnderTest:
         return [job for job in self._list_enqueued(task, queue) if task is None or job.task == task.name]
 
     def assert_enqueued(self, task: Task[..., Any], /, *args: Any, **kwargs: Any) -> list[EnqueuedJob]:
-        """Assert that at least one matching job is pending or scheduled.
+        """Assert that at least one matching job is waiting to run, now or later.
 
         Args:
             task: The task. Pass `task.options(...)` to also match those options.

@@ -25,7 +25,7 @@ _PAGE_SIZE: Final = 1_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EnqueuedJob:
-    """A pending or scheduled job.
+    """A job that is waiting to run, now or later.
 
     Attributes:
         job_id: The id of the job.
@@ -34,7 +34,7 @@ class EnqueuedJob:
         arguments: The decoded arguments by parameter name. Omitted arguments are absent.
         lane: The job's lane, if any.
         priority: The job's priority.
-        at_ms: When a scheduled job is due, in Unix milliseconds. None for a pending job.
+        at_ms: When the job is due, in Unix milliseconds. None for a pending job.
         max_attempts: The job's attempt limit, or None if it uses the worker's.
         attempts: The number of attempts made so far.
         dedup_id: The digest that identifies the duplicates of a unique job, or None if it is not unique.

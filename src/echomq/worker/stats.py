@@ -25,7 +25,7 @@ class WorkerStats:
         lost: Attempts whose result was discarded because the lease was lost.
         recovered: Jobs requeued after their lease expired.
         reaped_dead: Jobs dead-lettered because the lease of their last attempt expired.
-        promoted: Scheduled jobs that became pending.
+        promoted: Jobs that became pending at their due time.
         dead_trimmed: Dead jobs deleted because of `dead_ttl`.
         fired: Jobs created by schedules.
         skipped: Schedule ticks that created no job because they were missed or would have overlapped.

@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
-from echomq.protocol import JobState
+from echomq.protocol import StoredState
 from echomq.protocol.queries.records import StoredJob
 from echomq.workflows import chain, group
 from tests.chaos.clients import Worker
@@ -246,9 +246,9 @@ class Fleet:
             jobs = [job for job in self._unfinished if job.queue == queue]
             rows = self._app.jobs(queue).get_jobs([self._ids[job] for job in jobs]) if jobs else []
             for job, row in zip(jobs, rows, strict=True):
-                if not isinstance(row, StoredJob) or row.state is JobState.COMPLETED:
+                if not isinstance(row, StoredJob):
                     self.history.append(Finished(job.number))
-                elif row.state is JobState.DEAD:
+                elif row.state is StoredState.DEAD:
                     self.history.append(Finished(job.number, (row.last_error or "").partition("\n")[0]))
                     self._dead.add(job)
                 else:

@@ -21,7 +21,7 @@ from echomq.protocol.queues.calls import drain
 from echomq.protocol.records import Token
 from echomq.protocol.schedules.calls import fire_schedule, run_schedule
 from echomq.protocol.schedules.records import OccurrenceOutcome, ScheduleFired
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, RED
 from tests.support.state import HOUR, Seed
@@ -182,12 +182,12 @@ def test_debounced_job_waits_for_the_running_one_and_replaces_its_next_attempt(
     case.given(with_key(seed, J1))
     run(enqueue_unique(keys, J2, b"x", DEBOUNCED, lane=lane))
     run(promote(keys))
-    assert run(get_state(keys, J2)) is JobState.SCHEDULED
+    assert run(get_state(keys, J2)) is StoredState.SCHEDULED
     run(end(keys, J1, Token(1)))
     case.body.advance(1)
     run(promote(keys))
     after = case.body.dump()
-    assert run(get_state(keys, J2)) is JobState.PENDING
+    assert run(get_state(keys, J2)) is StoredState.PENDING
     assert keys.job(J1) not in after
 
 
@@ -197,11 +197,11 @@ def test_job_that_is_being_cancelled_is_followed_instead_of_absorbing_a_duplicat
     assert run(enqueue_unique(keys, J2, b"x", FINISHED)) == Enqueued(J2)
     assert run(enqueue_unique(keys, J3, b"x", FINISHED)) == Duplicate(J2)
     run(promote(keys))
-    assert run(get_state(keys, J2)) is JobState.SCHEDULED
+    assert run(get_state(keys, J2)) is StoredState.SCHEDULED
     run(bury(keys, J1, Token(1), error="cancelled"))
     case.body.advance(1)
     run(promote(keys))
-    assert [run(get_state(keys, job)) for job in (J1, J2)] == [JobState.DEAD, JobState.PENDING]
+    assert [run(get_state(keys, job)) for job in (J1, J2)] == [StoredState.DEAD, StoredState.PENDING]
 
 
 ACTIONS_ON_FOLLOWER: dict[str, Callable[[QueueKeys], Call[object]]] = {
@@ -225,11 +225,11 @@ def test_third_job_does_not_start_beside_the_first(case: Case, action: str, rule
     run(ACTIONS_ON_FOLLOWER[action](keys))
     newest = run(enqueue_unique(keys, J3, b"3", UniqueKey("k", rule))).job_id
     run(promote(keys))
-    assert run(get_state(keys, newest)) is JobState.SCHEDULED
+    assert run(get_state(keys, newest)) is StoredState.SCHEDULED
     run(release(keys, J1, Token(1)))
     case.body.advance(1)
     run(promote(keys))
-    assert [run(get_state(keys, job)) for job in (J1, newest)] == [JobState.ABSENT, JobState.PENDING]
+    assert [run(get_state(keys, job)) for job in (J1, newest)] == [StoredState.ABSENT, StoredState.PENDING]
 
 
 def test_running_a_debounced_job_by_hand_supersedes_the_retry_of_an_older_one(case: Case) -> None:
@@ -239,7 +239,7 @@ def test_running_a_debounced_job_by_hand_supersedes_the_retry_of_an_older_one(ca
     run(cancel(keys, J2))
     run(enqueue_unique(keys, J3, b"3", DEBOUNCED, delay_ms=HOUR))
     run(promote_now(keys, J3))
-    assert [run(get_state(keys, job)) for job in (J1, J3)] == [JobState.ABSENT, JobState.PENDING]
+    assert [run(get_state(keys, job)) for job in (J1, J3)] == [StoredState.ABSENT, StoredState.PENDING]
 
 
 @pytest.mark.parametrize("fields", [{"cancel": b""}, {"wait": b"0 hooks"}], ids=["cancelled", "held tick"])

@@ -18,7 +18,7 @@ from echomq.protocol.maintenance.calls import promote, reap
 from echomq.protocol.queries.calls import get_state
 from echomq.protocol.queues.calls import drain
 from echomq.protocol.records import Token
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, PARENT, RED
 from tests.support.state import HOUR
@@ -44,9 +44,9 @@ def test_parent_runs_after_its_children_and_reads_their_outcomes(case: Case) -> 
     assert case.body.run(enqueue_flow(case.keys, FLOW)) == (Enqueued(PARENT), Enqueued(J1), Enqueued(J2))
     case.body.run(take(case.keys, lease_ms=HOUR, size=9))
     case.body.run(complete(case.keys, J1, Token(1), result=b"r"))
-    assert case.body.run(get_state(case.keys, PARENT)) is JobState.AWAITING_CHILDREN
+    assert case.body.run(get_state(case.keys, PARENT)) is StoredState.AWAITING_CHILDREN
     case.body.run(bury(case.keys, J2, Token(1), error="boom"))
-    assert case.body.run(get_state(case.keys, PARENT)) is JobState.PENDING
+    assert case.body.run(get_state(case.keys, PARENT)) is StoredState.PENDING
     expected = Children(is_waiting=False, remaining=0, results={J1: b"r"}, errors={J2: "boom"})
     case.assert_no_change(get_children(case.keys, PARENT), expected)
     case.assert_no_change(get_children(case.keys, J1), Gone(J1))
@@ -121,5 +121,5 @@ def test_child_that_is_buried_as_corrupt_is_reported_as_failed(case: Case, trans
         call = take(keys, lease_ms=HOUR, size=1)
     case.given(seed)
     case.body.run(call)
-    assert case.body.run(get_state(keys, J1)) is JobState.DEAD
+    assert case.body.run(get_state(keys, J1)) is StoredState.DEAD
     assert outbox(case) == [failure("other", J1, b"fp", b"corrupt data")]

@@ -23,7 +23,7 @@ from echomq.protocol.queries.calls import get_job, get_state, overview
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.queues.calls import obliterate, pause
 from echomq.protocol.records import Token
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, RED
 from tests.support.state import HOUR
@@ -83,7 +83,7 @@ class Consumer:
         self.advance(job_id)
         return self.start()
 
-    def state(self, job_id: JobId) -> JobState:
+    def state(self, job_id: JobId) -> StoredState:
         return self.run(get_state(self.keys, job_id))
 
 
@@ -92,7 +92,7 @@ def test_jobs_beyond_the_limit_are_blocked_and_run_by_age(case: Case) -> None:
     worker.enqueue(J1, J2, J3, J4)
     assert worker.start() == [J1, J2]
     counts = worker.run(overview(case.keys))
-    assert (worker.state(J3), counts.blocked, counts.scheduled) == (JobState.BLOCKED, 2, 0)
+    assert (worker.state(J3), counts.blocked, counts.scheduled) == (StoredState.BLOCKED, 2, 0)
     assert worker.run(get_blocker(case.keys, J4)) == Blocker(GATE, concurrency=2)
     assert [worker.finish(job_id) for job_id in (J2, J1, J3, J4)] == [[J3], [J4], [], []]
     assert [key for key in case.body.dump() if b":gate" in key] == [case.keys.gate_rules]
@@ -271,7 +271,7 @@ def test_pause_reaches_the_next_claim_and_resume_frees_all_jobs(case: Case) -> N
     worker = Consumer(case, None)
     worker.enqueue(J1, J2)
     assert worker.run(set_task_rule(case.keys, "ship", paused=True))
-    assert (worker.start(), worker.state(J1)) == ([], JobState.BLOCKED)
+    assert (worker.start(), worker.state(J1)) == ([], StoredState.BLOCKED)
     worker.run(set_task_rule(case.keys, "ship", paused=False))
     assert (worker.sweep(), worker.start(), worker.task) == (2, [J1, J2], None)
     assert [key for key in case.body.dump() if b":gate" in key or key == case.keys.lua_only] == []
@@ -291,7 +291,7 @@ def test_blocked_job_returns_the_token_of_the_queues_rate_limit(case: Case) -> N
     worker.run(set_limits(case.keys, rate=RateLimit(1, HOUR, 2)))
     worker.enqueue(J1, J2, J3, J4)
     worker.start()
-    assert worker.state(J4) is JobState.BLOCKED
+    assert worker.state(J4) is StoredState.BLOCKED
 
 
 def test_job_that_is_cancelled_after_its_refusal_is_not_blocked(case: Case) -> None:
@@ -301,7 +301,7 @@ def test_job_that_is_cancelled_after_its_refusal_is_not_blocked(case: Case) -> N
     assert [worker.ask(J1), worker.ask(J2)][1] == Refused(GATE)
     worker.run(cancel(case.keys, J2))
     worker.run(block(case.keys, J2, worker.tokens[J2], GATE))
-    assert worker.state(J2) is JobState.SCHEDULED
+    assert worker.state(J2) is StoredState.SCHEDULED
 
 
 @pytest.mark.parametrize("was_refused", [False, True])
@@ -364,7 +364,7 @@ def test_duplicate_leaves_a_job_blocked_and_raises_its_priority_at_the_gate(case
     assert consumer.run(enqueue_unique(case.keys, J4, b"new", key, delay_ms=HOUR, priority=1)) == Duplicate(J3)
     row = consumer.run(get_job(case.keys, J3))
     assert isinstance(row, StoredJob)
-    assert (row.state, row.payload) == (JobState.BLOCKED, b"new" if rule is UniqueRule.DEBOUNCE else b"old")
+    assert (row.state, row.payload) == (StoredState.BLOCKED, b"new" if rule is UniqueRule.DEBOUNCE else b"old")
     assert consumer.run(overview(case.keys)).blocked == 2
     assert consumer.finish(J1) == [J3]
 
@@ -373,7 +373,7 @@ def test_rescheduled_job_gives_up_the_start_that_was_reserved_for_it(case: Case)
     consumer = Consumer(case, GateRule(rate=RateLimit(1, HOUR, 1)))
     consumer.enqueue(J1, J2, J3)
     assert consumer.start() == [J1]
-    assert [consumer.state(job) for job in (J2, J3)] == [JobState.SCHEDULED, JobState.BLOCKED]
+    assert [consumer.state(job) for job in (J2, J3)] == [StoredState.SCHEDULED, StoredState.BLOCKED]
     consumer.run(reschedule(case.keys, J2, delay_ms=9 * HOUR))
     consumer.sweep()
-    assert consumer.state(J3) is JobState.SCHEDULED
+    assert consumer.state(J3) is StoredState.SCHEDULED

@@ -16,7 +16,7 @@ from echomq.protocol.queues.calls import obliterate, pause
 from echomq.protocol.records import Token, Updated
 from echomq.protocol.results.calls import get_result, read_history, save_failures, watch_many
 from echomq.protocol.results.records import HistoryBatch, HistoryBatches
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2, J3, J4, J5
 from tests.support.state import HOUR, Entry, make_job_id
@@ -94,7 +94,7 @@ def test_row_takes_precedence_over_receipt(case: Case) -> None:
     given_active(case, J1)
     complete(case, [J1])
     case.body.load(case.seed().pending(J1).state())
-    case.assert_no_change(get_result(case.keys, J1), Waiting(J1, JobState.PENDING, 0))
+    case.assert_no_change(get_result(case.keys, J1), Waiting(J1, StoredState.PENDING, 0))
 
 
 @pytest.mark.parametrize(

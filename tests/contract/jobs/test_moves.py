@@ -16,26 +16,26 @@ from echomq.protocol.moves.calls import MOVABLE, accept_move, begin_move, finish
 from echomq.protocol.moves.records import JobCopy
 from echomq.protocol.queries.calls import get_state
 from echomq.protocol.records import Token
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, PARENT, RED
 from tests.support.state import HOUR, Seed
 
 TARGET = QueueKeys("target")
-MOVABLE_STATES = [JobState.PENDING, JobState.SCHEDULED, JobState.DEAD]
+MOVABLE_STATES = [StoredState.PENDING, StoredState.SCHEDULED, StoredState.DEAD]
 
 
-def with_job(seed: Seed, state: JobState, lane: str | None) -> Seed:
+def with_job(seed: Seed, state: StoredState, lane: str | None) -> Seed:
     seed.row(
         J1, attempts=2, payload=b"\0\xff", priority=5, last_error=b"e", **({"group": lane.encode()} if lane else {})
     )
     seed.list_items(seed.keys.job_logs(J1), b"first", b"second")
-    if state is JobState.PENDING:
+    if state is StoredState.PENDING:
         return seed.pending(J1)
-    return seed.dead(J1) if state is JobState.DEAD else seed.scheduled(J1, due=3)
+    return seed.dead(J1) if state is StoredState.DEAD else seed.scheduled(J1, due=3)
 
 
-def begin(case: Case, state: JobState, *job_ids: JobId) -> list[JobCopy]:
+def begin(case: Case, state: StoredState, *job_ids: JobId) -> list[JobCopy]:
     entries = case.body.run(begin_move(case.keys, "t", TARGET, state, job_ids))
     return [entry for entry in entries if isinstance(entry, JobCopy)]
 
@@ -48,7 +48,7 @@ def assert_jobs(case: Case, *seeds: Seed) -> None:
 
 @pytest.mark.parametrize("lane", [None, RED])
 @pytest.mark.parametrize("state", MOVABLE_STATES)
-def test_job_arrives_unchanged(case: Case, state: JobState, lane: str | None) -> None:
+def test_job_arrives_unchanged(case: Case, state: StoredState, lane: str | None) -> None:
     case.given(with_job(case.seed(), state, lane))
     accepted = case.body.run(accept_move(TARGET, "t", begin(case, state, J1)))
     assert case.body.run(finish_move(case.keys, "t", accepted)) == 1
@@ -57,7 +57,7 @@ def test_job_arrives_unchanged(case: Case, state: JobState, lane: str | None) ->
 
 
 @pytest.mark.parametrize("state", MOVABLE_STATES)
-def test_job_whose_id_is_taken_is_put_back(case: Case, state: JobState) -> None:
+def test_job_whose_id_is_taken_is_put_back(case: Case, state: StoredState) -> None:
     source, target = with_job(case.seed(), state, RED), Seed(TARGET).pending(J1, payload=b"another job")
     case.given(source)
     case.body.load(target.state())
@@ -68,8 +68,8 @@ def test_job_whose_id_is_taken_is_put_back(case: Case, state: JobState) -> None:
 
 def test_detached_job_cannot_run_or_change(case: Case) -> None:
     case.given(case.seed().pending(J1, 1))
-    begin(case, JobState.PENDING, J1)
-    assert case.body.run(get_state(case.keys, J1)) is JobState.MOVING
+    begin(case, StoredState.PENDING, J1)
+    assert case.body.run(get_state(case.keys, J1)) is StoredState.MOVING
     assert case.body.run(list_features(case.keys)) == ("moves",)
     assert case.body.run(repair(case.keys)).job_ids == ()
     assert case.keys.pending not in case.body.dump()
@@ -80,7 +80,7 @@ def test_detached_job_cannot_run_or_change(case: Case) -> None:
 
 def test_repeated_delivery_does_not_revive_a_completed_job(case: Case) -> None:
     case.given(case.seed().pending(J1))
-    copies = begin(case, JobState.PENDING, J1)
+    copies = begin(case, StoredState.PENDING, J1)
     case.body.run(accept_move(TARGET, "t", copies))
     case.body.run(claim(TARGET, lease_ms=HOUR))
     case.body.run(complete(TARGET, J1, Token(1)))
@@ -89,14 +89,14 @@ def test_repeated_delivery_does_not_revive_a_completed_job(case: Case) -> None:
 
 
 def test_interrupted_move_can_be_read_or_begun_again(case: Case) -> None:
-    case.given(with_job(case.seed(), JobState.SCHEDULED, RED).scheduled(J2, due=1))
-    copies = begin(case, JobState.SCHEDULED, J1)
+    case.given(with_job(case.seed(), StoredState.SCHEDULED, RED).scheduled(J2, due=1))
+    copies = begin(case, StoredState.SCHEDULED, J1)
     move = case.body.run(read_move(case.keys))
     assert move is not None
     assert move.target is not None
     assert (move.move_id, move.target.base, list(move.jobs)) == ("t", TARGET.base, copies)
     assert case.body.run(read_move(case.keys, after="t")) is None
-    case.assert_no_change(begin_move(case.keys, "t", TARGET, JobState.SCHEDULED, [J1, J2]), (*copies, "changed"))
+    case.assert_no_change(begin_move(case.keys, "t", TARGET, StoredState.SCHEDULED, [J1, J2]), (*copies, "changed"))
 
 
 @pytest.mark.parametrize(
@@ -111,13 +111,13 @@ def test_interrupted_move_can_be_read_or_begun_again(case: Case) -> None:
 )
 def test_job_that_is_tied_to_its_queue_stays(case: Case, field: str, reason: str) -> None:
     case.given(case.seed().pending(J1, **{field: b"x"}))
-    case.assert_no_change(begin_move(case.keys, "t", TARGET, JobState.PENDING, [J1]), (reason,))
+    case.assert_no_change(begin_move(case.keys, "t", TARGET, StoredState.PENDING, [J1]), (reason,))
 
 
 def test_only_intact_jobs_in_the_expected_state_are_detached(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1).pending(J2).corrupt_row(J2).pending(PARENT)
     case.given(seed.string(case.keys.job_lock(PARENT), b"1"))
-    call = begin_move(case.keys, "t", TARGET, JobState.PENDING, [J1, J2, J3, PARENT])
+    call = begin_move(case.keys, "t", TARGET, StoredState.PENDING, [J1, J2, J3, PARENT])
     case.assert_no_change(call, ("changed", "corrupt", "gone", "locked"))
 
 
@@ -129,20 +129,20 @@ def test_any_due_time_of_another_client_is_accepted(case: Case, due: bytes) -> N
 
 def test_check_changes_nothing(case: Case) -> None:
     case.given(case.seed().dead(J1))
-    case.assert_no_change(begin_move(case.keys, "", TARGET, JobState.DEAD, [J1]), (MOVABLE,))
+    case.assert_no_change(begin_move(case.keys, "", TARGET, StoredState.DEAD, [J1]), (MOVABLE,))
 
 
 def test_large_jobs_end_the_batch_early(case: Case) -> None:
     case.given(case.seed().pending(J1, payload=b"x" * 2**22).pending(J2))
-    assert [copy.job_id for copy in begin(case, JobState.PENDING, J1, J2)] == [J1]
-    assert case.body.run(get_state(case.keys, J2)) is JobState.PENDING
+    assert [copy.job_id for copy in begin(case, StoredState.PENDING, J1, J2)] == [J1]
+    assert case.body.run(get_state(case.keys, J2)) is StoredState.PENDING
 
 
 def test_actions_leave_a_job_that_has_changed_its_state(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1).fields(case.keys.job_result(J2), result=b"r")
     case.given(seed.copy().pending(J3).dead(PARENT))
-    case.assert_no_change(cancel_in_state(case.keys, J1, JobState.PENDING), StateChanged(J1))
-    case.assert_no_change(remove_in_state(case.keys, J1, JobState.DEAD), StateChanged(J1))
-    case.assert_no_change(remove_in_state(case.keys, J2, JobState.DEAD), StateChanged(J2))
-    assert case.body.run(cancel_in_state(case.keys, J3, JobState.PENDING)) == Cancelled(J3)
-    case.assert_step(remove_in_state(case.keys, PARENT, JobState.DEAD), Removed(PARENT), seed)
+    case.assert_no_change(cancel_in_state(case.keys, J1, StoredState.PENDING), StateChanged(J1))
+    case.assert_no_change(remove_in_state(case.keys, J1, StoredState.DEAD), StateChanged(J1))
+    case.assert_no_change(remove_in_state(case.keys, J2, StoredState.DEAD), StateChanged(J2))
+    assert case.body.run(cancel_in_state(case.keys, J3, StoredState.PENDING)) == Cancelled(J3)
+    case.assert_step(remove_in_state(case.keys, PARENT, StoredState.DEAD), Removed(PARENT), seed)

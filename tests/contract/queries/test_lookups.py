@@ -9,7 +9,7 @@ from echomq.protocol.queries.records import Counts, Metrics, StoredJob
 from echomq.protocol.queues.calls import pause, resume
 from echomq.protocol.queues.records import Resumed
 from echomq.protocol.results.calls import get_result
-from echomq.protocol.states import CountName, JobState
+from echomq.protocol.states import CountName, StoredState
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, J5, J6, PARENT, RED
 from tests.support.state import Seed
@@ -54,7 +54,7 @@ def test_get_job_returns_all_fields(case: Case) -> None:
     case.given(case.seed().dead(J1, 4, payload=b"\x01", group=RED.encode(), **fields).pending(J2))
     stored = StoredJob(
         job_id=J1,
-        state=JobState.DEAD,
+        state=StoredState.DEAD,
         attempts=4,
         payload=b"\x01",
         lane=RED,
@@ -66,7 +66,7 @@ def test_get_job_returns_all_fields(case: Case) -> None:
         extra={b"other": b"\x00"},
     )
     case.assert_no_change(get_job(case.keys, J1), stored)
-    minimal = StoredJob(job_id=J2, state=JobState.PENDING, attempts=0, payload=b"p")
+    minimal = StoredJob(job_id=J2, state=StoredState.PENDING, attempts=0, payload=b"p")
     case.assert_no_change(get_job(case.keys, J2), minimal)
 
 
@@ -85,21 +85,21 @@ def test_get_job_tolerates_invalid_utf8_error(case: Case) -> None:
 
 def test_state_follows_set_membership(case: Case) -> None:
     case.given(one_job_per_state(case))
-    states = {J1: JobState.PENDING, J2: JobState.ACTIVE, J3: JobState.SCHEDULED, J4: JobState.DEAD}
+    states = {J1: StoredState.PENDING, J2: StoredState.ACTIVE, J3: StoredState.SCHEDULED, J4: StoredState.DEAD}
     for job, state in states.items():
         case.assert_no_change(get_state(case.keys, job), state)
-    case.assert_no_change(get_state(case.keys, PARENT), JobState.AWAITING_CHILDREN)
-    case.assert_no_change(get_state(case.keys, J6), JobState.ABSENT)
+    case.assert_no_change(get_state(case.keys, PARENT), StoredState.AWAITING_CHILDREN)
+    case.assert_no_change(get_state(case.keys, J6), StoredState.ABSENT)
 
 
 def test_job_waiting_in_lane_is_pending(case: Case) -> None:
     case.given(one_job_per_state(case))
-    case.assert_no_change(get_state(case.keys, J5), JobState.PENDING)
+    case.assert_no_change(get_state(case.keys, J5), StoredState.PENDING)
 
 
 def test_row_in_no_set_is_unknown(case: Case) -> None:
     case.given(case.seed().row(J1, state=b"active", attempts=1))
-    case.assert_no_change(get_state(case.keys, J1), JobState.UNKNOWN)
+    case.assert_no_change(get_state(case.keys, J1), StoredState.UNKNOWN)
 
 
 def test_get_state_raw_replies(case: Case) -> None:
@@ -136,11 +136,11 @@ def test_get_result_in_every_state(case: Case) -> None:
     case.given(seed.row(J4, last_error=b"boom"))
     case.assert_no_change(get_result(case.keys, J6), Finished(J6, b"\x00r", 2, -1))
     case.assert_no_change(get_result(case.keys, J4), Failed(J4, "boom", 3))
-    case.assert_no_change(get_result(case.keys, J1), Waiting(J1, JobState.PENDING, 0))
-    case.assert_no_change(get_result(case.keys, J2), Waiting(J2, JobState.ACTIVE, 1))
-    case.assert_no_change(get_result(case.keys, J3), Waiting(J3, JobState.SCHEDULED, 0))
-    case.assert_no_change(get_result(case.keys, J5), Waiting(J5, JobState.PENDING, 2))
-    case.assert_no_change(get_result(case.keys, PARENT), Waiting(PARENT, JobState.AWAITING_CHILDREN, 0))
+    case.assert_no_change(get_result(case.keys, J1), Waiting(J1, StoredState.PENDING, 0))
+    case.assert_no_change(get_result(case.keys, J2), Waiting(J2, StoredState.ACTIVE, 1))
+    case.assert_no_change(get_result(case.keys, J3), Waiting(J3, StoredState.SCHEDULED, 0))
+    case.assert_no_change(get_result(case.keys, J5), Waiting(J5, StoredState.PENDING, 2))
+    case.assert_no_change(get_result(case.keys, PARENT), Waiting(PARENT, StoredState.AWAITING_CHILDREN, 0))
     case.body.advance(2)
     case.assert_no_change(get_result(case.keys, J6), Gone(J6))
 

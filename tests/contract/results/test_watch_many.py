@@ -14,7 +14,7 @@ from echomq.protocol.jobs.calls import cancel, remove
 from echomq.protocol.maintenance.calls import greap_group, reap
 from echomq.protocol.records import Token
 from echomq.protocol.results.calls import decode_notification, watch_job, watch_many
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, J5, J6, PARENT, RED
 from tests.support.state import HOUR, Seed, make_job_id
@@ -48,7 +48,13 @@ def test_registers_listener_once_on_unfinished_jobs(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1).pending(J2, group=red).scheduled(J3, due=1)
     seed.row(J4, state=b"awaiting_children").row(J5)
     case.given(seed)
-    states = [JobState.ACTIVE, JobState.PENDING, JobState.SCHEDULED, JobState.AWAITING_CHILDREN, JobState.UNKNOWN]
+    states = [
+        StoredState.ACTIVE,
+        StoredState.PENDING,
+        StoredState.SCHEDULED,
+        StoredState.AWAITING_CHILDREN,
+        StoredState.UNKNOWN,
+    ]
     jobs = [J1, J2, J3, J4, J5]
     verdicts = tuple(Waiting(job, state, int(job == J1)) for job, state in zip(jobs, states, strict=True))
     for job in jobs:
@@ -62,15 +68,15 @@ def test_registers_listener_once_on_unfinished_jobs(case: Case) -> None:
 def test_keeps_last_eight_listeners(case: Case) -> None:
     seed = case.seed().pending(J1, watchers=b"a b c d e f g h")
     case.given(seed)
-    case.assert_no_change(watch_job(case.keys, "a", J1), Waiting(J1, JobState.PENDING, 0))
+    case.assert_no_change(watch_job(case.keys, "a", J1), Waiting(J1, StoredState.PENDING, 0))
     after = seed.copy().row(J1, watchers=b"b c d e f g h me")
-    case.assert_step(watch_job(case.keys, "me", J1), Waiting(J1, JobState.PENDING, 0), after)
+    case.assert_step(watch_job(case.keys, "me", J1), Waiting(J1, StoredState.PENDING, 0), after)
 
 
 def test_normalizes_malformed_listener_list(case: Case) -> None:
     case.given(case.seed().pending(J1, watchers=b"  a  b " + b"c" * 500))
     after = case.seed().pending(J1, watchers=b"a b " + b"c" * 500 + b" me")
-    case.assert_step(watch_job(case.keys, "me", J1), Waiting(J1, JobState.PENDING, 0), after)
+    case.assert_step(watch_job(case.keys, "me", J1), Waiting(J1, StoredState.PENDING, 0), after)
 
 
 def test_invalid_counter_affects_only_its_job(case: Case) -> None:

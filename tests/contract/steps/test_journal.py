@@ -16,7 +16,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queries.calls import get_job, get_state
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.records import Token
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 from echomq.protocol.steps.calls import load_journal, save_step, send_signal, suspend
 from echomq.protocol.steps.records import MAX_RECORDS, Journal, NewRecord, RecordKind, SignalSent, Suspension
 from tests.support.case import Case
@@ -40,7 +40,7 @@ def wait(case: Case, *signals: str, seen: int = 0, hours: int = 1) -> Call[objec
     return suspend(case.keys, J1, ONE, Suspension("review", due_ms, signals, seen))
 
 
-def state(case: Case) -> JobState:
+def state(case: Case) -> StoredState:
     return case.body.run(get_state(case.keys, J1))
 
 
@@ -98,7 +98,7 @@ def test_only_an_awaited_signal_returns_the_job_to_its_lane(case: Case) -> None:
     assert case.keys.group_active not in case.body.dump()
     for name in ("approve", "review"):
         assert case.body.run(send_signal(case.keys, J1, name, b"1")) == SignalSent(J1, ("approved", "rejected"))
-    assert state(case) is JobState.SCHEDULED
+    assert state(case) is StoredState.SCHEDULED
     assert case.body.run(send_signal(case.keys, J1, "rejected", b"1", key="k")) == SignalSent(J1)
     case.assert_no_change(send_signal(case.keys, J1, "rejected", b"1", key="k"), Duplicate(J1))
     case.assert_no_change(wait(case, "approved"), Stale(J1))  # A repetition of the first call.
@@ -112,7 +112,7 @@ def test_signal_does_not_end_the_delay_of_a_later_attempt(case: Case) -> None:
     case.body.run(delay(case.keys, J1, TWO, delay_ms=HOUR))
     for name in ("go", "other"):
         assert case.body.run(send_signal(case.keys, J1, name, b"1")) == SignalSent(J1)
-    assert state(case) is JobState.SCHEDULED
+    assert state(case) is StoredState.SCHEDULED
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ def test_job_that_was_asked_to_cancel_does_not_sleep(case: Case) -> None:
     start(case)
     case.body.run(cancel(case.keys, J1))
     case.body.run(wait(case))
-    assert state(case) is JobState.PENDING
+    assert state(case) is StoredState.PENDING
 
 
 def test_suspension_uses_no_attempt_and_is_not_a_retry(case: Case) -> None:
@@ -141,7 +141,7 @@ def test_suspension_uses_no_attempt_and_is_not_a_retry(case: Case) -> None:
     case.body.run(wait(case))
     row = case.body.run(get_job(case.keys, J1))
     assert isinstance(row, StoredJob)
-    assert (row.state, row.uncounted, row.last_error) == (JobState.SCHEDULED, 1, None)
+    assert (row.state, row.uncounted, row.last_error) == (StoredState.SCHEDULED, 1, None)
 
 
 def test_signal_to_a_job_that_is_being_moved_is_refused(case: Case) -> None:

@@ -12,7 +12,7 @@ from echomq.protocol.enqueue.calls import genqueue
 from echomq.protocol.jobs.calls import cancel, remove
 from echomq.protocol.queries.calls import get_state
 from echomq.protocol.records import Token
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 from echomq.protocol.steps.calls import load_journal, suspend
 from echomq.protocol.steps.records import RecordKind, Suspension
 from echomq.protocol.workflows.calls import get_workflow, pump, retry_workflow, start_child, sweep_workflows
@@ -34,7 +34,7 @@ def _running_parent(case: Case) -> None:
     case.body.run(draft(case.keys, [step(1)])[0])
 
 
-def settle(case: Case) -> tuple[JobState, WorkflowState | None]:
+def settle(case: Case) -> tuple[StoredState, WorkflowState | None]:
     """Sweep and pump, and return the states of the parent and the workflow."""
     run, keys = case.body.run, case.keys
     run(sweep_workflows(keys))
@@ -47,7 +47,7 @@ def settle(case: Case) -> tuple[JobState, WorkflowState | None]:
 def start(case: Case) -> None:
     case.body.run(start_child(case.keys, PARENT, ONE, child_step()))
     assert case.body.run(suspend(case.keys, PARENT, ONE, WAIT)) == Delayed(PARENT)
-    assert settle(case) == (JobState.SCHEDULED, WorkflowState.RUNNING)
+    assert settle(case) == (StoredState.SCHEDULED, WorkflowState.RUNNING)
 
 
 def run_step(case: Case, *, fails: bool = False) -> None:
@@ -61,7 +61,7 @@ def test_job_returns_to_its_lane_when_the_workflow_ends(case: Case, state: Workf
     start(case)
     assert case.keys.group_active not in case.body.dump()
     run_step(case, fails=state is WorkflowState.FAILED)
-    assert settle(case) == (JobState.PENDING, state)
+    assert settle(case) == (StoredState.PENDING, state)
     case.assert_no_change(suspend(case.keys, PARENT, ONE, WAIT), Stale(PARENT))
     assert case.body.run(gclaim(case.keys, lease_ms=HOUR)) == Claimed(PARENT, b"x", TWO, RED)
     info = AttemptInfo(PARENT, uncounted=1, has_steps=True)
@@ -82,7 +82,7 @@ def test_job_does_not_start_a_draft_that_is_not_its_own(case: Case) -> None:
 def test_cancelled_job_is_woken_and_kept(case: Case) -> None:
     start(case)
     case.body.run(cancel(case.keys, PARENT))
-    assert settle(case) == (JobState.PENDING, WorkflowState.RUNNING)
+    assert settle(case) == (StoredState.PENDING, WorkflowState.RUNNING)
 
 
 @pytest.mark.parametrize("ends_first", [False, True])
@@ -95,19 +95,19 @@ def test_job_can_wait_again_for_a_retried_workflow(case: Case, ends_first: bool)
     settle(case)
     if not ends_first:
         case.body.run(suspend(case.keys, PARENT, TWO, WAIT))
-        assert settle(case) == (JobState.SCHEDULED, WorkflowState.RUNNING)
+        assert settle(case) == (StoredState.SCHEDULED, WorkflowState.RUNNING)
     run_step(case)
     settle(case)
     if ends_first:
         case.body.run(suspend(case.keys, PARENT, TWO, WAIT))
-    assert settle(case) == (JobState.PENDING, WorkflowState.COMPLETED)
+    assert settle(case) == (StoredState.PENDING, WorkflowState.COMPLETED)
 
 
 def test_deleting_the_job_cancels_the_workflow(case: Case) -> None:
     start(case)
     case.body.run(remove(case.keys, PARENT))
-    assert settle(case) == (JobState.ABSENT, WorkflowState.CANCELLED)
-    assert case.body.run(get_state(case.keys, J1)) is JobState.ABSENT
+    assert settle(case) == (StoredState.ABSENT, WorkflowState.CANCELLED)
+    assert case.body.run(get_state(case.keys, J1)) is StoredState.ABSENT
 
 
 def test_finished_workflow_outlives_its_retention_while_the_job_exists(case: Case) -> None:
@@ -115,7 +115,7 @@ def test_finished_workflow_outlives_its_retention_while_the_job_exists(case: Cas
     run_step(case)
     settle(case)
     case.body.advance(3)
-    assert settle(case) == (JobState.PENDING, WorkflowState.COMPLETED)
+    assert settle(case) == (StoredState.PENDING, WorkflowState.COMPLETED)
     case.body.run(remove(case.keys, PARENT))
     case.body.advance(2)
-    assert settle(case) == (JobState.ABSENT, None)
+    assert settle(case) == (StoredState.ABSENT, None)

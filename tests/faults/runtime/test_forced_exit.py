@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from echomq import EchoMQ
+from echomq.protocol import StoredState
 from echomq.protocol.ids import JobId
-from echomq.protocol.states import JobState
 from tests.faults.runtime.helpers import WorkerCommand, parse_report, start_worker
 from tests.support.servers import RealServer
 
@@ -43,7 +43,7 @@ async def test_task_that_ignores_cancellation(server: RealServer, app: EchoMQ, p
         assert str(job_id) in await worker.wait_for_log("Forcing exit")
         assert await worker.exit_code() == 1
     assert report["jobs"]["still_running"] == report["jobs"]["released"] == [str(job_id)]
-    assert await app.ajobs("stuck").get_state(job_id) is JobState.PENDING
+    assert await app.ajobs("stuck").get_state(job_id) is StoredState.PENDING
 
 
 @pytest.mark.parametrize("processes", ["1", pytest.param("2", marks=pytest.mark.extended)])
@@ -58,7 +58,7 @@ async def test_task_that_blocks_event_loop(server: RealServer, app: EchoMQ, proc
         report = parse_report(await worker.wait_for_output("stopped"))
         assert await worker.exit_code() == 1
     assert report["jobs"]["still_running"] == report["jobs"]["released"] == [str(job_id)]
-    assert await app.ajobs("stuck").get_state(job_id) is JobState.PENDING
+    assert await app.ajobs("stuck").get_state(job_id) is StoredState.PENDING
 
 
 @pytest.mark.extended

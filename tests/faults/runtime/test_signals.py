@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from echomq import JobState
+from echomq.protocol import StoredState
 from echomq.protocol.queries.records import StoredJob
 from tests.faults.runtime.helpers import (
     WAIT_TIMEOUT_S,
@@ -111,7 +112,7 @@ async def test_thread_is_released_only_once_its_process_is_gone(
     assert any("Released 1 job of the exited process" in line for line in worker.log)
     stored = await signalled.app.ajobs("default").get_job(job.job_id)
     assert isinstance(stored, StoredJob)
-    assert (stored.state, stored.uncounted) == (JobState.PENDING, stored.attempts)
+    assert (stored.state, stored.uncounted) == (StoredState.PENDING, stored.attempts)
 
 
 @pytest.mark.extended

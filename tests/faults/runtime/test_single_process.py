@@ -8,7 +8,7 @@ from types import ModuleType
 import pytest
 
 from echomq import JobFailedError
-from echomq.protocol.states import JobState
+from echomq.protocol import StoredState
 from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, children_of, parse_report, start_worker
 from tests.support.server_probe import open_probe
 from tests.support.servers import RealServer
@@ -28,7 +28,7 @@ async def test_releases_unfinished_jobs_after_shutdown_timeout(server: RealServe
         assert await worker.exit_code() == 0
     assert report["jobs"]["released"] == [str(waiting.job_id)]
     assert report["reason"] == "signal received"
-    assert await shop.app.ajobs("mail").get_state(waiting.job_id) is JobState.PENDING
+    assert await shop.app.ajobs("mail").get_state(waiting.job_id) is StoredState.PENDING
 
 
 async def test_job_can_be_cancelled_during_graceful_shutdown(server: RealServer, shop: ModuleType) -> None:
@@ -55,7 +55,7 @@ async def test_second_ctrl_c_stops_immediately(server: RealServer, shop: ModuleT
         await worker.skip_graceful_wait()
         assert str(waiting.job_id) in await worker.wait_for_output("released at shutdown: ")
         assert await worker.exit_code() == 0
-    assert await shop.app.ajobs("mail").get_state(waiting.job_id) is JobState.PENDING
+    assert await shop.app.ajobs("mail").get_state(waiting.job_id) is StoredState.PENDING
 
 
 async def test_stuck_sync_task_forces_exit(server: RealServer, shop: ModuleType) -> None:
@@ -67,7 +67,7 @@ async def test_stuck_sync_task_forces_exit(server: RealServer, shop: ModuleType)
         assert str(stuck.job_id) in await worker.wait_for_log("Forcing exit")
         assert await worker.exit_code() == 1
     assert report["jobs"]["still_running"] == report["jobs"]["released"] == [str(stuck.job_id)]
-    assert await shop.app.ajobs("bills").get_state(stuck.job_id) is JobState.PENDING
+    assert await shop.app.ajobs("bills").get_state(stuck.job_id) is StoredState.PENDING
 
 
 async def test_sigterm_to_forked_child_does_not_stop_worker(server: RealServer, shop: ModuleType) -> None:
@@ -129,7 +129,7 @@ async def test_only_consumes_selected_queues(server: RealServer, shop: ModuleTyp
         await worker.wait_for_job_log("Job completed", consumed.job_id)
         worker.signal(signal.SIGTERM)
         assert await worker.exit_code() == 0
-    assert await shop.app.ajobs("mail").get_state(skipped.job_id) is JobState.PENDING
+    assert await shop.app.ajobs("mail").get_state(skipped.job_id) is StoredState.PENDING
 
 
 async def test_wrong_password_prints_one_line_error(server: RealServer) -> None:

@@ -9,7 +9,7 @@ from types import ModuleType
 
 import pytest
 
-from echomq.protocol.states import JobState
+from echomq.protocol import StoredState
 from tests.faults.runtime.helpers import WorkerCommand, children_of, parse_report, start_worker
 from tests.support.servers import RealServer
 
@@ -78,7 +78,7 @@ async def test_children_die_when_supervisor_is_killed(server: RealServer, shop: 
         worker.signal(signal.SIGKILL)
         assert await worker.exit_code() == -signal.SIGKILL  # Also waits for the children to close the pipes.
     for job in jobs:
-        assert await shop.app.ajobs("mail").get_state(job) is JobState.ACTIVE  # Until the lease expires.
+        assert await shop.app.ajobs("mail").get_state(job) is StoredState.ACTIVE  # Until the lease expires.
 
 
 async def test_usage_error_in_child_stops_supervisor(server: RealServer) -> None:

@@ -6,11 +6,10 @@ import time
 import pytest
 
 from echomq import Context, EchoMQ, Worker
-from echomq.protocol import Failed, Finished
+from echomq.protocol import Failed, Finished, StoredState
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.records import Token
-from echomq.protocol.states import JobState
 from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker, wait_for_counts, worker_process
 
@@ -59,7 +58,7 @@ async def test_job_that_kills_its_worker_is_dead_lettered_after_max_attempts(
         await survivor.wait_for_line(f"end {healthy} 1")
         await wait_for_counts(jobs, dead=1)
         assert survivor.count(f"start {poison}") == 0
-    assert await jobs.get_state(poison) is JobState.DEAD
+    assert await jobs.get_state(poison) is StoredState.DEAD
     assert await jobs.get_result(poison) == Failed(poison, "lease lapsed on attempt 2, and no attempt is left", 2)
 
 
@@ -118,4 +117,4 @@ async def test_attempt_of_killed_worker_is_counted(server: RealServer, app: Echo
         victim.kill()
     stored = await jobs.get_job(job_id)
     assert isinstance(stored, StoredJob)
-    assert (stored.state, stored.attempts, stored.uncounted) == (JobState.ACTIVE, Token(1), 0)
+    assert (stored.state, stored.attempts, stored.uncounted) == (StoredState.ACTIVE, Token(1), 0)

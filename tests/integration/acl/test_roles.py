@@ -12,10 +12,11 @@ import pytest
 from echomq import EchoMQ, Unique
 from echomq._utils.errors import NoPermissionError
 from echomq.errors import JobFailedError
+from echomq.protocol import StoredState
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
 from echomq.protocol.moves.calls import begin_move
-from echomq.protocol.states import CountName, JobState
+from echomq.protocol.states import CountName
 from echomq.protocol.steps.records import SignalSent
 from echomq.tasks.limits import LaneLimitOptions
 from tests.faults.runtime.helpers import start_worker
@@ -188,7 +189,7 @@ def test_producer_completes_a_move_to_signal_its_job() -> None:
         with create_app(site.url("producer")) as app:
             job = app.task_by_name("notify").options(lane="acme", tags=["order:7"]).enqueue()
             source, target = app.jobs(job.queue).keys, app.jobs("slow").keys
-            app.session.sync.run(begin_move(source, "m", target, JobState.PENDING, [job.job_id]))
+            app.session.sync.run(begin_move(source, "m", target, StoredState.PENDING, [job.job_id]))
             assert isinstance(job.signal("go"), SignalSent)
         assert site.denials() == []
 

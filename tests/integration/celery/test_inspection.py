@@ -161,4 +161,4 @@ def test_task_that_called_retry_is_retrying(project: CeleryProject) -> None:
 
     (job,) = find_jobs(project.mq, "state:retrying")
     assert (job.external_id, job.error) == ("order-7", "ValueError: invalid literal for int() with base 10: 'twelve'")
-    assert project.mq.inspector().count_scheduled("celery").retrying == 1
+    assert project.mq.inspector().queue_info("celery").retrying == 1

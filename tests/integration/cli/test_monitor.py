@@ -76,9 +76,9 @@ def test_top_shows_retrying_jobs_apart_from_delayed_ones(app: EchoMQ) -> None:
     later.enqueue_many([()] * 2)
     later.options(last_error="failed").enqueue()
     header, row = (line for line in cli("top").words if line[:1] in (["QUEUE"], ["mail"]))
-    assert (row[header.index("RETRY")], row[-1]) == ("1", "retrying")
-    assert [(queue["scheduled"], queue["retrying"]) for queue in cli("queue list --json").data["queues"]] == [(3, 1)]
-    assert [(queue["scheduled"], queue["retrying"]) for queue in cli("top --json").data["queues"]] == [(3, 1)]
+    assert (row[header.index("RETRYING")], row[-1]) == ("1", "retrying")
+    assert [(queue["delayed"], queue["retrying"]) for queue in cli("queue list --json").data["queues"]] == [(2, 1)]
+    assert [(queue["delayed"], queue["retrying"]) for queue in cli("top --json").data["queues"]] == [(2, 1)]
 
 
 async def test_top_has_a_column_for_blocked_jobs_while_there_are_any(app: EchoMQ) -> None:

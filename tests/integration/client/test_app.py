@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from echomq import ConnectionOptions, EchoMQ, Worker
+from echomq import ConnectionOptions, EchoMQ, JobState, Worker
 from echomq._utils.errors import InvalidUrlError
 from echomq.errors import (
     ClosedError,
@@ -22,7 +22,6 @@ from echomq.errors import (
     ResultTimeoutError,
 )
 from echomq.protocol import Enqueued
-from echomq.protocol.states import JobState
 from tests.support.servers import RealServer
 from tests.support.subprocesses import run_python
 

@@ -4,8 +4,7 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.errors import InvalidOptionError
-from echomq.protocol import Children, Claimed, Duplicate, Enqueued, FlowJob
-from echomq.protocol.states import JobState
+from echomq.protocol import Children, Claimed, Duplicate, Enqueued, FlowJob, StoredState
 from tests.support.servers import RealServer
 
 
@@ -18,7 +17,7 @@ def test_flow_across_queues_can_be_added_again(server: RealServer) -> None:
         page = pages.consumer.claim(lease_ms=60_000)
         assert isinstance(page, Claimed)
         assert books.enqueue_flow(flow) == [Duplicate(book), Duplicate(first), Duplicate(second)]
-        assert pages.get_state(first) is JobState.ACTIVE
+        assert pages.get_state(first) is StoredState.ACTIVE
         assert books.get_children(book) == Children(is_waiting=True, remaining=2, results={}, errors={})
 
 
@@ -34,4 +33,4 @@ def test_invalid_flow_writes_nothing(server: RealServer, problem: str) -> None:
         }
         with pytest.raises(InvalidOptionError):
             jobs.enqueue_flow(FlowJob(b"root", children[problem], job_id=root))
-        assert jobs.get_state(root) is JobState.ABSENT
+        assert jobs.get_state(root) is StoredState.ABSENT

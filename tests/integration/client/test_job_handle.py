@@ -6,11 +6,10 @@ from typing import Any
 
 import pytest
 
-from echomq import EchoMQ
+from echomq import EchoMQ, JobState
 from echomq.errors import ClosedError, JobFailedError, ResultTimeoutError, ValidationError
 from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Gone
 from echomq.protocol.records import Token
-from echomq.protocol.states import JobState
 from echomq.tasks import JobChanged, JobHandle, JobProgressed
 from tests.integration.client.helpers import claim_one, define_double, define_no_result
 from tests.support.servers import RealServer
@@ -20,7 +19,7 @@ async def test_status_tracks_job_lifecycle(server: RealServer, queue: str) -> No
     async with EchoMQ(server.url) as app:
         handle = await define_double(app, queue).options(delay=3_600).aenqueue(21)
         scheduled = await handle.astatus()
-        assert scheduled.state is JobState.SCHEDULED
+        assert scheduled.state is JobState.DELAYED
         assert scheduled.due_at_ms is not None
         await app.ajobs(queue).promote_now(handle.job_id)
         assert (await handle.astatus()).state is JobState.PENDING

@@ -130,7 +130,7 @@ async def test_timeout_explains_job_status(server: RealServer, queue: str) -> No
         assert await timeout_reason(in_lane) == "pending in lane acme with 0 jobs ahead; the lane is paused"
 
         later = await task.options(delay=3_600).aenqueue(4)
-        assert (await timeout_reason(later)).startswith("scheduled for 20")
+        assert (await timeout_reason(later)).startswith("delayed, due 20")
 
         running = await asyncio.to_thread(claim_one, app, queue)
         assert running.job_id == first.job_id
@@ -172,7 +172,7 @@ async def test_timeout_reports_overdue_job(server: RealServer, queue: str) -> No
         late = await define_double(app, queue).options(at=datetime.now(UTC) - timedelta(hours=1)).aenqueue(1)
         reason = await timeout_reason(late)
         assert re.fullmatch(
-            f"scheduled for .* UTC, overdue by 36[0-9]{{2}}s; no worker is consuming queue {queue} .*", reason
+            f"delayed, due .* UTC, overdue by 36[0-9]{{2}}s; no worker is consuming queue {queue} .*", reason
         )
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from echomq import EchoMQ, PartialEnqueueError
+from echomq import EchoMQ, JobState, PartialEnqueueError
 from echomq._utils.errors import ShardCountError, WrongTypeError
 from echomq.client import Jobs, registrar
 from echomq.errors import InvalidOptionError
@@ -30,7 +30,6 @@ from echomq.protocol.lanes.records import Reassigned
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.queues.records import Obliterated
 from echomq.protocol.shards import job_shard
-from echomq.protocol.states import JobState
 from echomq.protocol.timing import Every
 from echomq.tasks.middleware import EnqueueRequest, Middleware
 from echomq.testing import memory_app, server_app

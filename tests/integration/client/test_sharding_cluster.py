@@ -8,10 +8,10 @@ import pytest
 from echomq import ConnectionOptions, EchoMQ, Worker
 from echomq._utils.errors import ShardCountError
 from echomq.errors import ConnectionFailedError
+from echomq.protocol import StoredState
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.shards import job_shard
-from echomq.protocol.states import JobState
 from echomq.testing import server_app
 from tests.support.cli import cli
 from tests.support.topologies import ClusterDeployment, cluster_deployment
@@ -102,7 +102,7 @@ def test_new_client_does_not_need_the_node_of_the_first_shard(cluster: ClusterDe
     try:
         with open_app(SHARDS) as app:
             job = app.task(double).options(lane=lane).enqueue(1)
-            assert app.jobs("outage").get_state(job.job_id) is JobState.PENDING
+            assert app.jobs("outage").get_state(job.job_id) is StoredState.PENDING
             with pytest.raises(ConnectionFailedError):
                 app.jobs("outage").counts()
         with open_app(3) as app, pytest.raises(ShardCountError):

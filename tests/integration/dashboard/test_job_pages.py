@@ -11,11 +11,11 @@ from typing import Any
 import httpx
 import pytest
 
-from echomq import ConnectionOptions, EchoMQ, Every, JobId, JobState, Retry, Worker
+from echomq import ConnectionOptions, EchoMQ, Every, JobId, Retry, Worker
 from echomq.client import AsyncBulk
 from echomq.dashboard import REDACTED, Dashboard
 from echomq.dashboard.bulk import BulkRun, BulkRuns
-from echomq.protocol import NewSchedule, Taken, UniqueKey
+from echomq.protocol import NewSchedule, StoredState, Taken, UniqueKey
 from echomq.protocol.moves.calls import begin_move
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.records import Token
@@ -404,14 +404,14 @@ async def test_active_job_shows_its_pending_cancellation(app: EchoMQ, client: ht
 @pytest.mark.parametrize(
     ("state", "label", "expected"),
     [
-        ("dead", "Retry", JobState.PENDING),
-        ("dead", "Delete", JobState.ABSENT),
-        ("scheduled", "Run now", JobState.PENDING),
-        ("scheduled", "Cancel job", JobState.ABSENT),
+        ("dead", "Retry", StoredState.PENDING),
+        ("dead", "Delete", StoredState.ABSENT),
+        ("scheduled", "Run now", StoredState.PENDING),
+        ("scheduled", "Cancel job", StoredState.ABSENT),
     ],
 )
 async def test_job_action_takes_effect_once(
-    app: EchoMQ, client: httpx.AsyncClient, state: str, label: str, expected: JobState
+    app: EchoMQ, client: httpx.AsyncClient, state: str, label: str, expected: StoredState
 ) -> None:
     jobs = app.ajobs("mail")
     if state == "dead":
@@ -443,7 +443,7 @@ async def test_retry_refuses_a_unique_job_that_was_replaced(app: EchoMQ, client:
     page = await (await visit(client, f"/jobs/{job_id}")).click("Retry")
     assert not page.had_effect
     assert "was replaced" in page.text
-    assert await jobs.get_state(job_id) is JobState.DEAD
+    assert await jobs.get_state(job_id) is StoredState.DEAD
 
 
 # Bulk actions
@@ -661,9 +661,9 @@ async def test_priorities_are_shown_only_where_a_job_has_one(app: EchoMQ, client
 async def test_moving_job_is_listed_and_can_be_cancelled(app: EchoMQ) -> None:
     source, target = app.ajobs("mail"), app.ajobs("slow")
     job_id = (await source.enqueue(b"x")).job_id
-    await app.backend.aio.runner.run(begin_move(source.keys, "m", target.keys, JobState.PENDING, [job_id]))
+    await app.backend.aio.runner.run(begin_move(source.keys, "m", target.keys, StoredState.PENDING, [job_id]))
     async with dashboard_client(app) as client:
         assert (await visit(client, "/jobs", q="state:moving")).job_ids == [job_id]
         page = await visit(client, f"/jobs/{job_id}")
         assert (await page.click("Cancel job")).had_effect
-    assert [await jobs.get_state(job_id) for jobs in (source, target)] == [JobState.ABSENT] * 2
+    assert [await jobs.get_state(job_id) for jobs in (source, target)] == [StoredState.ABSENT] * 2

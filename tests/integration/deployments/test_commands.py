@@ -108,7 +108,7 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
     run(f"queue pause {queue}")
     run(f"queue limit {queue} --concurrency 7")
     counts = run(f"queue counts {queue}")
-    assert (counts["paused"], counts["concurrency"], counts["pending"], counts["scheduled"]) == (True, 7, 1, 0)
+    assert (counts["paused"], counts["concurrency"], counts["pending"], counts["delayed"]) == (True, 7, 1, 0)
     run(f"queue resume {queue}")
     assert run(f"queue purge {queue} --yes")["purged"] == 1
 

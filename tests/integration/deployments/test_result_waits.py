@@ -8,11 +8,10 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, JobHandle, Worker
+from echomq import Context, EchoMQ, JobHandle, JobState, Worker
 from echomq.client.results import async_waiter, sync_waiter
 from echomq.protocol import Claimed
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.states import JobState
 from echomq.tasks import JobChanged, JobProgressed
 from tests.support.topologies import (
     ClusterDeployment,

@@ -9,14 +9,13 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, Snooze, Task, Worker
+from echomq import Context, EchoMQ, JobState, Snooze, Task, Worker
 from echomq.cli.permissions import Role
 from echomq.client.events import AsyncSubscription, EventGap, Subscription
 from echomq.errors import ServerError
 from echomq.protocol import Claimed
 from echomq.protocol.events import QueueEvent
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.states import JobState
 from echomq.worker.monitoring import events as worker_events
 from tests.support.acl import role_rules
 from tests.support.connection import execute

@@ -142,9 +142,9 @@ tests:
   - name: retrying jobs
     interval: 1m
     input_series:
-      - {series: 'echomq_queue_retrying_jobs{queue="broken"}', values: 5000x10}
-      - {series: 'echomq_queue_retrying_jobs{queue="flaky"}', values: 20x10}
-      - {series: 'echomq_queue_retrying_jobs{queue="recovered"}', values: 5000x2 0x8}
+      - {series: 'echomq_queue_jobs{queue="broken", state="retrying"}', values: 5000x10}
+      - {series: 'echomq_queue_jobs{queue="flaky", state="retrying"}', values: 20x10}
+      - {series: 'echomq_queue_jobs{queue="recovered", state="retrying"}', values: 5000x2 0x8}
     alert_rule_test:
       - alertname: EchoMQJobsRetrying
         eval_time: 6m

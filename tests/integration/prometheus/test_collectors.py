@@ -82,10 +82,21 @@ def test_reports_states_settings_and_totals(app: EchoMQ) -> None:
 
     metrics = read(app, "unused")
 
-    states = {"pending": 4, "active": 2, "scheduled": 5, "blocked": 0, "moving": 0, "dead": 1}
+    states = {
+        "pending": 4,
+        "active": 2,
+        "delayed": 4,
+        "retrying": 1,
+        "sleeping": 0,
+        "awaiting_signal": 0,
+        "awaiting_children": 0,
+        "blocked": 0,
+        "moving": 0,
+        "dead": 1,
+    }
     assert metrics.by("state", "queue_jobs", queue="mail") == states
     assert metrics.by("queue", "queue_runnable_jobs") == {"mail": 4, "unused": 0}
-    assert metrics.by("queue", "queue_retrying_jobs") == {"mail": 1, "unused": 0}
+    assert metrics.by("queue", "queue_jobs", state="retrying") == {"mail": 1, "unused": 0}
     assert metrics.by("queue", "queue_completed_total") == {"mail": 3, "unused": 0}
     assert metrics.by("queue", "queue_dead_lettered_total") == {"mail": 1, "unused": 0}
     assert metrics.by("queue", "queue_concurrency_limit") == {"mail": 7}

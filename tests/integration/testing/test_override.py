@@ -8,12 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from echomq import EchoMQ, Worker
+from echomq import EchoMQ, JobState, Worker
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import EchoMQError
-from echomq.protocol.states import JobState
 from echomq.tasks import Task
 from echomq.testing import memory_app, private_server, server_app
 from tests.support.servers import RealServer

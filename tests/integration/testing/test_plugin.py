@@ -145,7 +145,7 @@ def test_private_server_is_shared_and_cleared_between_tests(project: pytest.Pyte
             handle = await welcome.aenqueue(-3)
             with pytest.raises(LookupError):
                 await echomq_real_app.adrain()
-            assert (await handle.astatus()).state == "scheduled"
+            assert (await handle.astatus()).state == "retrying"
             await app.aclose()
         """
     )

@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from echomq import Context, EchoMQ, JobFailedError, JobState, Rate, Worker
-from echomq.protocol import Failed
+from echomq.protocol import Failed, StoredState
 from echomq.protocol.records import Token
 from echomq.tasks import BatchItem
 from tests.faults.worker import task_samples as samples
@@ -115,7 +115,7 @@ async def test_job_that_waits_for_a_task_process_is_released_and_does_not_block_
         await poll_until(lambda: worker.stats.released > 0)
         await enqueue(app, queue, samples.async_task, "quiet")
         await wait_for_counts(jobs, completed=1, active=1, pending=1)
-    assert await jobs.get_state(waiting) is JobState.PENDING
+    assert await jobs.get_state(waiting) is StoredState.PENDING
 
 
 @pytest.mark.slow

@@ -6,9 +6,8 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, Retry, Worker
+from echomq import Context, EchoMQ, JobState, Retry, Worker
 from echomq.errors import InvalidOptionError
-from echomq.protocol.states import JobState
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
 
 
@@ -52,7 +51,7 @@ async def test_retried_job_overtakes_older_jobs_again(app: EchoMQ, queue: str) -
     urgent = await flaky.aenqueue()
     async with running_worker(Worker(app, queue, options=fast_options(concurrency=1))), asyncio.timeout(WAIT_TIMEOUT_S):
         async for _ in urgent.aevents():
-            if (await urgent.astatus()).state is JobState.SCHEDULED:
+            if (await urgent.astatus()).state is JobState.RETRYING:
                 break
     await app.ajobs(queue).promote_now(urgent.job_id)
 

@@ -8,10 +8,9 @@ from uuid import UUID
 
 import pytest
 
-from echomq import Context, EchoMQ, JobFailedError, JobId, ResultNotFoundError, Task, Worker
+from echomq import Context, EchoMQ, JobFailedError, JobId, JobState, ResultNotFoundError, Task, Worker
 from echomq.protocol import MoreToObliterate
 from echomq.protocol.keys import LaneName
-from echomq.protocol.states import JobState
 from tests.support.server_probe import ServerProbe
 from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker

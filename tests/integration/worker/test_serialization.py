@@ -7,10 +7,9 @@ from typing import Any
 
 import pytest
 
-from echomq import EchoMQ
+from echomq import EchoMQ, JobState
 from echomq.errors import DecodeError
 from echomq.protocol import Finished
-from echomq.protocol.states import JobState
 from echomq.worker import Worker
 from tests.integration.worker import serialization_tasks as samples
 from tests.integration.worker.helpers import enqueue, wait_for_result

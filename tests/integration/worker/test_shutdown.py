@@ -14,9 +14,8 @@ import pytest
 
 from echomq import Context, EchoMQ, Worker
 from echomq.errors import ClosedError, UsageError
-from echomq.protocol import Failed
+from echomq.protocol import Failed, StoredState
 from echomq.protocol.queries.records import StoredJob
-from echomq.protocol.states import JobState
 from echomq.worker import ShutdownReport, WorkerOptions
 from echomq.worker.shutdown import ShutdownPhase
 from tests.support.servers import RealServer
@@ -116,7 +115,7 @@ async def test_ctrl_c_without_signal_handler_releases_job(server: RealServer, ap
         assert await worker.exit_code() == -signal.SIGINT
     stored = await jobs.get_job(job_id)
     assert isinstance(stored, StoredJob)
-    assert stored.state is JobState.PENDING
+    assert stored.state is StoredState.PENDING
     assert stored.attempts == stored.uncounted > 0, "a long poll in flight may claim and release it once more"
 
 
@@ -128,7 +127,7 @@ async def test_keyboard_interrupt_without_signal_handler_stops_worker_and_uses_a
     job_id = (await jobs.enqueue(b"interrupt")).job_id
     async with worker_process(server.url, queue, **OPTIONS, plain_run=1, max_attempts=1) as worker:
         assert await worker.exit_code() == -signal.SIGINT
-    assert await jobs.get_state(job_id) is JobState.DEAD
+    assert await jobs.get_state(job_id) is StoredState.DEAD
 
 
 async def test_keyboard_interrupt_is_raised_by_run_after_all_queues_have_stopped(app: EchoMQ, queue: str) -> None:
@@ -185,7 +184,7 @@ async def test_graceful_stop_finishes_running_jobs_and_claims_no_more(app: EchoM
         await asyncio.sleep(0)
         proceed.set()
         assert await task == ShutdownReport(completed=(first,))
-    assert await jobs.get_state(second) is JobState.PENDING
+    assert await jobs.get_state(second) is StoredState.PENDING
 
 
 async def test_job_failing_during_shutdown_is_reported_as_failed(app: EchoMQ, queue: str) -> None:
@@ -225,7 +224,7 @@ async def test_second_stop_releases_jobs_immediately(app: EchoMQ, queue: str) ->
         assert await task == ShutdownReport(released=(job_id,))
     stored = await jobs.get_job(job_id)
     assert isinstance(stored, StoredJob)
-    assert stored.state is JobState.PENDING
+    assert stored.state is StoredState.PENDING
     assert stored.attempts == stored.uncounted > 0, "a long poll in flight may claim and release it once more"
 
 
@@ -249,13 +248,13 @@ async def test_second_stop_does_not_wait_for_threads(app: EchoMQ, queue: str, sh
             assert not task.done()
             worker.stop()
             assert await task == ShutdownReport(still_running=(job_id,))
-        assert await jobs.get_state(job_id) is JobState.ACTIVE
+        assert await jobs.get_state(job_id) is StoredState.ACTIVE
     finally:
         proceed.set()
     await wait_for_counts(jobs, active=0)
     stored = await jobs.get_job(job_id)
     assert isinstance(stored, StoredJob)
-    assert stored.state is JobState.PENDING
+    assert stored.state is StoredState.PENDING
     assert stored.attempts == stored.uncounted > 0, "a long poll in flight may claim and release it once more"
     await _join_threads("echomq-job")
 
@@ -301,7 +300,7 @@ async def test_stop_before_run_applies_to_next_run(app: EchoMQ, queue: str) -> N
     worker.stop()
     async with asyncio.timeout(WAIT_TIMEOUT_S):
         await worker.arun()
-    assert await app.ajobs(queue).get_state(job_id) is JobState.PENDING
+    assert await app.ajobs(queue).get_state(job_id) is StoredState.PENDING
 
 
 async def test_thread_that_outlives_the_worker_keeps_its_lease_until_it_returns(app: EchoMQ, queue: str) -> None:
@@ -323,14 +322,14 @@ async def test_thread_that_outlives_the_worker_keeps_its_lease_until_it_returns(
             worker.stop()
             report = await task
         assert report == ShutdownReport(still_running=(job_id,))
-        assert await jobs.get_state(job_id) is JobState.ACTIVE
+        assert await jobs.get_state(job_id) is StoredState.ACTIVE
     finally:
         proceed.set()
     await _join_threads("echomq-lease-keeper")
     await _join_threads("echomq-job")
     assert reasons[0] is not None
     assert worker.stats.completed == 0
-    assert await jobs.get_state(job_id) is JobState.PENDING
+    assert await jobs.get_state(job_id) is StoredState.PENDING
 
 
 async def test_coroutine_that_ignores_cancellation_is_released_when_it_returns(app: EchoMQ, queue: str) -> None:
@@ -352,10 +351,10 @@ async def test_coroutine_that_ignores_cancellation_is_released_when_it_returns(a
         await started.wait()
         worker.stop()
         assert await task == ShutdownReport(still_running=(job_id,))
-    assert await jobs.get_state(job_id) is JobState.ACTIVE
+    assert await jobs.get_state(job_id) is StoredState.ACTIVE
     proceed.set()
     await _join_threads("echomq-lease-keeper")
-    assert await jobs.get_state(job_id) is JobState.PENDING
+    assert await jobs.get_state(job_id) is StoredState.PENDING
 
 
 async def test_cancelling_run_releases_jobs(app: EchoMQ, queue: str) -> None:
@@ -373,7 +372,7 @@ async def test_cancelling_run_releases_jobs(app: EchoMQ, queue: str) -> None:
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-    assert await jobs.get_state(job_id) is JobState.PENDING
+    assert await jobs.get_state(job_id) is StoredState.PENDING
 
 
 async def test_closing_app_stops_worker_with_closed_error(server: RealServer, queue: str) -> None:

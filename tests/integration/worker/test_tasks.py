@@ -13,9 +13,8 @@ import pytest
 
 from echomq import Context, EchoMQ, JobFailedError, Snooze
 from echomq.errors import ServerError
-from echomq.protocol import Claimed, Failed, Finished
+from echomq.protocol import Claimed, Failed, Finished, StoredState
 from echomq.protocol.queries.records import StoredJob
-from echomq.protocol.states import JobState
 from echomq.tasks import Fail, Task
 from echomq.worker import Worker
 from echomq.worker.attempt.outcome import MAX_UNKNOWN_TASK_ATTEMPTS
@@ -239,7 +238,7 @@ async def test_shutdown_releases_running_job_without_using_attempt(
     assert report.released == (job_id,)
     stored = await app.ajobs(queue).get_job(job_id)
     assert isinstance(stored, StoredJob)
-    assert stored.state is JobState.PENDING
+    assert stored.state is StoredState.PENDING
     assert stored.attempts == stored.uncounted > 0, "a long poll in flight may claim and release it once more"
 
 

@@ -5,10 +5,9 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, Fail, Task, Worker
+from echomq import Context, EchoMQ, Fail, JobState, Task, Worker
 from echomq.errors import WorkflowFailedError
-from echomq.protocol import Children, FlowJob, Taken
-from echomq.protocol.states import JobState
+from echomq.protocol import Children, FlowJob, StoredState, Taken
 from echomq.protocol.workflows.records import WorkflowState
 from echomq.workflows import StepFailure, chain, group
 from tests.integration.worker.helpers import wait_for_result
@@ -190,10 +189,10 @@ async def test_release_of_a_resumed_job_does_not_retry_its_failed_workflow(app: 
 
     async def is_resumed() -> bool:
         await app.aworkflows(queue).pump()
-        return await jobs.get_state(job.job_id) is JobState.PENDING
+        return await jobs.get_state(job.job_id) is StoredState.PENDING
 
     async def is_waiting() -> bool:
-        return await jobs.get_state(job.job_id) is JobState.SCHEDULED
+        return await jobs.get_state(job.job_id) is StoredState.SCHEDULED
 
     job = await parent.aenqueue()
     await release_unstarted()
@@ -223,7 +222,7 @@ async def test_cancelling_a_waiting_job_interrupts_its_children(app: EchoMQ, que
     async with running_worker(Worker(app, queue, options=fast_options())):
         await asyncio.wait_for(started.wait(), WAIT_TIMEOUT_S)
         status = await job.astatus()
-        assert status.state is JobState.SCHEDULED
+        assert status.state is JobState.AWAITING_CHILDREN
         assert status.awaited_workflow is not None
         workflow = app.workflow_handle(status.awaited_workflow, queue=queue)
         assert str(workflow.workflow_id) in str(status)

@@ -5,10 +5,9 @@ from contextlib import aclosing
 from datetime import UTC, datetime, timedelta
 from typing import Any, assert_never, assert_type
 
-from echomq import EchoMQ, MisfirePolicy
+from echomq import EchoMQ, JobState, MisfirePolicy
 from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Deferred, Gone, Locked
 from echomq.protocol.schedules.records import ScheduleRegistered
-from echomq.protocol.states import JobState
 from echomq.tasks import (
     Backoff,
     BatchItem,

@@ -8,12 +8,11 @@ from echomq.cli.exit_codes import ExitCode
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
 from echomq.client.node_lease import NodeIdLease
-from echomq.protocol import UniqueKey
+from echomq.protocol import StoredState, UniqueKey
 from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.ids import JobId
 from echomq.protocol.moves.calls import begin_move
 from echomq.protocol.records import Token
-from echomq.protocol.states import JobState
 from tests.support.cli import cli
 from tests.support.output import store_chunks, store_log_lines
 from tests.unit.cli.helpers import (
@@ -195,7 +194,7 @@ def test_cancel_rejects_finished_jobs(jobs: Jobs) -> None:
     for job_id, message in ((completed, "has already completed"), (dead, "is already dead")):
         result = cli(f"job cancel mail {job_id}", code=ExitCode.PRECONDITION_FAILED)
         assert (result.stdout, result.notices) == ("", [f"job {job_id} {message}"])
-    assert jobs.get_state(dead) is JobState.DEAD
+    assert jobs.get_state(dead) is StoredState.DEAD
 
 
 @pytest.mark.parametrize("error", ["boom", "cancelled: by the customer"])
@@ -214,7 +213,7 @@ def test_retry_refuses_a_unique_job_that_was_replaced(jobs: Jobs) -> None:
 
     assert "unique key" in cli(f"job retry mail {job_id}", code=ExitCode.PRECONDITION_FAILED).stderr
     assert cli("job retry mail dead --yes --json").data["skipped"] == {"replaced": 1}
-    assert jobs.get_state(job_id) is JobState.DEAD
+    assert jobs.get_state(job_id) is StoredState.DEAD
 
 
 def test_remove_refers_to_cancel_for_a_running_unique_job(jobs: Jobs) -> None:
@@ -222,7 +221,7 @@ def test_remove_refers_to_cancel_for_a_running_unique_job(jobs: Jobs) -> None:
     jobs.consumer.claim(lease_ms=60_000)
 
     assert "echomq job cancel" in cli(f"job remove mail {job_id} --yes", code=ExitCode.PRECONDITION_FAILED).stderr
-    assert jobs.get_state(job_id) is JobState.ACTIVE
+    assert jobs.get_state(job_id) is StoredState.ACTIVE
 
 
 def test_retry_all_prompts_with_count(jobs: Jobs) -> None:
@@ -266,14 +265,14 @@ def test_retrying_job_is_run_now(jobs: Jobs, command: str) -> None:
     job_id = active_job(jobs)
     jobs.consumer.retry(job_id, Token(1), delay_ms=3_600_000, max_attempts=9, error="boom")
     cli(f"job {command.format(job_id)}")
-    assert jobs.get_state(job_id) is JobState.PENDING
+    assert jobs.get_state(job_id) is StoredState.PENDING
 
 
 def test_move_takes_ids_and_fails_if_one_stays(app: FakeApp, jobs: Jobs) -> None:
     active, pending = active_job(jobs), pending_job(jobs)
     result = cli(f"job move mail {active} {pending} --to slow --yes --json", code=ExitCode.PRECONDITION_FAILED)
     assert result.data == {"selected": 1, "changed": 1, "skipped": {"active": 1}}
-    assert app.jobs("slow").get_state(pending) is JobState.PENDING
+    assert app.jobs("slow").get_state(pending) is StoredState.PENDING
     assert cli(f"job move {pending} --to slow --json").data["skipped"] == {"same_queue": 1}
 
 
@@ -299,7 +298,7 @@ def test_pending_cancellation_is_shown_until_the_job_ends(jobs: Jobs, reason: st
 
 def test_signal_reaches_a_job_whose_move_was_interrupted(app: FakeApp, jobs: Jobs) -> None:
     job_id = jobs.enqueue(b"x").job_id
-    jobs._runner.run(begin_move(jobs.keys, "m", app.jobs("slow").keys, JobState.PENDING, [job_id]))
+    jobs._runner.run(begin_move(jobs.keys, "m", app.jobs("slow").keys, StoredState.PENDING, [job_id]))
     assert cli("queue counts mail --json").data["moving"] == len(cli("job list mail moving --json").data["jobs"]) == 1
     sent = cli(f"job signal mail {job_id} go --json").data
     assert (sent["queue"], sent["status"]) == ("slow", "sent")

@@ -8,7 +8,7 @@ import pytest
 from echomq import EchoMQ, JobHandle, JobId, JobState, Task
 from echomq.client.records.bulk import BulkPhase, BulkProgress
 from echomq.errors import OutcomeUnknownError, ResultNotFoundError, ValidationError
-from echomq.protocol import Cancelled, Duplicate, Taken
+from echomq.protocol import Cancelled, Duplicate, StoredState, Taken
 from echomq.protocol.call import Call
 from echomq.protocol.moves.calls import begin_move
 from echomq.protocol.steps.records import SignalSent
@@ -102,7 +102,7 @@ def test_job_that_starts_after_it_matched_is_left_alone(app: EchoMQ, send: Task[
     options = {"to": "slow"} if action == "move" else {}
     result = getattr(app.bulk(), action)("state:delayed", confirm=start_job, **options)
     assert (result.changed, result.skipped) == (0, {"changed": 1})
-    assert (jobs.get_state(job_id), send.handle(job_id).status().cancel_reason) == (JobState.ACTIVE, None)
+    assert (jobs.get_state(job_id), send.handle(job_id).status().cancel_reason) == (StoredState.ACTIVE, None)
 
 
 @pytest.mark.slow
@@ -227,7 +227,9 @@ def test_handle_follows_its_job(memory: MemoryApp, app: EchoMQ, send: Task[[int]
 
 def interrupt_move(app: EchoMQ, handles: list[JobHandle[int]], move_id: str = "m") -> None:
     job_ids = [handle.job_id for handle in handles]
-    app.session.sync.run(begin_move(app.jobs("mail").keys, move_id, app.jobs("slow").keys, JobState.PENDING, job_ids))
+    app.session.sync.run(
+        begin_move(app.jobs("mail").keys, move_id, app.jobs("slow").keys, StoredState.PENDING, job_ids)
+    )
 
 
 def test_moving_jobs_are_listed_and_counted(app: EchoMQ, send: Task[[int], int]) -> None:

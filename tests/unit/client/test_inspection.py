@@ -4,16 +4,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from echomq import EchoMQ
+from echomq import EchoMQ, JobState
 from echomq.client.records.search import ErrorGrouper, ListedJob
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Taken
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
-from echomq.protocol.states import JobState
 from echomq.protocol.timing import Every
 from echomq.tasks import JobRecord
-from echomq.tasks.filters import ListedState
 from echomq.testing import MemoryApp, memory_app
 
 QUEUE = "mail"
@@ -166,7 +164,7 @@ def test_frequent_error_is_counted_exactly_among_many_distinct_ones() -> None:
     grouper = ErrorGrouper(lambda job: job.error or "")
     for batch in range(12):
         jobs = [dead("frequent"), dead("frequent"), *(dead("rare", f"{batch}-{n}") for n in range(250))]
-        grouper.add(ListedJob(job, ListedState.DEAD) for job in jobs)
+        grouper.add(ListedJob(job) for job in jobs)
     groups = grouper.groups()
     assert (len(groups), groups[0].message, groups[0].count) == (100, "frequent", 24)
 

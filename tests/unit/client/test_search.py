@@ -92,9 +92,9 @@ def test_job_is_retrying_only_while_it_waits_because_of_a_failure(memory: Memory
     seen = []
     for _ in range(4):
         (listed,) = inspector.jobs("state:scheduled").jobs
-        assert inspector.jobs(f"state:{listed.state}").jobs == (listed,)
+        assert inspector.jobs(f"state:{listed.record.state}").jobs == (listed,)
         assert inspector.count("state:retrying") == inspector.count_scheduled("mail").retrying
-        seen.append((listed.state, inspector.count_scheduled("mail").retrying))
+        seen.append((listed.record.state, inspector.count_scheduled("mail").retrying))
         app.jobs("mail").promote_now(job.job_id)
         memory.drain(raise_errors=False)
     assert seen == [("delayed", 0), ("retrying", 1), ("delayed", 0), ("retrying", 1)]
@@ -136,7 +136,7 @@ def test_job_that_moves_on_during_a_scan_is_still_found(app: EchoMQ) -> None:
     scan = app.inspector().scan()
     next(scan)
     jobs.consumer.claim(lease_ms=1000)
-    assert [(job.record.job_id, job.state) for batch in scan for job in batch.jobs] == [(moving, "active")]
+    assert [(job.record.job_id, job.record.state) for batch in scan for job in batch.jobs] == [(moving, "active")]
 
 
 @pytest.mark.parametrize("encoding", ["json", "msgpack"])
@@ -185,7 +185,7 @@ def test_blocked_job_is_neither_delayed_nor_retrying(memory: MemoryApp, app: Ech
     memory.drain()
 
     for text in ("", "tag:t", "state:blocked", "tag:t state:blocked"):
-        assert [(found.state, found.due_at) for found in app.inspector().jobs(text).jobs] == [("blocked", None)]
+        assert [(found.record.state, found.due_at) for found in app.inspector().jobs(text).jobs] == [("blocked", None)]
     assert app.inspector().count("state:scheduled") == app.inspector().count_scheduled("mail").retrying == 0
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from echomq import DiscardedJob, EchoMQ, EnqueueRequest, Middleware
+from echomq import DiscardedJob, EchoMQ, EnqueueRequest, JobState, Middleware
 from echomq.errors import (
     ResultNotFoundError,
     ResultTimeoutError,
@@ -19,7 +19,6 @@ from echomq.errors import (
     WorkflowNotFoundError,
 )
 from echomq.protocol import Cancelled, Gone
-from echomq.protocol.states import JobState
 from echomq.tasks import JobChanged
 from echomq.testing import MemoryApp, memory_app
 from echomq.workflows import StepState, WorkflowState, chain

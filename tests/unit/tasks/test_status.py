@@ -2,7 +2,7 @@
 
 import pytest
 
-from echomq.protocol.states import JobState
+from echomq import JobState
 from echomq.tasks import JobProgressed, JobStatus
 from tests.unit.tasks.helpers import JOB_ID
 
@@ -13,22 +13,22 @@ DUE_MS = 1_900_000_000_000
     ("status", "expected"),
     [
         (
-            JobStatus(job_id=JOB_ID, state=JobState.SCHEDULED, due_at_ms=DUE_MS),
-            "scheduled for 2030-03-17 17:46:40 UTC",
+            JobStatus(job_id=JOB_ID, state=JobState.DELAYED, due_at_ms=DUE_MS),
+            "delayed, due 2030-03-17 17:46:40 UTC",
         ),
-        (JobStatus(job_id=JOB_ID, state=JobState.SCHEDULED), "scheduled for later"),
+        (JobStatus(job_id=JOB_ID, state=JobState.DELAYED), "delayed, due later"),
         (
-            JobStatus(job_id=JOB_ID, state=JobState.SCHEDULED, error="no paper"),
-            "scheduled for later; an earlier attempt failed (no paper)",
-        ),
-        (
-            JobStatus(job_id=JOB_ID, state=JobState.SCHEDULED, due_at_ms=2**53, attempts=2, error="no paper\nand more"),
-            f"scheduled for {2**53} ms since 1970; attempt 2 failed (no paper)",
+            JobStatus(job_id=JOB_ID, state=JobState.RETRYING, error="no paper"),
+            "retrying, due later; an earlier attempt failed (no paper)",
         ),
         (
-            JobStatus(job_id=JOB_ID, state=JobState.SCHEDULED, due_at_ms=DUE_MS, attempts=4, unknown_task_count=4),
+            JobStatus(job_id=JOB_ID, state=JobState.RETRYING, due_at_ms=2**53, attempts=2, error="no paper\nand more"),
+            f"retrying, due {2**53} ms since 1970; attempt 2 failed (no paper)",
+        ),
+        (
+            JobStatus(job_id=JOB_ID, state=JobState.DELAYED, due_at_ms=DUE_MS, attempts=4, unknown_task_count=4),
             (
-                "scheduled for 2030-03-17 17:46:40 UTC; deferred 4 times"
+                "delayed, due 2030-03-17 17:46:40 UTC; deferred 4 times"
                 " because the worker does not know its task, arguments or encryption key"
             ),
         ),
@@ -83,7 +83,7 @@ DUE_MS = 1_900_000_000_000
         (
             JobStatus(
                 job_id=JOB_ID,
-                state=JobState.SCHEDULED,
+                state=JobState.RETRYING,
                 queue="mail",
                 due_at_ms=DUE_MS,
                 overdue_ms=65_000,
@@ -93,7 +93,7 @@ DUE_MS = 1_900_000_000_000
                 error="no paper",
             ),
             (
-                "scheduled for 2030-03-17 17:46:40 UTC, overdue by 65s; attempt 1 failed (no paper); no worker is"
+                "retrying, due 2030-03-17 17:46:40 UTC, overdue by 65s; attempt 1 failed (no paper); no worker is"
                 " consuming queue mail (start one with `echomq worker module:app --queues mail`)"
             ),
         ),

@@ -10,12 +10,11 @@ from typing import Annotated
 
 import pytest
 
-from echomq import Context, Depends, EchoMQ, Fail, JobFailedError, Retry, Snooze, Worker, WorkerOptions
+from echomq import Context, Depends, EchoMQ, Fail, JobFailedError, JobState, Retry, Snooze, Worker, WorkerOptions
 from echomq._utils.errors import DrainLimitError
 from echomq.errors import DecodeError, InvalidOptionError, UsageError
 from echomq.protocol import CancelRequested, Claimed
 from echomq.protocol.jobs.records import Removed
-from echomq.protocol.states import JobState
 from echomq.tasks import Middleware
 from echomq.testing import AttemptOutcome, MemoryApp, memory_app
 from echomq.testing.clock import ManualClock
@@ -65,7 +64,7 @@ class TestOutcomes:
         assert exc_info.value.__notes__ == [
             f"echomq: broken {handle.job_id} attempt 1: retried (next attempt in 5s): LookupError: why"
         ]
-        assert handle.status().state is JobState.SCHEDULED
+        assert handle.status().state is JobState.RETRYING
         test.assert_enqueued(broken.options(delay=5), "why")
 
     def test_errors_are_reported_when_not_raised(self, test: MemoryApp) -> None:

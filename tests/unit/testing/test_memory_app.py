@@ -9,12 +9,11 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from echomq import Context, EchoMQ, Every, JobFailedError, ResultTimeoutError, Retry
+from echomq import Context, EchoMQ, Every, JobFailedError, JobState, ResultTimeoutError, Retry
 from echomq.errors import InvalidOptionError, UsageError
 from echomq.protocol import Cancelled, Duplicate, Enqueued
 from echomq.protocol.call import Reply
 from echomq.protocol.ids import JobId
-from echomq.protocol.states import JobState
 from echomq.testing import MemoryApp, memory_app
 from echomq.testing.clock import ManualClock
 from echomq.testing.server import commands, lua

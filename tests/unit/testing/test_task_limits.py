@@ -96,7 +96,7 @@ def test_declared_limit_counts_the_blocked_jobs_of_all_keys(test: MemoryApp, que
     jobs.cancel(handles[3].job_id)
     jobs.promote_now(handles[4].job_id)
     jobs.reschedule(handles[5].job_id, delay_ms=5000)
-    assert (count_blocked(), handles[5].status().state) == (3, JobState.SCHEDULED)
+    assert (count_blocked(), handles[5].status().state) == (3, JobState.DELAYED)
     test.run_for(5)
     assert count_blocked() == 5
     test.run_for(5)

@@ -4,9 +4,8 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, Fail, Snooze
+from echomq import Context, EchoMQ, Fail, JobState, Snooze
 from echomq.errors import InvalidOptionError, WorkflowFailedError, WorkflowNotFoundError
-from echomq.protocol.states import JobState
 from echomq.testing import FakeJob, memory_app
 from echomq.workflows import StepState, WorkflowState, chain, group
 

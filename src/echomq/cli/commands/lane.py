@@ -105,7 +105,7 @@ def list_lanes(
             lane_count = sum(bool(info.depth or info.in_flight) for info in scanned)
             pending = sum(info.depth for info in scanned)
         else:
-            lane_count, pending = app.inspector().queue_info(queue).lanes, lanes.waiting()
+            lane_count, pending = app.inspector().queue_totals(queue).lanes, lanes.waiting()
         notice(f"total: {pluralize(lane_count, 'lane')} with jobs, {pluralize(pending, 'job')} pending")
 
 

@@ -25,6 +25,7 @@ from echomq.cli.output import (
 )
 from echomq.client.records.activity import RunningJob, WorkerInfo
 from echomq.client.records.health import HealthFinding, group_problems
+from echomq.client.records.inspection import count_by_state
 from echomq.errors import EchoMQError, ValidationError
 
 TOP_EXAMPLES: Final = ["echomq top", "echomq top mail reports --once"]
@@ -151,23 +152,17 @@ def _read(app: EchoMQ, queues: Sequence[str]) -> _Snapshot:
 def _read_queue(app: EchoMQ, queue: str, found: Sequence[WorkerInfo]) -> tuple[Record, list[HealthFinding]]:
     inspector = app.inspector()
     info, (previous, current) = inspector.queue_info(queue), inspector.series(queue, minutes=2)
-    backlog, retrying = inspector.backlog(queue), inspector.count_scheduled(queue).retrying
-    findings = inspector.assess(info, backlog, retrying, found)
+    backlog = inspector.backlog(queue)
+    findings = inspector.assess(info, backlog, found)
     # The last 60 seconds consist of the current minute and this share of the previous one.
     share = 1 - min(max((info.now - current.minute).total_seconds() / 60, 0), 1)
     return {
         "queue": queue,
         "paused": any(finding.code == "paused" for finding in findings),
-        "pending": backlog.pending,
+        **count_by_state(info, backlog),
         "pending_in_paused_lanes": backlog.pending_in_paused_lanes,
         "runnable": backlog.runnable,
         "oldest_wait": backlog.oldest_wait,
-        "active": info.active,
-        "scheduled": info.scheduled,
-        "blocked": info.blocked,
-        "moving": info.moving,
-        "retrying": retrying,
-        "dead": info.dead,
         "completed_per_minute": current.completed + round(previous.completed * share),
         "failed_per_minute": current.failed + round(previous.failed * share),
         "workers": sum(queue in worker.queues and worker.state != "paused" for worker in found),
@@ -182,7 +177,7 @@ def _queue_row(queue: Record, findings: Sequence[HealthFinding], *, has_blocked:
         "pending": queue["pending"],
         "oldest": format_seconds(wait) if isinstance(wait, float) else None,
         "active": queue["active"],
-        "retry": queue["retrying"],
+        "retrying": queue["retrying"],
         **({"blocked": queue["blocked"]} if has_blocked else {}),
         "dead": queue["dead"],
         "done/min": queue["completed_per_minute"],

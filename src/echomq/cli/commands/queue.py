@@ -31,12 +31,13 @@ from echomq.cli.output import (
     print_record,
     print_table,
 )
-from echomq.client.records.inspection import Backlog, QueueInfo
+from echomq.client.records.inspection import Backlog, QueueInfo, count_by_state
 from echomq.errors import InvalidOptionError, ValidationError
 from echomq.protocol import HasActiveJobs, MoreToObliterate, NotPaused
 from echomq.protocol.retention.records import RETAINED_KINDS
 from echomq.protocol.states import CountName
 from echomq.tasks.limits import check_queue_limits
+from echomq.tasks.states import JobState
 
 group = command_group("queue", "Inspect, pause, limit, purge and delete queues, or one lane or task of a queue.")
 
@@ -44,6 +45,7 @@ _LaneOption = Annotated[str | None, typer.Option(metavar="NAME", help="Only this
 _TaskOption = Annotated[str | None, typer.Option(metavar="NAME", help="Only this task, such as shop.send_invoice.")]
 
 _JOB_SETS: Final = (CountName.PENDING, CountName.ACTIVE, CountName.SCHEDULE, CountName.DEAD)
+_SUSPENDED_STATES: Final = (JobState.SLEEPING, JobState.AWAITING_SIGNAL, JobState.AWAITING_CHILDREN)
 _MAX_COUNTED_LANES: Final = 100_000
 
 
@@ -65,7 +67,9 @@ def list_queues(
         if register is not None:
             app.jobs(register).register()
         names = app.inspector().queues()
-        print_table("queues", [_queue_row(app, *_read_queue(app, name)) for name in names], {}, json=json)
+        rows = [_queue_row(*_read_queue(app, name)) for name in names]
+        hidden = [state for state in _SUSPENDED_STATES if not json and not any(row[state] for row in rows)]
+        print_table("queues", [{name: row[name] for name in row if name not in hidden} for row in rows], {}, json=json)
         if not names:
             namespaces = app.inspector().namespaces()
             hint = f"; use --namespace to list those of {', '.join(namespaces)}" if namespaces else ""
@@ -124,15 +128,13 @@ def show_counts(
 
     `pending` counts all jobs that are ready to run. `pending_in_lanes` is the part of them that has a lane.
 
-    `retrying` is the part of `scheduled` whose last attempt failed.
-
     `runnable` is the work that a new worker would find: it includes due jobs and leaves out whatever is paused.
 
-    `completed` and `failed` are running totals. `failed` counts how often a job was dead-lettered.
+    `completed` and `dead_lettered` are running totals. `dead` is the current number of dead jobs.
     """
     with open_app(url, namespace) as app:
         info, backlog = _read_queue(app, queue)
-        record = _queue_row(app, info, backlog)
+        record = _queue_row(info, backlog)
         record["pending_in_paused_lanes"] = backlog.pending_in_paused_lanes
         record |= {"runnable": backlog.runnable, "oldest_wait": format_seconds(backlog.oldest_wait, json=json)}
         record |= {"concurrency": format_limit(info.concurrency, json=json), "paused": info.paused}
@@ -277,7 +279,9 @@ def purge(
     queue: QueueArgument,
     *,
     lane: _LaneOption = None,
-    scheduled: Annotated[bool, typer.Option("--scheduled", help="Also delete scheduled jobs.")] = False,
+    scheduled: Annotated[
+        bool, typer.Option("--scheduled", help="Also delete delayed, retrying, sleeping and awaiting jobs.")
+    ] = False,
     yes: YesOption = False,
     url: UrlOption = None,
     namespace: NamespaceOption = None,
@@ -292,10 +296,10 @@ def purge(
         if lane is not None:
             lane_commands.purge(app, queue, lane, yes=yes, json=json)
             return
-        jobs, info = app.jobs(queue), app.inspector().queue_info(queue)
+        jobs, info = app.jobs(queue), app.inspector().queue_totals(queue)
         in_lanes = sum(lane.depth for lane in app.lanes(queue).list_all())
         if total := jobs.counts()["pending"] + in_lanes + info.blocked + (info.scheduled if scheduled else 0):
-            noun = "pending or scheduled job" if scheduled else "pending job"
+            noun = "pending, delayed, retrying, sleeping or awaiting job" if scheduled else "pending job"
             detail = f" ({in_lanes:,} in lanes)" if in_lanes else ""
             detail += f", of which {info.blocked:,} blocked," if info.blocked else ""
             confirm(f"delete {pluralize(total, noun)}{detail} from queue {queue}", yes=yes)
@@ -363,23 +367,17 @@ def _read_queue(app: EchoMQ, queue: str) -> tuple[QueueInfo, Backlog]:
     return inspector.queue_info(queue), inspector.backlog(queue)
 
 
-def _queue_row(app: EchoMQ, info: QueueInfo, backlog: Backlog) -> Record:
+def _queue_row(info: QueueInfo, backlog: Backlog) -> Record:
     return {
         "queue": info.name,
-        "pending": backlog.pending,
-        "active": info.active,
-        "scheduled": info.scheduled,
-        "retrying": app.inspector().count_scheduled(info.name).retrying,
-        "blocked": info.blocked,
-        "moving": info.moving,
-        "dead": info.dead,
+        **count_by_state(info, backlog),
         "completed": info.completed,
-        "failed": info.dead_lettered,
+        "dead_lettered": info.dead_lettered,
         "lanes": info.lanes,
         "pending_in_lanes": backlog.pending_in_lanes,
     }
 
 
 def _backlog(app: EchoMQ, queue: str) -> Record:
-    row = _queue_row(app, *_read_queue(app, queue))
+    row = _queue_row(*_read_queue(app, queue))
     return {name: row[name] for name in ("pending", "active", "lanes", "pending_in_lanes")}

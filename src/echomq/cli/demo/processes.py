@@ -23,7 +23,7 @@ from echomq.cli.demo.worker import DemoWorkerConfig, JournalEntry, JournalReader
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import BrowsedJob, StoredJob
-from echomq.protocol.states import JobState, SetName
+from echomq.protocol.states import SetName, StoredState
 
 WORKER_COMMAND: Final = (sys.executable, "-m", "echomq.cli.demo.worker")
 
@@ -215,7 +215,7 @@ def _held_by(worker: DemoProcess, jobs: Jobs) -> tuple[JobId, ...]:
         if (token := tokens.get(active.job_id)) is None:
             continue
         row = jobs.get_job(active.job_id)
-        if isinstance(row, StoredJob) and row.state is JobState.ACTIVE and row.attempts == token:
+        if isinstance(row, StoredJob) and row.state is StoredState.ACTIVE and row.attempts == token:
             held.append(active.job_id)
     return tuple(sorted(held))
 

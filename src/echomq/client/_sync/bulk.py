@@ -43,10 +43,11 @@ from echomq.protocol.jobs.calls import cancel_in_state, promote_now, remove_in_s
 from echomq.protocol.jobs.records import StateChanged
 from echomq.protocol.keys import QueueKeys, is_lane_name
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.states import JobState
-from echomq.tasks.filters import JobFilter, ListedState
+from echomq.protocol.states import StoredState
+from echomq.tasks.filters import JobFilter
 from echomq.tasks.history import JobRecord
 from echomq.tasks.registry import TaskRegistry
+from echomq.tasks.states import LISTED_STATES, JobState
 
 _BATCH_SIZE: Final = 250
 _REASONS: Final[dict[type, str]] = {
@@ -62,7 +63,7 @@ class _Route(NamedTuple):
     """What the jobs of one batch have in common. `target` is only set for a move."""
 
     source: QueueKeys
-    state: JobState
+    state: StoredState
     target: QueueKeys | None
 
 
@@ -251,17 +252,16 @@ class Bulk:
             return
         jobs = []
         for job_id in request.jobs:
-            if (record := self._history.get(job_id)) is not None and (state := ListedState.of(record)):
+            if (record := self._history.get(job_id)) is not None and record.state in LISTED_STATES:
                 client = self._get_jobs(record.queue).with_layout(self._inspector.layout(record.queue))
-                jobs.append(ListedJob(record, state, (client.locate(job_id)).keys.shard))
+                jobs.append(ListedJob(record, (client.locate(job_id)).keys.shard))
         yield JobScan(tuple(jobs), len(jobs), len(request.jobs), None)
 
     def _route(self, job: ListedJob, target: ShardLayout | None) -> _Route:
         record = job.record
         lane = record.lane if record.lane is not None and is_lane_name(record.lane) else None
-        state = JobState.SCHEDULED if job.state is ListedState.BLOCKED else record.state  # As its row has it.
         to = None if target is None else target.for_job(record.job_id, lane)
-        return _Route(self._keys(record.queue, job.shard), state, to)
+        return _Route(self._keys(record.queue, job.shard), _row_state(record), to)
 
     def _check(
         self, request: BulkRequest, jobs: list[ListedJob], routes: list[_Route], rerun: SyncRerun | None
@@ -312,12 +312,19 @@ class Bulk:
                 finish_moves(self._runner, keys)
 
 
+def _row_state(job: JobRecord) -> StoredState:
+    """Return the state that the job's row must still have when it is changed."""
+    if job.is_scheduled or job.state is JobState.BLOCKED:
+        return StoredState.SCHEDULED
+    return StoredState.ABSENT if job.state is JobState.COMPLETED else StoredState(job.state)
+
+
 def _build_call(request: BulkRequest, route: _Route, job_id: JobId) -> Call[object]:
     if request.action is BulkAction.CANCEL:
         return cancel_in_state(route.source, job_id, route.state, reason=request.reason)
     if request.action is BulkAction.REMOVE:
         return remove_in_state(route.source, job_id, route.state)
-    if route.state is JobState.DEAD:
+    if route.state is StoredState.DEAD:
         return reprocess(route.source, job_id, reset_attempts=request.reset_attempts, force=request.force)
     return promote_now(route.source, job_id)
 

@@ -53,7 +53,6 @@ from echomq.protocol.results.calls import get_result
 from echomq.protocol.schedules.records import NewSchedule, ScheduleGone, ScheduleRegistered
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import check_size
-from echomq.protocol.states import JobState
 from echomq.protocol.steps.calls import SignalResult, check_signal
 from echomq.tasks import JobHandle, JobStatus, Message
 from echomq.tasks.definition import define_reference
@@ -61,6 +60,7 @@ from echomq.tasks.handle import CancelResult, HandleBackend, unwrap_result
 from echomq.tasks.middleware import DiscardedJob
 from echomq.tasks.serialization.envelope import check_task
 from echomq.tasks.serialization.steps import encode_signal
+from echomq.tasks.states import JobState
 from echomq.tasks.transactions import OnCommit
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
 

@@ -22,16 +22,17 @@ from echomq.protocol import Duplicate, NewJob
 from echomq.protocol.enqueue.records import UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.tags import MAX_TAGS
-from echomq.tasks.filters import JobFilter, ListedState
+from echomq.tasks.filters import JobFilter
 from echomq.tasks.history import JobRecord
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.serialization.envelope import RERUN_HEADER, copy_payload, decode_envelope, peek_task_name
+from echomq.tasks.states import LISTED_STATES, JobState
 
 _TAG: Final = "rerun"
 _UNIQUE_MS: Final = 86_400_000  # An action may wait for its confirmation.
-_FAILED: Final = (ListedState.RETRYING, ListedState.DEAD)
-_COMPLETED: Final = (ListedState.COMPLETED,)
-_NOT_COMPLETED: Final = tuple(state for state in ListedState if state not in _COMPLETED)
+_FAILED: Final = (JobState.RETRYING, JobState.DEAD)
+_COMPLETED: Final = (JobState.COMPLETED,)
+_NOT_COMPLETED: Final = tuple(state for state in LISTED_STATES if state not in _COMPLETED)
 
 
 class SyncRerun:

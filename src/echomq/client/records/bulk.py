@@ -14,8 +14,9 @@ from echomq.client.records.search import JobScan, ListedJob
 from echomq.errors import CANCELLED, COMPENSATED, InvalidOptionError, parse_dead_reason
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
-from echomq.tasks.filters import SCHEDULED_STATES, JobFilter, ListedState
+from echomq.tasks.filters import JobFilter
 from echomq.tasks.limits import BY_NAME_ERROR
+from echomq.tasks.states import LISTED_STATES, SCHEDULED_STATES, JobState
 
 JobSelection: TypeAlias = JobFilter | str | Iterable[JobId | str]
 """A filter, the text of one, or a list of job ids."""
@@ -32,25 +33,25 @@ class BulkAction(StrEnum):
     RERUN = "rerun"
 
     @property
-    def states(self) -> tuple[ListedState, ...]:
+    def states(self) -> tuple[JobState, ...]:
         """The states in which a job can be changed."""
         return _STATES[self]
 
 
 _MAX_SAMPLES: Final = 5
-_UNFINISHED: Final = (*SCHEDULED_STATES, ListedState.BLOCKED, ListedState.PENDING, ListedState.ACTIVE)
+_UNFINISHED: Final = (*SCHEDULED_STATES, JobState.BLOCKED, JobState.PENDING, JobState.ACTIVE)
 _STATES: Final = {
     BulkAction.RUN: SCHEDULED_STATES,
-    BulkAction.RETRY: (ListedState.RETRYING, ListedState.DEAD),
-    BulkAction.RERUN: (ListedState.COMPLETED,),
+    BulkAction.RETRY: (JobState.RETRYING, JobState.DEAD),
+    BulkAction.RERUN: (JobState.COMPLETED,),
     BulkAction.CANCEL: _UNFINISHED,
-    BulkAction.REMOVE: (*_UNFINISHED, ListedState.DEAD),
-    BulkAction.MOVE: (*SCHEDULED_STATES, ListedState.BLOCKED, ListedState.PENDING, ListedState.DEAD),
+    BulkAction.REMOVE: (*_UNFINISHED, JobState.DEAD),
+    BulkAction.MOVE: (*SCHEDULED_STATES, JobState.BLOCKED, JobState.PENDING, JobState.DEAD),
 }
 # Deleting unfinished jobs has to be asked for. A move reports the jobs that it leaves behind.
 _DEFAULT_STATES: Final = {
     **_STATES,
-    BulkAction.REMOVE: (ListedState.DEAD,),
+    BulkAction.REMOVE: (JobState.DEAD,),
     BulkAction.MOVE: _STATES[BulkAction.REMOVE],
 }
 _PAST_TENSE: Final = dict(zip(BulkAction, ("Ran", "Retried", "Cancelled", "Deleted", "Moved", "Reran"), strict=True))
@@ -207,11 +208,11 @@ class BulkRequest:
 
     def skip_reason(self, job: ListedJob) -> str | None:
         """Return why a matching job cannot be changed, as far as the client can tell."""
-        if job.state not in self.action.states:
-            return str(job.state)
+        if job.record.state not in self.action.states:
+            return str(job.record.state)
         if job.record.queue == self.to:
             return "same_queue"
-        if self.action is BulkAction.RETRY and job.state is ListedState.DEAD and isinstance(self.jobs, JobFilter):
+        if self.action is BulkAction.RETRY and job.record.state is JobState.DEAD and isinstance(self.jobs, JobFilter):
             reason = parse_dead_reason(job.record.error or "")
             if reason is not None and not (self.cancelled and reason.kind == CANCELLED):
                 return reason.kind
@@ -231,9 +232,9 @@ class BulkRequest:
 
 def suitable_actions(job_filter: JobFilter) -> list[BulkAction]:
     """Return the actions to offer for a filter. Without dead jobs, retrying is running and deleting is cancelling."""
-    states = {*(job_filter.states or ListedState)}
-    redundant = [] if ListedState.DEAD in states else [BulkAction.RETRY, BulkAction.REMOVE]
-    redundant += [] if states == {ListedState.COMPLETED} else [BulkAction.RERUN]  # It has to be asked for.
+    states = {*(job_filter.states or LISTED_STATES)}
+    redundant = [] if JobState.DEAD in states else [BulkAction.RETRY, BulkAction.REMOVE]
+    redundant += [] if states == {JobState.COMPLETED} else [BulkAction.RERUN]  # It has to be asked for.
     return [action for action in BulkAction if action not in redundant and not states.isdisjoint(action.states)]
 
 
@@ -248,7 +249,7 @@ def parse_selection(action: BulkAction, jobs: JobSelection) -> JobFilter | tuple
         raise InvalidOptionError("filter", str(found), f"a filter with at least one term, such as {example}")
     is_rerun = action is BulkAction.RERUN
     states = tuple(
-        state for state in found.states or _DEFAULT_STATES[action] if (state is ListedState.COMPLETED) == is_rerun
+        state for state in found.states or _DEFAULT_STATES[action] if (state is JobState.COMPLETED) == is_rerun
     )
     if set(states).isdisjoint(action.states):
         expected = f"a filter for jobs in one of the states {', '.join(action.states)}, such as {example}"

@@ -60,7 +60,6 @@ class QueueFacts(Struct, frozen=True, kw_only=True):
 
     info: QueueInfo
     backlog: Backlog
-    retrying: int
     limits: QueueLimitInfo
     workers: Sequence[WorkerInfo] | None
     servers: Sequence[ServerMemory]
@@ -204,10 +203,10 @@ def _check_jobs(facts: QueueFacts) -> Iterator[HealthFinding]:
     if failed >= max(completed, _MIN_FAILURES):
         message = f"{failed:,} of {failed + completed:,} attempts have failed in the last {RECENT_MINUTES} minutes."
         yield _problem("jobs_failing", message, f"See `echomq job errors {info.name}`.")
-    elif facts.retrying and not (info.active and completed):
+    elif info.retrying and not (info.active and completed):
         yield HealthFinding(
             "jobs_retrying",
-            f"{pluralize(facts.retrying, 'job')} will be retried.",
+            f"{pluralize(info.retrying, 'job')} will be retried.",
             f"See `echomq job errors {info.name}`.",
         )
     if (wait_s := facts.backlog.oldest_wait or 0) > MAX_WAIT_S and not facts.is_paused:

@@ -16,9 +16,10 @@ from echomq.client.records.activity import WorkerInfo
 from echomq.protocol.ids import JobId
 from echomq.protocol.lanes.records import LaneInfo, WaitingLane
 from echomq.protocol.limits.calls import UNLIMITED_CONCURRENCY
-from echomq.protocol.states import JobState
+from echomq.protocol.search.records import ScheduledCounts
 from echomq.tasks.history import JobRecord
 from echomq.tasks.serialization.secrets import redactor_for
+from echomq.tasks.states import SCHEDULED_STATES, JobState
 from echomq.tasks.status import JobStatus, WaitReason
 
 __all__ = [
@@ -28,7 +29,10 @@ __all__ = [
     "LaneStats",
     "LaneStatsPage",
     "QueueInfo",
+    "QueueTotals",
     "WaitReason",
+    "add_scheduled",
+    "count_by_state",
     "describe_backlog",
     "describe_job",
     "earliest",
@@ -40,24 +44,11 @@ __all__ = [
 MAX_RANKED_LANES: Final = 100
 
 
-class QueueInfo(Struct, frozen=True, kw_only=True):
-    """A queue's settings and the sizes that are cheap to read. `Backlog` has the number of pending jobs.
+class QueueTotals(Struct, frozen=True, kw_only=True):
+    """The part of `QueueInfo` that takes no scan to read. Internal.
 
     Attributes:
-        name: The queue name.
-        paused: Whether the queue is paused, on all of its shards.
-        concurrency: The maximum number of active jobs, or None for no limit.
-        shards: The number of shards.
-        active: The number of jobs that are leased to a worker.
-        scheduled: The number of jobs that are delayed or waiting for a retry.
-        due: The part of `scheduled` whose time has come. It stays above 0 only if no worker promotes them.
-        blocked: The number of jobs that wait because their task is paused or at a limit.
-        moving: The number of jobs on their way to another queue. It stays above 0 only if a move was interrupted.
-        dead: The number of dead jobs.
-        completed: How many jobs have ever completed.
-        dead_lettered: How many times a job has been dead-lettered, even if it was later retried or deleted.
-        lanes: The number of lanes with pending or active jobs. A lane counts once per shard that has some.
-        now: The server's time.
+        scheduled: The sum of the delayed, retrying, sleeping and awaiting jobs. Internal.
     """
 
     name: str
@@ -74,6 +65,55 @@ class QueueInfo(Struct, frozen=True, kw_only=True):
     dead_lettered: int
     lanes: int
     now: datetime
+
+
+class QueueInfo(QueueTotals, frozen=True, kw_only=True):
+    """A queue's settings and job counts. `Backlog` has the number of pending jobs.
+
+    If a shard has more than 10,000 delayed, retrying, sleeping and awaiting jobs, their sum is exact, but its division
+    is estimated from a sample. `Inspector.count` is always exact.
+
+    Attributes:
+        name: The queue name.
+        paused: Whether the queue is paused, on all of its shards.
+        concurrency: The maximum number of active jobs, or None for no limit.
+        shards: The number of shards.
+        active: The number of jobs that are leased to a worker.
+        delayed: The number of jobs that wait for a delay to elapse.
+        retrying: The number of jobs that wait for their next attempt after a failure.
+        sleeping: The number of jobs in `Context.sleep`.
+        awaiting_signal: The number of jobs in `Context.wait_for_signal`.
+        awaiting_children: The number of jobs in `Context.wait_for`.
+        due: The part of those five whose time has come. It stays above 0 only if no worker promotes them.
+        blocked: The number of jobs that wait because their task is paused or at a limit.
+        moving: The number of jobs on their way to another queue. It stays above 0 only if a move was interrupted.
+        dead: The number of dead jobs.
+        completed: How many jobs have ever completed.
+        dead_lettered: How many times a job has been dead-lettered, even if it was later retried or deleted.
+        lanes: The number of lanes with pending or active jobs. A lane counts once per shard that has some.
+        now: The server's time.
+    """
+
+    delayed: int
+    retrying: int
+    sleeping: int
+    awaiting_signal: int
+    awaiting_children: int
+
+
+def add_scheduled(totals: QueueTotals, counts: ScheduledCounts) -> QueueInfo:
+    """Divide a queue's scheduled jobs by state. The counts may be older than the totals, or estimates."""
+    fields, remaining = structs.asdict(totals), totals.scheduled
+    for state, count in counts._asdict().items():
+        fields[state] = min(count, remaining)
+        remaining -= fields[state]
+    return QueueInfo(**fields, delayed=remaining)
+
+
+def count_by_state(info: QueueInfo, backlog: "Backlog") -> dict[str, int]:
+    """Return the numbers of a queue's jobs that have not completed, by the value of their `JobState`."""
+    states = (JobState.ACTIVE, *SCHEDULED_STATES, JobState.BLOCKED, JobState.MOVING, JobState.DEAD)
+    return {"pending": backlog.pending} | {state.value: getattr(info, state) for state in states}
 
 
 class LaneStats(Struct, frozen=True, kw_only=True):
@@ -117,7 +157,7 @@ class Backlog(Struct, frozen=True, kw_only=True):
         pending: The number of pending jobs, with or without a lane.
         pending_in_lanes: The part of `pending` that has a lane.
         pending_in_paused_lanes: The part of `pending` whose lanes are paused until someone resumes them.
-        runnable: The amount of work for a worker that started now: pending jobs outside paused lanes, due scheduled
+        runnable: The amount of work for a worker that started now: pending jobs outside paused lanes, due
             jobs, jobs whose leases have expired, and due schedules. It is 0 while the queue is paused. A queue or lane
             with a rate limit or timed pause adds only the jobs that may start within a second, but at least one.
             Concurrency limits do not lower it.
@@ -153,7 +193,7 @@ class JobDetails(Struct, frozen=True, kw_only=True):
     Attributes:
         record: The job with its arguments, attempts and result.
         status: Its progress and position in the queue.
-        due_at: When a scheduled job is due.
+        due_at: When a delayed, retrying or sleeping job is due, or the wait of a durable step ends.
         lease_expires_at: When an active job is taken from its worker, unless that renews the lease.
         worker: The worker that is running the job, if it has reported that.
         reasons: Why the job is or is not running, most important first.
@@ -182,7 +222,7 @@ class JobDetails(Struct, frozen=True, kw_only=True):
 
 def describe_job(record: JobRecord, status: JobStatus, workers: Sequence[WorkerInfo]) -> JobDetails:
     """Combine a job's record and status with the reports of its queue's workers."""
-    if workers and status.state in (JobState.PENDING, JobState.SCHEDULED):
+    if workers and (status.state is JobState.PENDING or status.is_scheduled):
         able = [w for w in workers if status.task is None or w.is_raw or status.task in (*w.tasks, *w.aliases)]
         status = replace(status, workers_with_task=len(able))
         if status.active_jobs is not None:  # The job is ready, and nothing is paused.
@@ -218,7 +258,7 @@ def lane_stats(lane: WaitingLane, now_ms: int) -> LaneStats:
     )
 
 
-def describe_backlog(queue: QueueInfo, lane: LaneInfo, *, has_obstacles: bool) -> WaitReason:
+def describe_backlog(queue: QueueTotals, lane: LaneInfo, *, has_obstacles: bool) -> WaitReason:
     """Describe what a lane has waiting. The hint is left out if something else is known to hold it back."""
     if not lane.depth:
         hint = f"look for retrying, delayed, blocked or dead jobs with `echomq job list {queue.name} lane:{lane.lane}`"

@@ -15,8 +15,8 @@ from msgspec import Meta, Struct
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.search.records import ScanPosition
-from echomq.tasks.filters import ListedState
 from echomq.tasks.history import JobRecord, error_group, error_pattern, error_type
+from echomq.tasks.states import JobState
 
 _MAX_REPORTED_GROUPS: Final = 100
 _MAX_TRACKED_GROUPS: Final = 2_000
@@ -30,14 +30,12 @@ class ListedJob(Struct, frozen=True):
 
     Attributes:
         record: The job. If its data is corrupt, only the id, queue and state are set.
-        state: Its state, which tells delayed and retrying jobs apart.
         shard: The shard of the queue that holds it.
         due_at: When a delayed or retrying job is due.
         lease_expires_at: When an active job is taken from its worker, unless that renews the lease.
     """
 
     record: JobRecord
-    state: ListedState
     shard: int = 0
     due_at: datetime | None = None
     lease_expires_at: datetime | None = None
@@ -81,7 +79,7 @@ class ErrorGroup(Struct, frozen=True, kw_only=True):
 
     key: str
     queue: str
-    state: ListedState
+    state: JobState
     task: str | None
     error_type: str | None
     message: str
@@ -117,7 +115,7 @@ class _Tally:
     sample_ids: list[JobId] = field(default_factory=list)
 
 
-_GroupId = tuple[str, ListedState, str]
+_GroupId = tuple[str, JobState, str]
 
 
 class ErrorGrouper:
@@ -133,7 +131,7 @@ class ErrorGrouper:
             job = listed.record
             error = self._summarize(job)
             tally = self._tallies.setdefault(
-                (job.queue, listed.state, error_group(job.task, error)), _Tally(job.task, error)
+                (job.queue, job.state, error_group(job.task, error)), _Tally(job.task, error)
             )
             tally.count += 1
             failed_at = job.finished_at or (job.attempts[-1].finished_at if job.attempts else None)

@@ -5,11 +5,12 @@ from typing import Final
 
 from echomq.protocol.limits.records import QueueLimits
 from echomq.protocol.queries.records import Position, StoredJob
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 from echomq.protocol.steps.records import Suspension, parse_journal
 from echomq.protocol.waits import Wait, WaitKind
 from echomq.tasks import JobStatus
 from echomq.tasks.serialization.envelope import peek_task_name
+from echomq.tasks.states import JobState, to_job_state
 
 # A running worker would have promoted a job that has been due for this long.
 _OVERDUE_MS: Final = 3_000
@@ -43,8 +44,9 @@ def add_position(status: JobStatus, position: Position, now_ms: int) -> JobStatu
     return replace(status, due_at_ms=position.at_ms, overdue_ms=late_ms if late_ms >= _OVERDUE_MS else None)
 
 
-def status_from_row(queue: str, row: StoredJob, state: JobState) -> JobStatus:
+def status_from_row(queue: str, row: StoredJob, stored: StoredState) -> JobStatus:
     """Return the part of the status that the job's row shows."""
+    state = to_job_state(stored, row.wait)
     claimed_at = row.extra.get(b"claimed_at", b"")  # Only the native module writes this field.
     status = JobStatus(
         job_id=row.job_id,
@@ -62,23 +64,20 @@ def status_from_row(queue: str, row: StoredJob, state: JobState) -> JobStatus:
         duplicates=row.duplicates,
         journal=parse_journal(row.extra),
     )
-    return status if row.wait is None else _add_wait(status, row.wait)
+    return status if row.wait is None else _add_wait(status, row.wait, stored)
 
 
-def _add_wait(status: JobStatus, wait: Wait) -> JobStatus:
-    match wait.kind, status.state:
-        case WaitKind.RETRY, JobState.SCHEDULED:
-            return replace(status, is_retrying=True)
-        case WaitKind.FOLLOW, JobState.SCHEDULED:
+def _add_wait(status: JobStatus, wait: Wait, stored: StoredState) -> JobStatus:
+    match wait.kind, stored:
+        case WaitKind.FOLLOW, StoredState.SCHEDULED:
             return replace(status, follows=wait.detail)
-        case WaitKind.SLEEP | WaitKind.BACKOFF | WaitKind.SIGNAL | WaitKind.WORKFLOW, JobState.SCHEDULED:
+        case WaitKind.SLEEP | WaitKind.BACKOFF | WaitKind.SIGNAL | WaitKind.WORKFLOW, StoredState.SCHEDULED:
             suspension = Suspension.from_wait(wait)
             return replace(
                 status,
                 waiting_step=suspension.step,
                 awaited_signals=suspension.signals,
                 awaited_workflow=next(iter(suspension.workflows), None),
-                is_retrying=suspension.is_backoff,
             )
         case WaitKind.UNKNOWN_TASK, _ if wait.detail.isdecimal():
             return replace(status, unknown_task_count=int(wait.detail))

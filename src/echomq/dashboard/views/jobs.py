@@ -35,12 +35,12 @@ from echomq.protocol import (
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import remove_in_state
 from echomq.protocol.jobs.records import Promoted, Removed, Reprocessed, StateChanged
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 from echomq.protocol.steps.records import SignalSent
-from echomq.tasks.filters import ListedState
 from echomq.tasks.history import error_group, summarize_error
 from echomq.tasks.serialization.secrets import redactor_for
 from echomq.tasks.serialization.steps import signal_from_json
+from echomq.tasks.states import JobState
 from echomq.tasks.status import parse_progress
 
 _LOG_PAGE_SIZE: Final = 100
@@ -51,7 +51,7 @@ _NO_EFFECT: Final[dict[type, str]] = {
     Gone: "has completed or was deleted",
     NotDead: "is not dead; it may have been retried already",
     StateChanged: "is not dead; it may have been retried already",
-    NotScheduled: "is not scheduled; it may have started already",
+    NotScheduled: "is not delayed or retrying; it may have started already",
     JournalFull: "cannot store more signals",
     AlreadyDead: "is already dead",
     Locked: "is being moved or is locked; cancel it if it is running, or else try again later",
@@ -95,7 +95,6 @@ def _render_job(
         status_code=HTTPStatus.OK,
         details=details,
         job=job,
-        state=ListedState.of(job) or job.state,
         has_cleaned_up=details.status.journal.stage == COMPENSATED,
         group=group,
         error=None if job.error is None or job.state is JobState.COMPLETED else split_error(job.error),
@@ -130,7 +129,7 @@ async def _retry_job(request: Request, form: FormData) -> ActionResult:
 
 
 async def _run_job(request: Request, form: FormData) -> ActionResult:
-    """Make a scheduled job pending immediately."""
+    """Make a delayed or retrying job pending immediately."""
     jobs, job_id = _target(request, form)
     verdict = await jobs.promote_now(job_id)
     if isinstance(verdict, Promoted):
@@ -164,7 +163,7 @@ async def _signal_job(request: Request, form: FormData) -> ActionResult:
 async def _delete_job(request: Request, form: FormData) -> ActionResult:
     """Delete a dead job. One that was retried since its page was shown is kept."""
     jobs, job_id = _target(request, form)
-    call = remove_in_state((await jobs.locate(job_id)).keys, job_id, JobState.DEAD)
+    call = remove_in_state((await jobs.locate(job_id)).keys, job_id, StoredState.DEAD)
     verdict = await get_app(request).backend.aio.runner.run(call)
     if isinstance(verdict, Removed):
         return _changed(request, jobs, f"Deleted job {job_id}.", state="dead")

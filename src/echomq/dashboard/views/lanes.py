@@ -39,7 +39,7 @@ async def _lanes_page(request: Request) -> Response:
     order = "name" if prefix else order
     inspector, jobs = get_app(request).ainspector(), get_app(request).ajobs(queue)
     info, limits, backlog = await asyncio.gather(
-        inspector.queue_info(queue),
+        inspector.queue_totals(queue),
         jobs.get_limits(),
         read_backlog(request, queue),
     )

@@ -13,7 +13,7 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client.records.health import HealthFinding, group_problems
 from echomq.client.records.inspection import Backlog, QueueInfo
 from echomq.dashboard.charts import PERIODS, activity_charts, period_param, rate_chart
-from echomq.dashboard.listing import read_scheduled
+from echomq.dashboard.listing import read_queue_info
 from echomq.dashboard.web import get_app, paginate, read_backlog, read_each, render
 
 _QUEUES_PER_PAGE: Final = 50
@@ -23,12 +23,11 @@ _QUEUES_PER_PAGE: Final = 50
 class _QueueRow:
     info: QueueInfo
     backlog: Backlog
-    scheduled: dict[str, int]
     findings: list[HealthFinding]
 
     @property
     def suspended(self) -> int:
-        return sum(count for state, count in self.scheduled.items() if state not in ("delayed", "retrying"))
+        return self.info.sleeping + self.info.awaiting_signal + self.info.awaiting_children
 
 
 async def _overview(request: Request) -> Response:
@@ -37,11 +36,8 @@ async def _overview(request: Request) -> Response:
 
     async def read_row(queue: str) -> _QueueRow:
         backlog = await read_backlog(request, queue)
-        info = await inspector.queue_info(queue)
-        scheduled = await read_scheduled(request, info)
-        return _QueueRow(
-            info, backlog, scheduled, await inspector.assess(info, backlog, scheduled["retrying"], workers)
-        )
+        info = await read_queue_info(request, queue)
+        return _QueueRow(info, backlog, await inspector.assess(info, backlog, workers))
 
     registry = request.state.registry
     queues, workers = await asyncio.gather(registry.queues(request), registry.workers(request))

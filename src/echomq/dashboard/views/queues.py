@@ -10,7 +10,7 @@ from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
 from echomq.dashboard.limits import LIMIT_LABELS, describe_limits, limit_params
-from echomq.dashboard.listing import read_jobs, read_scheduled
+from echomq.dashboard.listing import read_jobs, read_queue_info
 from echomq.dashboard.web import (
     ActionResult,
     action,
@@ -48,13 +48,12 @@ async def _queue_page(request: Request) -> Response:
     wanted = JobFilter(queues=[queue], states=[state], **filters)
     inspector, jobs = get_app(request).ainspector(), get_app(request).ajobs(queue)
     info, limits, backlog, workers, listing = await asyncio.gather(
-        inspector.queue_info(queue),
+        read_queue_info(request, queue),
         jobs.get_limits(),
         read_backlog(request, queue),
         request.state.registry.workers(request, queue),
         read_jobs(request, wanted),
     )
-    scheduled = await read_scheduled(request, info)
     return render(
         request,
         "queue.html",
@@ -70,8 +69,7 @@ async def _queue_page(request: Request) -> Response:
         filters=filters,
         filter=wanted,
         listing=listing,
-        scheduled=scheduled,
-        findings=await inspector.assess(info, backlog, scheduled["retrying"], workers),
+        findings=await inspector.assess(info, backlog, workers),
         live="stopped" not in params,
         task_names=sorted({task for worker in workers or () for task in worker.tasks})[:200],
     )

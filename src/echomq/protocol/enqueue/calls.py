@@ -29,7 +29,7 @@ from echomq.protocol.enqueue.records import (
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane
 from echomq.protocol.records import Gone
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 from echomq.protocol.tags import has_tags
 from echomq.protocol.validation import (
     check_batch,
@@ -376,7 +376,7 @@ def _decode_get_children(job_id: JobId, reply: Reply) -> Children | Gone:
         case [bytes(state), int(remaining), list(results), list(ignored), list(failed)]:
             errors = _by_id([*ignored, *failed])
             return Children(
-                is_waiting=state == JobState.AWAITING_CHILDREN.encode(),
+                is_waiting=state == StoredState.AWAITING_CHILDREN.encode(),
                 remaining=remaining,
                 results=_by_id(results),
                 errors={child: error.decode(errors="replace") for child, error in errors.items()},

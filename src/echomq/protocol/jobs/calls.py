@@ -29,7 +29,7 @@ from echomq.protocol.jobs.records import (
 )
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Gone, Stale, Token, Updated
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 from echomq.protocol.validation import check_bytes, check_due, check_token, truncate_utf8
 
 CANCEL = Transition(
@@ -68,7 +68,7 @@ def cancel(
 
 
 def cancel_in_state(
-    keys: QueueKeys, job_id: JobId, state: JobState, *, reason: str = ""
+    keys: QueueKeys, job_id: JobId, state: StoredState, *, reason: str = ""
 ) -> Call[Cancelled | CancelRequested | AlreadyDead | Gone | Locked | StateChanged]:
     """Like `cancel`, but only if the job is still in `state`. Safe to retry."""
     args = (job_id, truncate_utf8("reason", reason, MAX_REASON_BYTES), state.encode())
@@ -101,7 +101,7 @@ def remove(keys: QueueKeys, job_id: JobId, *, dedup_id: str | None = None) -> Ca
     )
 
 
-def remove_in_state(keys: QueueKeys, job_id: JobId, state: JobState) -> Call[Removed | Gone | Locked | StateChanged]:
+def remove_in_state(keys: QueueKeys, job_id: JobId, state: StoredState) -> Call[Removed | Gone | Locked | StateChanged]:
     """Like `remove`, but only if the job is still in `state`. A corrupt job is in any state. Safe to retry."""
     verdicts: StatusTable[Removed | Gone | Locked | StateChanged]
     verdicts = {1: Removed, -1: Gone, "EMQLOCK": Locked, b"changed": StateChanged}

@@ -21,7 +21,7 @@ from echomq.protocol.enqueue.options import encode_options
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.moves.records import JobCopy, Move
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 
 MAX_MOVE_SIZE: Final = 100
 """The number of jobs in one move."""
@@ -42,7 +42,7 @@ BEGIN_MOVE = Transition(
 
 
 def begin_move(
-    keys: QueueKeys, move_id: str, target: QueueKeys, state: JobState, job_ids: Sequence[JobId]
+    keys: QueueKeys, move_id: str, target: QueueKeys, state: StoredState, job_ids: Sequence[JobId]
 ) -> Call[tuple[JobCopy | str, ...]]:
     """Detach those of the jobs that are in `state`, and return for each its copy or the reason why it stays.
 
@@ -56,7 +56,7 @@ def begin_move(
         job_ids: Up to `MAX_MOVE_SIZE` jobs.
     """
     check_number("the number of jobs", len(job_ids), minimum=1, maximum=MAX_MOVE_SIZE)
-    if state not in (JobState.PENDING, JobState.SCHEDULED, JobState.DEAD):
+    if state not in (StoredState.PENDING, StoredState.SCHEDULED, StoredState.DEAD):
         raise InvalidOptionError("state", state, "pending, scheduled or dead")
     args: tuple[Arg, ...] = (move_id.encode(), target.wire_name.encode(), state.encode(), *job_ids)
     return BEGIN_MOVE.for_queue(keys, args, partial(decode_per_job, _decode_entry, job_ids))

@@ -36,7 +36,7 @@ from echomq.protocol.queries.records import (
 )
 from echomq.protocol.records import Absent, Gone
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.states import COUNT_NAMES, SET_NAMES, CountName, JobState, SetName
+from echomq.protocol.states import COUNT_NAMES, SET_NAMES, CountName, SetName, StoredState
 from echomq.protocol.validation import check_limit
 from echomq.protocol.waits import WaitKind, read_wait
 
@@ -225,8 +225,8 @@ def decode_row(job_id: JobId, fields: dict[bytes, bytes]) -> StoredJob:
     wait = read_wait(fields)
     fields.pop(b"wait", None)
     state = decode_state(fields.pop(b"state", b""))
-    if state is JobState.SCHEDULED and wait is not None and wait.kind is WaitKind.BLOCKED:
-        state = JobState.BLOCKED
+    if state is StoredState.SCHEDULED and wait is not None and wait.kind is WaitKind.BLOCKED:
+        state = StoredState.BLOCKED
     return StoredJob(
         job_id=job_id,
         state=state,
@@ -271,10 +271,10 @@ GET_STATE = Transition(
 )
 
 
-_decode_get_state = fixed_decoder(*[(state.encode(), state) for state in JobState if state is not JobState.COMPLETED])
+_decode_get_state = fixed_decoder(*[(state.encode(), state) for state in StoredState])
 
 
-def get_state(keys: QueueKeys, job_id: JobId) -> Call[JobState]:
+def get_state(keys: QueueKeys, job_id: JobId) -> Call[StoredState]:
     """Determine a job's state from the set or lane that holds it.
 
     `UNKNOWN` means that the row exists but is in no set, which `repair` fixes. `ABSENT` means that the job was

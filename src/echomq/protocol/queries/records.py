@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from msgspec import Struct
 
 from echomq.protocol.ids import JobId
-from echomq.protocol.states import CountName, JobState, SetName
+from echomq.protocol.states import CountName, SetName, StoredState
 from echomq.protocol.waits import Wait
 
 
@@ -41,7 +41,7 @@ class StoredJob(Struct, frozen=True, kw_only=True):
     """
 
     job_id: JobId
-    state: JobState
+    state: StoredState
     attempts: int
     payload: bytes | None
     lane: str | None = None

@@ -3,7 +3,7 @@
 from msgspec import Struct
 
 from echomq.protocol.ids import JobId
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 
 
 class Finished(Struct, frozen=True):
@@ -27,7 +27,7 @@ class Waiting(Struct, frozen=True):
     """The job has not finished yet."""
 
     job_id: JobId
-    state: JobState
+    state: StoredState
     attempts: int
 
 

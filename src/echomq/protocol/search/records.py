@@ -71,7 +71,7 @@ class JobEstimate(NamedTuple):
 
 
 class ScheduledCounts(NamedTuple):
-    """The numbers of scheduled jobs by `ListedState`. The others are delayed."""
+    """The numbers of scheduled jobs by `JobState`. The others are delayed."""
 
     retrying: int = 0
     sleeping: int = 0

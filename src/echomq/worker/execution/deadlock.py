@@ -13,7 +13,7 @@ from echomq.client.results import diagnostics
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import split_pair
 from echomq.protocol.queries.records import StoredJob
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 from echomq.worker.job import CURRENT_JOB, ActiveJob, ActiveJobSet
 
 
@@ -90,6 +90,6 @@ class DeadlockDetector:
         if any(job.job_id == job_id and not job.has_started for job in claimed):
             return True
         try:
-            return await jobs.get_state(job_id) is JobState.PENDING
+            return await jobs.get_state(job_id) is StoredState.PENDING
         except diagnostics.LOOKUP_ERRORS:
             return False

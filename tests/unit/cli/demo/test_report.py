@@ -19,10 +19,9 @@ from echomq.cli.demo.worker import (
     digest_file,
     encode_job,
 )
-from echomq.protocol import Failed, Finished, Gone, Waiting
+from echomq.protocol import Failed, Finished, Gone, StoredState, Waiting
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
-from echomq.protocol.states import JobState
 
 JOB, OTHER = JobId.parse("JOB0NgWefAEJfs"), JobId.parse("JOB0NgWefAEJft")
 EXPECTED = FileDigest(3, 1, b"\x01" * 32)
@@ -50,7 +49,7 @@ def problem_kinds(verdict: ResultVerdict | None, *, current: FileDigest = EXPECT
         (finished(b"\xc1"), ["mismatched"]),
         (finished(b""), ["mismatched"]),
         (Gone(JOB), ["lost"]),
-        (Waiting(JOB, JobState.ACTIVE, 1), ["lost"]),
+        (Waiting(JOB, StoredState.ACTIVE, 1), ["lost"]),
         (Failed(JOB, "boom", 3), ["failed"]),
         (None, ["lost"]),
     ],

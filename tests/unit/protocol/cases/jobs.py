@@ -19,7 +19,7 @@ from echomq.protocol.queries.calls import (
 from echomq.protocol.queries.records import BrowsedJob, Counts, Logs, Metrics, Overview, Page, Position, StoredJob
 from echomq.protocol.records import Updated
 from echomq.protocol.results.calls import get_result, watch_job, watch_many
-from echomq.protocol.states import CountName, JobState, SetName
+from echomq.protocol.states import CountName, SetName, StoredState
 from tests.unit.protocol.cases.base import BASE, JOB, KEYS, OTHER_JOB, STALE, TOKEN, CallCase, call_case
 
 __all__ = ["CASES"]
@@ -119,7 +119,7 @@ CASES: tuple[CallCase, ...] = (
             STORED,
             StoredJob(
                 job_id=JOB,
-                state=JobState.UNKNOWN,
+                state=StoredState.UNKNOWN,
                 attempts=2,
                 payload=b"\xff",
                 last_error="\ufffd",
@@ -131,7 +131,7 @@ CASES: tuple[CallCase, ...] = (
             [b"attempts", b"2", b"checkpoint", b"\xff", b"cancel", b"\xff", b"watchers", b"me you"],
             StoredJob(
                 job_id=JOB,
-                state=JobState.UNKNOWN,
+                state=StoredState.UNKNOWN,
                 attempts=2,
                 payload=None,
                 checkpoint=b"\xff",
@@ -146,15 +146,15 @@ CASES: tuple[CallCase, ...] = (
         (),
         ([b"completed", b"r", b"3", b"99"], Finished(JOB, b"r", 3, 99)),
         ([b"dead", b"why", b"3"], Failed(JOB, "why", 3)),
-        ([b"waiting", b"active", b"3"], Waiting(JOB, JobState.ACTIVE, 3)),
-        ([b"waiting", b"bogus", b"3"], Waiting(JOB, JobState.UNKNOWN, 3)),
+        ([b"waiting", b"active", b"3"], Waiting(JOB, StoredState.ACTIVE, 3)),
+        ([b"waiting", b"bogus", b"3"], Waiting(JOB, StoredState.UNKNOWN, 3)),
         ([b"gone"], Gone(JOB)),
     ),
     call_case(
         get_state(KEYS, JOB),
         "pending active schedule dead $",
         (JOB,),
-        *[(state.encode(), state) for state in JobState if state is not JobState.COMPLETED],
+        *[(state.encode(), state) for state in StoredState],
     ),
     call_case(
         logs(KEYS, JOB, start=4, count=2),
@@ -189,7 +189,7 @@ CASES: tuple[CallCase, ...] = (
             [[b"completed", b"\xff", b"3", b"99"], [b"dead", b"\xff", b"2"]],
             (Finished(JOB, b"\xff", 3, 99), Failed(OTHER_JOB, "\ufffd", 2)),
         ),
-        ([[b"waiting", b"active", b"1"], [b"gone"]], (Waiting(JOB, JobState.ACTIVE, 1), Gone(OTHER_JOB))),
+        ([[b"waiting", b"active", b"1"], [b"gone"]], (Waiting(JOB, StoredState.ACTIVE, 1), Gone(OTHER_JOB))),
         ([[b"waiting", b"", b"many"], [b"broken"]], (Corrupt(JOB), Corrupt(OTHER_JOB))),
         ([[b"completed", b"r", b"", b""], [b"dead", b"", b"x"]], (Corrupt(JOB), Corrupt(OTHER_JOB))),
         ([[b"gone"]], (Gone(JOB),)),

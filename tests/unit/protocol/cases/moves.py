@@ -6,7 +6,7 @@ from echomq.protocol.jobs.records import Removed, StateChanged
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.moves.calls import accept_move, begin_move, finish_move, list_move_targets, read_move
 from echomq.protocol.moves.records import JobCopy, Move
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 from tests.unit.protocol.cases.base import JOB, KEYS, OTHER_JOB, CallCase, call_case
 
 __all__ = ["CASES"]
@@ -16,7 +16,7 @@ _COPY = JobCopy(JOB, b"dead", b"0", (b"attempts", b"1"), (b"line",), (b"9", b"1-
 
 CASES: tuple[CallCase, ...] = (
     call_case(
-        begin_move(KEYS, "t", QueueKeys("slow", "shop"), JobState.DEAD, [JOB, OTHER_JOB]),
+        begin_move(KEYS, "t", QueueKeys("slow", "shop"), StoredState.DEAD, [JOB, OTHER_JOB]),
         "moves .",
         (b"t", b"shop..slow", b"dead", JOB, OTHER_JOB),
         ([_ENTRY, b"unique"], (_COPY, "unique")),
@@ -33,14 +33,14 @@ CASES: tuple[CallCase, ...] = (
     ),
     call_case(list_move_targets(KEYS), "moved_to", (), ([], [])),
     call_case(
-        cancel_in_state(KEYS, JOB, JobState.PENDING),
+        cancel_in_state(KEYS, JOB, StoredState.PENDING),
         "$ pending active schedule dead .",
         (JOB, b"", b"pending"),
         ([b"cancelled"], Cancelled(JOB)),
         ([b"changed"], StateChanged(JOB)),
     ),
     call_case(
-        remove_in_state(KEYS, JOB, JobState.DEAD),
+        remove_in_state(KEYS, JOB, StoredState.DEAD),
         "$ pending active schedule dead de:",
         (JOB, b"", b"dead"),
         (1, Removed(JOB)),

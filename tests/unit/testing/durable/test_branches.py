@@ -6,9 +6,8 @@ from typing import Any
 
 import pytest
 
-from echomq import Context
+from echomq import Context, JobState
 from echomq.client.records import branches
-from echomq.protocol.states import JobState
 from echomq.testing import MemoryApp
 from tests.support.durable import DAY, Service, each_join, enqueue, in_task_group
 

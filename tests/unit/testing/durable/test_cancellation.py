@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, JobHandle, Limit
+from echomq import Context, JobHandle, JobState, Limit
 from echomq.protocol import CancelRequested, Compensated
-from echomq.protocol.states import JobState
 from echomq.testing import MemoryApp
 from tests.support.durable import DAY, Service, Start, each_join, enqueue
 

@@ -12,10 +12,9 @@ from urllib.error import HTTPError
 
 import pytest
 
-from echomq import Backoff, Context, Fail, JobHandle, Middleware, Snooze
+from echomq import Backoff, Context, Fail, JobHandle, JobState, Middleware, Retry, Snooze
 from echomq.errors import JobTimeoutError, StepFailedError
 from echomq.protocol import Compensated
-from echomq.protocol.states import JobState
 from echomq.tasks.serialization.exceptions import FailedCalls
 from echomq.tasks.serialization.steps import codec_for
 from echomq.tasks.serialization.tags import TypeRegistry
@@ -202,7 +201,7 @@ def test_options_of_a_step_replace_those_of_the_task(jobs: MemoryApp, start: Sta
     jobs.app.add_middleware(Hooks())
     job = start(program)
     jobs.run_for(119, raise_errors=False)
-    assert (job.status().is_retrying, job.status().waiting_step) == (True, "a")
+    assert (job.status().state, job.status().waiting_step) == (JobState.RETRYING, "a")
     jobs.app.bulk().retry("state:retrying")  # An operator can cut a backoff short.
     jobs.drain()
     assert (seen, reported) == ([(0, False), (1, False), (2, True)], [ConnectionError] * 2)
@@ -247,11 +246,16 @@ def test_explicit_retry_runs_a_step_whose_error_was_replaced(jobs: MemoryApp, st
     assert job.result(0) == "a"
 
 
-@pytest.mark.parametrize(("method", "attempts"), [("fail", 1), ("retry", 3)])
-def test_control_flow_in_a_step_fails_that_step(jobs: MemoryApp, start: Start, method: str, attempts: int) -> None:
+@pytest.mark.parametrize(("decision", "attempts"), [(Fail, 1), (Retry, 3)])
+def test_control_flow_in_a_step_fails_that_step(
+    jobs: MemoryApp, start: Start, decision: type[Fail | Retry], attempts: int
+) -> None:
+    def reserve() -> None:
+        raise decision(reason="no stock")
+
     async def program(ctx: Context) -> object:
         with pytest.raises(StepFailedError) as raised:
-            await ctx.astep("a", lambda: getattr(ctx, method)(reason="no stock"))
+            await ctx.astep("a", reserve)
         return [raised.value.reason, ctx.attempt]
 
     job = start(program, max_attempts=3)
@@ -259,14 +263,16 @@ def test_control_flow_in_a_step_fails_that_step(jobs: MemoryApp, start: Start, m
     assert job.result(0) == ["no stock", attempts]
 
 
-@pytest.mark.parametrize("method", ["snooze", "retry"])
-def test_clean_up_waits_for_the_attempt_that_finishes(jobs: MemoryApp, start: Start, method: str) -> None:
+@pytest.mark.parametrize("decision", [Snooze, Retry])
+def test_clean_up_waits_for_the_attempt_that_finishes(
+    jobs: MemoryApp, start: Start, decision: type[Snooze | Retry]
+) -> None:
     service = Service()
 
     async def program(ctx: Context) -> None:
         try:
             if ctx.attempt == 1:
-                getattr(ctx, method)(0)
+                raise decision(0)
             await service.step(ctx, "work")
         finally:
             await service.step(ctx, "terminate")

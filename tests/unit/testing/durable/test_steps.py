@@ -13,13 +13,12 @@ from typing import Any
 
 import pytest
 
-from echomq import BatchItem, Context, EchoMQ, Fail, HistoryOptions, JobHandle, Limit, Signal, Snooze
+from echomq import BatchItem, Context, EchoMQ, Fail, HistoryOptions, JobHandle, JobState, Limit, Signal, Snooze
 from echomq.client._sync.queue.workflows import Workflows
 from echomq.client.records.audit import Actor, acting_as
 from echomq.client.records.timeline import describe_journal
 from echomq.errors import DisconnectedError, InvalidNameError, InvalidOptionError, InvalidTaskError, WorkflowFailedError
 from echomq.protocol import Duplicate, Gone
-from echomq.protocol.states import JobState
 from echomq.protocol.steps.calls import load_journal
 from echomq.protocol.steps.records import SignalSent
 from echomq.tasks.handle import DeferredHandle
@@ -425,10 +424,17 @@ def test_suspended_jobs_are_listed_and_counted_by_what_they_wait_for(jobs: Memor
     jobs.drain(raise_errors=False)
     inspector = jobs.app.inspector()
     for state, job_id in ids.items():
-        listed = [(job.record.job_id, job.state) for scan in inspector.scan(f"state:{state}") for job in scan.jobs]
+        listed = [
+            (job.record.job_id, job.record.state) for scan in inspector.scan(f"state:{state}") for job in scan.jobs
+        ]
         assert listed == [(job_id, state)]
-    assert inspector.count_scheduled("default") == (1, 1, 1, 1)
+        details = inspector.job(job_id)
+        assert details is not None
+        assert (details.status.state, details.due_at is not None) == (state, True)
+    info = inspector.queue_info("default")
+    assert (info.delayed, info.retrying, info.sleeping, info.awaiting_signal, info.awaiting_children) == (1, 1, 1, 1, 1)
     assert [inspector.count(f"state:{states}") for states in ("delayed", "sleeping,delayed", "scheduled")] == [1, 2, 5]
+    assert jobs.app.bulk().cancel(list(ids.values())).changed == len(ids)
 
 
 @pytest.mark.parametrize("options", [{}, {"history": "metadata"}, {"result_ttl": None}], ids=str)

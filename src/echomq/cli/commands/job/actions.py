@@ -33,9 +33,9 @@ from echomq.protocol import (
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.records import Promoted, Reprocessed
 from echomq.protocol.lanes.records import Reassigned
-from echomq.protocol.states import JobState
 from echomq.tasks.filters import JobFilter
 from echomq.tasks.serialization.celery_calls import is_celery_id
+from echomq.tasks.states import JobState
 
 _Selection = Annotated[
     list[str],
@@ -264,7 +264,7 @@ def _describe(request: BulkRequest, found: BulkProgress) -> str:
 
 
 def _retry_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, reset_attempts: bool, force: bool) -> Record:
-    is_retrying = jobs.get_state(job_id) is JobState.SCHEDULED and find_job(app, jobs.queue, job_id).record.is_retrying
+    is_retrying = get_state(jobs, job_id) is JobState.RETRYING
     verdict = (
         jobs.promote_now(job_id) if is_retrying else jobs.reprocess(job_id, reset_attempts=reset_attempts, force=force)
     )
@@ -324,7 +324,7 @@ def _remove_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, yes: bool, json: bool
 def _move_to_lane(app: EchoMQ, jobs: Jobs, job_id: JobId, lane: str, *, json: bool) -> None:
     verdict = app.lanes(jobs.queue).reassign(job_id, lane)
     if isinstance(verdict, NotInLane | Gone):
-        if (state := jobs.get_state(job_id)) is JobState.ABSENT:
+        if (state := get_state(jobs, job_id)) in (JobState.ABSENT, JobState.COMPLETED):
             raise job_not_found(app, jobs.queue, job_id)
         problem = f"is {state}" if isinstance(verdict, NotInLane) else "has no lane"
         raise CommandError(f"job {job_id} {problem}; only jobs that are pending in a lane can be moved")

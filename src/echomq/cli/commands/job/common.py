@@ -11,10 +11,12 @@ from echomq.client.records.inspection import JobDetails
 from echomq.errors import ValidationError
 from echomq.protocol import Finished
 from echomq.protocol.ids import JobId
-from echomq.protocol.states import JobState
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.states import StoredState
 from echomq.tasks import JobFilter
 from echomq.tasks.history import Attempt
 from echomq.tasks.serialization.celery_calls import is_celery_id
+from echomq.tasks.states import JobState, to_job_state
 
 group = command_group("job", "Enqueue, inspect, cancel and retry jobs.")
 
@@ -24,10 +26,13 @@ def duration_s(attempt: Attempt) -> float:
     return round((attempt.finished_at - attempt.started_at).total_seconds(), 3)
 
 
-def get_state(jobs: Jobs, job_id: JobId) -> str:
-    """Return a job's state, including `completed`."""
-    job_state = jobs.get_state(job_id)
-    return "completed" if job_state is JobState.ABSENT and has_completed(jobs, job_id) else str(job_state)
+def get_state(jobs: Jobs, job_id: JobId) -> JobState:
+    """Return a job's state, even if its row is corrupt."""
+    stored = jobs.get_state(job_id)
+    if stored is StoredState.ABSENT and has_completed(jobs, job_id):
+        return JobState.COMPLETED
+    row = jobs.get_jobs([job_id])[0] if stored is StoredState.SCHEDULED else None
+    return to_job_state(stored, row.wait if isinstance(row, StoredJob) else None)
 
 
 def has_completed(jobs: Jobs, job_id: JobId) -> bool:

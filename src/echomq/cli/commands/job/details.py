@@ -29,11 +29,10 @@ from echomq.client.records.timeline import TimelineEntry, describe_journal
 from echomq.protocol import Gone
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import StoredJob
-from echomq.protocol.states import JobState
 from echomq.tasks import JobRecord
-from echomq.tasks.filters import ListedState
 from echomq.tasks.history import Attempt
 from echomq.tasks.serialization.secrets import redactor_for
+from echomq.tasks.states import JobState
 
 _MAX_OUTPUT_LENGTH: Final = 4 * 1024 * 1024
 
@@ -60,7 +59,7 @@ def show(
         details = details if redactor is None else details.with_redacted_errors(redactor)
         found, queue = details.record, details.record.queue
         record: Record = {"queue": queue, "job_id": str(job_id), "task": found.task}
-        record |= {"created_at": format_created_at(job_id), "state": str(ListedState.of(found) or found.state)}
+        record |= {"created_at": format_created_at(job_id), "state": str(found.state)}
         record["workflow_id"] = found.workflow_id
         record["tags"] = found.tags if json else " ".join(found.tags) or None
         if (celery_id := found.external_id) is not None:
@@ -78,7 +77,7 @@ def show(
                 **value_fields("result", found.result, found.task, redactor),
             }
         elif isinstance(job := app.jobs(queue).get_job(job_id), StoredJob):
-            if found.state is JobState.SCHEDULED:
+            if found.is_scheduled:
                 record["due_at"] = format_datetime(details.due_at)
             elif found.state is JobState.ACTIVE:
                 record["worker"] = details.status.worker
@@ -174,7 +173,7 @@ def why(
         queue, job_id = resolve_target(app, target)
         details = find_job(app, queue, job_id).with_redacted_errors(Redactor())
     job = details.record
-    state = str(ListedState.of(job) or job.state)
+    state = str(job.state)
     if json:
         reasons = [asdict(reason) for reason in details.reasons]
         print_json({"queue": job.queue, "job_id": str(job_id), "task": job.task, "state": state, "reasons": reasons})

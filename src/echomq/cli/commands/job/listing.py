@@ -30,8 +30,9 @@ from echomq.cli.output import (
 from echomq.client import ListedJob
 from echomq.client.records.search import ErrorGroup, ErrorSummary, JobScan
 from echomq.protocol.keys import is_lane_name
-from echomq.tasks.filters import JobFilter, ListedState
+from echomq.tasks.filters import JobFilter
 from echomq.tasks.serialization.secrets import redactor_for
+from echomq.tasks.states import JobState
 
 T = TypeVar("T", JobScan, ErrorSummary)
 
@@ -139,7 +140,7 @@ def _with_progress(scan: Iterator[T]) -> Iterator[T]:
 
 def _explain_no_jobs(app: EchoMQ, wanted: JobFilter) -> None:
     queues, lane = wanted.queues, str(wanted.lane or "")
-    is_waiting = wanted.states == (ListedState.PENDING,) and len(queues) == 1 and is_lane_name(lane)
+    is_waiting = wanted.states == (JobState.PENDING,) and len(queues) == 1 and is_lane_name(lane)
     if is_waiting and warn_if_lane_unknown(app, queues[0], app.lanes(queues[0]).get(lane)):
         return
     has_conditions = wanted != JobFilter(queues=queues, states=wanted.states)
@@ -150,7 +151,7 @@ def _explain_no_jobs(app: EchoMQ, wanted: JobFilter) -> None:
 
 
 def _job_row(listed: ListedJob, redactor: Redactor, *, json: bool) -> Record:
-    job, is_completed = listed.record, listed.state is ListedState.COMPLETED
+    job, is_completed = listed.record, listed.record.state is JobState.COMPLETED
     redactor = redactor_for(job.payload, redactor)
     arguments = (
         None if (decoded := job.display_arguments) is None else json_value(redactor.arguments(job.task, decoded))
@@ -160,7 +161,7 @@ def _job_row(listed: ListedJob, redactor: Redactor, *, json: bool) -> Record:
     row: Record = {
         "job_id": str(job.job_id),
         "queue": job.queue,
-        "state": str(listed.state),
+        "state": str(job.state),
         "task": job.task,
         "lane": job.lane,
         "celery_id": job.external_id,

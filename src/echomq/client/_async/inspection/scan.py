@@ -35,29 +35,30 @@ from echomq.protocol.results.records import HistoryBatch, HistoryBatches
 from echomq.protocol.search.calls import estimate_jobs, scan_jobs
 from echomq.protocol.search.records import ScannedBatch, ScannedJob, ScanPosition, ScanSource
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.states import JobState
-from echomq.tasks.filters import SCHEDULED_STATES, FilterMatcher, JobFilter, ListedState
+from echomq.protocol.states import StoredState
+from echomq.tasks.filters import FilterMatcher, JobFilter
 from echomq.tasks.history import CompletedJob, JobRecord, decode_completions, record_from_completion, record_from_row
+from echomq.tasks.states import LISTED_STATES, SCHEDULED_STATES, JobState, to_job_state
 
 _MIN_JOBS_PER_SHARD: Final = 100
 
 
 class _Source(NamedTuple):
     name: ScanSource | None  # None is the history.
-    state: JobState | None  # None if the rows tell.
+    state: StoredState | None  # None if the records tell.
     size: str  # The field of `JobEstimate`.
     is_newest_first: bool = True
 
 
 # In the order of the life cycle, so that a job that moves on during a scan is still found.
-_SOURCES: Final[Mapping[tuple[ListedState, ...], _Source]] = {
-    (ListedState.MOVING,): _Source(ScanSource.MOVING, JobState.MOVING, "moving"),
-    SCHEDULED_STATES: _Source(ScanSource.SCHEDULE, JobState.SCHEDULED, "scheduled", is_newest_first=False),
-    (ListedState.BLOCKED,): _Source(ScanSource.BLOCKED, JobState.BLOCKED, "blocked"),
-    (ListedState.PENDING,): _Source(ScanSource.PENDING, JobState.PENDING, "pending"),
-    (ListedState.ACTIVE,): _Source(ScanSource.ACTIVE, JobState.ACTIVE, "active", is_newest_first=False),
-    (ListedState.DEAD,): _Source(ScanSource.DEAD, JobState.DEAD, "dead"),
-    (ListedState.COMPLETED,): _Source(None, JobState.COMPLETED, "history"),
+_SOURCES: Final[Mapping[tuple[JobState, ...], _Source]] = {
+    (JobState.MOVING,): _Source(ScanSource.MOVING, StoredState.MOVING, "moving"),
+    SCHEDULED_STATES: _Source(ScanSource.SCHEDULE, StoredState.SCHEDULED, "scheduled", is_newest_first=False),
+    (JobState.BLOCKED,): _Source(ScanSource.BLOCKED, StoredState.BLOCKED, "blocked"),
+    (JobState.PENDING,): _Source(ScanSource.PENDING, StoredState.PENDING, "pending"),
+    (JobState.ACTIVE,): _Source(ScanSource.ACTIVE, StoredState.ACTIVE, "active", is_newest_first=False),
+    (JobState.DEAD,): _Source(ScanSource.DEAD, StoredState.DEAD, "dead"),
+    (JobState.COMPLETED,): _Source(None, None, "history"),
 }
 
 
@@ -160,7 +161,7 @@ class AsyncJobScanner:
 
     async def _from_rows(self, keys: QueueKeys, source: _Source, batch: ScannedBatch, *, backwards: bool) -> ShardBatch:
         completed: dict[JobId, JobRecord] = {}
-        if source.name is ScanSource.TAG and (not self._filter.states or ListedState.COMPLETED in self._filter.states):
+        if source.name is ScanSource.TAG and (not self._filter.states or JobState.COMPLETED in self._filter.states):
             missing = {job.job_id for job in batch.jobs if not job.fields}
             completed = await search_history(
                 keys.queue, lambda **page: self._runner.run(read_history(keys, **page)), missing
@@ -191,19 +192,19 @@ class AsyncJobScanner:
         return ShardBatch(candidates, examined, end)
 
     def _select(self, keys: QueueKeys, job: JobRecord | None, at_ms: int | None) -> ListedJob | None:
-        if job is None or (state := ListedState.of(job)) is None or not self._matcher.matches(job):
+        if job is None or job.state not in LISTED_STATES or not self._matcher.matches(job):
             return None
-        due_at = from_unix_ms(at_ms) if job.state is JobState.SCHEDULED else None
-        return ListedJob(job, state, keys.shard, due_at, from_unix_ms(at_ms) if job.state is JobState.ACTIVE else None)
+        due_at = from_unix_ms(at_ms) if job.is_scheduled else None
+        return ListedJob(job, keys.shard, due_at, from_unix_ms(at_ms) if job.state is JobState.ACTIVE else None)
 
 
-def _to_record(keys: QueueKeys, job: ScannedJob, state: JobState | None) -> JobRecord | None:
+def _to_record(keys: QueueKeys, job: ScannedJob, state: StoredState | None) -> JobRecord | None:
     """Describe a job. The set that holds it determines its state, and one that is corrupt is listed by its id."""
     with suppress(MalformedReplyError):
         if b"attempts" in job.fields:
             row = decode_row(job.job_id, job.fields)
             return record_from_row(keys.queue, row if state in (None, row.state) else replace(row, state=state))
-    return None if state is None else JobRecord(job_id=job.job_id, queue=keys.queue, state=state)
+    return None if state is None else JobRecord(job_id=job.job_id, queue=keys.queue, state=to_job_state(state, None))
 
 
 def _before(position: ScanPosition) -> int | None:

@@ -20,11 +20,12 @@ from echomq.protocol.lanes.calls import get_lane
 from echomq.protocol.limits.calls import get_limits
 from echomq.protocol.queries.calls import get_position, overview
 from echomq.protocol.queries.records import Position
-from echomq.protocol.states import JobState, SetName
+from echomq.protocol.states import SetName, StoredState
 from echomq.protocol.waits import WaitKind
 from echomq.protocol.workflows.calls import get_workflow
 from echomq.tasks import JobStatus
 from echomq.tasks.serialization.envelope import check_task
+from echomq.tasks.states import JobState
 
 
 class AsyncStatusReader:
@@ -48,17 +49,17 @@ class AsyncStatusReader:
         """
         jobs = await searched.locate(job_id)
         state = await jobs.get_state(job_id)
-        row = Absent(job_id) if state is JobState.ABSENT else await jobs.get_job(job_id)
+        row = Absent(job_id) if state is StoredState.ABSENT else await jobs.get_job(job_id)
         if isinstance(row, Absent):
             return await self._add_workflow(jobs.keys, await self._terminal_status(searched, job_id))
         if names:
             check_task(row.payload, job_id, names)
         status = status_from_row(jobs.queue, row, state)
-        if state in (JobState.PENDING, JobState.SCHEDULED, JobState.BLOCKED):
+        if state in (StoredState.PENDING, StoredState.SCHEDULED, StoredState.BLOCKED):
             has_waited = row.wait is not None and row.wait.kind in (WaitKind.BLOCKED, WaitKind.UNBLOCKED)
             status = await self._add_task_state(jobs.keys, status, has_waited=has_waited)
-        if state in (JobState.PENDING, JobState.SCHEDULED, JobState.ACTIVE):
-            return await self._add_queue_state(jobs.keys, status)
+        if state in (StoredState.PENDING, StoredState.SCHEDULED, StoredState.ACTIVE):
+            return await self._add_queue_state(jobs.keys, status, SetName(state))
         return await self._add_workflow(jobs.keys, status)
 
     async def _add_task_state(self, keys: QueueKeys, status: JobStatus, *, has_waited: bool) -> JobStatus:
@@ -88,11 +89,11 @@ class AsyncStatusReader:
                     return JobStatus(job_id=job_id, state=JobState.ABSENT)
                 return JobStatus(job_id=job_id, state=JobState.COMPLETED, attempts=record.attempt_count)
 
-    async def _add_queue_state(self, keys: QueueKeys, status: JobStatus) -> JobStatus:
+    async def _add_queue_state(self, keys: QueueKeys, status: JobStatus, set_name: SetName) -> JobStatus:
         """Add the job's position or deadline, and whatever may keep it from running."""
         lane = status.lane if status.lane is not None and is_lane_name(status.lane) else None
         set_lane = lane if status.state is JobState.PENDING else None
-        position = await self._runner.run(get_position(keys, SetName(status.state), status.job_id, lane=set_lane))
+        position = await self._runner.run(get_position(keys, set_name, status.job_id, lane=set_lane))
         queue = await self._runner.run(overview(keys))
         if isinstance(position, Position):  # Otherwise the job has just moved on.
             status = add_position(status, position, queue.now_ms)

@@ -21,7 +21,7 @@ from echomq.protocol.moves.calls import (
 )
 from echomq.protocol.moves.records import JobCopy, Move
 from echomq.protocol.results.calls import get_result
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 
 _REFUSED: Final = "refused"
 
@@ -30,7 +30,7 @@ async def move_jobs(
     runner: AsyncCallRunner,
     source: QueueKeys,
     target: QueueKeys,
-    state: JobState,
+    state: StoredState,
     job_ids: Sequence[JobId],
     *,
     dry_run: bool = False,

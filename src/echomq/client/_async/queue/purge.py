@@ -21,7 +21,7 @@ from echomq.protocol.records import Drained
 from echomq.protocol.search.calls import scan_jobs
 from echomq.protocol.search.records import ScanPosition, ScanSource
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 
 
 async def purge_shard(runner: AsyncCallRunner, keys: QueueKeys, *, schedule: bool) -> int:
@@ -53,7 +53,7 @@ async def _remove_blocked(runner: AsyncCallRunner, keys: QueueKeys, lane: str = 
     after: ScanPosition | None = ScanPosition()
     while left > 0 and after is not None:
         batch = await runner.run(scan_jobs(keys, ScanSource.BLOCKED, lane=lane, after=after))
-        calls = [remove_in_state(keys, job.job_id, JobState.SCHEDULED) for job in batch.jobs]
+        calls = [remove_in_state(keys, job.job_id, StoredState.SCHEDULED) for job in batch.jobs]
         verdicts = await run_or_raise(runner, calls, pipeline_size=MAX_BATCH_SIZE)
         count += sum(isinstance(verdict, Removed) for verdict in verdicts)
         left, after = left - batch.examined, batch.after

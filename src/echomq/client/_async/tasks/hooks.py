@@ -15,12 +15,12 @@ from echomq.client.waits import AsyncWaits
 from echomq.errors import EchoMQError
 from echomq.protocol.notices.records import Subscription
 from echomq.protocol.sizes import check_sizes
-from echomq.protocol.states import JobState
 from echomq.tasks import JobHandle, JobStatus, Message
 from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.handle import DeferredHandle, HandleBackend
 from echomq.tasks.message import ResolvedOptions
 from echomq.tasks.middleware import MiddlewareStack, id_of
+from echomq.tasks.states import JobState
 from echomq.tasks.transactions import Deferral
 
 R = TypeVar("R")

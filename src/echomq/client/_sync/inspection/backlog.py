@@ -15,7 +15,7 @@ from echomq.client.records.inspection import (
     Backlog,
     LaneStats,
     LaneStatsPage,
-    QueueInfo,
+    QueueTotals,
     earliest,
     enqueued_at_ms,
     lane_stats,
@@ -41,13 +41,13 @@ class SyncBacklogReader:
         self._runner = runner
         self._layout = layout
 
-    def queue_info(self) -> QueueInfo:
+    def queue_totals(self) -> QueueTotals:
         """Add up the overviews of the shards."""
         self.update_index()
         parts = self._overviews()
         now = from_unix_ms(parts[0].now_ms)
         assert now is not None
-        return QueueInfo(
+        return QueueTotals(
             name=self._layout.shards[0].queue,
             paused=all(part.paused for part in parts),
             concurrency=sum(part.concurrency or 0 for part in parts) or None,

@@ -35,6 +35,8 @@ from echomq.client.records.inspection import (
     LaneStats,
     LaneStatsPage,
     QueueInfo,
+    QueueTotals,
+    add_scheduled,
     describe_backlog,
     describe_job,
 )
@@ -53,10 +55,10 @@ from echomq.protocol.search.records import ScheduledCounts
 from echomq.protocol.series import MAX_MINUTES
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.states import JobState
 from echomq.protocol.workflows.records import WorkflowInfo
 from echomq.tasks.filters import FilterMatcher, JobFilter
 from echomq.tasks.history import decode_journal, summarize_error
+from echomq.tasks.states import JobState
 from echomq.tasks.status import JobStatus, WaitReason
 
 _ASSESSED_SCHEDULES: Final = 200  # Per shard. Those that are due soonest come first.
@@ -101,17 +103,23 @@ class Inspector(SyncActivityReader):
     # Queues and lanes
 
     def queue_info(self, queue: str) -> QueueInfo:
-        """Return a queue's settings and job counts, with two requests per shard. An unknown queue is empty."""
-        return (self._backlog_reader(queue)).queue_info()
+        """Return a queue's settings and job counts, at a bounded cost. An unknown queue is empty."""
+        return self.complete_totals(self.queue_totals(queue))
+
+    def complete_totals(self, totals: QueueTotals) -> QueueInfo:
+        """Like `queue_info`, for a caller that has read the totals already. Internal."""
+        return add_scheduled(totals, self.count_scheduled(totals.name) if totals.scheduled else ScheduledCounts())
+
+    def queue_totals(self, queue: str) -> QueueTotals:
+        """Return the part of `queue_info` that takes two requests per shard. Internal."""
+        return (self._backlog_reader(queue)).queue_totals()
 
     def health(self, queue: str) -> list[HealthFinding]:
         """Return what keeps a queue from working normally, most important first. A healthy queue has no findings."""
         info, backlog = self.queue_info(queue), self.backlog(queue)
-        return self.assess(info, backlog, (self.count_scheduled(queue)).retrying, self.workers())
+        return self.assess(info, backlog, self.workers())
 
-    def assess(
-        self, info: QueueInfo, backlog: Backlog, retrying: int, workers: Sequence[WorkerInfo] | None
-    ) -> list[HealthFinding]:
+    def assess(self, info: QueueInfo, backlog: Backlog, workers: Sequence[WorkerInfo] | None) -> list[HealthFinding]:
         """Like `health`, for a caller that has read these already. None means that the registry is down. Internal."""
         queue, layout = info.name, self.layout(info.name)
         pages = run_or_raise(self._runner, [list_schedules(keys, limit=_ASSESSED_SCHEDULES) for keys in layout.shards])
@@ -119,7 +127,6 @@ class Inspector(SyncActivityReader):
         facts = QueueFacts(
             info=info,
             backlog=backlog,
-            retrying=retrying,
             limits=self._get_jobs(queue).with_layout(layout).get_limits(),
             workers=None if workers is None else [worker for worker in workers if queue in worker.queues],
             servers=self._read_servers(layout),
@@ -188,7 +195,7 @@ class Inspector(SyncActivityReader):
             details = None if lane.oldest is None else self.job(str(lane.oldest), queue=queue)
             if details is not None and details.status.state is JobState.PENDING:
                 obstacles = [reason for reason in details.reasons if reason.hint]
-        return [*obstacles, describe_backlog(reader.queue_info(), lane, has_obstacles=bool(obstacles))]
+        return [*obstacles, describe_backlog(reader.queue_totals(), lane, has_obstacles=bool(obstacles))]
 
     def miscounted_lanes(self, queue: str) -> list[MiscountedLane]:
         """Return lanes whose count of active jobs is wrong, which other client implementations can cause. Internal.
@@ -244,7 +251,7 @@ class Inspector(SyncActivityReader):
     ) -> Iterator[JobScan]:
         """Find the jobs that a filter selects, examining about 1,000 at a time. Leave the loop to stop.
 
-        States are visited in the order of `ListedState`, and queues by name within each. A job that changes state
+        States are visited in the order of `JobState`, and queues by name within each. A job that changes state
         meanwhile can appear twice, or be missed if it returns to an earlier one. Pending jobs without a lane precede
         those of each lane. A filter with tags only examines the jobs that have its first tag, by queue and id.
 
@@ -312,7 +319,7 @@ class Inspector(SyncActivityReader):
             )
 
     def count_scheduled(self, queue: str, *, max_exact: int = 10_000) -> ScheduledCounts:
-        """Return how many of a queue's scheduled jobs are retrying, sleeping or awaiting, at a bounded cost.
+        """Return how many of a queue's scheduled jobs are retrying, sleeping or awaiting. Internal.
 
         Args:
             queue: The queue name.

@@ -67,7 +67,7 @@ from echomq.protocol.results.records import HistoryBatches
 from echomq.protocol.retention.records import RetainedKind
 from echomq.protocol.shards import ShardLayout, merge_pages
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
-from echomq.protocol.states import COUNT_NAMES, CountName, JobState, SetName
+from echomq.protocol.states import COUNT_NAMES, CountName, SetName, StoredState
 from echomq.protocol.steps.calls import SignalResult, send_signal
 from echomq.protocol.steps.records import SignalSent
 from echomq.tasks.limits import LimitOptions, TaskLimitOptions, check_queue_limits, check_task_limits
@@ -278,7 +278,7 @@ class Jobs(SyncFlowEnqueuer):
 
     def finish_move(self, job_id: JobId | str) -> str:
         """Complete the move of a job, which is locked until then, and return the queue that it is in. Internal."""
-        if self.get_state(job_id) is not JobState.MOVING:
+        if self.get_state(job_id) is not StoredState.MOVING:
             return self.queue
         self.finish_moves()
         target = find_moved(self._runner, (self._layout()).shards, JobId.parse(job_id))
@@ -365,7 +365,7 @@ class Jobs(SyncFlowEnqueuer):
         """
         return self._run_on_only_shard(read_history, limit=limit, before=before, job_ids=job_ids)
 
-    def get_state(self, job_id: JobId | str) -> JobState:
+    def get_state(self, job_id: JobId | str) -> StoredState:
         """Return a job's state."""
         return self._run_for_job(get_state, job_id)
 

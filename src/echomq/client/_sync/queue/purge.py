@@ -22,7 +22,7 @@ from echomq.protocol.records import Drained
 from echomq.protocol.search.calls import scan_jobs
 from echomq.protocol.search.records import ScanPosition, ScanSource
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.states import JobState
+from echomq.protocol.states import StoredState
 
 
 def purge_shard(runner: SyncCallRunner, keys: QueueKeys, *, schedule: bool) -> int:
@@ -54,7 +54,7 @@ def _remove_blocked(runner: SyncCallRunner, keys: QueueKeys, lane: str = "") -> 
     after: ScanPosition | None = ScanPosition()
     while left > 0 and after is not None:
         batch = runner.run(scan_jobs(keys, ScanSource.BLOCKED, lane=lane, after=after))
-        calls = [remove_in_state(keys, job.job_id, JobState.SCHEDULED) for job in batch.jobs]
+        calls = [remove_in_state(keys, job.job_id, StoredState.SCHEDULED) for job in batch.jobs]
         verdicts = run_or_raise(runner, calls, pipeline_size=MAX_BATCH_SIZE)
         count += sum(isinstance(verdict, Removed) for verdict in verdicts)
         left, after = left - batch.examined, batch.after
