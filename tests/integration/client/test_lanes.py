@@ -297,15 +297,14 @@ async def test_get_and_browse(server: RealServer, app: EchoMQ) -> None:
     expected = LaneInfo(lane="acme", depth=4, in_flight=1, limit=3, weight=1, paused=False, oldest=ids[1])
     unknown_lane = LaneInfo(lane="nobody", depth=0, in_flight=0, limit=None, weight=1, paused=False, oldest=None)
     assert (lanes.get("acme"), lanes.get("nobody")) == (expected, unknown_lane)
-    page = lanes.browse("acme", limit=3)
+    page = mail.browse("pending", lane="acme", limit=3)
     assert [job.job_id for job in page.jobs] == ids[:1:-1]
-    assert [job.job_id for job in lanes.browse("acme", limit=3, after=page.after).jobs] == [ids[1]]
+    assert [job.job_id for job in mail.browse("pending", lane="acme", limit=3, after=page.after).jobs] == [ids[1]]
     assert mail.browse("pending").jobs == ()
     async with EchoMQ(server.url) as async_app:
         assert await async_app.alanes("mail").get("acme") == expected
-        oldest = await async_app.alanes("mail").browse("acme", newest_first=False)
+        oldest = await async_app.ajobs("mail").browse("pending", lane="acme", newest_first=False)
         assert [job.job_id for job in oldest.jobs] == ids[1:]
-        assert await async_app.ajobs("mail").browse("pending", lane="acme", newest_first=False) == oldest
         with pytest.raises(InvalidOptionError, match="pending"):
             await async_app.ajobs("mail").browse("dead", lane="acme")
 
@@ -340,7 +339,6 @@ def test_invalid_lane_name_is_rejected_before_sending(name: str) -> None:
         lambda: lanes.reap(name),
         lambda: lanes.depth(name),
         lambda: lanes.get(name),
-        lambda: lanes.browse(name),
         lambda: mail.browse("pending", lane=name),
     ):
         with pytest.raises(InvalidNameError, match="lane name"):

@@ -89,7 +89,7 @@ class AsyncAuditLog:
         *,
         store: bool = True,
     ) -> None:
-        """Record an action that has ended, unless it is part of another. Without `store`, it is only logged."""
+        """Record an action that has ended, unless it is part of another. Without `store`, only log it. Internal."""
         if IS_IN_ACTION.get():
             return
         entry = create_entry(name, target, outcome, message)

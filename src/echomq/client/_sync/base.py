@@ -58,7 +58,7 @@ class SyncQueueBase:
     def shard(self, index: int) -> Self:
         """Return a client for one shard, which it treats as an ordinary queue. Does not contact the server.
 
-        Its methods do not check the shard count. Call `check_shards` for that.
+        Its methods do not check the shard count. To check it, get the client from `shards`.
 
         Raises:
             InvalidOptionError: The application declares no such shard.
@@ -72,7 +72,7 @@ class SyncQueueBase:
         return [self.with_layout(ShardLayout([keys])) for keys in (self._layout()).shards]
 
     def check_shards(self) -> None:
-        """Compare the application's shard count with the server's, unless that was done since it was opened.
+        """Compare the application's shard count with the server's, once each time that it is opened. Internal.
 
         The client of a single shard queries that shard, so the other nodes need not be available.
 

@@ -26,7 +26,8 @@ _POLL_INTERVAL_S: Final = 0.05
 class Workers:
     """Controls running workers. Returned by `EchoMQ.aworkers` (asyncio) or `EchoMQ.workers`.
 
-    `workers` is a `WorkerInfo` from the inspector, a name as in `find`, or several of either.
+    `workers` is a `WorkerInfo` from the inspector, a name, or several of either. A name is an id, `host:pid`, a host
+    name, or the `name` of a worker.
 
     A request is stored, so a worker that is disconnected applies it when it is back. Each method then waits up to
     `timeout` (seconds or a timedelta) for the workers to confirm, and returns the outcomes by `WorkerInfo.id`.
@@ -44,7 +45,7 @@ class Workers:
         self._namespace = namespace
 
     def find(self, workers: Targets) -> list[WorkerInfo]:
-        """Return the running workers with these names: an id, `host:pid`, a host name, or the `name` of a worker.
+        """Return the running workers with these names. Internal.
 
         Raises:
             InvalidOptionError: A name matches no worker.

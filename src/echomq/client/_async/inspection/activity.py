@@ -56,7 +56,7 @@ class AsyncActivityReader:
         return sorted({keys.queue for keys in await self._registered() if keys.namespace == self._namespace})
 
     async def namespaces(self) -> list[str]:
-        """Return the sorted names of all namespaces on the server that have a registered queue."""
+        """Return the sorted names of all namespaces on the server that have a registered queue. Internal."""
         return sorted({keys.namespace for keys in await self._registered() if keys.namespace is not None})
 
     async def workers(self, queue: str | None = None) -> list[WorkerInfo]:

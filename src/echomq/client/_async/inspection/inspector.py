@@ -151,7 +151,7 @@ class AsyncInspector(AsyncActivityReader):
         return QueueMemory.merge(await run_or_raise(self._runner, calls))
 
     async def backlog(self, queue: str) -> Backlog:
-        """Return the last snapshot of `scan_backlog`. Takes two round trips per 500 lanes."""
+        """Measure the work that is waiting in a queue. Takes two round trips per 500 lanes."""
         last = None
         async for snapshot in self.scan_backlog(queue):
             last = snapshot
@@ -159,7 +159,7 @@ class AsyncInspector(AsyncActivityReader):
         return last
 
     async def scan_backlog(self, queue: str) -> AsyncIterator[Backlog]:
-        """Measure the work that is waiting in a queue, reading about 500 lanes at a time.
+        """Measure the work that is waiting in a queue, reading about 500 lanes at a time. Internal.
 
         Yields:
             A cumulative snapshot after each batch, and at least one. The last has `is_complete` set.
@@ -227,7 +227,7 @@ class AsyncInspector(AsyncActivityReader):
         return await get_from(queue)
 
     async def scan_workflow(self, info: WorkflowInfo) -> AsyncIterator[WorkflowOutline]:
-        """Summarize the graph of a workflow, reading 500 steps at a time.
+        """Summarize the graph of a workflow, reading 500 steps at a time. Internal.
 
         Yields:
             A cumulative snapshot after each batch. The last has `is_complete` set.

@@ -87,7 +87,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
     reply arrived) or `ServerError` (the server rejected it).
 
     For a sharded queue, methods that take a job id find its shard, and the queries and queue controls cover all shards.
-    `promote`, `reap`, `trim_dead` and `read_history` need the client of one shard; see
+    `promote` and `reap` need the client of one shard; see
     `shard` and `shards`.
     """
 
@@ -241,7 +241,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
         return await self._run_for_job(reprocess, job_id, reset_attempts=reset_attempts, force=force)
 
     async def trim_dead(self, *, age_ms: int, limit: int = 100, after: JobId | None = None) -> Purged:
-        """Delete a batch of old dead jobs.
+        """Delete a batch of old dead jobs. Internal.
 
         Args:
             age_ms: The minimum time since a job was dead-lettered.

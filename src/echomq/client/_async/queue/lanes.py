@@ -19,11 +19,8 @@ from echomq.protocol.lanes.records import LaneInfo, LanePage, LaneUpdated, Reass
 from echomq.protocol.limits.calls import pause_for
 from echomq.protocol.limits.records import PausedUntil
 from echomq.protocol.maintenance.calls import greap_group
-from echomq.protocol.queries.calls import browse
-from echomq.protocol.queries.records import BrowsedJob, Page
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.states import SetName
 from echomq.protocol.validation import check_limit
 from echomq.tasks.limits import LaneLimitOptions, check_lane_limits
 
@@ -160,7 +157,7 @@ class AsyncLanes(AsyncQueueBase):
         return await self._run_for_lane(lane, lambda keys: depth(keys, lane))
 
     async def waiting(self) -> int:
-        """Return the total number of pending jobs in all lanes.
+        """Return the total number of pending jobs in all lanes. Internal.
 
         Reads 1,000 lanes per call, so the total is not a snapshot.
         """
@@ -180,24 +177,8 @@ class AsyncLanes(AsyncQueueBase):
         """Return a lane's job counts and settings. An unknown lane has no jobs and the default settings."""
         return await self._run_for_lane(lane, lambda keys: get_lane(keys, lane))
 
-    async def browse(
-        self, lane: LaneName, *, limit: int = 100, newest_first: bool = True, after: BrowsedJob | None = None
-    ) -> Page:
-        """Return a page of the lane's pending jobs.
-
-        Args:
-            lane: The lane to list.
-            limit: The page size.
-            newest_first: The sort order.
-            after: The `after` value of the previous page.
-        """
-        return await self._run_for_lane(
-            lane,
-            lambda keys: browse(keys, SetName.PENDING, lane=lane, limit=limit, newest_first=newest_first, after=after),
-        )
-
     async def list(self, *, cursor: str | None = None, limit: int = 100) -> LanePage:
-        """Return a page of lanes: first those with jobs, by name, then those that only have settings.
+        """Return a page of lanes: first those with jobs, by name, then those that only have settings. Internal.
 
         A sharded queue is listed one shard after another.
 

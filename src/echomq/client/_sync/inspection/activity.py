@@ -55,7 +55,7 @@ class SyncActivityReader:
         return sorted({keys.queue for keys in self._registered() if keys.namespace == self._namespace})
 
     def namespaces(self) -> list[str]:
-        """Return the sorted names of all namespaces on the server that have a registered queue."""
+        """Return the sorted names of all namespaces on the server that have a registered queue. Internal."""
         return sorted({keys.namespace for keys in self._registered() if keys.namespace is not None})
 
     def workers(self, queue: str | None = None) -> list[WorkerInfo]:

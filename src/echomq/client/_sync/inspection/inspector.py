@@ -148,7 +148,7 @@ class Inspector(SyncActivityReader):
         return QueueMemory.merge(run_or_raise(self._runner, calls))
 
     def backlog(self, queue: str) -> Backlog:
-        """Return the last snapshot of `scan_backlog`. Takes two round trips per 500 lanes."""
+        """Measure the work that is waiting in a queue. Takes two round trips per 500 lanes."""
         last = None
         for snapshot in self.scan_backlog(queue):
             last = snapshot
@@ -156,7 +156,7 @@ class Inspector(SyncActivityReader):
         return last
 
     def scan_backlog(self, queue: str) -> Iterator[Backlog]:
-        """Measure the work that is waiting in a queue, reading about 500 lanes at a time.
+        """Measure the work that is waiting in a queue, reading about 500 lanes at a time. Internal.
 
         Yields:
             A cumulative snapshot after each batch, and at least one. The last has `is_complete` set.
@@ -223,7 +223,7 @@ class Inspector(SyncActivityReader):
         return get_from(queue)
 
     def scan_workflow(self, info: WorkflowInfo) -> Iterator[WorkflowOutline]:
-        """Summarize the graph of a workflow, reading 500 steps at a time.
+        """Summarize the graph of a workflow, reading 500 steps at a time. Internal.
 
         Yields:
             A cumulative snapshot after each batch. The last has `is_complete` set.

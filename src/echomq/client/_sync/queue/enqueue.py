@@ -84,7 +84,7 @@ class SyncEnqueuer(SyncQueueBase):
         return self._node_lease().try_mint()
 
     def mint_many(self, count: int) -> list[JobId]:
-        """Return `count` ascending job ids. Faster than calling `mint` repeatedly."""
+        """Return `count` ascending job ids. Faster than calling `mint` repeatedly. Internal."""
         check_number("count", count)
         ids: list[JobId] = []
         for start in range(0, count, MAX_BATCH_SIZE):
