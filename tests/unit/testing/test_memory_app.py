@@ -9,12 +9,11 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from echomq import Context, EchoMQ, Every, JobFailedError, ResultTimeoutError
+from echomq import Context, EchoMQ, Every, JobFailedError, JobState, ResultTimeoutError, Retry
 from echomq.errors import InvalidOptionError, UsageError
 from echomq.protocol import Cancelled, Duplicate, Enqueued
 from echomq.protocol.call import Reply
 from echomq.protocol.ids import JobId
-from echomq.protocol.states import JobState
 from echomq.testing import MemoryApp, memory_app
 from echomq.testing.clock import ManualClock
 from echomq.testing.server import commands, lua
@@ -199,7 +198,7 @@ def test_stores_progress_logs_and_checkpoints(test: MemoryApp) -> None:
             ctx.progress(0.5, "half")
             ctx.log("started")
             ctx.checkpoint({"row": 10})
-            ctx.retry(60)
+            raise Retry(60)
         assert isinstance(ctx.checkpoint_value, dict)
         return int(ctx.checkpoint_value["row"])
 

@@ -4,9 +4,8 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, EchoMQ, Fail
+from echomq import Context, EchoMQ, Fail, JobState, Snooze
 from echomq.errors import InvalidOptionError, WorkflowFailedError, WorkflowNotFoundError
-from echomq.protocol.states import JobState
 from echomq.testing import FakeJob, memory_app
 from echomq.workflows import NodeState, WorkflowState, chain, group
 
@@ -117,7 +116,7 @@ def test_only_an_explicit_retry_revives_an_awaited_node(child_error: BaseExcepti
             ctx.wait_for("children", charge.node())
         except WorkflowFailedError as error:
             if reaction == "snooze" and ctx.attempt == 2:
-                ctx.snooze(1)
+                raise Snooze(1) from None
             if reaction == "wrap":
                 raise RuntimeError from error
             raise
