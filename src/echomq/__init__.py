@@ -45,22 +45,22 @@ from echomq.tasks import (
     Task,
     Unique,
 )
-from echomq.tasks.limits import Limit, Rate
+from echomq.tasks.jobs.states import JobState
+from echomq.tasks.options.limits import Limit, Rate
 from echomq.tasks.serialization.secrets import Secret
-from echomq.tasks.states import JobState
 
 if TYPE_CHECKING:
-    from echomq.tasks.filters import JobFilter
-    from echomq.tasks.history import HistoryOptions, JobRecord
-    from echomq.tasks.status import JobStatus
+    from echomq.tasks.jobs.filters import JobFilter
+    from echomq.tasks.jobs.history import HistoryOptions, JobRecord
+    from echomq.tasks.jobs.status import JobStatus
     from echomq.worker import ShutdownReport, Worker, WorkerOptions, current_job
 else:
     __getattr__, __dir__ = lazy_exports(
         __name__,
         {
-            "echomq.tasks.filters": ["JobFilter"],
-            "echomq.tasks.history": ["HistoryOptions", "JobRecord"],
-            "echomq.tasks.status": ["JobStatus"],
+            "echomq.tasks.jobs.filters": ["JobFilter"],
+            "echomq.tasks.jobs.history": ["HistoryOptions", "JobRecord"],
+            "echomq.tasks.jobs.status": ["JobStatus"],
             "echomq.worker": ["ShutdownReport", "Worker", "WorkerOptions", "current_job"],
         },
     )

@@ -36,8 +36,8 @@ from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, DstFoldPolicy, DstGap
 from echomq.tasks import Message, Middleware, Task
 from echomq.tasks.decorator import BatchTaskDecorator, TaskDecorator
 from echomq.tasks.definition import TaskDefaults
-from echomq.tasks.limits import DeclaredLimits, LaneLimitOptions, LimitOptions
 from echomq.tasks.middleware import MiddlewareStack
+from echomq.tasks.options.limits import DeclaredLimits, LaneLimitOptions, LimitOptions
 from echomq.tasks.periodic import (
     PeriodicRegistry,
     ScheduleDecorator,

@@ -12,8 +12,8 @@ from echomq.client import AsyncBulk, AsyncJobs, AsyncLanes, AsyncSchedules, Asyn
 from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.client.records.bulk import BulkAction
 from echomq.tasks.decorator import BatchTaskOptions
-from echomq.tasks.limits import LaneLimitOptions, LimitOptions, TaskLimitOptions
 from echomq.tasks.message import EnqueueOptions
+from echomq.tasks.options.limits import LaneLimitOptions, LimitOptions, TaskLimitOptions
 from echomq.tasks.periodic import TriggerOptions
 from echomq.workflows import Workflow
 from tests.simulator.actions import ACTIONS

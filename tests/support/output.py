@@ -6,7 +6,7 @@ from typing import Any, cast
 from echomq import JobId
 from echomq.client import Jobs
 from echomq.protocol.output.records import LOG, pack_chunk
-from echomq.tasks.output import Chunk, encode_chunk_value
+from echomq.tasks.jobs.output import Chunk, encode_chunk_value
 from echomq.tasks.serialization.tags import TypeRegistry
 
 

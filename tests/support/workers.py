@@ -13,7 +13,7 @@ import pytest
 
 from echomq import EchoMQ, Worker
 from echomq.client._async.queue.jobs import AsyncJobs
-from echomq.client.records.inspection import JobDetails
+from echomq.client.records.inspection.queues import JobDetails
 from echomq.protocol.ids import JobId
 from echomq.worker import ShutdownReport, WorkerOptions
 from tests.support.subprocesses import WAIT_TIMEOUT_S, Subprocess

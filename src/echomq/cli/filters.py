@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from echomq.tasks.filters import JobFilter
+from echomq.tasks.jobs.filters import JobFilter
 
 FilterArgument = Annotated[
     list[str] | None,

@@ -10,7 +10,7 @@ from echomq._utils.validation import parse_duration_ms
 from echomq.cli.output import JsonValue, Record, format_limit, format_timestamp
 from echomq.client.records.limits import LaneLimitInfo, QueueLimitInfo
 from echomq.errors import InvalidOptionError
-from echomq.tasks.limits import LimitValue, parse_limit
+from echomq.tasks.options.limits import LimitValue, parse_limit
 
 PauseForOption = Annotated[
     str | None, typer.Option("--for", metavar="DURATION", help="Resume automatically after this long, such as 10m.")

@@ -17,7 +17,7 @@ from echomq.client.records.audit import Actor, acting_as
 from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
 from echomq.protocol.lanes.records import LaneInfo
-from echomq.tasks.states import LISTED_STATES
+from echomq.tasks.jobs.states import LISTED_STATES
 
 _MAX_COMPARED_LANES: Final = 5_000  # Reading and comparing this many takes about 250 ms.
 

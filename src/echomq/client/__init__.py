@@ -27,7 +27,7 @@ from echomq.client._sync.queue.workflows import Workflows
 from echomq.client._sync.shared import SharedState
 from echomq.client._sync.workers import Workers
 from echomq.client.events import AsyncSubscription, Subscription
-from echomq.client.records.search import ListedJob
+from echomq.client.records.inspection.search import ListedJob
 from echomq.protocol.events import EventType
 
 __all__ = [

@@ -34,9 +34,9 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.states import StoredState
 from echomq.tasks import JobChanged, JobHandle, JobStatus, Message
 from echomq.tasks.definition import TaskDefinition
+from echomq.tasks.jobs.output import Chunk
+from echomq.tasks.jobs.status import JobEvent
 from echomq.tasks.message import ResolvedOptions
-from echomq.tasks.output import Chunk
-from echomq.tasks.status import JobEvent
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
 
 R = TypeVar("R")

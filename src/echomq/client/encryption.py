@@ -18,7 +18,7 @@ from echomq.errors import CANCELLED, COMPENSATED, EXPIRED
 from echomq.protocol.call import Call
 from echomq.protocol.results.records import HistoryBatch
 from echomq.protocol.steps.records import RecordKind
-from echomq.tasks.history import decrypt_batch
+from echomq.tasks.jobs.history import decrypt_batch
 from echomq.tasks.serialization.encryption import Keyring, escape_marker
 from echomq.tasks.serialization.envelope import decrypt_payload, encrypt_payload
 

@@ -20,7 +20,7 @@ from echomq.connector.sync.pubsub import SyncPubSub
 from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.tasks.output import Chunk
+from echomq.tasks.jobs.output import Chunk
 
 _POLL_INTERVAL_S: Final = 0.5
 _SUBSCRIBED_POLL_INTERVAL_S: Final = 5.0

@@ -20,8 +20,8 @@ from echomq.protocol.events import EventType, QueueEvent, decode_event
 from echomq.protocol.jobs.records import Removed
 from echomq.protocol.keys import QueueKeys
 from echomq.tasks import JobChanged, JobHandle, JobProgressed, JobStatus
-from echomq.tasks.states import JobState
-from echomq.tasks.status import JobEvent
+from echomq.tasks.jobs.states import JobState
+from echomq.tasks.jobs.status import JobEvent
 
 _log: Final = logging.getLogger("echomq.results")
 

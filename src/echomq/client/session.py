@@ -44,11 +44,11 @@ from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import DisconnectedError, EchoMQError
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.shards import ShardLayout
-from echomq.tasks.limits import DeclaredLimits
+from echomq.tasks.jobs.status import TEST_SERVER
 from echomq.tasks.middleware import MiddlewareStack
+from echomq.tasks.options.limits import DeclaredLimits
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.serialization.encryption import NO_KEYS, Keyring
-from echomq.tasks.status import TEST_SERVER
 
 # Limits the wait for a close in progress, which never finishes if this thread interrupted it or the process forked.
 _CLOSE_WAIT_S: Final = 10.0

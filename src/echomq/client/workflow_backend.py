@@ -12,8 +12,8 @@ from echomq.client._sync.tasks.graphs import SyncChildWorkflows, SyncGraphClient
 from echomq.protocol.ids import JobId
 from echomq.tasks import JobHandle
 from echomq.tasks.handle import DeferredHandle
+from echomq.tasks.jobs.output import Chunk
 from echomq.tasks.middleware import MiddlewareStack
-from echomq.tasks.output import Chunk
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.transactions import Transactions

@@ -6,7 +6,7 @@ from itertools import count, pairwise
 from statistics import fmean
 from typing import Final, NamedTuple
 
-from echomq.client.records.outline import Stage
+from echomq.client.records.inspection.outline import Stage
 from echomq.protocol.workflows.records import Trigger
 
 _BOX_WIDTH: Final = 168

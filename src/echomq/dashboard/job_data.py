@@ -6,7 +6,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from echomq._utils.redaction import ENCRYPTED, Redactor
-from echomq.client.records.stored_output import StoredOutput
+from echomq.client.records.inspection.stored_output import StoredOutput
 from echomq.dashboard.formatting import clip, size
 from echomq.errors import DecodeError
 from echomq.tasks import JobRecord

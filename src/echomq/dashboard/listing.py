@@ -9,8 +9,8 @@ from starlette.requests import Request
 
 from echomq._utils.redaction import Redactor
 from echomq.client import ListedJob
-from echomq.client.records.inspection import QueueInfo, add_scheduled
-from echomq.client.records.search import ErrorSummary
+from echomq.client.records.inspection.queues import QueueInfo, add_scheduled
+from echomq.client.records.inspection.search import ErrorSummary
 from echomq.dashboard.formatting import clip
 from echomq.dashboard.job_data import summarize_arguments
 from echomq.dashboard.scans import Scans
@@ -19,9 +19,9 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.search.records import ScheduledCounts
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.tags import MAX_TAG_LENGTH, MAX_TAGS
-from echomq.tasks.filters import JobFilter
+from echomq.tasks.jobs.filters import JobFilter
+from echomq.tasks.jobs.states import JobState
 from echomq.tasks.serialization.secrets import redactor_for
-from echomq.tasks.states import JobState
 
 _PAGE_SIZE: Final = 50
 _MAX_CURSOR_LENGTH: Final = 20_000  # It has a position for each shard.

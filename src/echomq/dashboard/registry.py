@@ -6,7 +6,7 @@ from typing import TypeVar
 from starlette.requests import Request
 
 from echomq.app import EchoMQ
-from echomq.client.records.activity import WorkerInfo
+from echomq.client.records.inspection.activity import WorkerInfo
 from echomq.errors import ConnectionFailedError, OutcomeUnknownError
 
 T = TypeVar("T")

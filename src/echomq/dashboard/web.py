@@ -23,7 +23,7 @@ from echomq._utils.errors import UnexpectedReplyError
 from echomq.app import EchoMQ
 from echomq.client.records.audit import MAX_TARGET_FIELDS, within_action
 from echomq.client.records.bulk import suitable_actions
-from echomq.client.records.inspection import Backlog
+from echomq.client.records.inspection.queues import Backlog
 from echomq.dashboard import audit
 from echomq.dashboard.formatting import FILTERS, clip
 from echomq.dashboard.scans import Scans

@@ -15,8 +15,8 @@ from prometheus_client.utils import floatToGoString
 
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.app import EchoMQ
-from echomq.client.records.activity import OutboxStatus
-from echomq.client.records.inspection import count_by_state
+from echomq.client.records.inspection.activity import OutboxStatus
+from echomq.client.records.inspection.queues import count_by_state
 from echomq.errors import InvalidOptionError
 from echomq.observability.queue_reader import QueueReader, QueueReading, Reading
 from echomq.protocol.keys import check_queue

@@ -17,9 +17,9 @@ from echomq._utils.locks import ForkSafeLock
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.loop_thread import LoopThread
 from echomq.app import EchoMQ
-from echomq.client.records.activity import WorkerInfo
-from echomq.client.records.health import HealthFinding
-from echomq.client.records.inspection import Backlog, QueueInfo
+from echomq.client.records.inspection.activity import WorkerInfo
+from echomq.client.records.inspection.health import HealthFinding
+from echomq.client.records.inspection.queues import Backlog, QueueInfo
 from echomq.errors import DisconnectedError, EchoMQError
 from echomq.protocol.retention.records import QueueMemory
 

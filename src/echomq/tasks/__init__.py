@@ -12,24 +12,24 @@ from echomq.tasks.batch import BatchItem
 from echomq.tasks.context import Context, Depends, Signal
 from echomq.tasks.definition import TaskDefaults, TaskOptions
 from echomq.tasks.handle import JobHandle
-from echomq.tasks.limits import Limit, Rate
 from echomq.tasks.message import EnqueueOptions, Message
 from echomq.tasks.middleware import DiscardedJob, EnqueueRequest, Middleware
+from echomq.tasks.options.limits import Limit, Rate
+from echomq.tasks.options.unique import Unique
 from echomq.tasks.retry import Backoff, Fail, RateLimited, Retry, Snooze
 from echomq.tasks.task import Task
-from echomq.tasks.unique import Unique
 
 if TYPE_CHECKING:
-    from echomq.tasks.filters import JobFilter
-    from echomq.tasks.history import HistoryOptions, JobRecord
-    from echomq.tasks.status import JobChanged, JobProgressed, JobStatus
+    from echomq.tasks.jobs.filters import JobFilter
+    from echomq.tasks.jobs.history import HistoryOptions, JobRecord
+    from echomq.tasks.jobs.status import JobChanged, JobProgressed, JobStatus
 else:
     __getattr__, __dir__ = lazy_exports(
         __name__,
         {
-            "echomq.tasks.filters": ["JobFilter"],
-            "echomq.tasks.history": ["HistoryOptions", "JobRecord"],
-            "echomq.tasks.status": ["JobChanged", "JobProgressed", "JobStatus"],
+            "echomq.tasks.jobs.filters": ["JobFilter"],
+            "echomq.tasks.jobs.history": ["HistoryOptions", "JobRecord"],
+            "echomq.tasks.jobs.status": ["JobChanged", "JobProgressed", "JobStatus"],
         },
     )
 

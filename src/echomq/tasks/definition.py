@@ -18,9 +18,10 @@ from echomq.errors import DecodeError, InvalidOptionError, InvalidTaskError, Unk
 from echomq.protocol.keys import LaneName, check_queue, lane_name
 from echomq.protocol.validation import check_priority
 from echomq.tasks.batch import BATCH_OPTIONS, BatchPolicy
-from echomq.tasks.job_tags import check_tag_templates, template_parameters
-from echomq.tasks.limits import Limit
-from echomq.tasks.naming import check_aliases, check_task_name, default_task_name
+from echomq.tasks.options.job_tags import check_tag_templates, template_parameters
+from echomq.tasks.options.limits import Limit
+from echomq.tasks.options.naming import check_aliases, check_task_name, default_task_name
+from echomq.tasks.options.unique import Unique, check_unique
 from echomq.tasks.retry import Backoff, RetryPolicy, RetryStrategy
 from echomq.tasks.serialization.arguments import ArgumentCodec, Arguments
 from echomq.tasks.serialization.codecs import Encoding
@@ -36,7 +37,6 @@ from echomq.tasks.serialization.results import ResultCodec
 from echomq.tasks.serialization.signature import TaskSignature, batch_returns_none, inspect_signature
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.transactions import OnCommit, check_on_commit
-from echomq.tasks.unique import Unique, check_unique
 
 DEFAULT_RESULT_TTL_MS: Final = 600_000
 

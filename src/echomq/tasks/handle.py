@@ -14,12 +14,12 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.records import Removed
 from echomq.protocol.output.calls import check_cursor
 from echomq.tasks.definition import TaskDefinition
-from echomq.tasks.output import Chunk
+from echomq.tasks.jobs.output import Chunk
 from echomq.tasks.transactions import OnCommit
 
 if TYPE_CHECKING:
     from echomq.protocol.steps.calls import SignalResult
-    from echomq.tasks.status import JobEvent, JobStatus
+    from echomq.tasks.jobs.status import JobEvent, JobStatus
 
 
 R = TypeVar("R")

@@ -17,12 +17,12 @@ from echomq.protocol.keys import LaneName, lane_name
 from echomq.protocol.tags import MAX_TAGS, check_tags
 from echomq.protocol.validation import check_max_attempts, check_priority
 from echomq.tasks.definition import TaskDefinition, TaskOptions, timeouts_ms
-from echomq.tasks.job_tags import render_tags, template_parameters
-from echomq.tasks.limits import Limit, hash_gate
+from echomq.tasks.options.job_tags import render_tags, template_parameters
+from echomq.tasks.options.limits import Limit, hash_gate
+from echomq.tasks.options.unique import Unique, check_unique, check_unique_key
 from echomq.tasks.serialization.envelope import NodeLink
 from echomq.tasks.serialization.values import decode_stored_arguments
 from echomq.tasks.transactions import OnCommit, check_on_commit
-from echomq.tasks.unique import Unique, check_unique, check_unique_key
 
 R = TypeVar("R")
 

@@ -21,7 +21,7 @@ from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, E
 from echomq.tasks.decorator import TaskDecorator
 from echomq.tasks.definition import TaskOptions
 from echomq.tasks.message import Message
-from echomq.tasks.naming import module_name
+from echomq.tasks.options.naming import module_name
 from echomq.tasks.task import Task
 
 T = TypeVar("T", bound=Task[..., Any] | Callable[..., Any])

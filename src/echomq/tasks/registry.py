@@ -16,7 +16,7 @@ from echomq.errors import InvalidOptionError, InvalidTaskError, UnknownTaskError
 from echomq.protocol.keys import check_queue
 from echomq.tasks.context import DependencyOverrides
 from echomq.tasks.definition import TaskDefaults, TaskDefinition, check_defaults, define_reference
-from echomq.tasks.naming import check_task_name, script_module_name
+from echomq.tasks.options.naming import check_task_name, script_module_name
 from echomq.tasks.serialization.arguments import ArgumentCodec, Arguments
 from echomq.tasks.serialization.encryption import NO_KEYS, Keyring
 from echomq.tasks.serialization.envelope import Envelope, decode_envelope

@@ -10,14 +10,14 @@ import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.app import EchoMQ
-from echomq.client.records.iteration import check_iterable
+from echomq.client.records.tasks.iteration import check_iterable
 from echomq.client.waits import AsyncWaits
 from echomq.errors import InvalidOptionError, StepFailedError
 from echomq.protocol.ids import JobId
 from echomq.protocol.output.records import LOG
 from echomq.protocol.validation import check_step_name
 from echomq.tasks.context import Context, Signal, StepRunner
-from echomq.tasks.output import decode_chunk_value, encode_chunk_value
+from echomq.tasks.jobs.output import decode_chunk_value, encode_chunk_value
 from echomq.tasks.retry import Fail, Retry
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.workflows.builder import Workflow, build_graph

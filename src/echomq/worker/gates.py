@@ -21,7 +21,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import split_pair
 from echomq.protocol.records import Token
 from echomq.tasks.definition import TaskDefinition
-from echomq.tasks.limits import hash_gate
+from echomq.tasks.options.limits import hash_gate
 from echomq.tasks.registry import TaskRegistry, TaskRequest
 from echomq.tasks.serialization.envelope import peek_task_name
 from echomq.worker.attempt.outcome import AckAction, BlockAction, BuryAction

@@ -19,7 +19,7 @@ from echomq.app import EchoMQ
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.client._sync.queue.jobs import Jobs
-from echomq.client.records.replay import JournalReply, Replay
+from echomq.client.records.tasks.replay import JournalReply, Replay
 from echomq.errors import DecodeError
 from echomq.protocol import Claimed
 from echomq.protocol.ids import JobId

@@ -20,7 +20,7 @@ from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import OutOfMemoryError
 from echomq.client._async.runner import AsyncCallRunner
 from echomq.client._sync.runner import SyncCallRunner
-from echomq.client.records.output import OutputChange
+from echomq.client.records.tasks.output import OutputChange
 from echomq.errors import EchoMQError
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId

@@ -19,7 +19,7 @@ from echomq._utils.signals import STOP_SIGNALS, InterruptCounter, respect_nohup
 from echomq._utils.text import pluralize
 from echomq._utils.validation import check_number
 from echomq.app import EchoMQ, Lifespan
-from echomq.client.records.control import DesiredState, ReportedControl
+from echomq.client.records.inspection.control import DesiredState, ReportedControl
 from echomq.client.results.diagnostics import DEADLOCK_CHECK
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId

@@ -3,7 +3,7 @@
 import pytest
 
 from echomq import JobId
-from echomq.client.records.output import OutputPosition
+from echomq.client.records.tasks.output import OutputPosition
 from echomq.errors import ServerError
 from echomq.protocol import Gone, Stale
 from echomq.protocol.call import Call

@@ -16,7 +16,7 @@ from echomq.errors import OutcomeUnknownError
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.retention.calls import measure_records
-from echomq.tasks.output import Chunk
+from echomq.tasks.jobs.output import Chunk
 from echomq.worker.output import OutputWriter
 from tests.faults.worker import output_tasks
 from tests.faults.worker.output_tasks import TOKENS

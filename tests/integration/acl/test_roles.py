@@ -18,7 +18,7 @@ from echomq.protocol.keys import MAX_SHARDS, QueueKeys
 from echomq.protocol.moves.calls import begin_move
 from echomq.protocol.states import CountName
 from echomq.protocol.steps.records import SignalSent
-from echomq.tasks.limits import LaneLimitOptions
+from echomq.tasks.options.limits import LaneLimitOptions
 from tests.faults.runtime.helpers import start_worker
 from tests.integration.acl.tasks import create_app
 from tests.support.acl import SERVER_NAME

@@ -20,7 +20,7 @@ from prometheus_client import CollectorRegistry
 from echomq import EchoMQ, Worker
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.permissions import Role
-from echomq.client.records.activity import OutboxStatus
+from echomq.client.records.inspection.activity import OutboxStatus
 from echomq.errors import ValidationError
 from echomq.observability.prometheus import QueueCollector, WorkerCollector, _outbox_families, worker_families
 from echomq.protocol import Claimed

@@ -7,7 +7,7 @@ import pytest
 
 from echomq import Context, EchoMQ
 from echomq.protocol.ids import JobId
-from echomq.tasks.status import JobEvent
+from echomq.tasks.jobs.status import JobEvent
 from echomq.testing import AppUnderTest, memory_app, server_app
 from echomq.worker import WorkerOptions
 from tests.support.servers import RealServer

@@ -9,7 +9,7 @@ import pytest
 
 from echomq import Backoff, EchoMQ, Worker
 from echomq.client import registrar
-from echomq.client.records.activity import WorkerInfo
+from echomq.client.records.inspection.activity import WorkerInfo
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Every, MoreToObliterate
 from echomq.protocol.keys import QUEUES_KEY, QueueKeys

@@ -15,8 +15,8 @@ from echomq import ConnectionOptions, EchoMQ, Worker, WorkerOptions
 from echomq._utils.errors import NoPermissionError
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.permissions import Role
-from echomq.client.records.activity import WorkerInfo
-from echomq.client.records.control import ControlOutcome
+from echomq.client.records.inspection.activity import WorkerInfo
+from echomq.client.records.inspection.control import ControlOutcome
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import worker_key
 from echomq.protocol.monitoring.calls import read_control, report_worker

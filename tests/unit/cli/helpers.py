@@ -18,7 +18,7 @@ from echomq.client._sync.queue.lanes import Lanes
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.client._sync.tasks.references import SyncReferenceChecker
 from echomq.client.node_lease import NodeIdLease
-from echomq.client.records.stored_output import StoredOutput
+from echomq.client.records.inspection.stored_output import StoredOutput
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.protocol import Claimed, Taken
 from echomq.protocol.call import Call

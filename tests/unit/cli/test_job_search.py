@@ -8,7 +8,7 @@ import pytest
 from echomq.cli.exit_codes import ExitCode
 from echomq.client import Inspector
 from echomq.client._sync.queue.jobs import Jobs
-from echomq.client.records.search import JobScan
+from echomq.client.records.inspection.search import JobScan
 from echomq.protocol import Claimed
 from tests.support.cli import cli
 from tests.unit.cli.helpers import column

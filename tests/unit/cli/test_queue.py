@@ -9,7 +9,7 @@ from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
 from echomq.protocol.call import Call
 from echomq.protocol.queues.calls import declared_limits
-from echomq.tasks.limits import DeclaredLimits
+from echomq.tasks.options.limits import DeclaredLimits
 from tests.support.cli import cli
 from tests.unit.cli.helpers import SERVER_NAME, FakeApp, active_job, pending_job, take_all
 

@@ -13,7 +13,7 @@ from echomq.protocol import NewSchedule
 from echomq.protocol.declarations.calls import declare
 from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every
-from echomq.tasks.limits import declare_limited_task
+from echomq.tasks.options.limits import declare_limited_task
 from tests.support.cli import cli
 from tests.support.memory_body import START_MS
 from tests.unit.cli.helpers import SERVER_NAME, FakeApp, column

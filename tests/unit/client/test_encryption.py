@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 from echomq import Context, EchoMQ, Retry, Snooze
 from echomq._utils.errors import MissingKeyError
 from echomq.client.encryption import ENCRYPTED_ARGS
-from echomq.client.records.output import OutputPosition
+from echomq.client.records.tasks.output import OutputPosition
 from echomq.errors import InvalidOptionError
 from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.output.calls import read_output

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from echomq import EchoMQ, JobState
-from echomq.client.records.search import ErrorGrouper, ListedJob
+from echomq.client.records.inspection.search import ErrorGrouper, ListedJob
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Taken
 from echomq.protocol.ids import JobId

@@ -1,6 +1,6 @@
 """Summarizing a workflow's graph as stages."""
 
-from echomq.client.records.outline import OutlineBuilder, WorkflowOutline
+from echomq.client.records.inspection.outline import OutlineBuilder, WorkflowOutline
 from echomq.protocol.workflows.records import NodeInfo, NodeState, Trigger, WorkflowInfo, WorkflowState
 from tests.support.state import make_job_id
 

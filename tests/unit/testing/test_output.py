@@ -15,10 +15,10 @@ import pytest
 
 from echomq import Context, EchoMQ, Fail, JobHandle, JobId, Middleware, Retry
 from echomq.client._sync.tasks.steps import SyncStepRunner
-from echomq.client.records.output import OutputOwners
+from echomq.client.records.tasks.output import OutputOwners
 from echomq.errors import InvalidOptionError, PayloadTooLargeError, ValidationError
 from echomq.protocol.output.calls import sweep_output
-from echomq.tasks.output import Chunk
+from echomq.tasks.jobs.output import Chunk
 from echomq.testing import FakeJob, MemoryApp, memory_app
 from echomq.workflows import chain, group
 from tests.support.output import shown

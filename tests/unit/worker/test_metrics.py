@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, strategies
 
 from echomq import EchoMQ
-from echomq.client.records.activity import minute_stats
+from echomq.client.records.inspection.activity import minute_stats
 from echomq.protocol.ids import EPOCH_MS, MAX_SNOWFLAKE, JobId, approximate_mint_time
 from echomq.protocol.records import Token
 from echomq.protocol.series import BUCKET_BOUNDS, MAX_TASKS, RUN, WAIT, covering_periods, encode_record, merge_records

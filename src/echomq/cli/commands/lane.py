@@ -37,8 +37,8 @@ from echomq.errors import ValidationError
 from echomq.protocol.keys import is_lane_name
 from echomq.protocol.lanes.records import LaneInfo
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.tasks.filters import JobFilter
-from echomq.tasks.limits import check_lane_limits
+from echomq.tasks.jobs.filters import JobFilter
+from echomq.tasks.options.limits import check_lane_limits
 
 group = command_group("lane", "Inspect lanes. To change one, pass --lane to a queue command.")
 

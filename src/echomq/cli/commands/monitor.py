@@ -23,9 +23,9 @@ from echomq.cli.output import (
     print_json,
     terminal_width,
 )
-from echomq.client.records.activity import RunningJob, WorkerInfo
-from echomq.client.records.health import HealthFinding, group_problems
-from echomq.client.records.inspection import count_by_state
+from echomq.client.records.inspection.activity import RunningJob, WorkerInfo
+from echomq.client.records.inspection.health import HealthFinding, group_problems
+from echomq.client.records.inspection.queues import count_by_state
 from echomq.errors import EchoMQError, ValidationError
 
 TOP_EXAMPLES: Final = ["echomq top", "echomq top mail reports --once"]

@@ -31,13 +31,13 @@ from echomq.cli.output import (
     print_record,
     print_table,
 )
-from echomq.client.records.inspection import Backlog, QueueInfo, count_by_state
+from echomq.client.records.inspection.queues import Backlog, QueueInfo, count_by_state
 from echomq.errors import InvalidOptionError, ValidationError
 from echomq.protocol import HasActiveJobs, MoreToObliterate, NotPaused
 from echomq.protocol.retention.records import RETAINED_KINDS
 from echomq.protocol.states import CountName
-from echomq.tasks.limits import check_queue_limits
-from echomq.tasks.states import JobState
+from echomq.tasks.jobs.states import JobState
+from echomq.tasks.options.limits import check_queue_limits
 
 group = command_group("queue", "Inspect, pause, limit, purge and delete queues, or one lane or task of a queue.")
 

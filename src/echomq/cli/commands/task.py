@@ -11,8 +11,8 @@ from echomq.cli.lookup import open_app, suggestion, warn_if_queue_unknown
 from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
 from echomq.cli.output import Record, notice, print_record, print_table
 from echomq.client.records.limits import TaskLimitInfo
-from echomq.tasks.limits import check_task_limits
-from echomq.tasks.naming import check_task_name
+from echomq.tasks.options.limits import check_task_limits
+from echomq.tasks.options.naming import check_task_name
 
 group = command_group("task", "Inspect tasks. To pause or limit one, pass --task to a queue command.")
 

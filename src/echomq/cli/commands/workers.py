@@ -28,8 +28,8 @@ from echomq.cli.output import (
     print_table,
 )
 from echomq.client import Workers
-from echomq.client.records.activity import WorkerInfo
-from echomq.client.records.control import ControlOutcome, StackDump, describe_outcomes
+from echomq.client.records.inspection.activity import WorkerInfo
+from echomq.client.records.inspection.control import ControlOutcome, StackDump, describe_outcomes
 from echomq.errors import InvalidOptionError
 
 

@@ -9,7 +9,7 @@ from echomq._utils.text import ellipsize, format_bytes, format_rough_duration, p
 from echomq.app import EchoMQ
 from echomq.cli.doctor.snapshot import Finding, Level, Permission, note, ok, problem
 from echomq.client.outbox.producer import USE_MARKER
-from echomq.client.records.health import MAX_OUTBOX_LAG_S, group_findings
+from echomq.client.records.inspection.health import MAX_OUTBOX_LAG_S, group_findings
 from echomq.client.records.retention import WARNING_SHARE, ServerMemory
 from echomq.connector.address import Address
 from echomq.protocol.retention.calls import measure_records

@@ -34,9 +34,9 @@ from echomq.client._async.workers import AsyncWorkers
 from echomq.client.deferred import DeferredSends, Outbox, RowOutcome
 from echomq.client.encryption import decrypt_verdict
 from echomq.client.records.audit import Actor, acting_as, within_action
+from echomq.client.records.inspection.stored_output import StoredOutput
 from echomq.client.records.outbox import Action, Change, decode_schedule, encode_schedule
 from echomq.client.records.retention import ServerMemory
-from echomq.client.records.stored_output import StoredOutput
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.client.waits import AsyncWaits
@@ -56,10 +56,10 @@ from echomq.protocol.steps.calls import SignalResult, check_signal
 from echomq.tasks import JobHandle, JobStatus, Message
 from echomq.tasks.definition import define_reference
 from echomq.tasks.handle import CancelResult, HandleBackend, unwrap_result
+from echomq.tasks.jobs.states import JobState
 from echomq.tasks.middleware import DiscardedJob
 from echomq.tasks.serialization.envelope import check_task
 from echomq.tasks.serialization.steps import encode_signal
-from echomq.tasks.states import JobState
 from echomq.tasks.transactions import OnCommit
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
 

@@ -7,8 +7,8 @@ from typing import Any, Final, Protocol
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.runner import AsyncCallRunner, AsyncSessionRunner
 from echomq.client.deferred import RowOutcome
-from echomq.client.records.output import OutputPosition
-from echomq.client.records.stored_output import StoredOutput
+from echomq.client.records.inspection.stored_output import StoredOutput
+from echomq.client.records.tasks.output import OutputPosition
 from echomq.errors import EchoMQError
 from echomq.protocol import Waiting
 from echomq.protocol.ids import JobId
@@ -19,7 +19,7 @@ from echomq.protocol.results.calls import watch_many
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.workflows.records import NodeInfo, NodeState
 from echomq.tasks import JobHandle, JobStatus
-from echomq.tasks.output import Chunk
+from echomq.tasks.jobs.output import Chunk
 
 _NO_OUTPUT: Final = OutputPage("ended", is_watched=False, is_restarted=False, is_missing=False, chunks=())
 

@@ -8,7 +8,7 @@ from echomq.protocol.limits.records import RateLimit
 from echomq.protocol.shared.calls import add_markers, campaign, get_election, get_markers, reserve_token
 from echomq.protocol.shared.records import Election
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.tasks.limits import Rate
+from echomq.tasks.options.limits import Rate
 
 
 class AsyncSharedState:

@@ -10,8 +10,8 @@ from echomq._utils.text import did_you_mean
 from echomq._utils.validation import MAX_CONCURRENCY, Duration, to_ms
 from echomq.client._async.audit import AsyncAuditLog
 from echomq.client._async.runner import AsyncCallRunner, run_or_raise
-from echomq.client.records.activity import WorkerInfo, decode_report
-from echomq.client.records.control import ControlOutcome, StackDump, describe_outcomes
+from echomq.client.records.inspection.activity import WorkerInfo, decode_report
+from echomq.client.records.inspection.control import ControlOutcome, StackDump, describe_outcomes
 from echomq.client.waits import AsyncWaits
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import QueueKeys, worker_key

@@ -33,7 +33,7 @@ from echomq.client.records.bulk import (
     JobSelection,
     parse_selection,
 )
-from echomq.client.records.search import JobScan, ListedJob
+from echomq.client.records.inspection.search import JobScan, ListedJob
 from echomq.errors import COMPENSATED, EchoMQError
 from echomq.protocol import AlreadyDead, Cancelled, Compensated, Duplicate, Gone, Locked, NotDead, NotScheduled
 from echomq.protocol.call import Call
@@ -44,10 +44,10 @@ from echomq.protocol.jobs.records import StateChanged
 from echomq.protocol.keys import QueueKeys, is_lane_name
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.states import StoredState
-from echomq.tasks.filters import JobFilter
-from echomq.tasks.history import JobRecord
+from echomq.tasks.jobs.filters import JobFilter
+from echomq.tasks.jobs.history import JobRecord
+from echomq.tasks.jobs.states import LISTED_STATES, JobState
 from echomq.tasks.registry import TaskRegistry
-from echomq.tasks.states import LISTED_STATES, JobState
 
 _BATCH_SIZE: Final = 250
 _REASONS: Final[dict[type, str]] = {

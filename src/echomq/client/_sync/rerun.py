@@ -15,18 +15,18 @@ from echomq._utils.text import pluralize
 from echomq.client._sync.inspection.inspector import Inspector
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.tasks.references import SyncReferenceChecker
-from echomq.client.records.activity import WorkerInfo
 from echomq.client.records.bulk import BulkRequest
+from echomq.client.records.inspection.activity import WorkerInfo
 from echomq.errors import InvalidTaskError
 from echomq.protocol import Duplicate, NewJob
 from echomq.protocol.enqueue.records import UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.tags import MAX_TAGS
-from echomq.tasks.filters import JobFilter
-from echomq.tasks.history import JobRecord
+from echomq.tasks.jobs.filters import JobFilter
+from echomq.tasks.jobs.history import JobRecord
+from echomq.tasks.jobs.states import LISTED_STATES, JobState
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.serialization.envelope import RERUN_HEADER, copy_payload, decode_envelope, peek_task_name
-from echomq.tasks.states import LISTED_STATES, JobState
 
 _TAG: Final = "rerun"
 _UNIQUE_MS: Final = 86_400_000  # An action may wait for its confirmation.

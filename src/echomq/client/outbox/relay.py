@@ -14,7 +14,7 @@ from echomq._utils.redaction import redact
 from echomq.client.outbox.database import Database
 from echomq.client.outbox.sender import LOG, Outcome, RowSender
 from echomq.client.outbox.table import ClaimedRow, ListedRow, OutboxTable, RowState
-from echomq.client.records.activity import OutboxStatus
+from echomq.client.records.inspection.activity import OutboxStatus
 from echomq.client.records.outbox import OutboxRow
 from echomq.errors import DecodeError, EchoMQError, ServerError
 from echomq.protocol.notices.records import DiscardReason

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client.outbox.database import Execute
-from echomq.client.records.activity import OutboxStatus
+from echomq.client.records.inspection.activity import OutboxStatus
 from echomq.client.records.outbox import OutboxRow
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import split_batches

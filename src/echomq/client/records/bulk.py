@@ -10,13 +10,13 @@ from typing import Final, Self, TypeAlias, TypedDict
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
 from echomq._utils.validation import check_number
-from echomq.client.records.search import JobScan, ListedJob
+from echomq.client.records.inspection.search import JobScan, ListedJob
 from echomq.errors import CANCELLED, COMPENSATED, InvalidOptionError, parse_dead_reason
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
-from echomq.tasks.filters import JobFilter
-from echomq.tasks.limits import BY_NAME_ERROR
-from echomq.tasks.states import LISTED_STATES, SCHEDULED_STATES, JobState
+from echomq.tasks.jobs.filters import JobFilter
+from echomq.tasks.jobs.states import LISTED_STATES, SCHEDULED_STATES, JobState
+from echomq.tasks.options.limits import BY_NAME_ERROR
 
 JobSelection: TypeAlias = JobFilter | str | Iterable[JobId | str]
 """A filter, the text of one, or a list of job ids."""

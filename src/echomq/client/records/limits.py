@@ -18,7 +18,7 @@ from echomq.protocol.limits.calls import (
 )
 from echomq.protocol.limits.records import BacklogLimits, LaneLimits, QueueLimits, RateLimit, Unlimited
 from echomq.protocol.queues.calls import set_concurrency
-from echomq.tasks.limits import (
+from echomq.tasks.options.limits import (
     MAX_BURST,
     MAX_RATE_COUNT,
     MAX_RATE_PERIOD_MS,

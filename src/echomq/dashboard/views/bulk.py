@@ -17,7 +17,7 @@ from echomq.client.records.bulk import BulkAction, BulkPhase, BulkProgress, Bulk
 from echomq.dashboard.web import ActionResult, action, choice_param, get_app, int_param, render, text_param, url
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import MAX_TIMESTAMP_MS
-from echomq.tasks.history import summarize_error
+from echomq.tasks.jobs.history import summarize_error
 
 
 class _Preview(NamedTuple):

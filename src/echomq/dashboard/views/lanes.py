@@ -10,7 +10,7 @@ from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
 from echomq.client import AsyncInspector
-from echomq.client.records.inspection import LaneStats
+from echomq.client.records.inspection.queues import LaneStats
 from echomq.dashboard.limits import LIMIT_LABELS, describe_limits, limit_params
 from echomq.dashboard.web import (
     ActionResult,
@@ -26,7 +26,7 @@ from echomq.dashboard.web import (
 )
 from echomq.protocol.keys import is_lane_name, lane_name
 from echomq.protocol.validation import MAX_LANE_WEIGHT
-from echomq.tasks.limits import LaneLimitOptions
+from echomq.tasks.options.limits import LaneLimitOptions
 
 _ORDERS: Final = ("largest", "slowest", "name")
 _PAGE_SIZE: Final = 50

@@ -22,7 +22,7 @@ from echomq.dashboard.web import (
     url,
 )
 from echomq.tasks import JobFilter
-from echomq.tasks.limits import LimitOptions
+from echomq.tasks.options.limits import LimitOptions
 
 _STATES: Final = (
     "pending",

@@ -11,7 +11,7 @@ from starlette.routing import Route
 from echomq._utils.clock import from_unix_ms
 from echomq.app import EchoMQ
 from echomq.client import AsyncSchedules
-from echomq.client.records.health import assess_schedule
+from echomq.client.records.inspection.health import assess_schedule
 from echomq.dashboard.web import ActionResult, action, get_app, paginate, read_each, render, text_param, url
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Duplicate, ScheduleGone

@@ -14,7 +14,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.output.calls import check_cursor
 from echomq.protocol.workflows.records import NodeState, WorkflowInfo, WorkflowState
 from echomq.tasks.handle import to_keepalive_ms
-from echomq.tasks.output import Chunk
+from echomq.tasks.jobs.output import Chunk
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.transactions import OnCommit, Transactions
 from echomq.tasks.workflows.graph import Graph

@@ -9,7 +9,7 @@ from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.validation import to_ms
 from echomq.protocol.ack.records import Retention
 from echomq.tasks.definition import DEFAULT_RESULT_TTL_MS
-from echomq.tasks.history import (
+from echomq.tasks.jobs.history import (
     HistoryOptions,
     StoredAttempt,
     StoredCompletion,

@@ -18,8 +18,8 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.redaction import REDACTED
 from echomq.client._async.tasks import steps as async_steps
 from echomq.client._sync.tasks import steps as sync_steps
-from echomq.client.records.output import OutputChange
-from echomq.client.records.replay import JournalReply, Replay
+from echomq.client.records.tasks.output import OutputChange
+from echomq.client.records.tasks.replay import JournalReply, Replay
 from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ServerError
 from echomq.protocol import Gone, Stale
 from echomq.protocol.output.records import LOG
@@ -27,7 +27,7 @@ from echomq.protocol.steps.records import NewRecord
 from echomq.protocol.validation import MAX_PROGRESS_BYTES
 from echomq.tasks.context import encode_progress
 from echomq.tasks.definition import DEFAULT_RESULT_TTL_MS
-from echomq.tasks.output import encode_chunk_value
+from echomq.tasks.jobs.output import encode_chunk_value
 from echomq.tasks.retry import Backoff, RetryPolicy
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.workflows.handle import WorkflowBackend

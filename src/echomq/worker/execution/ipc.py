@@ -21,8 +21,8 @@ from typing import Final, Literal, Self
 import msgspec
 
 from echomq._utils.remote_errors import ExceptionInfo
-from echomq.client.records.output import OutputChange
-from echomq.client.records.replay import JournalReply
+from echomq.client.records.tasks.output import OutputChange
+from echomq.client.records.tasks.replay import JournalReply
 from echomq.protocol.steps.records import NewRecord
 from echomq.worker.attempt.outcome import BuryAction, DeferAction, RetryAction, RetryDefaults
 from echomq.worker.attempt.state import Event

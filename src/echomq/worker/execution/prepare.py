@@ -24,7 +24,7 @@ from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.gates.records import Admitted, Refused
 from echomq.protocol.queries.records import StoredJob
 from echomq.tasks.definition import TaskKind
-from echomq.tasks.limits import BY_NAME_ERROR, BY_NAME_HINT
+from echomq.tasks.options.limits import BY_NAME_ERROR, BY_NAME_HINT
 from echomq.tasks.retry import Backoff
 from echomq.tasks.serialization.encryption import check_decrypted
 from echomq.tasks.serialization.envelope import (

@@ -25,9 +25,9 @@ from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import NoPermissionError, OutOfMemoryError
 from echomq._utils.log_throttle import LogThrottle
 from echomq.app import EchoMQ
-from echomq.client.records.activity import OutboxStatus, ReportedJob, WorkerReport
-from echomq.client.records.control import DesiredState, ReportedControl
-from echomq.client.records.health import describe_loss
+from echomq.client.records.inspection.activity import OutboxStatus, ReportedJob, WorkerReport
+from echomq.client.records.inspection.control import DesiredState, ReportedControl
+from echomq.client.records.inspection.health import describe_loss
 from echomq.client.session import Session
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.protocol.call import Call

@@ -19,7 +19,7 @@ import msgspec
 from echomq._utils.aio import in_background
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
-from echomq.client.records.control import DesiredState, ReportedControl
+from echomq.client.records.inspection.control import DesiredState, ReportedControl
 from echomq.connector.credentials import Credentials
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.worker.fetch.slots import MAX_WORKER_SHARDS

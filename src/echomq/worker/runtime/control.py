@@ -25,7 +25,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 from echomq._utils.framing import FrameBuffer, encode_frame
-from echomq.client.records.control import DesiredState
+from echomq.client.records.inspection.control import DesiredState
 from echomq.connector.credentials import Credentials
 from echomq.connector.options import ConnectionOptions
 from echomq.worker.runtime.exit import ExitReport

@@ -26,7 +26,7 @@ from echomq._utils.signals import (
     unblock_signals,
 )
 from echomq.app import EchoMQ
-from echomq.client.records.control import ReportedControl
+from echomq.client.records.inspection.control import ReportedControl
 from echomq.connector.credentials import fetch_credentials
 from echomq.connector.options import ConnectionOptions
 from echomq.errors import EchoMQError, InvalidOptionError

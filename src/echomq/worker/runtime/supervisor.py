@@ -33,7 +33,7 @@ from echomq._utils.signals import (
     respect_nohup,
     unblock_signals,
 )
-from echomq.client.records.control import DesiredState, ReportedControl
+from echomq.client.records.inspection.control import DesiredState, ReportedControl
 from echomq.errors import ValidationError
 from echomq.worker.job_table import create_anonymous_file
 from echomq.worker.runtime.child import ChildProcess, ProcessState

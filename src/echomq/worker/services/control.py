@@ -17,7 +17,7 @@ import msgspec
 
 from echomq._utils.errors import NoPermissionError, WrongTypeError
 from echomq._utils.log_throttle import LogThrottle
-from echomq.client.records.control import DesiredState, ReportedControl
+from echomq.client.records.inspection.control import DesiredState, ReportedControl
 from echomq.client.session import Session
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.errors import EchoMQError

@@ -33,7 +33,7 @@ from echomq.protocol.queues.calls import declared_limits
 from echomq.protocol.schedules.calls import confirm_schedules, hand_over_schedule, register_schedule
 from echomq.protocol.schedules.records import ScheduleChange, ScheduleVersion
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.tasks.limits import DeclaredLimits, declare_limited_task
+from echomq.tasks.options.limits import DeclaredLimits, declare_limited_task
 from echomq.tasks.periodic import PeriodicTask
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.service import BatchResult, OutageLogger, PeriodicService

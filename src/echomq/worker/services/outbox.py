@@ -14,7 +14,7 @@ from echomq._utils.redaction import redact
 from echomq._utils.text import ellipsize
 from echomq.client.outbox.relay import Relay
 from echomq.client.outbox.sender import LOG
-from echomq.client.records.activity import OutboxStatus
+from echomq.client.records.inspection.activity import OutboxStatus
 from echomq.errors import EchoMQError
 
 POLL_INTERVAL_S = 1.0

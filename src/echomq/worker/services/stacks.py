@@ -11,7 +11,7 @@ from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.text import pluralize
-from echomq.client.records.control import JobStack, StackDump
+from echomq.client.records.inspection.control import JobStack, StackDump
 from echomq.worker.execution.process_pool import ProcessPool
 from echomq.worker.job import ActiveJob
 from echomq.worker.log import LOG, log_stack

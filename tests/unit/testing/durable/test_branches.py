@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from echomq import Context, JobState
-from echomq.client.records import branches
+from echomq.client.records.tasks import branches
 from echomq.testing import MemoryApp
 from tests.support.durable import DAY, Service, each_join, enqueue, in_task_group
 

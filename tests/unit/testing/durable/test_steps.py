@@ -16,7 +16,7 @@ import pytest
 from echomq import BatchItem, Context, EchoMQ, Fail, HistoryOptions, JobHandle, JobState, Limit, Signal, Snooze
 from echomq.client._sync.queue.workflows import Workflows
 from echomq.client.records.audit import Actor, acting_as
-from echomq.client.records.timeline import describe_journal
+from echomq.client.records.inspection.timeline import describe_journal
 from echomq.errors import DisconnectedError, InvalidNameError, InvalidOptionError, InvalidTaskError, WorkflowFailedError
 from echomq.protocol import Duplicate, Gone
 from echomq.protocol.steps.calls import load_journal

@@ -33,9 +33,9 @@ from echomq.protocol import (
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.records import Promoted, Reprocessed
 from echomq.protocol.lanes.records import Reassigned
-from echomq.tasks.filters import JobFilter
+from echomq.tasks.jobs.filters import JobFilter
+from echomq.tasks.jobs.states import JobState
 from echomq.tasks.serialization.celery_calls import is_celery_id
-from echomq.tasks.states import JobState
 
 _Selection = Annotated[
     list[str],

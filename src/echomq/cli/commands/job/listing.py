@@ -28,11 +28,11 @@ from echomq.cli.output import (
     progress_bar,
 )
 from echomq.client import ListedJob
-from echomq.client.records.search import ErrorGroup, ErrorSummary, JobScan
+from echomq.client.records.inspection.search import ErrorGroup, ErrorSummary, JobScan
 from echomq.protocol.keys import is_lane_name
-from echomq.tasks.filters import JobFilter
+from echomq.tasks.jobs.filters import JobFilter
+from echomq.tasks.jobs.states import JobState
 from echomq.tasks.serialization.secrets import redactor_for
-from echomq.tasks.states import JobState
 
 T = TypeVar("T", JobScan, ErrorSummary)
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from echomq._utils.clock import from_unix_ms
 from echomq.client._async.queue.reconcile import AsyncLaneIndexer
 from echomq.client._async.runner import AsyncCallRunner, run_or_raise
-from echomq.client.records.inspection import (
+from echomq.client.records.inspection.queues import (
     MAX_RANKED_LANES,
     Backlog,
     LaneStats,

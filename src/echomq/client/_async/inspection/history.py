@@ -13,7 +13,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.results.records import HistoryBatches
 from echomq.protocol.shards import ShardLayout
-from echomq.tasks.history import (
+from echomq.tasks.jobs.history import (
     JobRecord,
     decode_completions,
     record_from_completion,

@@ -69,8 +69,8 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.protocol.states import COUNT_NAMES, CountName, SetName, StoredState
 from echomq.protocol.steps.calls import SignalResult, send_signal
 from echomq.protocol.steps.records import SignalSent
-from echomq.tasks.limits import LimitOptions, TaskLimitOptions, check_queue_limits, check_task_limits
-from echomq.tasks.naming import check_task_name
+from echomq.tasks.options.limits import LimitOptions, TaskLimitOptions, check_queue_limits, check_task_limits
+from echomq.tasks.options.naming import check_task_name
 
 T = TypeVar("T")
 

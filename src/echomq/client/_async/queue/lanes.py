@@ -22,7 +22,7 @@ from echomq.protocol.maintenance.calls import greap_group
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import check_limit
-from echomq.tasks.limits import LaneLimitOptions, check_lane_limits
+from echomq.tasks.options.limits import LaneLimitOptions, check_lane_limits
 
 
 class AsyncLanes(AsyncQueueBase):

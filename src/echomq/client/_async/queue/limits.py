@@ -38,7 +38,7 @@ from echomq.protocol.limits.records import KEEP, Keep, LimitsUpdated
 from echomq.protocol.queues.calls import declared_limits
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.tasks.limits import DeclaredLimits, LimitChanges
+from echomq.tasks.options.limits import DeclaredLimits, LimitChanges
 
 _PRODUCER_RETRY_S: Final = 10.0
 

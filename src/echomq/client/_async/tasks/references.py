@@ -12,7 +12,7 @@ from echomq.client._async.runner import AsyncCallRunner
 from echomq.errors import EchoMQError, InvalidTaskError
 from echomq.protocol.declarations.calls import declare
 from echomq.tasks.definition import TaskDefinition
-from echomq.tasks.limits import BY_NAME_HINT, declare_limited_task
+from echomq.tasks.options.limits import BY_NAME_HINT, declare_limited_task
 from echomq.tasks.serialization.envelope import peek_task_name
 
 _RECHECK_S: Final = 60.0

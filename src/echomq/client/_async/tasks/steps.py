@@ -12,8 +12,8 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import MissingKeyError, OutOfMemoryError
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client._async.tasks.graphs import AsyncChildWorkflows
-from echomq.client.records.iteration import create_iteration, identify_item
-from echomq.client.records.replay import JournalReply, Replay, RunningAttempt
+from echomq.client.records.tasks.iteration import create_iteration, identify_item
+from echomq.client.records.tasks.replay import JournalReply, Replay, RunningAttempt
 from echomq.client.waits import AsyncWaits
 from echomq.errors import EchoMQError, WorkflowFailedError
 from echomq.protocol.ids import JobId

@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 from echomq._utils.validation import check_number
 from echomq.client._sync.base import PIPELINE_SIZE
 from echomq.client._sync.runner import SyncCallRunner, run_or_raise
-from echomq.client.records.activity import (
+from echomq.client.records.inspection.activity import (
     MinuteStats,
     TaskStats,
     WorkerInfo,

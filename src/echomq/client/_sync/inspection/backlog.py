@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from echomq._utils.clock import from_unix_ms
 from echomq.client._sync.queue.reconcile import SyncLaneIndexer
 from echomq.client._sync.runner import SyncCallRunner, run_or_raise
-from echomq.client.records.inspection import (
+from echomq.client.records.inspection.queues import (
     MAX_RANKED_LANES,
     Backlog,
     LaneStats,

@@ -27,9 +27,10 @@ from echomq.client._sync.queue.reconcile import find_miscounts
 from echomq.client._sync.queue.workflows import Workflows, find_workflow
 from echomq.client._sync.runner import SyncCallRunner, run_or_raise
 from echomq.client._sync.shards import SyncShardDirectory
-from echomq.client.records.activity import WorkerInfo
-from echomq.client.records.health import RECENT_MINUTES, HealthFinding, QueueFacts, assess, long_jobs
-from echomq.client.records.inspection import (
+from echomq.client.records.inspection.activity import WorkerInfo
+from echomq.client.records.inspection.health import RECENT_MINUTES, HealthFinding, QueueFacts, assess, long_jobs
+from echomq.client.records.inspection.outline import OutlineBuilder, WorkflowOutline
+from echomq.client.records.inspection.queues import (
     Backlog,
     JobDetails,
     LaneStats,
@@ -40,9 +41,8 @@ from echomq.client.records.inspection import (
     describe_backlog,
     describe_job,
 )
-from echomq.client.records.outline import OutlineBuilder, WorkflowOutline
+from echomq.client.records.inspection.search import ErrorGrouper, ErrorSummary, JobScan, ListedJob, ScanCursor
 from echomq.client.records.retention import ServerMemory
-from echomq.client.records.search import ErrorGrouper, ErrorSummary, JobScan, ListedJob, ScanCursor
 from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
@@ -56,10 +56,10 @@ from echomq.protocol.series import MAX_MINUTES
 from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.workflows.records import WorkflowInfo
-from echomq.tasks.filters import FilterMatcher, JobFilter
-from echomq.tasks.history import decode_journal, summarize_error
-from echomq.tasks.states import JobState
-from echomq.tasks.status import JobStatus, WaitReason
+from echomq.tasks.jobs.filters import FilterMatcher, JobFilter
+from echomq.tasks.jobs.history import decode_journal, summarize_error
+from echomq.tasks.jobs.states import JobState
+from echomq.tasks.jobs.status import JobStatus, WaitReason
 
 _ASSESSED_SCHEDULES: Final = 200  # Per shard. Those that are due soonest come first.
 _WORKFLOW_NODES_PER_BATCH: Final = 500

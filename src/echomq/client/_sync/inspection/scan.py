@@ -16,7 +16,7 @@ from echomq._utils.clock import from_unix_ms
 from echomq.client._sync.inspection.history import search_history
 from echomq.client._sync.queue.reconcile import SyncLaneIndexer
 from echomq.client._sync.runner import SyncCallRunner, run_or_raise
-from echomq.client.records.search import (
+from echomq.client.records.inspection.search import (
     Candidate,
     JobScan,
     ListedJob,
@@ -37,9 +37,15 @@ from echomq.protocol.search.calls import estimate_jobs, scan_jobs
 from echomq.protocol.search.records import ScannedBatch, ScannedJob, ScanPosition, ScanSource
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import StoredState
-from echomq.tasks.filters import FilterMatcher, JobFilter
-from echomq.tasks.history import CompletedJob, JobRecord, decode_completions, record_from_completion, record_from_row
-from echomq.tasks.states import LISTED_STATES, SCHEDULED_STATES, JobState, to_job_state
+from echomq.tasks.jobs.filters import FilterMatcher, JobFilter
+from echomq.tasks.jobs.history import (
+    CompletedJob,
+    JobRecord,
+    decode_completions,
+    record_from_completion,
+    record_from_row,
+)
+from echomq.tasks.jobs.states import LISTED_STATES, SCHEDULED_STATES, JobState, to_job_state
 
 _MIN_JOBS_PER_SHARD: Final = 100
 

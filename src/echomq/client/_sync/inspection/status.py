@@ -10,7 +10,7 @@ from echomq.client._sync.inspection.history import find_completed
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.reconcile import find_miscounts
 from echomq.client._sync.runner import SyncCallRunner
-from echomq.client.records.status import add_limits, add_position, status_from_row
+from echomq.client.records.inspection.status import add_limits, add_position, status_from_row
 from echomq.protocol import Absent, Failed, Finished
 from echomq.protocol.call import Reply
 from echomq.protocol.gates.calls import get_blocker, get_task_rules
@@ -25,8 +25,8 @@ from echomq.protocol.states import SetName, StoredState
 from echomq.protocol.waits import WaitKind
 from echomq.protocol.workflows.calls import get_workflow
 from echomq.tasks import JobStatus
+from echomq.tasks.jobs.states import JobState
 from echomq.tasks.serialization.envelope import check_task
-from echomq.tasks.states import JobState
 
 
 class SyncStatusReader:

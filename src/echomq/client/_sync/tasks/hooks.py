@@ -19,9 +19,9 @@ from echomq.protocol.sizes import check_sizes
 from echomq.tasks import JobHandle, JobStatus, Message
 from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.handle import DeferredHandle, HandleBackend
+from echomq.tasks.jobs.states import JobState
 from echomq.tasks.message import ResolvedOptions
 from echomq.tasks.middleware import MiddlewareStack, id_of
-from echomq.tasks.states import JobState
 from echomq.tasks.transactions import Deferral
 
 R = TypeVar("R")

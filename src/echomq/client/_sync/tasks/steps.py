@@ -13,8 +13,8 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import MissingKeyError, OutOfMemoryError
 from echomq.client._sync.queue.consumer import ConsumerClient
 from echomq.client._sync.tasks.graphs import SyncChildWorkflows
-from echomq.client.records.iteration import create_iteration, identify_item
-from echomq.client.records.replay import JournalReply, Replay, RunningAttempt
+from echomq.client.records.tasks.iteration import create_iteration, identify_item
+from echomq.client.records.tasks.replay import JournalReply, Replay, RunningAttempt
 from echomq.client.waits import SyncWaits
 from echomq.errors import EchoMQError, WorkflowFailedError
 from echomq.protocol.ids import JobId

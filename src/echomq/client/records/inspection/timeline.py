@@ -11,7 +11,7 @@ from echomq._utils.redaction import ENCRYPTED, Redactor
 from echomq.errors import DecodeError
 from echomq.protocol.steps.records import Record, RecordKind
 from echomq.tasks import JobStatus
-from echomq.tasks.history import MAX_SHOWN_STEPS
+from echomq.tasks.jobs.history import MAX_SHOWN_STEPS
 from echomq.tasks.serialization.encryption import is_encrypted
 from echomq.tasks.serialization.exceptions import FailedCalls
 from echomq.tasks.serialization.results import decode_stored_result

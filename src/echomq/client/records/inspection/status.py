@@ -9,8 +9,8 @@ from echomq.protocol.states import StoredState
 from echomq.protocol.steps.records import Suspension, parse_journal
 from echomq.protocol.waits import Wait, WaitKind
 from echomq.tasks import JobStatus
+from echomq.tasks.jobs.states import JobState, to_job_state
 from echomq.tasks.serialization.envelope import peek_task_name
-from echomq.tasks.states import JobState, to_job_state
 
 # A running worker would have promoted a job that has been due for this long.
 _OVERDUE_MS: Final = 3_000

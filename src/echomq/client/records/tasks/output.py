@@ -16,11 +16,11 @@ from msgspec import Struct
 
 from echomq._utils.aio import running_task
 from echomq._utils.errors import MissingKeyError
-from echomq.client.records.branches import Branches
+from echomq.client.records.tasks.branches import Branches
 from echomq.errors import DecodeError, ValidationError
 from echomq.protocol.output.records import GAP, IDLE, LOG, RESET, START, OutputPage, StoredChunk
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.tasks.output import Chunk, decode_chunk_value
+from echomq.tasks.jobs.output import Chunk, decode_chunk_value
 from echomq.tasks.serialization.tags import TypeRegistry
 
 _OWNER: Final[ContextVar[tuple[object, str]]] = ContextVar("echomq_output_owner", default=(None, ""))

@@ -18,10 +18,10 @@ from echomq._utils.validation import Duration, check_number, parse_duration_ms, 
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import LaneName, check_queue, lane_name
 from echomq.protocol.tags import check_tags
-from echomq.tasks.history import JobRecord, error_group, last_error, summarize_error
-from echomq.tasks.job_tags import to_text
+from echomq.tasks.jobs.history import JobRecord, error_group, last_error, summarize_error
+from echomq.tasks.jobs.states import LISTED_STATES, SCHEDULED_STATES, JobState
+from echomq.tasks.options.job_tags import to_text
 from echomq.tasks.serialization.secrets import redactor_for
-from echomq.tasks.states import LISTED_STATES, SCHEDULED_STATES, JobState
 
 T = TypeVar("T")
 

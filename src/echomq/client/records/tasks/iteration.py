@@ -16,7 +16,7 @@ from pathlib import PurePath
 from typing import Any, Final
 from uuid import UUID
 
-from echomq.client.records.replay import Replay
+from echomq.client.records.tasks.replay import Replay
 from echomq.errors import InvalidOptionError
 from echomq.protocol.steps.records import NewRecord, Record, RecordKind
 

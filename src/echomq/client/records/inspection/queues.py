@@ -12,15 +12,15 @@ from echomq._utils.clock import from_unix_ms
 from echomq._utils.errors import InvalidIdError
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
-from echomq.client.records.activity import WorkerInfo
+from echomq.client.records.inspection.activity import WorkerInfo
 from echomq.protocol.ids import JobId
 from echomq.protocol.lanes.records import LaneInfo, WaitingLane
 from echomq.protocol.limits.calls import UNLIMITED_CONCURRENCY
 from echomq.protocol.search.records import ScheduledCounts
-from echomq.tasks.history import JobRecord
+from echomq.tasks.jobs.history import JobRecord
+from echomq.tasks.jobs.states import SCHEDULED_STATES, JobState
+from echomq.tasks.jobs.status import JobStatus, WaitReason
 from echomq.tasks.serialization.secrets import redactor_for
-from echomq.tasks.states import SCHEDULED_STATES, JobState
-from echomq.tasks.status import JobStatus, WaitReason
 
 __all__ = [
     "MAX_RANKED_LANES",

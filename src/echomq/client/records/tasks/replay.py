@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import MissingKeyError
 from echomq._utils.text import pluralize
-from echomq.client.records.branches import Branches, Handler
-from echomq.client.records.output import OutputChange, OutputOwners
+from echomq.client.records.tasks.branches import Branches, Handler
+from echomq.client.records.tasks.output import OutputChange, OutputOwners
 from echomq.errors import CANCELLED, TIMED_OUT, DecodeError, InvalidTaskError, JobTimeoutError, StepFailedError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token

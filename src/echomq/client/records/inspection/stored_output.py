@@ -7,7 +7,7 @@ from echomq._utils.errors import MissingKeyError
 from echomq._utils.redaction import ENCRYPTED, Redactor
 from echomq.errors import DecodeError
 from echomq.protocol.output.records import GAP, LOG, RESET, StoredChunk
-from echomq.tasks.output import decode_chunk_value
+from echomq.tasks.jobs.output import decode_chunk_value
 from echomq.tasks.serialization.tags import TypeRegistry
 
 _MISSING: Final = "[gap]"

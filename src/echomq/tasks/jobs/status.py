@@ -14,7 +14,7 @@ from echomq.protocol.gates.records import Blocker
 from echomq.protocol.ids import JobId
 from echomq.protocol.steps.records import Journal, Suspension
 from echomq.protocol.workflows.records import NodeState, WorkflowInfo, WorkflowState
-from echomq.tasks.states import SCHEDULED_STATES, JobState
+from echomq.tasks.jobs.states import SCHEDULED_STATES, JobState
 
 TEST_SERVER: Final = "the test server"
 """The value of `JobStatus.server` while the application is under test."""

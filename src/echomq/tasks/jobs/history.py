@@ -23,6 +23,7 @@ from echomq.protocol.results.calls import MAX_FAILURES_BYTES
 from echomq.protocol.results.records import HistoryBatch
 from echomq.protocol.states import StoredState
 from echomq.protocol.steps.records import Journal, Record, RecordKind
+from echomq.tasks.jobs.states import SCHEDULED_STATES, JobState, to_job_state
 from echomq.tasks.serialization.celery_calls import is_celery_call, read_celery_arguments, read_celery_id
 from echomq.tasks.serialization.codecs import Encoding
 from echomq.tasks.serialization.encryption import Keyring
@@ -35,7 +36,6 @@ from echomq.tasks.serialization.envelope import (
 )
 from echomq.tasks.serialization.secrets import redactor_for
 from echomq.tasks.serialization.values import decode_stored_arguments
-from echomq.tasks.states import SCHEDULED_STATES, JobState, to_job_state
 
 T = TypeVar("T")
 

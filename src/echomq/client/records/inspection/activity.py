@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal, TypedDict
 import msgspec
 from msgspec import Struct
 
-from echomq.client.records.control import DesiredState, ReportedControl
+from echomq.client.records.inspection.control import DesiredState, ReportedControl
 from echomq.protocol.ids import JobId
 from echomq.protocol.series import BUCKET_BOUNDS, COMPLETED, DEAD, FAILED, MINUTE_MS, RUN, WAIT, Columns, merge_records
 

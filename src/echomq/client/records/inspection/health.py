@@ -8,8 +8,8 @@ from msgspec import Struct
 
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.text import format_rough_duration, pluralize
-from echomq.client.records.activity import MinuteStats, RunningJob, WorkerInfo
-from echomq.client.records.inspection import Backlog, JobDetails, QueueInfo
+from echomq.client.records.inspection.activity import MinuteStats, RunningJob, WorkerInfo
+from echomq.client.records.inspection.queues import Backlog, JobDetails, QueueInfo
 from echomq.client.records.limits import QueueLimitInfo
 from echomq.client.records.retention import ServerMemory
 from echomq.protocol.monitoring.calls import Mark

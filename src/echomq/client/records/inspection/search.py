@@ -15,8 +15,8 @@ from msgspec import Meta, Struct
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.search.records import ScanPosition
-from echomq.tasks.history import JobRecord, error_group, error_pattern, error_type
-from echomq.tasks.states import JobState
+from echomq.tasks.jobs.history import JobRecord, error_group, error_pattern, error_type
+from echomq.tasks.jobs.states import JobState
 
 _MAX_REPORTED_GROUPS: Final = 100
 _MAX_TRACKED_GROUPS: Final = 2_000

@@ -18,7 +18,7 @@ from echomq.protocol.gates.records import MAX_GATE_CONCURRENCY
 from echomq.protocol.keys import LaneName, lane_name
 from echomq.protocol.limits.records import UNLIMITED, Unlimited
 from echomq.protocol.validation import MAX_CONCURRENCY_LIMIT
-from echomq.tasks.naming import check_task_name
+from echomq.tasks.options.naming import check_task_name
 from echomq.tasks.serialization.encryption import Keyring
 
 _UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}

@@ -1,0 +1,1 @@
+"""The names, tags, limits and uniqueness that a task declares."""
