@@ -43,11 +43,11 @@ if __name__ == "__main__":
     uvloop.run(Worker(app).arun())
 """
 COMMAND = ("-m", "echomq", "worker", "tasks:app", "--no-log-completed")
-SETUPS = {"embedded": ("tasks.py",), "supervised": COMMAND, "mixed_queue": COMMAND}
+SETUPS = {"in_process": ("tasks.py",), "supervised": COMMAND, "mixed_queue": COMMAND}
 
 
 def main() -> None:
-    """Print the idle memory, and the throughput of each setup relative to an embedded worker."""
+    """Print the idle memory, and the throughput of each setup relative to an in-process worker."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--json", action="store_true", help="print the results as one JSON object at the end")
     parser.add_argument("--rounds", type=int, default=5)
@@ -68,7 +68,7 @@ def main() -> None:
     results = {f"{kind}_mb": round(sum(getattr(info, kind) for info in usage) / 1e6, 1) for kind in ("rss", "pss")}
     print(f"idle: {results['rss_mb']} MB RSS (supervisor {usage[0].rss / 1e6:.1f}), {results['pss_mb']} MB PSS")
     for name, samples in rates.items():
-        ratios = (rate / baseline for rate, baseline in zip(samples, rates["embedded"], strict=True))
+        ratios = (rate / baseline for rate, baseline in zip(samples, rates["in_process"], strict=True))
         results[name] = round(statistics.median(ratios), 2)
         print(f"{name:12} {statistics.median(samples):7,.0f} jobs/s   ratio {results[name]:.2f}")
     if options.json:

@@ -1,4 +1,4 @@
-"""Embedded workers that run different releases of one application."""
+"""In-process workers that run different releases of one application."""
 
 from collections.abc import Callable
 from contextlib import AsyncExitStack

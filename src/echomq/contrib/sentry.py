@@ -95,7 +95,7 @@ def _job_scope(ctx: Context) -> Iterator[sentry_sdk.Scope]:
 
     with sentry_sdk.isolation_scope() as scope:
         scope.clear_breadcrumbs()
-        sentry_sdk.get_current_scope().span = None  # An embedded worker may have been started inside a span.
+        sentry_sdk.get_current_scope().span = None  # An in-process worker may have been started inside a span.
         scope.set_transaction_name(ctx.task or "unknown task", source="task")
         tags = {"task": ctx.task, "job_id": str(ctx.job_id), "queue": ctx.queue, "lane": ctx.lane}
         scope.set_tags({f"echomq.{name}": value for name, value in tags.items() if value})

@@ -83,7 +83,7 @@ class OpenTelemetryMiddleware(Middleware):
         links = list({link.context.span_id: link for link in preset if link is not None}.values())
         # A span is only the producer of the jobs that carry its context.
         kind = SpanKind.CLIENT if all(preset) else SpanKind.PRODUCER
-        # Each tick starts a trace, even if an embedded worker is running inside a span.
+        # Each tick starts a trace, even if an in-process worker is running inside a span.
         parent = None if requests[0].schedule is None else context.Context()
         with self._span(kind, attributes, links, parent=parent) as span:
             headers: dict[str, str] = {}
@@ -128,7 +128,7 @@ class OpenTelemetryMiddleware(Middleware):
             flush(_FLUSH_TIMEOUT_MS)
 
     def _extract(self, headers: Mapping[str, str]) -> context.Context:
-        # Start from an empty context, because an embedded worker may itself be running inside a span.
+        # Start from an empty context, because an in-process worker may itself be running inside a span.
         return (self._propagator or propagate.get_global_textmap()).extract(headers, context.Context())
 
     @contextmanager

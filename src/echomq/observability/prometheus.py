@@ -239,7 +239,7 @@ def _per_queue(
 
 
 class WorkerCollector(Collector):
-    """Exports the metrics of embedded workers. It reads their counters and does not contact the server.
+    """Exports the metrics of in-process workers. It reads their counters and does not contact the server.
 
     Example:
         ```py

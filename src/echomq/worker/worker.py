@@ -101,8 +101,8 @@ class Worker:
     """Runs an app's tasks.
 
     Async tasks run on the event loop, sync tasks in threads and process tasks in subprocesses. In production,
-    start workers with `echomq worker`. Use this class to embed a worker in your own process or in a test. An
-    embedded worker has no supervisor, so it cannot stop a stuck thread or a blocked event loop.
+    start workers with `echomq worker`. Use this class to run a worker in your own process or in a test. An
+    in-process worker has no supervisor, so it cannot stop a stuck thread or a blocked event loop.
 
     `stop`, `metrics` and `current_report` are thread-safe. Everything else must be used from the worker's event loop.
 

@@ -239,7 +239,7 @@ def test_the_producer_role_is_enough(app: EchoMQ, server: RealServer) -> None:
     assert [metrics.get(name) for name in ("registry_up", "queue_runnable_jobs", "queue_lanes")] == [1, 1, 1]
 
 
-async def test_embedded_workers_are_added_up_and_every_metric_is_documented(app: EchoMQ) -> None:
+async def test_in_process_workers_are_added_up_and_every_metric_is_documented(app: EchoMQ) -> None:
     @app.task(queue="mail", max_attempts=1)
     async def divide(number: int) -> float:
         return 1 / number

@@ -1,4 +1,4 @@
-"""Remote control of an embedded worker, from Python and with commands."""
+"""Remote control of an in-process worker, from Python and with commands."""
 
 import asyncio
 import os
