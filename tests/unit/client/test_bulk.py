@@ -101,7 +101,7 @@ def test_job_that_starts_after_it_matched_is_left_alone(app: EchoMQ, send: Task[
 
     options = {"to": "slow"} if action == "move" else {}
     result = getattr(app.bulk(), action)("state:delayed", confirm=start_job, **options)
-    assert (result.changed, result.skipped) == (0, {"changed": 1})
+    assert (result.changed, result.skipped) == (0, {"left_state": 1})
     assert (jobs.get_state(job_id), send.handle(job_id).status().cancel_reason) == (StoredState.ACTIVE, None)
 
 

@@ -19,7 +19,7 @@ from echomq.client._sync.events import publish
 from echomq.client._sync.inspection.history import History
 from echomq.client._sync.inspection.inspector import Inspector
 from echomq.client._sync.queue.jobs import Jobs
-from echomq.client._sync.queue.moves import finish_moves, move_jobs
+from echomq.client._sync.queue.moves import LEFT_STATE, finish_moves, move_jobs
 from echomq.client._sync.queue.workflows import pump_change
 from echomq.client._sync.rerun import SyncRerun
 from echomq.client._sync.runner import SyncCallRunner
@@ -55,7 +55,7 @@ _REASONS: Final[dict[type, str]] = {
     Duplicate: "replaced",
     Locked: "locked",
     Compensated: COMPENSATED,
-    **dict.fromkeys((StateChanged, NotDead, NotScheduled, AlreadyDead), "changed"),
+    **dict.fromkeys((StateChanged, NotDead, NotScheduled, AlreadyDead), LEFT_STATE),
 }
 
 

@@ -56,7 +56,7 @@ _DEFAULT_STATES: Final = {
 }
 _PAST_TENSE: Final = dict(zip(BulkAction, ("Ran", "Retried", "Cancelled", "Deleted", "Moved", "Reran"), strict=True))
 _SKIP_REASONS: Final = {
-    "changed": "no longer in the state that matched",
+    "left_state": "no longer in the state that matched",
     "gone": "no longer in the queue",
     "locked": "locked, being moved, or running and must be cancelled first",
     "replaced": "replaced by another job with the same unique key",

@@ -23,7 +23,9 @@ from echomq.protocol.moves.records import JobCopy, Move
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.states import StoredState
 
+LEFT_STATE: Final = "left_state"
 _REFUSED: Final = "refused"
+_REASONS: Final = {MOVABLE: None, "changed": LEFT_STATE}  # The other replies of `begin_move` are reasons as they are.
 
 
 async def move_jobs(
@@ -46,7 +48,7 @@ async def move_jobs(
             if isinstance(entry, JobCopy):
                 reasons.append(None if entry.job_id in accepted else _REFUSED)
             else:
-                reasons.append(None if entry == MOVABLE else entry)
+                reasons.append(_REASONS.get(entry, entry))
     return reasons
 
 
