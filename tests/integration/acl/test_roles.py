@@ -132,7 +132,7 @@ def administer(url: str, dead_id: str) -> None:
         schedule remove mail tidy --yes
         queue list; queue counts mail; queue pause mail; queue resume mail; queue limit mail --concurrency 5
         job rerun mail --yes; queue memory mail --free history --yes
-        queue list --register mail; queue purge mail --scheduled --yes; queue obliterate mail --yes
+        queue list --register mail; queue purge mail --not-due --yes; queue obliterate mail --yes
     """
     commands = [line.strip() for line in lines.replace("\n", ";").split(";") if line.strip()]
     for command in commands:

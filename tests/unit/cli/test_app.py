@@ -145,7 +145,7 @@ def test_worker_has_short_flags() -> None:
         ("queue resume mail --task a --lane b", "--task cannot be combined with --lane"),
         ("queue limit mail --lane a --lane-rate 1/s", "--lane cannot be combined with --lane-rate"),
         ("queue limit mail --weight 2", "--weight requires --lane"),
-        ("queue purge mail --lane a --scheduled", "--lane cannot be combined with --scheduled"),
+        ("queue purge mail --lane a --not-due", "--lane cannot be combined with --not-due"),
         ("job move mail pending --to-lane a", "one job id"),
         ("job move JOB0NgWefAEJfs --to-lane a --dry-run", "without --dry-run"),
         ("workflow cancel JOB0NgWefAEJfs --delete --reason x", "--delete cannot be combined with --reason"),

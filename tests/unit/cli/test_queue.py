@@ -118,7 +118,7 @@ def test_pause_and_resume(jobs: Jobs) -> None:
     assert len(take_all(jobs)) == 3
 
 
-@pytest.mark.parametrize(("flags", "purged", "scheduled"), [("", 2, 1), ("--scheduled", 3, 0)])
+@pytest.mark.parametrize(("flags", "purged", "scheduled"), [("", 2, 1), ("--not-due", 3, 0)])
 def test_purge_deletes_scheduled_jobs_only_on_request(jobs: Jobs, flags: str, purged: int, scheduled: int) -> None:
     active_job(jobs)
     jobs.enqueue_many([b"x"] * 2)

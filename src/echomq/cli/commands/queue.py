@@ -274,13 +274,13 @@ def set_limits(
         notice(f"the application declares other limits; restore them with `{restore}`")
 
 
-@command(group, examples=["echomq queue purge mail --lane acme", "echomq queue purge mail --scheduled --yes"])
+@command(group, examples=["echomq queue purge mail --lane acme", "echomq queue purge mail --not-due --yes"])
 def purge(
     queue: QueueArgument,
     *,
     lane: _LaneOption = None,
-    scheduled: Annotated[
-        bool, typer.Option("--scheduled", help="Also delete delayed, retrying, sleeping and awaiting jobs.")
+    not_due: Annotated[
+        bool, typer.Option("--not-due", help="Also delete delayed, retrying, sleeping and awaiting jobs.")
     ] = False,
     yes: YesOption = False,
     url: UrlOption = None,
@@ -291,22 +291,22 @@ def purge(
 
     Active jobs, dead jobs and the settings of lanes are kept.
     """
-    _reject_with("--lane", lane, {"--scheduled": scheduled or None})
+    _reject_with("--lane", lane, {"--not-due": not_due or None})
     with open_app(url, namespace) as app:
         if lane is not None:
             lane_commands.purge(app, queue, lane, yes=yes, json=json)
             return
         jobs, info = app.jobs(queue), app.inspector().queue_totals(queue)
         in_lanes = sum(lane.depth for lane in app.lanes(queue).list_all())
-        if total := jobs.counts()["pending"] + in_lanes + info.blocked + (info.scheduled if scheduled else 0):
-            noun = "pending, delayed, retrying, sleeping or awaiting job" if scheduled else "pending job"
+        if total := jobs.counts()["pending"] + in_lanes + info.blocked + (info.scheduled if not_due else 0):
+            noun = "pending, delayed, retrying, sleeping or awaiting job" if not_due else "pending job"
             detail = f" ({in_lanes:,} in lanes)" if in_lanes else ""
             detail += f", of which {info.blocked:,} blocked," if info.blocked else ""
             confirm(f"delete {pluralize(total, noun)}{detail} from queue {queue}", yes=yes)
         else:
             warn_if_queue_unknown(app, queue)
-        with app.audit_log().action("purge_queue", queue=queue, scheduled=scheduled) as action:
-            purged = jobs.purge(scheduled=scheduled) if total else 0  # Nothing was confirmed otherwise.
+        with app.audit_log().action("purge_queue", queue=queue, scheduled=not_due) as action:
+            purged = jobs.purge(scheduled=not_due) if total else 0  # Nothing was confirmed otherwise.
             action.message = f"Deleted {pluralize(purged, 'job')}."
         print_record({"queue": queue, "purged": purged}, json=json)
 
