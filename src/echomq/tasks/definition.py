@@ -173,11 +173,6 @@ class TaskSchema:
         return self._signature
 
     @property
-    def is_resolvable(self) -> bool:
-        """Whether `signature` can be read without fixing a type that is not defined yet as `Any`."""
-        return self._signature is not None or self.check()
-
-    @property
     def results(self) -> ResultCodec:
         """The codec for return values."""
         if self._results is None:
