@@ -174,18 +174,18 @@ def _findings_family(groups: Mapping[str, list[QueueReading]]) -> Metric:
 
 def _queue_families(reading: Reading, max_queues: int) -> Iterator[Metric]:
     labels = {name: name if index < max_queues else _OTHER_QUEUES for index, name in enumerate(reading.queues)}
-    up = dict.fromkeys(labels.values(), True)
+    up = dict.fromkeys(labels.values(), 1)
     groups: dict[str, list[QueueReading]] = {}
     for name, queue in reading.queues.items():
         if queue is None:
-            up[labels[name]] = False  # Its other series are left out, because zero would read as an empty queue.
+            up[labels[name]] = 0  # Its other series are left out, because zero would read as an empty queue.
         else:
             groups.setdefault(labels[name], []).append(queue)
 
     is_up = bool(groups) or reading.workers is not None
-    yield GaugeMetricFamily("echomq_up", "Whether anything could be read from the server.", is_up)
+    yield GaugeMetricFamily("echomq_up", "Whether anything could be read from the server.", int(is_up))
     yield GaugeMetricFamily(
-        "echomq_registry_up", "Whether the queues and workers could be listed.", reading.is_registry_readable
+        "echomq_registry_up", "Whether the queues and workers could be listed.", int(reading.is_registry_readable)
     )
     yield _per_queue(GaugeMetricFamily, "up", "Whether the queue could be read.", up)
 
