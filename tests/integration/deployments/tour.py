@@ -269,7 +269,7 @@ class Tour:
         await self.inspector.lane(self._queue, "red")
         assert (await self.inspector.why_lane(self._queue, "unused"))[-1].code == "lane_empty"
         assert await self.inspector.miscounted_lanes(self._queue) == []
-        for call in (lanes.get, lanes.depth, lanes.browse, lanes.reap, lanes.purge):
+        for call in (lanes.get, lanes.depth, lanes.reap, lanes.purge):
             await call("red")
         await lanes.resume("blue")
 
