@@ -3,7 +3,7 @@
 set -euo pipefail
 prefix="$(cd "$(dirname "$0")/.." && pwd)/build/python"
 
-candidates=(python3.12 python3.13 python3.14 python3)
+candidates=(python3.12 python3.13 python3.14 python3.15 python3)
 if command -v pyenv > /dev/null; then
   candidates+=("$(pyenv root)"/versions/3.*/bin/python3)
 fi

@@ -33,6 +33,7 @@ from echomq.errors import InvalidOptionError
 
 if TYPE_CHECKING:
     import ssl
+    from ssl import TLSVersion  # In a dataclass field, `ssl.TLSVersion` would trigger the import on Python 3.15.
 else:
     ssl = LazyModule("ssl")
 
@@ -118,7 +119,7 @@ class TlsConfig:
     verify: str = "full"
     include_flags: int = 0
     exclude_flags: int = 0
-    min_version: "ssl.TLSVersion | None" = None
+    min_version: "TLSVersion | None" = None
     ciphers: str | None = None
 
 

@@ -210,7 +210,6 @@ def test_forked_child_keeps_server_running(state_dir: StateDir) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")  # the child only closes a file and exits
 def test_close_in_forked_child_does_not_detach_parent(state_dir: StateDir) -> None:
     with acquire(state_dir.path, linger_ms=state_dir.linger_ms) as embedded:
         child = os.fork()

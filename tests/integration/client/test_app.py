@@ -197,7 +197,6 @@ async def test_cancelled_open_detaches_from_embedded_server(tmp_path: Path) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_works_in_forked_children(server: RealServer) -> None:
     with EchoMQ(server.url) as app:
         jobs = app.jobs("forks")

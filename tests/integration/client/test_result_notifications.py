@@ -246,7 +246,6 @@ def _in_threads(handle: JobHandle[int], count: int) -> list["asyncio.Future[int]
     return [asyncio.ensure_future(asyncio.to_thread(handle.result, 30)) for _ in range(count)]
 
 
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_forked_child_uses_its_own_subscription(server: RealServer, queue: str) -> None:
     with EchoMQ(server.url) as app:
         task = define_double(app, queue)

@@ -7,7 +7,6 @@ import re
 import signal
 import socket
 import sys
-import warnings
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -220,8 +219,7 @@ def test_works_in_a_fork_of_a_process_that_was_scraped(app: EchoMQ) -> None:
     with closing(QueueCollector(app, "mail", cache=0, timeout=WAIT_TIMEOUT_S)) as collector:
         collect(collector)
         enqueue(app, "mail", 7)
-        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # The process has threads.
-            pid = os.fork()
+        pid = os.fork()
         if pid == 0:
             try:
                 signal.alarm(int(WAIT_TIMEOUT_S))

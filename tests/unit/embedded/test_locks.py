@@ -12,9 +12,6 @@ from echomq.embedded.paths import ServerPaths
 from echomq.errors import EmbeddedServerError
 from tests.support.interrupts import interrupt_at_every_point
 
-# Forking with threads is safe here, because the child only closes files and exits.
-may_fork = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-
 
 def must_acquire(path: Path, *, shared: bool) -> FileLock:
     lock = FileLock.try_acquire(path, shared=shared)
@@ -86,7 +83,6 @@ def test_touch_updates_mtime(path: Path) -> None:
     lock.close()
 
 
-@may_fork
 def test_forked_child_unlocks_with_release_but_not_close(path: Path) -> None:
     lock = must_acquire(path, shared=False)
     for action, held in ((lock.close, True), (lock.release, False)):
@@ -110,7 +106,6 @@ def test_second_close_does_not_close_reused_descriptor(path: Path) -> None:
     other.close()
 
 
-@may_fork
 def test_never_uses_standard_stream_descriptor(path: Path) -> None:
     child = os.fork()
     if child == 0:

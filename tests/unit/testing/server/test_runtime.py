@@ -151,7 +151,6 @@ def test_threads_with_their_own_databases_do_not_interfere() -> None:
         assert list(threads.map(fill, "abcd")) == [name.encode() * 200 for name in "abcd"]
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_fork_waits_for_the_script_of_another_thread() -> None:
     in_script, forking = threading.Event(), threading.Event()
 
