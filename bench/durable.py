@@ -25,7 +25,6 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from comparison.queues import create_environment
-from overhead import add_overhead_options, unused_overhead
 
 from tests.support.postgres import postgres_cluster
 from tests.support.servers import valkey_server
@@ -42,8 +41,6 @@ def main() -> None:
     parser.add_argument("--size", type=int, default=300, help="the number of jobs in a measurement")
     parser.add_argument("--only", choices=PARTS, help="run one part")
     parser.add_argument("--peers", type=Path, default=BENCH / ".peers", help="where the other systems are installed")
-    add_overhead_options(parser)
-    parser.set_defaults(overhead_jobs=20_000, overhead_rounds=5)  # The whole run has to end within five minutes.
     options = parser.parse_args()
     results = {name: measure(options) for name, measure in PARTS.items() if options.only in (None, name)}
     if options.json:
@@ -106,7 +103,6 @@ PARTS: dict[str, Callable[[argparse.Namespace], float]] = {
     "steps_vs_dbos": _compare_with_dbos,
     "step_growth": _measure_growth,
     "outbox_vs_procrastinate": _compare_with_procrastinate,
-    "unused_overhead": unused_overhead,
 }
 
 if __name__ == "__main__":

@@ -3,7 +3,6 @@
 `tag_lookup_growth` is the time of a tag lookup in a large queue divided by that in one of 1,000 jobs. `scan_vs_fetch`
 is the time of an argument search divided by that of listing the same jobs and pipelining HGET for their payloads.
 `blocked_keys_cost` is the time for a backlog beside blocked jobs, ten per key, divided by that in a queue without any.
-`overhead.py` describes `unused_overhead`.
 """
 
 import argparse
@@ -23,7 +22,6 @@ import hiredis
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from overhead import add_overhead_options, unused_overhead
 
 from echomq import EchoMQ, Fail, JobFilter, Limit, Worker
 from echomq.protocol.keys import QueueKeys
@@ -160,7 +158,6 @@ PARTS: dict[str, Callable[[argparse.Namespace], float]] = {
     "tag_lookup_growth": tag_lookup_growth,
     "scan_vs_fetch": scan_vs_fetch,
     "blocked_keys_cost": blocked_keys_cost,
-    "unused_overhead": unused_overhead,
 }
 
 
@@ -176,7 +173,6 @@ def main() -> None:
     parser.add_argument("--tagged-jobs", type=int, default=1_000_000, help="the size of the large queue with tags")
     parser.add_argument("--scanned-jobs", type=int, default=100_000, help="the size of the queue to search")
     parser.add_argument("--blocked-jobs", type=int, default=100_000, help="the number of blocked jobs")
-    add_overhead_options(parser)
     parser.add_argument("--json", action="store_true", help="end with the results as one JSON object")
     options = parser.parse_args()
     results = {name: round(PARTS[name](options), 3) for name in options.only}

@@ -1,4 +1,4 @@
-"""Compare workflows with Celery's, and measure what the flow control features cost queues that do not use them.
+"""Compare workflows with Celery's.
 
     python bench/workflows.py [--json] [--rounds N] [--only PART]
 
@@ -6,8 +6,7 @@ Each workflow is timed from building it to having its result, with sync tasks an
 without the native module. Both systems run with their default settings and with those that suit no-op tasks. The
 reported ratios compare echomq's defaults with whichever Celery is faster.
 
-`unused_overhead` is the largest loss of throughput among four ordinary workloads, relative to the last commit before
-these features. It needs a Git checkout. Every figure is a median over rounds in which the variants alternate.
+Every figure is a median over rounds in which the variants alternate.
 """
 
 import argparse
@@ -16,10 +15,9 @@ import os
 import statistics
 import subprocess
 import sys
-import tempfile
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
@@ -33,8 +31,6 @@ WORKFLOWS = {"chord": 10_000, "chain": 100}
 FAN_IN_SIZES = (1_000, 100_000)
 CELERY_TUNING = ("--pool=solo", "--prefetch-multiplier=0", "--without-gossip", "--without-heartbeat")
 OWN_TUNING = ("--concurrency=200", "--no-log-completed")
-ORDINARY_WORKLOADS = ("enqueue flat", "work flat", "enqueue lanes", "work lanes")
-ORDINARY_JOBS = 2_000
 OWN_CLIENT = (sys.executable, "-m", "peers.own_workflows")
 OWN_WORKER = (sys.executable, "-m", "echomq", "worker", "peers.own_workflows:app")
 
@@ -44,7 +40,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--json", action="store_true", help="print the results as one JSON object at the end")
     parser.add_argument("--rounds", type=int, default=3, help="short measurements get several times as many")
-    parser.add_argument("--only", choices=("celery", "fan-in", "overhead"), help="run one part")
+    parser.add_argument("--only", choices=("celery", "fan-in"), help="run one part")
     parser.add_argument("--peers", type=Path, default=BENCH / ".peers", help="where Celery is installed")
     options = parser.parse_args()
     results: dict[str, float] = {}
@@ -53,8 +49,6 @@ def main() -> None:
             results |= _compare_with_celery(server, options.peers, options.rounds)
         if options.only in (None, "fan-in"):
             results["fan_in_growth"] = _measure_fan_in(server, options.rounds)
-        if options.only in (None, "overhead"):
-            results["unused_overhead"] = _measure_overhead(server, 15 * options.rounds)
     if options.json:
         print(json.dumps({name: round(value, 3) for name, value in results.items()}))
 
@@ -95,34 +89,6 @@ def _measure_fan_in(server: RealServer, rounds: int) -> float:
     return medians[large] / medians[small]
 
 
-def _measure_overhead(server: RealServer, rounds: int) -> float:
-    ratios: defaultdict[str, list[float]] = defaultdict(list)
-    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
-        sources = {"before": _export_baseline(Path(directory)), "now": BENCH.parent / "src"}
-        clients = {
-            name: stack.enter_context(
-                subprocess.Popen(
-                    [sys.executable, "-m", "peers.own_ordinary", server.tcp_url, str(ORDINARY_JOBS)],
-                    cwd=BENCH,
-                    env={**os.environ, "PYTHONPATH": str(source), "ECHOMQ_NAMESPACE": name},
-                    stdin=subprocess.PIPE,
-                    stdout=subprocess.PIPE,
-                    text=True,
-                )
-            )
-            for name, source in sources.items()
-        }
-        server.execute("FLUSHALL")
-        for number in range(rounds):
-            for workload in ORDINARY_WORKLOADS:
-                order = sorted(clients, reverse=number % 2 == 1)
-                seconds = {name: _time_workload(clients[name], workload) for name in order}
-                ratios[workload].append(seconds["before"] / seconds["now"])
-    losses = {workload: 1 - statistics.median(values) for workload, values in ratios.items()}
-    print("throughput lost: " + ", ".join(f"{workload} {loss:+.3f}" for workload, loss in losses.items()))
-    return max(losses.values())
-
-
 @contextmanager
 def _running(command: tuple[str, ...], server: RealServer) -> Iterator[None]:
     """Run a worker on an empty server."""
@@ -141,24 +107,6 @@ def _time_workflow(client: tuple[str, ...], server: RealServer, kind: str, size:
     environ = {**os.environ, "BENCH_URL": _url(server)}
     output = subprocess.check_output([*client, kind, str(size)], cwd=BENCH, env=environ)
     return float(json.loads(output)["seconds"])
-
-
-def _time_workload(client: "subprocess.Popen[str]", workload: str) -> float:
-    assert client.stdin is not None
-    assert client.stdout is not None
-    print(workload, file=client.stdin, flush=True)
-    return float(client.stdout.readline())
-
-
-def _export_baseline(directory: Path) -> Path:
-    """Extract the source of the commit before the first workflow records were added."""
-
-    def git(*arguments: str) -> bytes:
-        return subprocess.run(["git", *arguments], cwd=BENCH.parent, stdout=subprocess.PIPE, check=True).stdout
-
-    added = git("log", "--diff-filter=A", "--format=%H", "--", "src/echomq/protocol/records/workflows.py").split()[-1]
-    subprocess.run(["tar", "-x"], cwd=directory, input=git("archive", f"{added.decode()}^", "src"), check=True)
-    return directory / "src"
 
 
 def _url(server: RealServer) -> str:
