@@ -60,6 +60,13 @@ def test_override_lasts_until_the_end_of_its_block(task: Task[..., str]) -> None
         assert run(test, task) == "real 1"
 
 
+def test_override_must_be_callable() -> None:
+    with memory_app(app) as test:
+        test.dependency_overrides[get_session] = Session("fake")  # type: ignore[assignment]
+        with pytest.raises(InvalidTaskError):
+            run(test, by_default)
+
+
 def test_caller_cannot_pass_a_dependency() -> None:
     with pytest.raises(InvalidArgumentsError) as raised:
         by_default.message(1, db=Session("mine"))

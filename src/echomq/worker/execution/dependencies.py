@@ -91,6 +91,8 @@ class Injector:
         return values
 
     def _add(self, name: str, function: Callable[..., Any], kind: TaskKind, resources: Mapping[type, object]) -> None:
+        if not callable(function):
+            raise TypeError("has a dependency override that is not callable. Use `lambda: value` instead of the value.")
         if isinstance(function, type) and (resource := find_resource(resources, function)) is not None:
             if kind is TaskKind.PROCESS:
                 raise TypeError(

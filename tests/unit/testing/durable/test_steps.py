@@ -307,6 +307,21 @@ def test_misspelled_and_mistyped_signals_are_reported(jobs: MemoryApp) -> None:
     assert job.result(0) is True
 
 
+@pytest.mark.parametrize(("sent_after", "is_received"), [(2, True), (4, False)])
+def test_deadline_holds_while_no_worker_runs(jobs: MemoryApp, sent_after: int, is_received: bool) -> None:
+    def body(ctx: Context) -> bool:
+        deadlines = [ctx.enqueued_at + timedelta(days=days) for days in (1, 3)]
+        return any(ctx.wait_for_signal(f"day {at.day}", ["go"], timeout=at) for at in deadlines)
+
+    job = enqueue(jobs, body)
+    jobs.drain()
+    jobs.clock.advance(timedelta(days=sent_after))
+    job.signal("go")
+    jobs.clock.advance(timedelta(days=5))
+    jobs.drain()
+    assert job.result(0) is is_received
+
+
 def test_signal_after_the_timeout_is_kept_for_a_later_wait(jobs: MemoryApp) -> None:
     job = enqueue(jobs, lambda ctx: [bool(ctx.wait_for_signal(name, ["go"], timeout=1)) for name in "ab"])
     jobs.drain()

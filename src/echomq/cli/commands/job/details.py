@@ -126,7 +126,7 @@ def _describe_step(step: Record) -> str:
     until = f" until {step['until']}" if step["is_waiting"] and step["until"] else ""
     value = "" if step["value"] is None else f": {step['value']!r:.200}"
     error = "" if step["error"] is None else f" ({step['error']!r:.300})"
-    notes = {"duration": " after {:g}s", "sender": " from {!r}", "expects": ", and expects {!r}"}
+    notes = {"duration": " after {:g}s", "sender": " (sent by {!r})", "expects": ", and expects {!r}"}
     details = "".join(text.format(step[name]) for name, text in notes.items() if step[name] is not None)
     return f"{step['at']}  {step['kind']} {step['name']!r} {step['summary']}{until}{details}{value}{error}"
 
