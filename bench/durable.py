@@ -1,4 +1,4 @@
-"""Compare durable steps with DBOS's and the outbox with procrastinate, and measure what they cost other tasks.
+"""Compare durable steps with DBOS's and the outbox with procrastinate.
 
     python bench/durable.py [--json] [--rounds N] [--size N] [--only PART]
 

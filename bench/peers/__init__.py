@@ -8,5 +8,5 @@ its task and defines:
 - `connect()`, an async context manager, if the two functions above are async.
 - `senders`, if it takes part in the steady state: a function like `send` for each queue or lane.
 
-The modules `*_workflows` and `own_ordinary` belong to `bench/workflows.py`.
+The modules `*_workflows` belong to `bench/workflows.py`.
 """
