@@ -19,15 +19,17 @@ from echomq._utils.loop_thread import LoopThread
 from echomq.app import EchoMQ
 from echomq.client.records.inspection.activity import WorkerInfo
 from echomq.client.records.inspection.health import HealthFinding
-from echomq.client.records.inspection.queues import Backlog, QueueInfo
+from echomq.client.records.inspection.queues import Backlog, QueueInfo, QueueTotals, add_scheduled
 from echomq.errors import DisconnectedError, EchoMQError
 from echomq.protocol.retention.records import QueueMemory
+from echomq.protocol.search.records import ScheduledCounts
 
 T = TypeVar("T")
 
 _RESPONSE_TIMEOUT_S: Final = 5.0  # Otherwise, finding a queue's shards can take three connection timeouts.
 _WORKERS_TIMEOUT_S: Final = 1.0
 _LANES_PER_INTERVAL: Final = 10_000  # A queue with more is read less often, which caps the load that it causes.
+_SCHEDULED_PER_INTERVAL: Final = 100  # Telling delayed jobs from retrying ones takes two commands for each.
 _INTERVALS_PER_MEASUREMENT: Final = 12  # Measuring memory reads samples of the records.
 _MAX_CONCURRENT_READS: Final = 500
 _MAX_CONCURRENT_SCANS: Final = 4  # The server runs pipelined batches back to back, which delays other clients.
@@ -37,13 +39,15 @@ _log: Final = logging.getLogger("echomq.prometheus")
 
 @dataclass(frozen=True, slots=True)
 class QueueReading:
-    """The state of one queue. `memory` is from the monotonic time `measured_at`."""
+    """The state of one queue. `memory` is from the monotonic time `measured_at`, and `scheduled` from `counted_at`."""
 
     info: QueueInfo
     backlog: Backlog
     findings: Sequence[HealthFinding]
     memory: QueueMemory
     measured_at: float
+    scheduled: ScheduledCounts
+    counted_at: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,19 +157,32 @@ class _Poller:
         except TimeoutError as error:
             raise DisconnectedError(str(error) or f"no reply within {_RESPONSE_TIMEOUT_S:g}s") from error
         async with self._scans if totals.lanes or totals.scheduled else self._reads:
-            info = await inspector.complete_totals(totals)
+            scheduled, counted_at = await self._count_scheduled(totals)
+            info = add_scheduled(totals, scheduled)
             backlog, memory = await inspector.backlog(name), await self._measure(name)
         if self._workers.task is not None:  # The registry may be on a failed node.
             await asyncio.wait([self._workers.task], timeout=_WORKERS_TIMEOUT_S)
         async with self._reads:
             findings = await inspector.assess(info, backlog, None if self._workers.task else self._workers.value)
-        return QueueReading(info, backlog, findings, *memory)
+        return QueueReading(info, backlog, findings, *memory, scheduled, counted_at)
+
+    async def _count_scheduled(self, totals: QueueTotals) -> tuple[ScheduledCounts, float]:
+        if not totals.scheduled:
+            return ScheduledCounts(), -math.inf
+        now, last = SYSTEM_CLOCK.monotonic(), self._last_reading(totals.name)
+        intervals = min(totals.scheduled / _SCHEDULED_PER_INTERVAL, _INTERVALS_PER_MEASUREMENT)
+        if last is not None and now - last.counted_at < self._interval_s * intervals:
+            return last.scheduled, last.counted_at
+        return await self._app.ainspector().count_scheduled(totals.name), now
 
     async def _measure(self, name: str) -> tuple[QueueMemory, float]:
-        now, last = SYSTEM_CLOCK.monotonic(), self._queues[name].value if name in self._queues else None
+        now, last = SYSTEM_CLOCK.monotonic(), self._last_reading(name)
         if last is not None and now - last.measured_at < self._interval_s * _INTERVALS_PER_MEASUREMENT:
             return last.memory, last.measured_at
         return await self._app.ainspector().memory(name), now
+
+    def _last_reading(self, name: str) -> QueueReading | None:
+        return self._queues[name].value if name in self._queues else None
 
 
 class _CachedRead(Generic[T]):

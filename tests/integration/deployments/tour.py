@@ -192,6 +192,7 @@ class Tour:
         await inspector.scan("external_id:order-7")
         await inspector.count("tag:order:7")
         await inspector.count_scheduled(queue)
+        await inspector.queue_totals(queue)
         revivals: tuple[Callable[[], Any], ...] = (
             lambda: jobs.reprocess(soon),
             lambda: self.bulk.retry(f"queue:{queue} state:dead"),

@@ -21,6 +21,7 @@ from echomq.cli.exit_codes import ExitCode
 from echomq.cli.permissions import Role
 from echomq.client.records.inspection.activity import OutboxStatus
 from echomq.errors import ValidationError
+from echomq.observability import queue_reader
 from echomq.observability.prometheus import QueueCollector, WorkerCollector, _outbox_families, worker_families
 from echomq.protocol import Claimed
 from echomq.protocol.retention.calls import measure_records
@@ -190,6 +191,20 @@ def test_a_queue_with_many_lanes_is_read_less_often(app: EchoMQ) -> None:
             while (runnable := collect(collector).by("queue", "queue_runnable_jobs"))["small"] != count:
                 pass
             assert runnable["large"] == 1
+
+
+def test_many_delayed_jobs_are_not_read_at_every_scrape(app: EchoMQ) -> None:
+    inspector = type(app.ainspector())
+    with (
+        mock.patch.multiple(queue_reader, _SCHEDULED_PER_INTERVAL=1e-9, _INTERVALS_PER_MEASUREMENT=1e9),
+        mock.patch.object(inspector, "count_scheduled", autospec=True, side_effect=inspector.count_scheduled) as scan,
+        closing(QueueCollector(app, ["mail"], cache=0.001, timeout=WAIT_TIMEOUT_S)) as collector,
+    ):
+        for count in (1, 2):
+            app.task_by_name("remind", queue="mail").options(delay=3600).enqueue()
+            while collect(collector).get("queue_jobs", queue="mail", state="delayed") != count:
+                pass
+    assert scan.call_count == 1
 
 
 def test_a_slow_queue_keeps_its_last_values_and_does_not_delay_others(app: EchoMQ) -> None:

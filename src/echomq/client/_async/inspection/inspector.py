@@ -103,11 +103,8 @@ class AsyncInspector(AsyncActivityReader):
 
     async def queue_info(self, queue: str) -> QueueInfo:
         """Return a queue's settings and job counts, at a bounded cost. An unknown queue is empty."""
-        return await self.complete_totals(await self.queue_totals(queue))
-
-    async def complete_totals(self, totals: QueueTotals) -> QueueInfo:
-        """Like `queue_info`, for a caller that has read the totals already. Internal."""
-        return add_scheduled(totals, await self.count_scheduled(totals.name) if totals.scheduled else ScheduledCounts())
+        totals = await self.queue_totals(queue)
+        return add_scheduled(totals, await self.count_scheduled(queue) if totals.scheduled else ScheduledCounts())
 
     async def queue_totals(self, queue: str) -> QueueTotals:
         """Return the part of `queue_info` that takes two requests per shard. Internal."""

@@ -104,11 +104,8 @@ class Inspector(SyncActivityReader):
 
     def queue_info(self, queue: str) -> QueueInfo:
         """Return a queue's settings and job counts, at a bounded cost. An unknown queue is empty."""
-        return self.complete_totals(self.queue_totals(queue))
-
-    def complete_totals(self, totals: QueueTotals) -> QueueInfo:
-        """Like `queue_info`, for a caller that has read the totals already. Internal."""
-        return add_scheduled(totals, self.count_scheduled(totals.name) if totals.scheduled else ScheduledCounts())
+        totals = self.queue_totals(queue)
+        return add_scheduled(totals, self.count_scheduled(queue) if totals.scheduled else ScheduledCounts())
 
     def queue_totals(self, queue: str) -> QueueTotals:
         """Return the part of `queue_info` that takes two requests per shard. Internal."""
