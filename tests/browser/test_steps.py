@@ -21,7 +21,7 @@ def test_operator_sees_the_steps_and_sends_a_signal(page: Page, app: EchoMQ, das
 
     address = dashboard(app)
     page.goto(address)
-    expect(page.get_by_role("columnheader", name="Suspended")).to_be_visible()
+    expect(page.get_by_role("columnheader", name="Sleeping or awaiting")).to_be_visible()
     save_screenshots(page, "overview")
     page.goto(f"{address}/queues/orders?state=awaiting_signal")
     expect(page.get_by_role("main")).to_contain_text(job.job_id)

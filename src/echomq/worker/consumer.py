@@ -227,7 +227,7 @@ class QueueConsumer:
         if (keys := self.queue.jobs.keys).shard == 0:
             shard_count = self._app.shard_count(keys.queue)
             LOG.info(
-                "Worker started on queue %s (using %s, concurrency %d%s)%s",
+                "Worker started on queue %s (using %s, total concurrency %d%s)%s",
                 keys.queue,
                 self._app.server,
                 self.run_queue.concurrency,

@@ -201,7 +201,7 @@ def test_many_delayed_jobs_are_not_read_at_every_scrape(app: EchoMQ) -> None:
         closing(QueueCollector(app, ["mail"], cache=0.001, timeout=WAIT_TIMEOUT_S)) as collector,
     ):
         for count in (1, 2):
-            app.task_by_name("remind", queue="mail").options(delay=3600).enqueue()
+            enqueue(app, "mail", delay=3600)
             while collect(collector).get("queue_jobs", queue="mail", state="delayed") != count:
                 pass
     assert scan.call_count == 1

@@ -96,6 +96,8 @@ def test_celery_names_point_to_their_replacements() -> None:
     options: dict[str, Any] = {"link_error": refuse.node()}
     with pytest.raises(InvalidOptionError, match="on_error"):
         add.options(**options)
+    with pytest.raises(TypeError, match="chain"):
+        add.node(1, 1) | add.node(1)  # type: ignore[operator]
     with memory_app(app), pytest.raises(AttributeError, match="result"):
         getattr(add.node(1, 1).enqueue(), "get")  # noqa: B009 - type checkers reject it
 

@@ -7,7 +7,7 @@ from echomq._utils.errors import CredentialsError
 from echomq._utils.text import pluralize
 from echomq.cli.doctor.snapshot import Facts, Finding, Permission, ServerSnapshot, join_words, note, ok, problem
 from echomq.connector.options import VERSION_VARIABLE
-from echomq.errors import EchoMQError, EmbeddedServerError, HandshakeError
+from echomq.errors import EchoMQError, EmbeddedServerError, HandshakeError, ProtocolVersionError
 
 TESTED_SERVERS: Final = ("Valkey 9.1", "Valkey 8.1", "Redis 7.0")
 _MIN_SERVER_VERSION: Final = (7, 0)
@@ -26,7 +26,7 @@ def connection_failure(server: str, error: EchoMQError) -> Finding:
 
 def _connection_advice(error: EchoMQError) -> list[str]:
     match error:
-        case CredentialsError() | EmbeddedServerError():
+        case CredentialsError() | EmbeddedServerError() | ProtocolVersionError():
             return []  # These errors already include advice.
         case HandshakeError(step="auth"):
             return ["Check the credentials in valkey://user:password@host:port/db; percent-encode special characters"]

@@ -64,6 +64,9 @@ class Workflow(Generic[R_co]):
         link_error = AttributeHint("`workflow.on_error(task.node())`, which returns a new workflow")
         set = AttributeHint("`task.options(...).node(...)`")
 
+        def __or__(self, other: object) -> None:
+            raise TypeError("Workflows do not support `|`. Use `echomq.workflows.chain(first, second)`.")
+
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Workflow):
             return NotImplemented

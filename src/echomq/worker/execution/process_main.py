@@ -201,7 +201,7 @@ def _report_stack(flags: mmap.mmap) -> None:
         write_shared(flags, SHARED_STACK, "" if job is None else f"{job.job_id}\n{stack}")
         flags[SharedFlag.WANTS_STACK] = False
     elif job is not None:
-        log_stack(job, stack)
+        log_stack(job, stack, has_timed_out=STOP_EVENTS[flags[SharedFlag.STOP_EVENT]] is Event.TIME_OUT)
 
 
 def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> RunResult:
