@@ -25,6 +25,7 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client._async.queue.limits import AsyncLimitDeclarer
 from echomq.client.session import Session
+from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.aio.long_poll import SERVER_TIMER_RESOLUTION_MS
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.protocol import Paused, Taken
@@ -124,7 +125,7 @@ class Fetcher(Service):
         self.status = status
         self._outage = outage
         self._limits = limits
-        self._limits_stored_at: int | None = None  # The number of disconnects at that time.
+        self._limits_stored_at: tuple[AsyncConnector, int] | None = None  # With its disconnects at that time.
         self._lease_ms = options.lease_ms
         self._poll_interval_ms = min(options.poll_interval_ms, MAX_PARK_MS)
         # The server assigns the next due time to one idle worker, the watcher, which it identifies by this id.
@@ -263,6 +264,8 @@ class Fetcher(Service):
             self._slots.request_turn()
 
     async def _wait_for_jobs(self, wait: _IdleWait) -> None:
+        if self._may_lack_limits():
+            return  # A fetch stores them.
         slots, free = self._slots, self._capacity.free()
         if free <= 0 and not slots.takes_turns:
             return  # The last reply will be outdated by the time a slot is free, so a fetch has to follow.
@@ -339,10 +342,18 @@ class Fetcher(Service):
 
     async def _store_limits(self, limits: AsyncLimitDeclarer) -> None:
         """Store the declared limits at the start, and whenever the server may have come back without them."""
-        while self._limits_stored_at != (disconnects := (await self._session.aio.connector()).disconnects):
+        while self._may_lack_limits():
+            connector = await self._session.aio.connector()
+            disconnects = connector.disconnects
             self.status.last_fetch_ms = self._clock.monotonic_ms()
             await limits.store(self._jobs.queue, self._jobs.keys.shard)
-            self._limits_stored_at = disconnects
+            self._limits_stored_at = connector, disconnects
+
+    def _may_lack_limits(self) -> bool:
+        if self._limits_stored_at is None:
+            return self._limits is not None
+        connector, disconnects = self._limits_stored_at
+        return connector.disconnects != disconnects
 
     def _cancel_reservation(self) -> None:
         """Give up the slots and the turn. Jobs that still arrive wait for a slot inside the worker."""
@@ -473,7 +484,8 @@ class Fetcher(Service):
             )
             for job in verdict.jobs
         ]
-        self._run_queue.add(jobs)
+        # A request that was not sent before the connection was lost goes to whichever server comes back.
+        self._run_queue.add(jobs, may_start=not self._may_lack_limits())
 
     async def _become_idle(self, verdict: Taken, request: _FetchRequest, *, lingers: bool) -> None:
         self.status.is_queue_empty = not verdict.jobs

@@ -107,8 +107,8 @@ class RunQueue:
 
     # From the claim to the slot
 
-    def add(self, jobs: Sequence[ActiveJob]) -> None:
-        """Take over the jobs of one fetch, and start as many as there are free slots."""
+    def add(self, jobs: Sequence[ActiveJob], *, may_start: bool = True) -> None:
+        """Take over the jobs of one fetch, and start as many as there are free slots, or else release them all."""
         now_ms = self._clock.monotonic_ms()
         if is_expired := now_ms >= jobs[0].lease.deadline_ms:
             count = pluralize(len(jobs), "job")
@@ -117,7 +117,7 @@ class RunQueue:
                 # The acker drops acks that are past the deadline. The fencing token makes a late release safe.
                 job.lease.deadline_ms = now_ms + self._options.lease_ms
         self._queue.active.add(jobs)
-        allowed = () if is_expired or self._is_paused or self._queue.is_stopping else jobs
+        allowed = () if is_expired or not may_start or self._is_paused or self._queue.is_stopping else jobs
         if self._acker.is_pausing:  # The fetch was under way when a job raised `RateLimited`.
             allowed = [job for job in allowed if not self._acker.pauses(job.lane)]
         if self._job_limit is not None:

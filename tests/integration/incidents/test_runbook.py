@@ -13,7 +13,10 @@ import pytest
 
 from echomq import EchoMQ, Task, Worker
 from echomq._utils.errors import OutOfMemoryError
+from echomq.client import AsyncConsumerClient
 from echomq.errors import EchoMQError, JobFailedError
+from echomq.worker.fetch.idle import IdleWaiter
+from echomq.worker.run_queue import RunQueue
 from echomq.workflows import chain
 from tests.support.cli import cli
 from tests.support.servers import RealServer, valkey_server
@@ -202,8 +205,11 @@ def test_work_continues_on_another_server(app: EchoMQ, own_server: RealServer, m
     assert sorted(ran) == ["active", "delayed", "first", "pending", "second"]
 
 
+@pytest.mark.parametrize(
+    ("owner", "method"), [(RunQueue, "send_acks"), (AsyncConsumerClient, "take"), (IdleWaiter, "prepare_long_poll")]
+)
 def test_limits_hold_after_a_restart_while_a_fetch_waits(
-    app: EchoMQ, own_server: RealServer, monkeypatch: pytest.MonkeyPatch
+    app: EchoMQ, own_server: RealServer, monkeypatch: pytest.MonkeyPatch, owner: type, method: str
 ) -> None:
     limits: list[int | None] = []
 
@@ -211,7 +217,7 @@ def test_limits_hold_after_a_restart_while_a_fetch_waits(
     def read_limit() -> None:
         limits.append(app.jobs("mail").get_limits().concurrency)
 
-    async def restart_instead(_: object) -> None:
+    async def restart_first(*args: object, **kwargs: object) -> object:
         monkeypatch.undo()
         connector = await app.backend.sessions.current.aio.connector()
         own_server.kill()
@@ -219,8 +225,9 @@ def test_limits_hold_after_a_restart_while_a_fetch_waits(
         with EchoMQ(own_server.url) as producer:
             await asyncio.to_thread(producer.task_by_name(read_limit.name, queue="mail").enqueue)
         await asyncio.to_thread(wait_until, lambda: connector.disconnects > 0)
+        return await getattr(owner, method)(*args, **kwargs)
 
-    monkeypatch.setattr("echomq.worker.run_queue.RunQueue.send_acks", restart_instead)
+    monkeypatch.setattr(owner, method, restart_first)
     app.limits("mail", concurrency=1)
     with Worker(app, queues=["mail"]):
         wait_until(lambda: bool(limits))
