@@ -135,6 +135,7 @@ class OutputWriter:
         self._bytes = 0
         self._unreported_bytes = _STREAM_BYTES
         self._parts = _Parts()
+        self._emptied: set[str] = set()  # Owners without a chunk since their reset. Their parts only hold places.
         self._parts_changed_at = 0  # The chunk with this number has to carry them.
         self._failing_since: float | None = None
         self._has_sender = False
@@ -159,17 +160,20 @@ class OutputWriter:
         owner = change.owner and _digest(change.owner.encode(errors="replace"))
         with self._lock:
             parts, number = self._parts, self._first + len(self._chunks)
+            has_chunks = owner in parts.open and owner not in self._emptied
             if change.action == "emit":
                 part = 0 if is_final or change.type == LOG else self._find_part(owner, change.position, number)
                 self._add(pack_chunk(change.type, part, change.data))
             elif change.action == "restart":
                 for part in parts.open.get(owner, {}).values():
                     self._add(pack_chunk(RESET, part))
+                    self._emptied.add(owner)
             elif change.action == "keep":
-                if parts.open.pop(owner, None) is not None:
+                if has_chunks:
+                    del parts.open[owner]
                     parts.checkpoint, self._parts_changed_at = None, number
-            elif owner in parts.open or self._parts_changed_at == number:
-                parts.checkpoint = (owner, _digest(change.data)) if owner in parts.open else None
+            elif has_chunks or self._parts_changed_at == number:
+                parts.checkpoint = (owner, _digest(change.data)) if has_chunks else None
                 self._parts_changed_at = number
                 self._add(b"")
             needs_sender = bool(self._chunks) and not self._has_sender
@@ -221,6 +225,7 @@ class OutputWriter:
             return bool(self._chunks) and (self._first < end or not self._chunks[0])
 
     def _find_part(self, owner: str, position: int, number: int) -> int:
+        self._emptied.discard(owner)
         parts = self._parts
         known = parts.open.get(owner, {})
         if (part := known.get(position)) is None:
