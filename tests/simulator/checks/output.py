@@ -1,6 +1,6 @@
 """The promises about the output of jobs, and about what encryption hides."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from itertools import combinations, pairwise
 from math import inf
@@ -73,15 +73,19 @@ def output_shows_the_work_that_counted(facts: Facts) -> Iterator[str]:
         if foreign := set(_shown(read)) - emits.keys():
             yield f"{job} shows {foreign}, which it has not emitted"
         shown = [emits[value] for value in _shown(read)]
-        executions = defaultdict[str, dict[int, list[str]]](dict)
+        executions = defaultdict[str, dict[tuple[int, int], list[str]]](dict)
+        calls = Counter[tuple[int, str]]()
         for emit in emits.values():
-            executions[emit.owner].setdefault(emit.serial, []).append(emit.value)
-        for owner, by_serial in executions.items():
+            # A step is retried within one run while another branch keeps that alive.
+            calls[emit.serial, emit.place] += 1
+            executions[emit.owner].setdefault((emit.serial, calls[emit.serial, emit.place]), []).append(emit.value)
+        for owner, by_call in executions.items():
             values = [emit.value for emit in shown if emit.owner == owner]
-            if run := _counted_run(facts, job, owner, facts.runs[max(by_serial) - 1]):
-                allowed = [by_serial.get(run.serial, [])]
+            last_by_serial = {serial: emitted for (serial, _), emitted in by_call.items()}
+            if run := _counted_run(facts, job, owner, facts.runs[max(last_by_serial) - 1]):
+                allowed = [last_by_serial.get(run.serial, [])]
             else:
-                allowed = [emitted[: len(values)] for emitted in by_serial.values()]
+                allowed = [emitted[: len(values)] for emitted in by_call.values()]
             if any(emit.branch for emit in shown if emit.owner == owner):
                 values, allowed = sorted(values), [sorted(each) for each in allowed]
             if values not in allowed:
