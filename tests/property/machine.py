@@ -187,9 +187,10 @@ class Machine(RuleBasedStateMachine):
             body.advance(span)
         self.now += span
         # These keys expire one second after a deadline. Delete them so that the result does not depend on timing.
+        # Those without a TTL, such as token buckets, stay until a transition deletes them.
         if expiring := [key for key in self.state if is_watch(key) or key == self.keys.group_pauses]:
             states = [body.dump() for body in self.bodies]
-            expired = [key for key in expiring if any(key not in state or not state[key].ttl for state in states)]
+            expired = [key for key in expiring if any(key not in state or state[key].ttl == 0 for state in states)]
             for body in self.bodies:
                 body.delete(expired)
         self.compare("time passing", [None] * len(self.bodies))

@@ -117,6 +117,8 @@ def _check_signal_verdicts(facts: Facts, job: Job) -> Iterator[str]:
         listed = action.before.get(job.id)
         if action.event.remote or listed is None or job.underwent(MOVES):
             return
+        if action.verdict == "refused" and facts.is_disturbed(action.start, action.end, "server"):
+            continue  # A full server stores no signal.
         name, value = action.event.options.get("name", SIGNAL), action.event.options.get("value", 1)
         if action.verdict != ("Duplicate" if (name, value) in sent else "SignalSent"):
             yield f"a signal for {job} at {action.start:.3f} was answered with {action.verdict}"
