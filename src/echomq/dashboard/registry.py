@@ -22,7 +22,7 @@ class Registry:
     async def queues(self, request: Request) -> list[str]:
         """Return the registered queues or, if their node has failed, those that this process saw last."""
         inspector = self._app.ainspector()
-        queues = await (_tolerate_outage(request, inspector.queues()) if self._last_queues else inspector.queues())
+        queues = await (tolerate_outage(request, inspector.queues()) if self._last_queues else inspector.queues())
         if queues is None:
             return self._last_queues
         # With a single node nothing else can be read either, and trying would only delay the error page.
@@ -31,10 +31,11 @@ class Registry:
 
     async def workers(self, request: Request, queue: str | None = None) -> list[WorkerInfo] | None:
         """Return the workers, or None if their node has failed."""
-        return await _tolerate_outage(request, self._app.ainspector().workers(queue))
+        return await tolerate_outage(request, self._app.ainspector().workers(queue))
 
 
-async def _tolerate_outage(request: Request, read: Awaitable[T]) -> T | None:
+async def tolerate_outage(request: Request, read: Awaitable[T]) -> T | None:
+    """Read global keys. If their node has failed, return None and have the page say so."""
     try:
         return await read
     except (ConnectionFailedError, OutcomeUnknownError):

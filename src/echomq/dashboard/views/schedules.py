@@ -12,6 +12,7 @@ from echomq._utils.clock import from_unix_ms
 from echomq.app import EchoMQ
 from echomq.client import AsyncSchedules
 from echomq.client.records.inspection.health import assess_schedule
+from echomq.dashboard.registry import tolerate_outage
 from echomq.dashboard.web import ActionResult, action, get_app, paginate, read_each, render, text_param, url
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Duplicate, ScheduleGone
@@ -46,7 +47,7 @@ async def _schedules(request: Request) -> Response:
         return await app.aschedules(name).list(after=after, limit=limit)
 
     pages, unreachable = await read_each(names, read_page)
-    celery, _ = await read_each([] if queue or "page" in params else ["celery"], lambda _: _read_celery_entries(app))
+    celery = None if queue or "page" in params else await tolerate_outage(request, _read_celery_entries(app))
     now_ms = await app.backend.sessions.anow_ms()
     return render(
         request,
@@ -56,7 +57,7 @@ async def _schedules(request: Request) -> Response:
         queue=queue,
         queues=queues,
         pages={name: page for name, page in pages.items() if page.schedules},
-        celery_entries=celery.get("celery", []),
+        celery_entries=celery or [],
         unreachable=unreachable,
         next_page=next_page,
         format_cursor=_format_cursor,
