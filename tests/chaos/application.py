@@ -21,7 +21,7 @@ SETTINGS_VARIABLE = "CHAOS_SETTINGS"
 RETRIES = "retries"
 """In place of a worker's name, holds the jobs that any worker runs again."""
 
-_FAILS_EVERY = 23
+FAILS_EVERY = 23
 _RUN_TIME_S = 0.02
 
 
@@ -114,11 +114,12 @@ class Application:
 
     def _start(self, ctx: Context, number: int) -> Path | None:
         """Record the attempt, fail it if it is meant to, and return the marker that holds it."""
-        can_fail = number % _FAILS_EVERY == 0
-        fails = can_fail and ctx.attempt == 1
+        can_fail = number % FAILS_EVERY == 0
         is_repeated = ctx.attempt > 1 + can_fail
         marker = hold_marker(Path(self.settings.directory), RETRIES if is_repeated else self.settings.name)
-        is_held = not fails and marker.exists()
+        is_held = marker.exists()
+        # The acknowledgement of a failure could stall, and those of the held jobs would never be sent behind it.
+        fails = can_fail and ctx.attempt == 1 and not is_held
         self.history.append(Started(number, _attempt(ctx), self.settings.name, fails, is_held, at=time.time()))
         if fails:
             raise Retry(reason="the first attempt is meant to fail")

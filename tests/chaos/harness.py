@@ -12,7 +12,7 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
-from tests.chaos.application import SETTINGS_VARIABLE, Application, Settings, hold_marker
+from tests.chaos.application import FAILS_EVERY, SETTINGS_VARIABLE, Application, Settings, hold_marker
 from tests.chaos.checker import RECOVERY_MARGIN_S, resumed_at
 from tests.chaos.clients import KilledProducer, Producer, Worker
 from tests.chaos.graphs import DOOMED, workflow_of
@@ -88,14 +88,15 @@ class Run:
     ) -> None:
         """Start the workers and then the producers, and wait until jobs flow through all of them."""
         shards = options.setdefault("shards", {"workflows": 2})
-        workflow_queues = tuple(dict.fromkeys([*queues, *shards]))
+        all_queues = tuple(dict.fromkeys([*queues, *shards]))
+        options.setdefault("workflow_queues", all_queues)
 
         def settings(name: str, url: str) -> Settings:
-            options.update(durability=self.durability, sabotage=self.sabotage, workflow_queues=workflow_queues)
+            options.update(durability=self.durability, sabotage=self.sabotage)
             return Settings(name=name, url=url, directory=str(self.directory), **options)
 
         self._cleanup_settings = msgspec.structs.replace(settings("cleanup", url), durability="memory")
-        arguments = ["tests.chaos.worker_app:app", "--queues", ",".join(workflow_queues), "--lease", str(LEASE_S)]
+        arguments = ["tests.chaos.worker_app:app", "--queues", ",".join(all_queues), "--lease", str(LEASE_S)]
         arguments += ["--concurrency", "40", "--no-log-completed"]
         for name, worker_url in (("worker-1", url), ("worker-2", second_worker_url or url)):
             environment = {SETTINGS_VARIABLE: msgspec.json.encode(settings(name, worker_url)).decode()}
@@ -131,7 +132,8 @@ class Run:
             starts = [start for start in self.events(Started) if start.worker == worker.name and not start.fails]
             # An attempt that is older than a lease has lost its reply and will never be confirmed.
             running = [s for s in starts if s.attempt not in confirmed and s.at > time.time() - LEASE_S]
-            return bool(running) and all(start.is_held for start in running)
+            has_ordinary_job = any(workflow_of(start.job) is None and start.job % FAILS_EVERY for start in running)
+            return has_ordinary_job and all(start.is_held for start in running)
 
         wait_until(has_settled, f"{worker.name} to hold a job")
 

@@ -76,7 +76,8 @@ def black_hole(run: Run) -> None:
     """Partition the producers and one worker, whose completions then arrive after the jobs were claimed again."""
     server = run.standalone()
     proxy = run.stack.enter_context(fault_proxy(server.unix_path))
-    run.start_load(proxy.url, second_worker_url=server.tcp_url, reply_timeout_s=1)
+    # The module declines to complete a node, after which the other jobs of its queue would be completed in Lua too.
+    run.start_load(proxy.url, second_worker_url=server.tcp_url, reply_timeout_s=1, workflow_queues=("workflows",))
     victim = run.workers[0]
     with run.holding(RETRIES):
         with run.holding(victim.name):
