@@ -94,6 +94,9 @@ class _Link:
             replies.start()
             self._copy(self._client, self._server)
             replies.join()
+            # If the client has gone, closing now would make the server drop the requests that it has not read yet.
+            while not self._is_reset and self._server.recv(65536):
+                pass
 
     def _copy(self, source: socket.socket, target: socket.socket) -> None:
         recorded = bytearray()
