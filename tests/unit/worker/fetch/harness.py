@@ -151,7 +151,8 @@ class FetchHarness:
     async def wait_until_parked(self) -> None:
         await wait_until(lambda: self.connection.is_parked)
 
-    def _on_claimed(self, jobs: Sequence[ActiveJob]) -> None:
+    def _on_claimed(self, jobs: Sequence[ActiveJob], *, may_start: bool) -> None:
+        assert may_start, "a queue without declared limits has none to lose"
         self.running += len(jobs)
         self.claimed += jobs
         self.on_claimed()
