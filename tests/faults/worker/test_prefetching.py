@@ -185,9 +185,9 @@ async def test_fetch_that_arrives_while_its_lane_pauses_starts_nothing(
     late: list[ActiveJob] = []
     add, acknowledge = RunQueue.add, RunQueue.acknowledge
 
-    def add_first(run_queue: RunQueue, jobs: Sequence[ActiveJob]) -> None:
+    def add_first(run_queue: RunQueue, jobs: Sequence[ActiveJob], *, may_start: bool) -> None:
         late.extend(jobs[1:])
-        add(run_queue, jobs[:1])
+        add(run_queue, jobs[:1], may_start=may_start)
 
     def add_rest(run_queue: RunQueue, job: ActiveJob, action: AckAction) -> None:
         acknowledge(run_queue, job, action)
@@ -215,9 +215,9 @@ async def test_jobs_of_all_shards_start_in_the_order_of_their_claims(
     started: list[JobId] = []
     on_claimed = RunQueue.add
 
-    def record_claims(consumer: RunQueue, jobs: Sequence[ActiveJob]) -> None:
+    def record_claims(consumer: RunQueue, jobs: Sequence[ActiveJob], *, may_start: bool) -> None:
         claimed.extend(job.job_id for job in jobs)
-        on_claimed(consumer, jobs)
+        on_claimed(consumer, jobs, may_start=may_start)
 
     monkeypatch.setattr(RunQueue, "add", record_claims)
     async with EchoMQ(server.url, shards={queue: 4}) as app:
