@@ -64,7 +64,9 @@ class StackReader:
         return StackDump(taken_at=SYSTEM_CLOCK.now(), jobs=stacks, loop_stack=loop_stack)
 
     def _is_on_loop(self, job: ActiveJob) -> bool:
-        return job.asyncio_task is not None and job.asyncio_task is asyncio.current_task(self._loop)
+        # A task process can be running the job before the coroutine that has sent it there is suspended.
+        task = job.asyncio_task if job.process is None else None
+        return task is not None and task is asyncio.current_task(self._loop)
 
     def _format(self, job: ActiveJob) -> str | None:
         """Return the job's stack, or None if it runs in a task process."""

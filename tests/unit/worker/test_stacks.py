@@ -1,0 +1,26 @@
+"""Which stack belongs to a job whose coroutine is interrupted by the request for it."""
+
+import asyncio
+from unittest import mock
+
+import pytest
+
+from echomq.protocol.records import Token
+from echomq.worker.execution.process_pool import TaskProcess
+from echomq.worker.job import ActiveJob
+from echomq.worker.services.stacks import StackReader
+from tests.support.jobs import J1
+
+
+@pytest.mark.parametrize("is_in_process", [False, True])
+async def test_job_in_a_task_process_is_not_shown_with_the_stack_of_the_worker(
+    caplog: pytest.LogCaptureFixture, is_in_process: bool
+) -> None:
+    job = ActiveJob(J1, Token(1), b"", None, queue="mail")
+    job.asyncio_task, job.process = asyncio.current_task(), mock.Mock(TaskProcess) if is_in_process else None
+    reader = StackReader(lambda: [job], [])
+
+    reader.log()
+    (dumped,) = (await reader.dump()).jobs
+
+    assert ["Job is running" in caplog.text, dumped.blocks_loop, bool(dumped.stack)] == [not is_in_process] * 3
