@@ -28,6 +28,7 @@ from echomq.dashboard import audit
 from echomq.dashboard.formatting import FILTERS, clip
 from echomq.dashboard.scans import Scans
 from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ValidationError
+from echomq.tasks.jobs.states import SUSPENDED_STATES
 
 T = TypeVar("T")
 
@@ -48,6 +49,7 @@ _templates: Final = jinja2.Environment(
 )
 _templates.filters.update(FILTERS)
 _templates.globals["suitable_actions"] = suitable_actions
+_templates.globals["suspended_states"] = SUSPENDED_STATES
 _templates.globals["has_libraries"] = (_STATIC / "vendor" / "htmx.min.js").exists()
 
 

@@ -36,7 +36,7 @@ from echomq.errors import InvalidOptionError, ValidationError
 from echomq.protocol import HasActiveJobs, MoreToObliterate, NotPaused
 from echomq.protocol.retention.records import RETAINED_KINDS
 from echomq.protocol.states import CountName
-from echomq.tasks.jobs.states import JobState
+from echomq.tasks.jobs.states import SUSPENDED_STATES
 from echomq.tasks.options.limits import check_queue_limits
 
 group = command_group("queue", "Inspect, pause, limit, purge and delete queues, or one lane or task of a queue.")
@@ -45,7 +45,6 @@ _LaneOption = Annotated[str | None, typer.Option(metavar="NAME", help="Only this
 _TaskOption = Annotated[str | None, typer.Option(metavar="NAME", help="Only this task, such as shop.send_invoice.")]
 
 _JOB_SETS: Final = (CountName.PENDING, CountName.ACTIVE, CountName.SCHEDULE, CountName.DEAD)
-_SUSPENDED_STATES: Final = (JobState.SLEEPING, JobState.AWAITING_SIGNAL, JobState.AWAITING_CHILDREN)
 _MAX_COUNTED_LANES: Final = 100_000
 
 
@@ -68,7 +67,7 @@ def list_queues(
             app.jobs(register).register()
         names = app.inspector().queues()
         rows = [_queue_row(*_read_queue(app, name)) for name in names]
-        hidden = [state for state in _SUSPENDED_STATES if not json and not any(row[state] for row in rows)]
+        hidden = [state for state in SUSPENDED_STATES if not json and not any(row[state] for row in rows)]
         print_table("queues", [{name: row[name] for name in row if name not in hidden} for row in rows], {}, json=json)
         if not names:
             namespaces = app.inspector().namespaces()

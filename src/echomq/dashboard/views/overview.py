@@ -15,6 +15,7 @@ from echomq.client.records.inspection.queues import Backlog, QueueInfo
 from echomq.dashboard.charts import PERIODS, activity_charts, period_param, rate_chart
 from echomq.dashboard.listing import read_queue_info
 from echomq.dashboard.web import get_app, paginate, read_backlog, read_each, render
+from echomq.tasks.jobs.states import SUSPENDED_STATES
 
 _QUEUES_PER_PAGE: Final = 50
 
@@ -27,7 +28,7 @@ class _QueueRow:
 
     @property
     def suspended(self) -> int:
-        return self.info.sleeping + self.info.awaiting_signal + self.info.awaiting_children
+        return sum(getattr(self.info, state) for state in SUSPENDED_STATES)
 
 
 async def _overview(request: Request) -> Response:

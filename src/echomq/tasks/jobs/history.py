@@ -23,7 +23,7 @@ from echomq.protocol.results.calls import MAX_FAILURES_BYTES
 from echomq.protocol.results.records import HistoryBatch
 from echomq.protocol.states import StoredState
 from echomq.protocol.steps.records import Journal, Record, RecordKind
-from echomq.tasks.jobs.states import SCHEDULED_STATES, JobState, to_job_state
+from echomq.tasks.jobs.states import JobState, is_stored_as_scheduled, to_job_state
 from echomq.tasks.serialization.celery_calls import is_celery_call, read_celery_arguments, read_celery_id
 from echomq.tasks.serialization.codecs import Encoding
 from echomq.tasks.serialization.encryption import Keyring
@@ -158,7 +158,7 @@ class JobRecord:
     @property
     def is_scheduled(self) -> bool:
         """Whether the protocol stores the job as `scheduled`, with a due time. Internal."""
-        return self.state in SCHEDULED_STATES and not self.is_flow_parent
+        return is_stored_as_scheduled(self.state, is_flow_parent=self.is_flow_parent)
 
     @property
     def started_at(self) -> datetime | None:

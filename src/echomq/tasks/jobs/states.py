@@ -59,6 +59,9 @@ _STATE_BY_WAIT: Final[Mapping[WaitKind, JobState]] = {
 SCHEDULED_STATES: Final = (JobState.DELAYED, *dict.fromkeys(_STATE_BY_WAIT.values()))
 """The states into which `StoredState.SCHEDULED` is divided."""
 
+SUSPENDED_STATES: Final = (JobState.SLEEPING, JobState.AWAITING_SIGNAL, JobState.AWAITING_CHILDREN)
+"""The states of a job that is suspended in a durable wait."""
+
 LISTED_STATES: Final = tuple(state for state in JobState if state not in (JobState.UNKNOWN, JobState.ABSENT))
 """The states that a filter can select."""
 
@@ -68,3 +71,8 @@ def to_job_state(stored: StoredState, wait: Wait | None) -> JobState:
     if stored is not StoredState.SCHEDULED:
         return JobState(stored)
     return JobState.DELAYED if wait is None else _STATE_BY_WAIT.get(wait.kind, JobState.DELAYED)
+
+
+def is_stored_as_scheduled(state: JobState, *, is_flow_parent: bool) -> bool:
+    """Return whether a job has a due time. The parent of a flow awaits its children without one."""
+    return state in SCHEDULED_STATES and not is_flow_parent

@@ -14,7 +14,7 @@ from echomq.protocol.gates.records import Blocker
 from echomq.protocol.ids import JobId
 from echomq.protocol.steps.records import Journal, Suspension
 from echomq.protocol.workflows.records import NodeState, WorkflowInfo, WorkflowState
-from echomq.tasks.jobs.states import SCHEDULED_STATES, JobState
+from echomq.tasks.jobs.states import JobState, is_stored_as_scheduled
 
 TEST_SERVER: Final = "the test server"
 """The value of `JobStatus.server` while the application is under test."""
@@ -91,6 +91,7 @@ class JobStatus:
         waiting_step: The name of the step in which the job is sleeping or waiting for a signal.
         awaited_signals: The names of the signals that end that wait.
         awaited_workflow: The id of the workflow that the job is waiting for in `Context.wait_for`.
+        is_flow_parent: Whether it awaits the children of a flow instead. Internal.
         awaits_commit: Whether a pending job has not been sent yet, because a transaction of this process is open.
         awaits_relay: Whether a pending job is still in the transactional outbox, because the server has refused it.
     """
@@ -140,6 +141,7 @@ class JobStatus:
     waiting_step: str | None = None
     awaited_signals: tuple[str, ...] = ()
     awaited_workflow: str | None = None
+    is_flow_parent: bool = False
     awaits_commit: bool = False
     awaits_relay: bool = False
 
@@ -156,8 +158,7 @@ class JobStatus:
     @property
     def is_scheduled(self) -> bool:
         """Whether the protocol stores the job as `scheduled`, with a due time. Internal."""
-        is_flow_parent = self.state is JobState.AWAITING_CHILDREN and self.waiting_step is None
-        return self.state in SCHEDULED_STATES and not is_flow_parent
+        return is_stored_as_scheduled(self.state, is_flow_parent=self.is_flow_parent)
 
     @property
     def has_no_workers(self) -> bool:
