@@ -18,12 +18,13 @@ from echomq.client._async.events import publish
 from echomq.client._async.inspection.history import AsyncHistory
 from echomq.client._async.inspection.inspector import AsyncInspector
 from echomq.client._async.queue.jobs import AsyncJobs
-from echomq.client._async.queue.moves import LEFT_STATE, finish_moves, move_jobs
+from echomq.client._async.queue.moves import finish_moves, move_jobs
 from echomq.client._async.queue.workflows import pump_change
 from echomq.client._async.rerun import AsyncRerun
 from echomq.client._async.runner import AsyncCallRunner
 from echomq.client._async.tasks.references import AsyncReferenceChecker
 from echomq.client.records.bulk import (
+    LEFT_STATE,
     BulkAction,
     BulkOptions,
     BulkPhase,

@@ -19,12 +19,13 @@ from echomq.client._sync.events import publish
 from echomq.client._sync.inspection.history import History
 from echomq.client._sync.inspection.inspector import Inspector
 from echomq.client._sync.queue.jobs import Jobs
-from echomq.client._sync.queue.moves import LEFT_STATE, finish_moves, move_jobs
+from echomq.client._sync.queue.moves import finish_moves, move_jobs
 from echomq.client._sync.queue.workflows import pump_change
 from echomq.client._sync.rerun import SyncRerun
 from echomq.client._sync.runner import SyncCallRunner
 from echomq.client._sync.tasks.references import SyncReferenceChecker
 from echomq.client.records.bulk import (
+    LEFT_STATE,
     BulkAction,
     BulkOptions,
     BulkPhase,

@@ -21,6 +21,9 @@ from echomq.tasks.options.limits import BY_NAME_ERROR
 JobSelection: TypeAlias = JobFilter | str | Iterable[JobId | str]
 """A filter, the text of one, or a list of job ids."""
 
+LEFT_STATE: Final = "left_state"
+"""Why a job is skipped if its state has changed since it was selected."""
+
 
 class BulkAction(StrEnum):
     """What happens to the selected jobs."""
@@ -56,7 +59,7 @@ _DEFAULT_STATES: Final = {
 }
 _PAST_TENSE: Final = dict(zip(BulkAction, ("Ran", "Retried", "Cancelled", "Deleted", "Moved", "Reran"), strict=True))
 _SKIP_REASONS: Final = {
-    "left_state": "no longer in the state that matched",
+    LEFT_STATE: "no longer in the state that matched",
     "gone": "no longer in the queue",
     "locked": "locked, being moved, or running and must be cancelled first",
     "replaced": "replaced by another job with the same unique key",

@@ -5,6 +5,7 @@ from typing import Final
 
 from echomq._utils.clock import SYSTEM_RANDOM
 from echomq.client._async.runner import AsyncCallRunner
+from echomq.client.records.bulk import LEFT_STATE
 from echomq.errors import EchoMQError
 from echomq.protocol import Gone
 from echomq.protocol.ids import JobId
@@ -23,7 +24,6 @@ from echomq.protocol.moves.records import JobCopy, Move
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.states import StoredState
 
-LEFT_STATE: Final = "left_state"
 _REFUSED: Final = "refused"
 _REASONS: Final = {MOVABLE: None, "changed": LEFT_STATE}  # The other replies of `begin_move` are reasons as they are.
 

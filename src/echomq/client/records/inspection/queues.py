@@ -22,25 +22,6 @@ from echomq.tasks.jobs.states import SCHEDULED_STATES, JobState
 from echomq.tasks.jobs.status import JobStatus, WaitReason
 from echomq.tasks.serialization.secrets import redactor_for
 
-__all__ = [
-    "MAX_RANKED_LANES",
-    "Backlog",
-    "JobDetails",
-    "LaneStats",
-    "LaneStatsPage",
-    "QueueInfo",
-    "QueueTotals",
-    "WaitReason",
-    "add_scheduled",
-    "count_by_state",
-    "describe_backlog",
-    "describe_job",
-    "earliest",
-    "enqueued_at_ms",
-    "lane_stats",
-    "seconds_since",
-]
-
 MAX_RANKED_LANES: Final = 100
 
 
