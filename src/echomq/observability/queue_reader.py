@@ -19,7 +19,7 @@ from echomq._utils.loop_thread import LoopThread
 from echomq.app import EchoMQ
 from echomq.client.records.inspection.activity import WorkerInfo
 from echomq.client.records.inspection.health import HealthFinding
-from echomq.client.records.inspection.queues import Backlog, QueueInfo, QueueTotals, add_scheduled
+from echomq.client.records.inspection.queues import Backlog, QueueInfo, add_scheduled
 from echomq.errors import DisconnectedError, EchoMQError
 from echomq.protocol.retention.records import QueueMemory
 from echomq.protocol.search.records import ScheduledCounts
@@ -39,15 +39,12 @@ _log: Final = logging.getLogger("echomq.prometheus")
 
 @dataclass(frozen=True, slots=True)
 class QueueReading:
-    """The state of one queue. `memory` is from the monotonic time `measured_at`, and `scheduled` from `counted_at`."""
+    """The state of one queue."""
 
     info: QueueInfo
     backlog: Backlog
     findings: Sequence[HealthFinding]
     memory: QueueMemory
-    measured_at: float
-    scheduled: ScheduledCounts
-    counted_at: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +96,21 @@ class QueueReader:
                 poller.thread.stop()
 
 
+class _CostlyValue(Generic[T]):
+    """A part of a queue's reading that is read less often than the rest."""
+
+    _value: T
+    _read_at = -math.inf
+
+    async def get(self, read: Callable[[], Awaitable[T]], max_age_s: float) -> T:
+        if (now := SYSTEM_CLOCK.monotonic()) - self._read_at >= max_age_s:
+            self._value, self._read_at = await read(), now
+        return self._value
+
+    def clear(self) -> None:
+        self._read_at = -math.inf
+
+
 class _Poller:
     """A thread with an event loop, which owns all cached results."""
 
@@ -134,7 +146,8 @@ class _Poller:
         self._queues = {name: read for name, read in self._queues.items() if name in names}
         for name in names:
             if name not in self._queues:
-                self._queues[name] = _CachedRead(f"queue {name}", partial(self._read_queue, name), self._lifetime_s)
+                read = partial(self._read_queue, name, _CostlyValue[ScheduledCounts](), _CostlyValue[QueueMemory]())
+                self._queues[name] = _CachedRead(f"queue {name}", read, self._lifetime_s)
 
     def _lifetime_s(self, reading: QueueReading | None) -> float:
         return self._interval_s * max(1, 0 if reading is None else reading.info.lanes / _LANES_PER_INTERVAL)
@@ -149,7 +162,9 @@ class _Poller:
     async def _read_workers(self) -> list[WorkerInfo]:
         return await self._app.ainspector().workers()
 
-    async def _read_queue(self, name: str) -> QueueReading:
+    async def _read_queue(
+        self, name: str, counts: _CostlyValue[ScheduledCounts], usage: _CostlyValue[QueueMemory]
+    ) -> QueueReading:
         inspector = self._app.ainspector()
         try:  # This comes first, so that a queue on a failed node does not take a turn to scan.
             async with self._reads, asyncio.timeout(_RESPONSE_TIMEOUT_S):
@@ -157,32 +172,18 @@ class _Poller:
         except TimeoutError as error:
             raise DisconnectedError(str(error) or f"no reply within {_RESPONSE_TIMEOUT_S:g}s") from error
         async with self._scans if totals.lanes or totals.scheduled else self._reads:
-            scheduled, counted_at = await self._count_scheduled(totals)
-            info = add_scheduled(totals, scheduled)
-            backlog, memory = await inspector.backlog(name), await self._measure(name)
+            scheduled = ScheduledCounts()
+            if intervals := min(totals.scheduled / _SCHEDULED_PER_INTERVAL, _INTERVALS_PER_MEASUREMENT):
+                scheduled = await counts.get(partial(inspector.count_scheduled, name), self._interval_s * intervals)
+            else:
+                counts.clear()
+            info, backlog = add_scheduled(totals, scheduled), await inspector.backlog(name)
+            memory = await usage.get(partial(inspector.memory, name), self._interval_s * _INTERVALS_PER_MEASUREMENT)
         if self._workers.task is not None:  # The registry may be on a failed node.
             await asyncio.wait([self._workers.task], timeout=_WORKERS_TIMEOUT_S)
         async with self._reads:
             findings = await inspector.assess(info, backlog, None if self._workers.task else self._workers.value)
-        return QueueReading(info, backlog, findings, *memory, scheduled, counted_at)
-
-    async def _count_scheduled(self, totals: QueueTotals) -> tuple[ScheduledCounts, float]:
-        if not totals.scheduled:
-            return ScheduledCounts(), -math.inf
-        now, last = SYSTEM_CLOCK.monotonic(), self._last_reading(totals.name)
-        intervals = min(totals.scheduled / _SCHEDULED_PER_INTERVAL, _INTERVALS_PER_MEASUREMENT)
-        if last is not None and now - last.counted_at < self._interval_s * intervals:
-            return last.scheduled, last.counted_at
-        return await self._app.ainspector().count_scheduled(totals.name), now
-
-    async def _measure(self, name: str) -> tuple[QueueMemory, float]:
-        now, last = SYSTEM_CLOCK.monotonic(), self._last_reading(name)
-        if last is not None and now - last.measured_at < self._interval_s * _INTERVALS_PER_MEASUREMENT:
-            return last.memory, last.measured_at
-        return await self._app.ainspector().memory(name), now
-
-    def _last_reading(self, name: str) -> QueueReading | None:
-        return self._queues[name].value if name in self._queues else None
+        return QueueReading(info, backlog, findings, memory)
 
 
 class _CachedRead(Generic[T]):
