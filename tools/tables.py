@@ -152,6 +152,8 @@ EXTENSION_KEYS = [
     ("workflows:targets", "zset", "Queues with undelivered instructions; score 0"),
     ("workflows:sent", "hash", "Sequence number of the first undelivered instruction per target queue"),
     ("workflows:received", "hash", "Next expected sequence number per source queue"),
+    ("resent", "string", "Exists while any id is marked as [resent](jobs.md#resending); has a TTL"),
+    ("resent:<id>", "string", "Marks one id as resent; has a TTL"),
     ("relayed:<marker id>", "string", "The marker of an [outbox](outbox.md) row; expires once the row is done"),
     ("flow:rejected", "list", "The last 100 flow outbox entries that could not be delivered"),
     ("handover:<name>", "string", "Left by a [schedule that has moved](declarations.md#moving-a-schedule); expires"),

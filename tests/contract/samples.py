@@ -31,6 +31,7 @@ from echomq.protocol.enqueue.calls import (
     enqueue_unique,
     genqueue,
     get_children,
+    mark_resent,
     sweep_unique,
 )
 from echomq.protocol.enqueue.records import FlowNode
@@ -182,6 +183,7 @@ UNCHECKED_KEYS: Final[dict[str, frozenset[str]]] = {
     "get_max_backlog": frozenset({"backlog", "gbacklog"}),
     "reserve_start": frozenset({"*"}),  # Like a claim, it replaces a bucket of any type.
     "has_dependents": frozenset({"*"}),  # A key of the wrong type counts as a dependent.
+    "mark_resent": frozenset({"*"}),  # Replaces keys of any type.
     "repair": frozenset({"job"}),  # Skips rows of the wrong type.
 }
 """Keys whose type a transition does not check."""
@@ -398,6 +400,7 @@ SAMPLES: Final = (
         "enqueue_unique debounced",
         lambda c: (c.seed(), enqueue_unique(c.keys, J1, b"x", UniqueKey("k", UniqueRule.DEBOUNCE), delay_ms=HOUR)),
     ),
+    Sample("mark_resent", lambda c: (c.seed(), mark_resent(c.keys, [J1, J2]))),
     Sample(
         "sweep_unique",
         lambda c: (c.seed().member(c.keys.unique, b"k", -1), sweep_unique(c.keys, recheck_ms=HOUR)),

@@ -171,6 +171,7 @@ def test_runs_on_empty_database(case: Case, sample: Sample) -> None:
         "accept_move",
         "enqueue_unique",
         "relay",
+        "mark_resent",
         "append_audit",
         "take_notices",
         "register_queues",
@@ -387,6 +388,7 @@ NEEDS_MEMORY = frozenset(
         "fire_repeats",
         "draft_workflow",
         "relay",
+        "mark_resent",
     ]
 )
 """Transitions that add data. All others must work when out of memory, or a full server could not be drained."""

@@ -156,7 +156,7 @@ def _queue_keys(rng: Random, now_ms: int) -> list[Command]:
     )
     commands += maybe(0.2, b"HSET", BASE + b"meta", b"concurrency", rng.choice([b"1", b"3", b"10", *NUMBERS]))
     commands += maybe(0.03, b"HSET", BASE + b"meta", b"paused", b"1")
-    commands += maybe(0.01, b"HSET", BASE + rng.choice([b"lua_only", b"backlog"]), b"max", b"1")
+    commands += maybe(0.01, b"HSET", BASE + rng.choice([b"lua_only", b"backlog", b"resent"]), b"max", b"1")
     commands += maybe(
         0.3, b"HSET", BASE + b"rota", rng.choice([b"flat", b"left"]), rng.choice([b"0", b"1", b"2", *NUMBERS])
     )

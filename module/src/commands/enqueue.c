@@ -77,12 +77,15 @@ static void create_row(struct emq_cmd *cmd, struct emq_key *row, RedisModuleStri
     emq_hset(cmd, row, pairs, count);
 }
 
-/* Only the scripts enforce backlog limits. */
-static bool decline_if_limited(struct emq_cmd *cmd) { return emq_decline_if_exists(cmd, EMQ_KEY_BACKLOG, "backlog"); }
+/* Only the scripts enforce backlog limits and recognize the late copy of a resent job. */
+static bool decline_if_needed(struct emq_cmd *cmd) {
+    return emq_decline_if_exists(cmd, EMQ_KEY_BACKLOG, "backlog") ||
+           emq_decline_if_exists(cmd, EMQ_KEY_RESENT, "resent");
+}
 
 int emq_enqueue(struct emq_cmd *cmd) {
     enum { JOB, PENDING, WAKE, ID, PAYLOAD, MAX_ATTEMPTS, PRIORITY };
-    if (decline_if_limited(cmd)) return REDISMODULE_OK;
+    if (decline_if_needed(cmd)) return REDISMODULE_OK;
     RedisModuleString *id = cmd->argv[ID];
     long long max_attempts;
     int priority;
@@ -104,7 +107,7 @@ int emq_enqueue(struct emq_cmd *cmd) {
 
 int emq_genqueue(struct emq_cmd *cmd) {
     enum { JOB, LANE, RING, PAUSED, GLIMIT, GACTIVE, WAKE, LANES, ID, PAYLOAD, GROUP, MAX_ATTEMPTS, PRIORITY };
-    if (decline_if_limited(cmd)) return REDISMODULE_OK;
+    if (decline_if_needed(cmd)) return REDISMODULE_OK;
     RedisModuleString *id = cmd->argv[ID];
     long long max_attempts;
     int priority;
@@ -214,7 +217,7 @@ int emq_enqueue_many(struct emq_cmd *cmd) {
     struct enqueue_batch batch;
     batch.new_count = batch.flat_count = batch.lane_job_count = 0;
     if (!emq_batch_count(cmd, JOBS, ARGS_PER_JOB, &batch.count)) return REDISMODULE_OK;
-    if (decline_if_limited(cmd)) return REDISMODULE_OK;
+    if (decline_if_needed(cmd)) return REDISMODULE_OK;
     for (uint32_t pos = 0; pos < batch.count; pos++) {
         if (!plan_job(cmd, &batch, pos)) return REDISMODULE_OK;
     }

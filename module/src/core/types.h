@@ -55,7 +55,8 @@ enum emq_key_id {
     EMQ_KEY_GPAUSES,
     EMQ_KEY_EXPIRIES,
     EMQ_KEY_THROTTLED,
-    EMQ_KEY_BACKLOG, /* this and the next are only for emq_decline_if_exists */
+    EMQ_KEY_BACKLOG, /* this and the rest are only for emq_decline_if_exists */
+    EMQ_KEY_RESENT,
     EMQ_KEY_LUA_ONLY,
     EMQ_KEY_ID_COUNT
 };

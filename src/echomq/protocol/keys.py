@@ -237,6 +237,7 @@ class QueueKeys:
         "pending",
         "queue",
         "repeat",
+        "resent",
         "ring",
         "rota",
         "schedule",
@@ -302,6 +303,7 @@ class QueueKeys:
         self.unique: bytes = base + b"unique"
         self.history: bytes = base + b"history"
         self.backlog: bytes = base + b"backlog"
+        self.resent: bytes = base + b"resent"
         self.barrier: bytes = base + b"barrier"
         self.moves: bytes = base + b"moves"
         self.moved_to: bytes = base + b"moved_to"

@@ -14,9 +14,12 @@ from echomq import ConnectionOptions, EchoMQ, JobHandle, JobId, OutcomeUnknownEr
 from echomq.connector.resp import pack
 from echomq.errors import DisconnectedError, ServerError
 from echomq.protocol import Duplicate, Enqueued, NewJob
+from echomq.protocol.enqueue.calls import ENQUEUE, ENQUEUE_MANY
+from echomq.protocol.scripts import load_script
 from echomq.tasks import Task
 from tests.faults.connector.scripted_server import Script, ScriptedConnection, scripted_server
 from tests.integration.client.helpers import define_double, define_no_result, run_ready_jobs
+from tests.support.connection import RawConnection
 from tests.support.errors import raises
 from tests.support.servers import RealServer, free_port
 from tests.support.workflows import WORKFLOW, node
@@ -161,6 +164,41 @@ async def test_completed_first_copy_is_not_enqueued_again(
         await enqueue(partial(call, is_sync=is_sync), define(producer, queue))
         await producer.aclose()
     assert (completed, stored(app, queue)) == ([count], 0)
+
+
+@both
+@pytest.mark.parametrize("path", ["single", "mixed"])
+@pytest.mark.parametrize("late", ["first request", "retry"])
+async def test_request_that_arrives_after_the_job_has_completed_does_not_repeat_it(
+    server: RealServer, app: EchoMQ, queue: str, late: str, path: str, is_sync: bool
+) -> None:
+    enqueue, count = PATHS[path]
+    define_no_result(app, queue)
+    stalled: list[list[bytes]] = []
+    completed: list[int] = []
+
+    def stall(command: list[bytes]) -> bool:
+        stalled[:] = [command]
+        return is_enqueue(command)
+
+    def deliver_first_request() -> None:
+        script = load_script(ENQUEUE if path == "single" else ENQUEUE_MANY)  # The server may have flushed it.
+        with RawConnection(server.unix_path) as connection:
+            connection.execute("EVAL", script.text, *stalled.pop()[2:])
+        completed.append(run_ready_jobs(app, queue))
+
+    def deliver_retry(forward: Forward) -> bytes:
+        if late == "retry" and stalled:
+            deliver_first_request()
+        return forward()
+
+    with app_behind(proxy(server, lose_request, when=stall), proxy(server, deliver_retry)) as producer:
+        await enqueue(partial(call, is_sync=is_sync), define_no_result(producer, queue))
+        await producer.aclose()
+    completed.append(run_ready_jobs(app, queue))
+    if stalled:
+        deliver_first_request()
+    assert completed == [count, 0]
 
 
 def test_only_the_missing_jobs_of_a_batch_are_resent(server: RealServer, app: EchoMQ, queue: str) -> None:

@@ -56,6 +56,7 @@ FIXED_KEYS = {
     "wake": b"wake",
     "history": b"history",
     "backlog": b"backlog",
+    "resent": b"resent",
     "group_backlog": b"gbacklog",
     "lua_only": b"lua_only",
     "barrier": b"barrier",

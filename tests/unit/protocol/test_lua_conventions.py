@@ -245,6 +245,7 @@ def test_only_records_and_hints_can_be_evicted() -> None:
     """The `volatile-*` policies evict any key that has a TTL. One that a guarantee depends on uses `delete_at`."""
     with_ttl = {name for name, source in (BODIES | FRAGMENTS).items() if re.search("'(P?EXPIRE|[EP]X)(AT)?'", source)}
     records = {"add_receipts", "append_history", "complete_job", "complete_jobs", "record_series", "store_stacks"}
+    records.add("mark_resent")  # A mark only has an effect together with a result or a receipt.
     renewed_by_workers = {"lead_sweeps", "report_worker", "take"}
     hints = {"set_control", "discard_job"}  # Without the end of a discarded job's output, its reader gets a gap.
     assert with_ttl == records | renewed_by_workers | hints

@@ -264,6 +264,7 @@ def sample_keys(keys: QueueKeys) -> dict[str, bytes]:
         "gate:<part>:<name>": keys.gate("holders", "x"),
         "moved_in:<move_id>": keys.move_receipt("x"),
         "relayed:<marker id>": keys.relay_marker("x"),
+        "resent:<id>": keys.resent + b":" + job_id.encode(),
         "series:<period>": keys.series(b"x"),
         "repeat:<name>": keys.repeatable(b"x"),
         "stream:<name>": keys.stream(b"x"),

@@ -1,7 +1,8 @@
 """Send the writes that register their queue, and retry them as their transition declares.
 
 An enqueue that was not executed is simply sent again. After a lost reply, the jobs are looked up first and only the
-missing ones are sent, because the server accepts an id again once its job has completed.
+missing ones are sent, because the server accepts an id again once its job has completed. Those are marked as
+resent, because the first request may only be stalled, and either of the two can arrive after the job has completed.
 """
 
 import logging
@@ -22,7 +23,7 @@ from echomq.connector.handshake import ServerNotReadyError
 from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError, ServerError
 from echomq.protocol import Duplicate, Finished, Gone
 from echomq.protocol.call import Call
-from echomq.protocol.enqueue.calls import ENQUEUE_UNIQUE, jobs_in, select_jobs, verdict_for
+from echomq.protocol.enqueue.calls import ENQUEUE_UNIQUE, jobs_in, mark_resent, select_jobs, verdict_for
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import register_queues
 from echomq.protocol.queries.calls import get_job
@@ -191,9 +192,14 @@ class AsyncRetrier:
             if Presence.MISSING in presences:
                 resent.append(enqueue)
                 calls.append(select_jobs(enqueue.call, [found is Presence.MISSING for found in presences]))
-        for enqueue, result in zip(resent, await self.send(calls), strict=True):
+        for enqueue, result in zip(resent, await self._mark_and_send(calls), strict=True):
             if isinstance(result, EchoMQError) or _is_held_by_other_job(enqueue.call, result):
                 enqueue.result = result
+
+    async def _mark_and_send(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        marks = [mark_resent(QueueKeys.from_key(call.keys[0]), [id_ for id_, _ in jobs_in(call)]) for call in calls]
+        error = select_batch_error(await _run_all(self._connections, marks))
+        return await self.send(calls) if error is None else [error] * len(calls)
 
     async def _look_up(self, calls: Sequence[Call[Any]]) -> list[list[Presence]]:
         """Return what the server has under the id of each job, grouped by call."""

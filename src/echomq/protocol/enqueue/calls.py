@@ -326,6 +326,15 @@ def verdict_for(call: Call[T], is_new: Sequence[bool]) -> T:
     return call.decode(statuses if call.transition.more_args else statuses[0])
 
 
+MARK_RESENT = Transition(name="mark_resent", keys=("resent",), args=(), more_args=("id",), idempotent=True)
+
+
+def mark_resent(keys: QueueKeys, job_ids: Sequence[JobId]) -> Call[int]:
+    """Make ids stay duplicates after their jobs complete, for 10 minutes, and return their number. Safe to retry."""
+    check_batch("job_ids", job_ids)
+    return MARK_RESENT.for_queue(keys, tuple(job_ids), decode_count_reply)
+
+
 SWEEP_UNIQUE = Transition(name="sweep_unique", keys=("unique", "base"), args=("recheck_ms", "limit"), idempotent=True)
 
 

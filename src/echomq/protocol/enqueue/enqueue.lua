@@ -20,7 +20,7 @@
 --@use create_job
 
 local base = string.sub(pending_key, 1, -#'pending' - 1)
-local reply, fields, job_options, may_be_limited = check_new_job(job_key, id, max_attempts, options, base .. 'backlog')
+local reply, fields, job_options, may_be_limited = check_new_job(job_key, id, max_attempts, options, base)
 if reply then
   return reply
 end

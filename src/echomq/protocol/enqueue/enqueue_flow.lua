@@ -22,6 +22,7 @@
 -- If such a job will never report to the parent, because it has finished or belongs to another parent, its outcome is
 -- appended to the flow outbox.
 --@use parse_int
+--@use is_late_copy
 --@use create_job
 --@use load_destination
 --@use make_ready
@@ -59,7 +60,7 @@ for pos = more_args_at, #ARGV, more_args_width do
       local other = or_raise(read_fields(key, 'parent', 'state', 'last_error'))
       reason = other.parent ~= parent and 'the id belongs to another job'
         or other.state == 'dead' and (other.last_error or '')
-    elseif not result then
+    elseif not (result or is_late_copy(base, id)) then
       if children > 0 then
         call('GET', key .. ':dependencies') -- type check
       end

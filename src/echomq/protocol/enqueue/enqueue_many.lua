@@ -17,6 +17,7 @@
 -- Any error rejects the whole batch. The sets are written first, so an OOM error also leaves nothing behind.
 --@use is_wrong_type
 --@use corrupt_row_error
+--@use is_late_copy
 --@use create_job
 --@use or_raise
 --@use load_lane
@@ -49,7 +50,7 @@ for i = 1, count do
   keys[i] = row_prefix .. ARGV[more_args_at + (i - 1) * more_args_width]
 end
 -- Usually every id is new, which a single EXISTS confirms.
-local all_new = count > 0 and call('EXISTS', unpack(keys)) == 0
+local all_new = count > 0 and call('EXISTS', base_key .. 'resent', unpack(keys)) == 0
 local backlog = call('EXISTS', base_key .. 'backlog') == 1 and load_backlog(base_key, count)
 for i = 1, count do
   local pos = more_args_at + (i - 1) * more_args_width
@@ -68,7 +69,8 @@ for i = 1, count do
   if type(fields) == 'table' and is_wrong_type(fields) then
     return corrupt_row_error(id)
   end
-  if seen[id] or (fields > 0 and call('HEXISTS', job_key, 'attempts') == 1) then
+  if seen[id] or (fields > 0 and call('HEXISTS', job_key, 'attempts') == 1)
+    or (not all_new and is_late_copy(base_key, id)) then
     replies[i] = 0
   else
     if backlog and group ~= '' then

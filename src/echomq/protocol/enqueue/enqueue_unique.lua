@@ -53,7 +53,7 @@ local due = mode .. value ~= '' and due_time(mode, value)
 local period = parse_int('period_ms', period_ms, 0, 1e12)
 local deadline = max_delay_ms ~= '' and now + parse_int('max_delay_ms', max_delay_ms, 0, 1e12)
 local expiry = expires_at and expires_at ~= '' and format_int(parse_int('expires_at', expires_at, 0))
-local reply, fields, job_options, may_be_limited = check_new_job(job_key, id, max_attempts, options, base .. 'backlog')
+local reply, fields, job_options, may_be_limited = check_new_job(job_key, id, max_attempts, options, base)
 if reply then
   return reply
 end

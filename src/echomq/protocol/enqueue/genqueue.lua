@@ -28,7 +28,7 @@
 
 local call, base = redis.call, queue_base(job_key, id)
 local reply, fields, job_options, may_be_limited =
-  check_new_job(job_key, id, max_attempts, options, base .. 'backlog', base .. 'glimit', base .. 'paused')
+  check_new_job(job_key, id, max_attempts, options, base, base .. 'glimit', base .. 'paused')
 if reply then
   return reply
 end

@@ -27,7 +27,7 @@
 
 local due = due_time(mode, value)
 local base = string.sub(schedule_key, 1, -#'schedule' - 1)
-local reply, fields, job_options, may_be_limited = check_new_job(job_key, id, max_attempts, options, base .. 'backlog')
+local reply, fields, job_options, may_be_limited = check_new_job(job_key, id, max_attempts, options, base)
 if reply then
   return reply
 end

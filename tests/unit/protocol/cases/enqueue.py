@@ -8,6 +8,7 @@ from echomq.protocol.enqueue.calls import (
     enqueue_many,
     enqueue_unique,
     genqueue,
+    mark_resent,
     sweep_unique,
 )
 from tests.unit.protocol.cases.base import JOB, KEYS, OTHER_JOB, CallCase, call_case
@@ -63,5 +64,6 @@ CASES: tuple[CallCase, ...] = (
         (JOB, b"p", b"", b"red", b"in", 8, b"k", b"debounce", 0, 9, b"2"),
         (1, Scheduled(JOB)),
     ),
+    call_case(mark_resent(KEYS, [JOB, OTHER_JOB]), "resent", (JOB, OTHER_JOB), (2, 2)),
     call_case(sweep_unique(KEYS, recheck_ms=8), "unique .", (8, 100), (3, 3)),
 )

@@ -2,15 +2,16 @@
 --
 -- check_new_job returns nil, the field count of any partial row, and the table of check_options if the id
 -- is free. Otherwise it returns the reply: 0 (duplicate), EMQKIND or WRONGTYPE. One HLEN checks existence and type.
--- Given the keys that store limits, it also returns whether any of them may exist, which usually costs no command.
+-- A producer's transition passes `base`, and any keys other than `backlog` that store limits. A late copy is then a
+-- duplicate too, and the last result is whether any limit may exist. Both usually cost no command.
 --
 -- Callers add the id to its sorted set between the two. If that fails (wrong type, out of memory), nothing is written.
 -- The score in a ready set is `0 - priority`. The last arguments of create_job are further fields and values.
-local function check_new_job(job_key, id, max_attempts, options, limit_key, ...)
+local function check_new_job(job_key, id, max_attempts, options, base, ...)
   if string.sub(id, 1, 3) ~= 'JOB' then
     return redis.error_reply('EMQKIND ' .. id .. ' does not begin with JOB')
   end
-  local any_exists = limit_key and redis.call('EXISTS', job_key, limit_key, ...) > 0
+  local any_exists = base and redis.call('EXISTS', job_key, base .. 'backlog', base .. 'resent', ...) > 0
   local fields = any_exists == false and 0 or redis.pcall('HLEN', job_key)
   if fields ~= 0 then
     --@use is_wrong_type
@@ -19,6 +20,12 @@ local function check_new_job(job_key, id, max_attempts, options, limit_key, ...)
       return corrupt_row_error(id)
     end
     if redis.call('HEXISTS', job_key, 'attempts') == 1 then
+      return 0
+    end
+  end
+  if any_exists then
+    --@use is_late_copy
+    if is_late_copy(base, id) then
       return 0
     end
   end

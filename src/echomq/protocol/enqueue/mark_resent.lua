@@ -1,0 +1,19 @@
+-- mark_resent: Keep jobs that are about to be sent a second time from being created again after they complete.
+--
+-- Keys:
+--   resent  exists while any id is marked (string)
+-- Args:
+--   {id}    up to 1000 job ids
+-- Reply:
+--   `count`: number of ids
+--
+-- The marks last for 10 minutes. See [Resending](jobs.md#resending).
+local count, ttl_ms = #ARGV - more_args_at + 1, '600000'
+if count > 1000 then
+  return redis.error_reply('ERR mark_resent takes at most 1000 job ids')
+end
+for i = more_args_at, #ARGV do
+  redis.call('SET', resent_key .. ':' .. ARGV[i], '1', 'PX', ttl_ms)
+end
+redis.call('SET', resent_key, '1', 'PX', ttl_ms)
+return count
