@@ -40,7 +40,8 @@ def test_every_kind_of_queue_key_is_checked() -> None:
 
     samples = sample_keys(QueueKeys("mail"))
 
-    assert len(set(samples.values())) == len(samples) == len(methods) + len(attributes) + 1  # `de:<id>:period`
+    built_by_scripts = ["de:<id>:period", "resent:<id>"]
+    assert len(set(samples.values())) == len(samples) == len(methods) + len(attributes) + len(built_by_scripts)
     assert all(key.startswith(b"emq:{mail}:") for key in samples.values())
 
 
