@@ -108,8 +108,12 @@ local function open_gates(base, names, ended, now)
       return nil
     end
     local time = idle
-    if gate.has_waiting and gate.head and call('ZSCORE', base .. 'active', gate.head) then
-      time = now + RESERVATION_MS -- Its worker may not know the limit, in which case it is no holder.
+    if gate.has_waiting and gate.head then -- The head's worker may not know the limit, and then it is no holder.
+      local runs_at = call('ZSCORE', base .. 'active', gate.head) and now
+        or tonumber(call('ZSCORE', schedule_key, gate.head) or '')
+      if runs_at and runs_at <= now + 60000 then
+        time = math.max(runs_at, now) + RESERVATION_MS
+      end
     end
     for id, expiry in pairs(gate.expiries) do
       if expiry > now and expiry <= now + 60000 then
