@@ -20,6 +20,9 @@ from echomq.protocol.sizes import select_batch_error
 P = ParamSpec("P")
 T = TypeVar("T")
 
+JobProbe = Callable[[QueueKeys, JobId], Call[object]]
+"""Builds a call whose verdict is `Gone` on the shards that do not have a job."""
+
 # Batch calls per round trip: enough to hide latency, few enough to keep buffers small.
 PIPELINE_SIZE: Final = 16
 
@@ -114,13 +117,13 @@ class AsyncQueueBase:
     async def _lane_shard(self, lane: LaneName) -> QueueKeys:
         return (await self._layout(lambda layout: layout.for_lane(lane))).for_lane(lane)
 
-    async def _locate_job(self, job_id: JobId | str) -> QueueKeys:
-        """Return the shard that has the job, its result or its receipt. If none does, return any shard."""
+    async def _locate_job(self, job_id: JobId | str, probe: JobProbe = get_result) -> QueueKeys:
+        """Return the shard that has a trace of the job, by default its row, result or receipt, or else any shard."""
         if (known := self._known_layout()) is not None and known.only is not None:
             return known.only
         parsed = JobId.parse(job_id)
         return await self._locate(
-            lambda layout: layout.for_job(parsed, None), lambda keys: get_result(keys, parsed), missing=Gone
+            lambda layout: layout.for_job(parsed, None), lambda keys: probe(keys, parsed), missing=Gone
         )
 
     async def _locate(

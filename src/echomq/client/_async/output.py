@@ -10,7 +10,8 @@ from echomq.client.deferred import RowOutcome
 from echomq.client.records.inspection.stored_output import StoredOutput
 from echomq.client.records.tasks.output import OutputPosition
 from echomq.errors import EchoMQError
-from echomq.protocol import Waiting
+from echomq.protocol import Gone, Waiting
+from echomq.protocol.call import Call, Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.output.calls import read_output
@@ -98,7 +99,7 @@ class AsyncOutputReader:
         while True:
             if self.keys is None:
                 await clients.check_task(self._handle)
-                self.keys = (await clients.jobs_for(self._handle).locate(self.job_id)).keys
+                self.keys = (await clients.jobs_for(self._handle).locate(self.job_id, probe=_probe_output)).keys
             page = await clients.runner.run(read_output(self.keys, self.job_id, after=self.position.cursor))
             if page.state != "gone":
                 return page
@@ -151,7 +152,7 @@ class AsyncWorkflowOutputReader(AsyncOutputReader):
 
 async def read_stored_output(runner: AsyncCallRunner, jobs: AsyncJobs, job_id: JobId) -> StoredOutput:
     """Return the output that a job has now, which the size of a stream bounds."""
-    keys, cursor, chunks = (await jobs.locate(job_id)).keys, START, list[StoredChunk]()
+    keys, cursor, chunks = (await jobs.locate(job_id, probe=_probe_output)).keys, START, list[StoredChunk]()
     while True:
         page = await runner.run(read_output(keys, job_id, after=cursor))
         if page.is_missing:
@@ -162,3 +163,14 @@ async def read_stored_output(runner: AsyncCallRunner, jobs: AsyncJobs, job_id: J
         if len(page.chunks) < MAX_BATCH_SIZE:
             return StoredOutput(chunks)
         cursor = page.chunks[-1].cursor
+
+
+def _probe_output(keys: QueueKeys, job_id: JobId) -> Call[object]:
+    """Look for a job or for its output, which can outlast its result."""
+    call = read_output(keys, job_id, after=START)
+
+    def decode(reply: Reply) -> OutputPage | Gone:
+        page = call.decoder(reply)
+        return Gone(job_id) if page.state == "gone" else page
+
+    return Call(call.transition, call.keys, call.args, decode, job_id)

@@ -21,6 +21,9 @@ from echomq.protocol.sizes import select_batch_error
 P = ParamSpec("P")
 T = TypeVar("T")
 
+JobProbe = Callable[[QueueKeys, JobId], Call[object]]
+"""Builds a call whose verdict is `Gone` on the shards that do not have a job."""
+
 # Batch calls per round trip: enough to hide latency, few enough to keep buffers small.
 PIPELINE_SIZE: Final = 16
 
@@ -115,14 +118,12 @@ class SyncQueueBase:
     def _lane_shard(self, lane: LaneName) -> QueueKeys:
         return (self._layout(lambda layout: layout.for_lane(lane))).for_lane(lane)
 
-    def _locate_job(self, job_id: JobId | str) -> QueueKeys:
-        """Return the shard that has the job, its result or its receipt. If none does, return any shard."""
+    def _locate_job(self, job_id: JobId | str, probe: JobProbe = get_result) -> QueueKeys:
+        """Return the shard that has a trace of the job, by default its row, result or receipt, or else any shard."""
         if (known := self._known_layout()) is not None and known.only is not None:
             return known.only
         parsed = JobId.parse(job_id)
-        return self._locate(
-            lambda layout: layout.for_job(parsed, None), lambda keys: get_result(keys, parsed), missing=Gone
-        )
+        return self._locate(lambda layout: layout.for_job(parsed, None), lambda keys: probe(keys, parsed), missing=Gone)
 
     def _locate(
         self, guess: Callable[[ShardLayout], QueueKeys], probe: Callable[[QueueKeys], Call[object]], *, missing: type
