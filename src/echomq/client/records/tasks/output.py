@@ -94,6 +94,16 @@ class OutputOwners:
         self._step_callers.add(_caller())
         self._positions[self._current] += 1
 
+    @property
+    def position(self) -> int:
+        """The number of steps that the caller's owner has passed."""
+        return self._positions[self._current]
+
+    def discount_step(self, earlier_position: int) -> None:
+        """Leave the caller's step out of the count, if the attempt that ended up at a position did not reach it."""
+        if self.position >= earlier_position:
+            self._positions[self._current] -= 1
+
     def announce_checkpoint(self, data: bytes) -> str:
         """Call this before storing a checkpoint, and `keep` with the returned owner afterwards."""
         owners = self._find_owners()

@@ -274,7 +274,7 @@ class Replay:
         if is_of_step or any(self._cleanups.get(step) is error for step in list(self._handled)):
             return None
         stored = FailedCalls.of(_as_exception(name, error), self.codec(name, Any))
-        value = replace(stored, position=self.branches.position).encode()
+        value = replace(stored, position=self.branches.position, passed_steps=self.output.position).encode()
         return NewRecord(f"{name}\terror", RecordKind.HANDLED, value, is_progress=False)
 
     def find_missed(self, name: str) -> Record | None:
