@@ -269,6 +269,7 @@ async def seeded_site(size: Size) -> AsyncIterator[Site]:
 
                 samples = {"queue": QUEUE, "job_id": dead_id, "waiting_id": waiting_id, "group": group}
                 samples["workflow_id"] = str(workflow.workflow_id)
+                samples["worker_id"] = (await app.ainspector().workers())[0].id
                 dashboard = Dashboard(app, auth="none")
                 client = httpx.AsyncClient(transport=httpx.ASGITransport(dashboard), base_url="http://localhost")
                 async with contextlib.aclosing(dashboard), client:
