@@ -75,10 +75,9 @@ def _parse_arguments() -> argparse.Namespace:
         "--only",
         nargs="+",
         choices=[*SCENARIOS, *GROUPS],
-        default=["steady", *(name for name in SCENARIOS if name not in (*GROUPS["steady"], "worker-memory"))],
+        default=["steady", *(name for name in SCENARIOS if name not in GROUPS["steady"])],
         help="the scenarios to run; " + "; ".join(f"`{name}` stands for {', '.join(GROUPS[name])}" for name in GROUPS),
     )
-    parser.add_argument("--memory", action="store_true", help="also run `worker-memory`, which drains a million jobs")
     parser.add_argument("--queues", nargs="+", choices=QUEUES, default=list(QUEUES), help="the queues to run")
     parser.add_argument("--match", default="", help="a regular expression that selects rows by scenario and label")
     parser.add_argument("--rounds", type=int, help="the number of rounds, instead of each scenario's own")
@@ -87,9 +86,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--timeout", type=float, default=30.0, help="seconds until a queue counts as hanging")
     parser.add_argument("--save", type=Path, help="merge the results into this file after each scenario")
     parser.add_argument("--peers", type=Path, default=Path(__file__).parent / ".peers", help="where they are installed")
-    options = parser.parse_args()
-    options.only += ["worker-memory"] if options.memory else []
-    return options
+    return parser.parse_args()
 
 
 def _run_scenarios(

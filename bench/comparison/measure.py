@@ -251,7 +251,6 @@ class Bench(ExitStack):
             self._wait_for_jobs(worker, setup, server, times)
             ended = time.monotonic_ns()
             worker_s, server_s = worker.cpu_s() - worker_s, server.cpu_s() - server_s
-            resident = max(process.memory_info().rss for process in worker.tree()) if setup.queue == "echomq" else 0
         sampled_jobs = max(1, sum(ran > sampled for ran in times))
         return {
             "rate": (snapshot.jobs - skipped) * 1e9 / (ended - sorted(times)[skipped]),
@@ -260,20 +259,12 @@ class Bench(ExitStack):
             "enqueue_server_us": snapshot.server_us,
             "jobs": snapshot.jobs,
             "tuning": self._tunings.get(setup, 0),
-            **({"worker_mib": resident / 1024**2} if resident else {}),
             **(
                 {"added_rtt_ms": _ping_ms(server.worker_url) - _ping_ms(server.url)}
                 if setup.server == "distant"
                 else {}
             ),
         }
-
-    def _measure_worker_memory(self, setup: Setup, server: _Server) -> Sample:
-        found = {}
-        for jobs in (10_000, 1_000_000):
-            self._save_backlog(setup, server, self._jobs or jobs)
-            found[f"mib_after_{jobs}"] = self._drain(setup, server)["worker_mib"]
-        return found
 
     def _measure_launch(self, setup: Setup, server: _Server) -> Sample:
         """Measure the time from a worker's launch to its first job, and its proportional memory after some more."""

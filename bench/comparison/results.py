@@ -115,7 +115,6 @@ def summarize(results: Results) -> dict[str, Any]:
         "server_cpu_us": server_us("module"),
         "server_cpu_lua_us": server_us("plain"),
         "worker_cpu_us": value("async", "worker_us", server="module"),
-        **{metric: row[metric] for row in results.rows("worker-memory") for metric in row.samples},
         "bare_list": _figures(results, "bare"),
         "peers": {name: _figures(results, name) for name in QUEUES if name not in ("echomq", "bare")},
         "ratio_python": _ratio(module, python),

@@ -143,7 +143,6 @@ SCENARIOS = {
     ),
     "enqueue": Scenario("Enqueueing", "enqueue", (_module("async"), *_async_or_sync("tuned"))),
     "backlog": Scenario("Large backlogs", "backlog", tuple(Setup("echomq", waiting=size) for size in BACKLOGS)),
-    "worker-memory": Scenario("Worker memory", "worker_memory", (_module("async"),), rounds=1),
 }
 # The scenarios of a group alternate within each round, so that they can be compared with each other.
 GROUPS = {
