@@ -11,8 +11,8 @@ TASK_MS = 100
 TASK_CPU_MS = 2
 SHARD_COUNTS = (3, 4, 6, 12, 24, 48, 96, 192)  # These divide evenly; see docs/reference/sharding.md.
 # Measured by bench/capacity.py.
-JOB_BYTES = 510
-RESULT_BYTES = 160
+JOB_BYTES = 520
+RESULT_BYTES = 170
 # The example of a plan that charges per command. Its jobs are too rare to share acknowledgements.
 DAILY_JOBS = 100_000
 WORKERS = 2
