@@ -35,6 +35,7 @@ if (#ARGV - more_args_at + 1) / more_args_width > 1000 then
   return redis.error_reply('ERR enqueue_flow takes at most 1000 jobs')
 end
 local replies, added, new_jobs, entries = {}, {}, {}, {}
+local has_resent_ids = call('EXISTS', base .. 'resent') == 1
 
 local function is_expected(id, parent)
   if added[parent] then
@@ -60,7 +61,7 @@ for pos = more_args_at, #ARGV, more_args_width do
       local other = or_raise(read_fields(key, 'parent', 'state', 'last_error'))
       reason = other.parent ~= parent and 'the id belongs to another job'
         or other.state == 'dead' and (other.last_error or '')
-    elseif not (result or is_late_copy(base, id)) then
+    elseif not (result or (has_resent_ids and is_late_copy(base, id))) then
       if children > 0 then
         call('GET', key .. ':dependencies') -- type check
       end

@@ -40,13 +40,13 @@ if job.attempts then
   state = job.state == 'dead' and 'ended' or 'waiting'
   start = start or tonumber(string.match(job.output_end or '', '%d+$') or 0)
 elseif not (is_continued or start) then
-  --@use find_receipt
+  --@use has_completed
   --@use byte_less
   --@use try_read
-  local has_completed = call('EXISTS', job_key .. ':result') == 1 or find_receipt(base, id)[1] == 'completed'
+  local is_completed = has_completed(base, id)
   local may_be_lost = not byte_less(read_fields(base .. 'retention', 'lost_output').lost_output or '', id)
-  local last = has_completed and not may_be_lost and '0-0' or try_read('GET', output_key .. ':end')
-  return { has_completed and 'ended' or 'gone', 0, 0, last == after and 0 or 1, {} }
+  local last = is_completed and not may_be_lost and '0-0' or try_read('GET', output_key .. ':end')
+  return { is_completed and 'ended' or 'gone', 0, 0, last == after and 0 or 1, {} }
 end
 is_continued = is_continued or start == after_offset
 

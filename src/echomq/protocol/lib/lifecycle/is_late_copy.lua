@@ -1,6 +1,5 @@
 -- Whether an id has been sent twice (see `mark_resent`), and the job of the other request has completed.
---@use find_receipt
+--@use has_completed
 local function is_late_copy(base, id)
-  return redis.call('EXISTS', base .. 'resent:' .. id) == 1
-    and (redis.call('EXISTS', base .. 'job:' .. id .. ':result') == 1 or find_receipt(base, id)[1] == 'completed')
+  return redis.call('EXISTS', base .. 'resent:' .. id) == 1 and has_completed(base, id)
 end
