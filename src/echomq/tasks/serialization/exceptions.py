@@ -34,7 +34,7 @@ class FailedCalls(Struct):
         earlier_steps: The number of steps that the job had before the first of them.
         error: The exception of the last one.
         position: Where the task was, if it has raised the exception outside a step. See `Branches.position`.
-        passed_steps: Likewise for its output. See `OutputOwners.position`.
+        passed_steps: The `OutputOwners.position` of the step that began to handle such an exception.
     """
 
     calls: int = 0

@@ -394,7 +394,6 @@ class AsyncStepRunner:
         replay.check_stop()
         while (handled := replay.find_missed(name)) is not None:
             if replay.branches.have_caught_up():
-                replay.output.discount_step(FailedCalls.parse(handled.value).passed_steps)
                 raise replay.missed_error(handled)
             await AsyncWaits.sleep(_MIN_POLL_S)
             replay.check_stop()

@@ -100,7 +100,10 @@ class OutputOwners:
         return self._positions[self._current]
 
     def discount_step(self, earlier_position: int) -> None:
-        """Leave the caller's step out of the count, if the attempt that ended up at a position did not reach it."""
+        """Undo `pass_step` for a step that repeats an exception, if the attempt that raised it never called the step.
+
+        `earlier_position` is that attempt's `position` in the first step that handled the exception.
+        """
         if self.position >= earlier_position:
             self._positions[self._current] -= 1
 

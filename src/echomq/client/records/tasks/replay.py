@@ -294,7 +294,9 @@ class Replay:
     def missed_error(self, handled: Record) -> BaseException:
         """Return a copy of the exception of such a record. If it leaves the task, the job counts as cleaned up."""
         note = f"An earlier attempt raised this outside a step, and began step {handled.subject!r} to handle it."
-        copy = FailedCalls.parse(handled.value).rebuild(self.codec(handled.subject, Any), note=note)
+        stored = FailedCalls.parse(handled.value)
+        self.output.discount_step(stored.passed_steps)
+        copy = stored.rebuild(self.codec(handled.subject, Any), note=note)
         return self._cleanups.setdefault(handled.name, copy)
 
     # Failures
