@@ -99,7 +99,7 @@ class AsyncOutputReader:
         while True:
             if self.keys is None:
                 await clients.check_task(self._handle)
-                self.keys = (await clients.jobs_for(self._handle).locate(self.job_id, probe=_probe_output)).keys
+                self.keys = await _locate_output(clients.jobs_for(self._handle), self.job_id)
             page = await clients.runner.run(read_output(self.keys, self.job_id, after=self.position.cursor))
             if page.state != "gone":
                 return page
@@ -152,7 +152,7 @@ class AsyncWorkflowOutputReader(AsyncOutputReader):
 
 async def read_stored_output(runner: AsyncCallRunner, jobs: AsyncJobs, job_id: JobId) -> StoredOutput:
     """Return the output that a job has now, which the size of a stream bounds."""
-    keys, cursor, chunks = (await jobs.locate(job_id, probe=_probe_output)).keys, START, list[StoredChunk]()
+    keys, cursor, chunks = await _locate_output(jobs, job_id), START, list[StoredChunk]()
     while True:
         page = await runner.run(read_output(keys, job_id, after=cursor))
         if page.is_missing:
@@ -165,8 +165,12 @@ async def read_stored_output(runner: AsyncCallRunner, jobs: AsyncJobs, job_id: J
         cursor = page.chunks[-1].cursor
 
 
+async def _locate_output(jobs: AsyncJobs, job_id: JobId) -> QueueKeys:
+    """Return the shard that has a job or its output, which can outlast its result."""
+    return (await jobs.locate(job_id, lambda keys: _probe_output(keys, job_id))).keys
+
+
 def _probe_output(keys: QueueKeys, job_id: JobId) -> Call[object]:
-    """Look for a job or for its output, which can outlast its result."""
     call = read_output(keys, job_id, after=START)
 
     def decode(reply: Reply) -> OutputPage | Gone:

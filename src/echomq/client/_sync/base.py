@@ -3,6 +3,8 @@
 
 from collections.abc import Callable, Sequence
 from copy import copy
+from functools import partial
+from itertools import product
 from typing import Concatenate, Final, ParamSpec, Self, TypeVar
 
 from echomq._utils.errors import WrongTypeError
@@ -21,8 +23,8 @@ from echomq.protocol.sizes import select_batch_error
 P = ParamSpec("P")
 T = TypeVar("T")
 
-JobProbe = Callable[[QueueKeys, JobId], Call[object]]
-"""Builds a call whose verdict is `Gone` on the shards that do not have a job."""
+Probe = Callable[[QueueKeys], Call[object]]
+"""Builds a call whose verdict tells whether a shard has what the caller is looking for."""
 
 # Batch calls per round trip: enough to hide latency, few enough to keep buffers small.
 PIPELINE_SIZE: Final = 16
@@ -118,18 +120,19 @@ class SyncQueueBase:
     def _lane_shard(self, lane: LaneName) -> QueueKeys:
         return (self._layout(lambda layout: layout.for_lane(lane))).for_lane(lane)
 
-    def _locate_job(self, job_id: JobId | str, probe: JobProbe = get_result) -> QueueKeys:
-        """Return the shard that has a trace of the job, by default its row, result or receipt, or else any shard."""
+    def _locate_job(self, job_id: JobId | str, *fallbacks: Probe) -> QueueKeys:
+        """Return the shard with the job's row, result or receipt, or else one that a fallback finds, or else any."""
         if (known := self._known_layout()) is not None and known.only is not None:
             return known.only
         parsed = JobId.parse(job_id)
-        return self._locate(lambda layout: layout.for_job(parsed, None), lambda keys: probe(keys, parsed), missing=Gone)
+        return self._locate(
+            lambda layout: layout.for_job(parsed, None), partial(get_result, job_id=parsed), *fallbacks, missing=Gone
+        )
 
-    def _locate(
-        self, guess: Callable[[ShardLayout], QueueKeys], probe: Callable[[QueueKeys], Call[object]], *, missing: type
-    ) -> QueueKeys:
+    def _locate(self, guess: Callable[[ShardLayout], QueueKeys], *probes: Probe, missing: type) -> QueueKeys:
         """Return the shard whose verdict is not `missing`, or else the guessed one, which is queried first.
 
+        A probe is only sent if the earlier ones have found nothing.
         An unavailable shard is only an error if no other has what the caller is looking for.
         """
         layout = self._layout(guess)
@@ -137,7 +140,8 @@ class SyncQueueBase:
             return layout.only
         likely = guess(layout)
         failure: EchoMQError | None = None
-        for shards in ([likely], [keys for keys in layout.shards if keys is not likely]):
+        others = [keys for keys in layout.shards if keys is not likely]
+        for probe, shards in product(probes, ([likely], others)):
             results = self._run_until_failure([probe(keys) for keys in shards], pipeline_size=MAX_SHARDS)
             for keys, result in zip(shards, results, strict=True):
                 if isinstance(result, EchoMQError) and not isinstance(result, WrongTypeError):

@@ -100,7 +100,7 @@ class SyncOutputReader:
         while True:
             if self.keys is None:
                 clients.check_task(self._handle)
-                self.keys = (clients.jobs_for(self._handle).locate(self.job_id, probe=_probe_output)).keys
+                self.keys = _locate_output(clients.jobs_for(self._handle), self.job_id)
             page = clients.runner.run(read_output(self.keys, self.job_id, after=self.position.cursor))
             if page.state != "gone":
                 return page
@@ -153,7 +153,7 @@ class SyncWorkflowOutputReader(SyncOutputReader):
 
 def read_stored_output(runner: SyncCallRunner, jobs: Jobs, job_id: JobId) -> StoredOutput:
     """Return the output that a job has now, which the size of a stream bounds."""
-    keys, cursor, chunks = (jobs.locate(job_id, probe=_probe_output)).keys, START, list[StoredChunk]()
+    keys, cursor, chunks = _locate_output(jobs, job_id), START, list[StoredChunk]()
     while True:
         page = runner.run(read_output(keys, job_id, after=cursor))
         if page.is_missing:
@@ -166,8 +166,12 @@ def read_stored_output(runner: SyncCallRunner, jobs: Jobs, job_id: JobId) -> Sto
         cursor = page.chunks[-1].cursor
 
 
+def _locate_output(jobs: Jobs, job_id: JobId) -> QueueKeys:
+    """Return the shard that has a job or its output, which can outlast its result."""
+    return (jobs.locate(job_id, lambda keys: _probe_output(keys, job_id))).keys
+
+
 def _probe_output(keys: QueueKeys, job_id: JobId) -> Call[object]:
-    """Look for a job or for its output, which can outlast its result."""
     call = read_output(keys, job_id, after=START)
 
     def decode(reply: Reply) -> OutputPage | Gone:

@@ -6,7 +6,7 @@ from typing import Self, TypeVar, Unpack
 
 from echomq._utils.errors import UnexpectedReplyError, WrongTypeError
 from echomq.client._async.audit import audited
-from echomq.client._async.base import JobProbe
+from echomq.client._async.base import Probe
 from echomq.client._async.events import publish
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client._async.queue.flows import AsyncFlowEnqueuer
@@ -110,9 +110,9 @@ class AsyncJobs(AsyncFlowEnqueuer):
         vars(client).pop("consumer", None)  # The copied one addresses other shards.
         return client
 
-    async def locate(self, job_id: JobId | str, *, probe: JobProbe = get_result) -> Self:
-        """Return a client for the shard on which `probe` finds a job, or else for any shard. Internal."""
-        keys = await self._locate_job(JobId.parse(job_id), probe)
+    async def locate(self, job_id: JobId | str, *fallbacks: Probe) -> Self:
+        """Return a client for the shard that `_locate_job` finds. Internal."""
+        keys = await self._locate_job(JobId.parse(job_id), *fallbacks)
         return self if (await self._layout()).only else self.with_layout(ShardLayout([keys]))
 
     # Reading and changing a job

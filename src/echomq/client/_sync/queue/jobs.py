@@ -7,7 +7,7 @@ from typing import Self, TypeVar, Unpack
 
 from echomq._utils.errors import UnexpectedReplyError, WrongTypeError
 from echomq.client._sync.audit import audited
-from echomq.client._sync.base import JobProbe
+from echomq.client._sync.base import Probe
 from echomq.client._sync.events import publish
 from echomq.client._sync.queue.consumer import ConsumerClient
 from echomq.client._sync.queue.flows import SyncFlowEnqueuer
@@ -111,9 +111,9 @@ class Jobs(SyncFlowEnqueuer):
         vars(client).pop("consumer", None)  # The copied one addresses other shards.
         return client
 
-    def locate(self, job_id: JobId | str, *, probe: JobProbe = get_result) -> Self:
-        """Return a client for the shard on which `probe` finds a job, or else for any shard. Internal."""
-        keys = self._locate_job(JobId.parse(job_id), probe)
+    def locate(self, job_id: JobId | str, *fallbacks: Probe) -> Self:
+        """Return a client for the shard that `_locate_job` finds. Internal."""
+        keys = self._locate_job(JobId.parse(job_id), *fallbacks)
         return self if (self._layout()).only else self.with_layout(ShardLayout([keys]))
 
     # Reading and changing a job
