@@ -100,7 +100,7 @@ def test_every_method_rejects_invalid_job_id(name: str, job: str) -> None:
         for parameter in inspect.signature(method).parameters.values()
         if parameter.name != "job_id"
         and parameter.default is parameter.empty
-        and parameter.kind is not parameter.VAR_KEYWORD
+        and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
     }
     with pytest.raises(InvalidIdError):
         method(job_id=job, **required)
