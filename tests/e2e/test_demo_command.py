@@ -7,17 +7,15 @@ import re
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
-import psutil
 import pytest
 
 from tests.e2e.helpers import SampleTree
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer
+from tests.support.subprocesses import wait_for_exit
 
 pytestmark = pytest.mark.slow
 
@@ -61,17 +59,6 @@ def demo_keys(server: RealServer) -> list[bytes]:
         keys = connection.execute("KEYS", "emq:{demo-*")
         assert isinstance(keys, list)
         return keys
-
-
-def wait_for_exit(pid: int) -> bool:
-    """Wait for a process that is not our child to exit. Return False on timeout."""
-    deadline = time.monotonic() + TIMEOUT_S
-    with suppress(psutil.NoSuchProcess):
-        while psutil.Process(pid).status() != psutil.STATUS_ZOMBIE:
-            if time.monotonic() > deadline:
-                return False
-            time.sleep(0.01)
-    return True
 
 
 def test_prints_json_to_stdout_and_progress_to_stderr(real_server: RealServer, tree: SampleTree) -> None:
@@ -125,7 +112,7 @@ def test_interrupt_cleans_up_processes_and_keys(
 
     assert process.returncode == code, err
     assert "Traceback" not in err
-    assert all(wait_for_exit(int(pid)) for pid in re.findall(r"pid (\d+)", output))
+    wait_for_exit(*map(int, re.findall(r"pid (\d+)", output)))
     assert demo_keys(real_server) == []
 
 
@@ -136,7 +123,7 @@ def test_workers_exit_when_demo_is_killed(real_server: RealServer, tree: SampleT
         assert match is not None
         process.kill()
 
-        assert all(wait_for_exit(int(pid)) for pid in match.groups())
+        wait_for_exit(*map(int, match.groups()))
 
     # A killed demo cannot delete its queue.
     with RawConnection(real_server.unix_path) as connection:

@@ -23,16 +23,9 @@ from tests.support.search import find_jobs
 from tests.support.servers import RealServer
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 
-__all__ = ["PROJECT", "CeleryProject", "CeleryWorker", "celery_project", "has_exited"]
+__all__ = ["PROJECT", "CeleryProject", "CeleryWorker", "celery_project"]
 
 PROJECT: Final = Path(__file__).parents[1] / "integration" / "celery" / "project"
-
-
-def has_exited(process: psutil.Process) -> bool:
-    try:
-        return bool(process.status() == psutil.STATUS_ZOMBIE)
-    except psutil.NoSuchProcess:
-        return True
 
 
 class CeleryWorker:

@@ -10,7 +10,17 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-__all__ = ["WAIT_TIMEOUT_S", "Subprocess", "restore_default_signals", "run_python", "wait_until"]
+import psutil
+
+__all__ = [
+    "WAIT_TIMEOUT_S",
+    "Subprocess",
+    "is_running",
+    "restore_default_signals",
+    "run_python",
+    "wait_for_exit",
+    "wait_until",
+]
 
 WAIT_TIMEOUT_S: Final = 120.0  # Only reached when a test fails.
 
@@ -28,6 +38,20 @@ def wait_until(condition: Callable[[], object]) -> None:
     while not condition():
         assert time.monotonic() < deadline, "timed out waiting for a condition"
         time.sleep(0.05)
+
+
+def is_running(pid: int) -> bool:
+    """A process is shown as a zombie once its main thread has exited, but the others keep its files open."""
+    try:
+        process = psutil.Process(pid)
+        return process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1
+    except psutil.NoSuchProcess:
+        return False
+
+
+def wait_for_exit(*pids: int) -> None:
+    """Block until processes have exited. They need not be children of this one."""
+    wait_until(lambda: not any(map(is_running, pids)))
 
 
 def run_python(*arguments: str, **environ: str) -> list[str]:

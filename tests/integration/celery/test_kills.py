@@ -2,17 +2,15 @@
 
 import signal
 from collections.abc import Iterator
-from functools import partial
 from typing import Any
 
-import psutil
 import pytest
 from celery import chord
 
-from tests.support.celery import CeleryProject, celery_project, has_exited
+from tests.support.celery import CeleryProject, celery_project
 from tests.support.search import find_jobs
 from tests.support.servers import RealServer, valkey_server
-from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
+from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_for_exit, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -48,7 +46,7 @@ def test_tasks_and_chords_survive_killed_workers(project: CeleryProject) -> None
             sidecar = worker.sidecar
             # The main process is the one that has loaded the application. The others must not outlive it.
             (worker if blocked % 2 else worker.process).kill()
-            wait_until(partial(has_exited, sidecar))
+            wait_for_exit(sidecar.pid)
 
     with project.worker(target="crashes:app"):
         jobs = project.mq.jobs("celery")
@@ -71,13 +69,13 @@ def test_task_does_not_outlive_a_killed_sidecar(project: CeleryProject, pool: st
     result = project.celery.send_task("hold_gil")
     with project.worker("--pool", pool, target="crashes:app") as worker:
         wait_until(lambda: project.events(result.id))
-        first_run = psutil.Process(int(project.events(result.id)[0]))
+        first_run = int(project.events(result.id)[0])
         if is_stopping:
             worker.process.terminate()
             worker.wait_for_log("Warm shutdown")
         worker.sidecar.kill()
         assert worker.process.wait(WAIT_TIMEOUT_S) == signal.SIGIO
-        wait_until(partial(has_exited, first_run))
+        wait_for_exit(first_run)
     with project.worker("--pool=solo", target="crashes:app"):
         result.get(WAIT_TIMEOUT_S)
     assert len(project.events(result.id)) == 2

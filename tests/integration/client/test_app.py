@@ -5,7 +5,6 @@ import contextlib
 import os
 import signal
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -23,7 +22,7 @@ from echomq.errors import (
 )
 from echomq.protocol import Enqueued
 from tests.support.servers import RealServer
-from tests.support.subprocesses import run_python
+from tests.support.subprocesses import run_python, wait_for_exit
 
 
 @pytest.mark.slow
@@ -257,23 +256,8 @@ def _kill_embedded(home: Path) -> None:
                 line = (process / "cmdline").read_bytes()
                 if command in line and (os.fsencode(home) in line or _has_cwd_in(process, home)):
                     os.kill(int(process.name), signal.SIGKILL)
-                    _wait_for_exit(process)
+                    wait_for_exit(int(process.name))
 
 
 def _has_cwd_in(process: Path, home: Path) -> bool:
     return (process / "cwd").readlink().is_relative_to(home)
-
-
-def _wait_for_exit(process: Path) -> None:
-    """Wait until all threads have exited, because they keep the sockets open."""
-    deadline = time.monotonic() + 10
-    while not _has_exited(process):
-        assert time.monotonic() < deadline
-        time.sleep(0.005)  # Not our child process, so waitpid() is unavailable.
-
-
-def _has_exited(process: Path) -> bool:
-    try:
-        return b") Z " in (process / "stat").read_bytes() and len(list((process / "task").iterdir())) == 1
-    except OSError:
-        return True

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-import psutil
 
 from echomq import Backoff, JobId, Task
 from echomq.worker.attempt.outcome import (
@@ -18,6 +17,7 @@ from echomq.worker.attempt.outcome import (
 from echomq.worker.execution.ipc import Preload, RunRequest, UpdateReply, UpdateRequest
 from echomq.worker.execution.process_pool import ProcessPool
 from echomq.worker.job import EarlierAttempts
+from tests.support.subprocesses import is_running
 from tests.unit.worker.execution import cpu_tasks
 
 JOB_ID = str(JobId.from_snowflake(42))
@@ -86,12 +86,3 @@ async def _poll(condition: Callable[[], bool]) -> None:
     async with asyncio.timeout(_TIMEOUT_S):
         while not condition():  # noqa: ASYNC110 - other processes offer no event to wait for
             await asyncio.sleep(0.01)
-
-
-def is_running(pid: int) -> bool:
-    """A process is shown as a zombie once its main thread has exited, but the others keep its sockets open."""
-    try:
-        process = psutil.Process(pid)
-        return process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1
-    except psutil.NoSuchProcess:
-        return False
