@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from echomq.embedded import acquire
-from tests.faults.embedded.harness import StateDir, wait_until_free
+from tests.faults.embedded.harness import StateDir
+from tests.support.subprocesses import wait_for_exit
 
 _CLIENTS = 6
 _ROUNDS = 12
@@ -37,12 +38,10 @@ def test_no_acknowledged_write_is_lost(state_dir: StateDir) -> None:
         code = client.wait()
         client.stdout.close()
         assert code == 0 or (number % 2 and code == -signal.SIGKILL), f"seed {seed}"
+    wait_for_exit(*killed_daemons)  # SIGKILL is asynchronous, and a daemon that still holds its lock is not replaced.
     # This also cleans up a server whose daemon was killed after the last client left.
     with acquire(state_dir.path, linger_ms=state_dir.linger_ms):
         stored = int(str(state_dir.call("GET", "counted")))
-        if state_dir.daemon_pid() in killed_daemons:
-            # SIGKILL is asynchronous, and a daemon that still holds its lock is not replaced.
-            wait_until_free(state_dir.paths.daemon_lock)
     state_dir.wait_until_stopped()
     # No value repeats across restarts. Each killed client may have incremented once without printing.
     assert len(set(values)) == len(values), f"seed {seed}"
