@@ -175,7 +175,8 @@ def test_worker_defers_a_task_without_its_key_and_buries_an_altered_one(shared_s
             wait_until(lambda: project.celery.control.ping(timeout=0.05) or "Skipping messages" in worker.log)
             assert worker.stop() == 0
         (deferred,) = find_jobs(mq, f"external_id:{task_id}")
-        assert (deferred.state, deferred.error) == ("delayed", None)
+        assert deferred.state in ("delayed", "pending")  # It can be due again before the worker has stopped.
+        assert deferred.error is None
         (dead,) = find_jobs(find_app(other), "state:dead")
         assert dead.job_id == altered_id
         assert "altered" in (dead.error or "")
