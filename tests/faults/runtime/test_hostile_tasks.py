@@ -19,7 +19,8 @@ from echomq import JobFailedError, JobHandle, JobState
 from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, WorkerCommand, children_of, pid_in, start_worker
 from tests.support.server_probe import open_probe
 from tests.support.servers import RealServer
-from tests.unit.worker.execution.pool_helpers import is_running, wait_for_exit
+from tests.support.subprocesses import is_running
+from tests.unit.worker.execution.pool_helpers import wait_for_exit
 
 pytestmark = pytest.mark.slow
 
