@@ -145,6 +145,8 @@ def _general_delays(facts: Facts) -> Iterator[Period]:
     for fault in facts.faults:
         yield fault.start, fault.end + (poll_interval if fault.kind == "shutdown" else _RECOVERY)
         yield from ((run.start, run.end) for run in facts.runs if run.end > fault.start)  # A suspect runs alone.
+    # A worker that exits while a task still runs leaves that job, and its place in any limit, to the reaper.
+    yield from ((run.end, run.end + LEASE) for run in facts.runs if run.outcome == "killed")
     for action in facts.actions:
         if action.event.do in (*DELETIONS, *MOVES, "jobs.reschedule") and action.before != action.after:
             yield action.start, action.end + _SWEEP
