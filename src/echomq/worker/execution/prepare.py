@@ -211,13 +211,14 @@ class JobPreparer:
         """Return whether the claim must not stay provisional.
 
         Only a first claim can do without, and only if an uncounted run neither exceeds a limit nor lets the job expire.
-        The limit of a raw job is unknown.
+        The limit of a raw job is unknown. If this process has stalled for a whole lease, another may have the job.
         """
         if not job.lease.is_provisional:
             return False
         if job.token > 1 or job.request is None or job.start_deadline is not None:
             return True
-        return job.max_attempts == 1 or self._options.max_crashes == 1
+        has_stalled = job.lease.deadline_ms <= SYSTEM_CLOCK.monotonic_ms()
+        return has_stalled or job.max_attempts == 1 or self._options.max_crashes == 1
 
     async def _mark_started(self, job: ActiveJob) -> None:
         jobs = [member for member in job.members if member.lease.is_provisional]
