@@ -24,6 +24,20 @@ def test_token_is_only_taken_if_it_is_due_in_time(case: Case) -> None:
     assert [reserve(0), reserve(0), reserve(HOUR), reserve(HOUR), reserve(9 * HOUR), reserve(0)] == [0, 1, 1, 2, 2, 3]
 
 
+def test_alternating_rates_add_no_tokens(case: Case) -> None:
+    rates = [RateLimit(1, HOUR, burst=2), RateLimit(1, 2 * HOUR, burst=9)] * 3
+    waits = [case.body.run(reserve_token(None, "api", rate, max_wait_ms=9 * HOUR)) for rate in rates]
+    assert [round(wait_ms / HOUR) for wait_ms in waits] == [0, 0, 1, 4, 3, 8]
+
+
+def test_empty_bucket_fills_at_a_raised_rate(case: Case) -> None:
+    case.body.run(reserve_token(None, "api", RateLimit(1, 24 * HOUR), max_wait_ms=0))
+    raised = reserve_token(None, "api", RateLimit(2, HOUR), max_wait_ms=0)
+    assert 0 < case.body.run(raised) <= HOUR / 2
+    case.body.advance(1)
+    assert case.body.run(raised) == 0
+
+
 def test_leader_is_only_replaced_by_a_higher_rank_or_after_its_term(case: Case) -> None:
     def stand(candidate: str, rank: int, ttl_ms: int = HOUR) -> Election:
         return case.body.run(campaign(None, "boss", candidate, ttl_ms=ttl_ms, rank=rank))

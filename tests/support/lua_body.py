@@ -274,7 +274,7 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
     if left >= 0 and left <= span then redis.call('HDEL', key, 'lock')
     elseif left > math.max(span, -1) then redis.call('HPEXPIRE', key, text(left - span), 'FIELDS', 1, 'lock') end
   end
-  if kind == 'string' and (key:sub(-7) == '}:watch' or key:sub(-7) == ':period' or key:find('}:bucket', 1, true)) then
+  if kind == 'string' and (key:sub(-7) == '}:watch' or key:sub(-7) == ':period' or key:find(':bucket', 1, true)) then
     local name, untilms = redis.call('GET', key):match('^(.+) (%-?%d+)$')
     if name then redis.call('SET', key, name .. ' ' .. text(tonumber(untilms) - span), 'KEEPTTL') end
   end

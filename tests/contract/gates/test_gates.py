@@ -18,7 +18,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import gpause
 from echomq.protocol.limits.calls import set_limits
 from echomq.protocol.limits.records import RateLimit
-from echomq.protocol.maintenance.calls import reap, repair
+from echomq.protocol.maintenance.calls import promote, reap, repair
 from echomq.protocol.queries.calls import get_job, get_state, overview
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.queues.calls import obliterate, pause
@@ -377,3 +377,30 @@ def test_rescheduled_job_gives_up_the_start_that_was_reserved_for_it(case: Case)
     consumer.run(reschedule(case.keys, J2, delay_ms=9 * HOUR))
     consumer.sweep()
     assert consumer.state(J3) is StoredState.SCHEDULED
+
+
+@pytest.mark.parametrize("new", [RateLimit(1, HOUR, 1), RateLimit(3, 2 * HOUR, 9)], ids=["lower", "higher"])
+def test_releases_with_different_rates_share_their_tokens(case: Case, new: RateLimit) -> None:
+    old, ids = RateLimit(1, HOUR, 2), (J1, J2, J3, J4)
+    consumer = Consumer(case, None)
+    consumer.enqueue(*ids)
+    consumer.claim()
+    verdicts = []
+    for job_id, rate in zip(ids, (old, new, old, new), strict=True):
+        consumer.rule = GateRule(rate=rate)
+        verdicts.append(type(consumer.ask(job_id)))
+    assert verdicts == [Admitted, Admitted, Refused, Refused]
+
+
+@pytest.mark.parametrize("is_blocked", [True, False])
+def test_empty_bucket_fills_at_a_raised_rate(case: Case, *, is_blocked: bool) -> None:
+    consumer = Consumer(case, GateRule(rate=RateLimit(1, 24 * HOUR, 1)))
+    consumer.enqueue(J1, *[J2] if is_blocked else [])
+    assert consumer.start() == [J1]
+    consumer.rule = GateRule(rate=RateLimit(2, HOUR, 1))
+    consumer.sweep()
+    consumer.enqueue(J2)
+    assert consumer.start() == []
+    case.body.advance(1)
+    consumer.run(promote(case.keys))
+    assert consumer.start() == [J2]

@@ -106,8 +106,8 @@ for _, each in ipairs({ declared or false, operator }) do
     elseif closed == operator and closed and each == declared and not closed.is_paused then
       call('ZADD', each.holders, format_int(now + RESERVATION_MS), id)
     end
-    if not closed and each.throttle then
-      each.throttle.spend(1)
+    if each.throttle then
+      each.throttle.spend(closed and 0 or 1)
       each.throttle.save()
       needs_advance = needs_advance or each.has_waiting
     end

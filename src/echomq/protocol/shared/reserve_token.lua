@@ -12,14 +12,15 @@
 --@use load_throttle
 
 local max_wait, now = parse_int('max_wait_ms', max_wait_ms, 0), now_ms()
-local throttle = load_throttle(bucket_key, rate, nil, now)
+local throttle = load_throttle(bucket_key, rate, nil, now, true)
 if not throttle then
   return redis.error_reply('ERR rate must be a count, a period and a burst')
 end
 redis.call('GET', bucket_key) -- type check
 local wait_ms = throttle.opens_at() - now
-if wait_ms <= max_wait then
-  throttle.spend(1)
+local is_taken = wait_ms <= max_wait
+if is_taken or throttle.is_converted then
+  throttle.spend(is_taken and 1 or 0)
   redis.call('DEL', bucket_key) -- Allowed at maxmemory, as is every later write. Limited jobs must drain too.
   throttle.save()
 end

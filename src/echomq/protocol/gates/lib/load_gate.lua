@@ -34,7 +34,7 @@ local function load_gate(base, name, now, rule)
   local gate = {
     name = name, holders = base .. 'gate:holders:' .. name, waiting = base .. 'gate:waiting:' .. name,
     line = base .. 'gate:line:' .. name, is_open = not mode, concurrency = tonumber(concurrency or ''),
-    throttle = load_throttle(base .. 'gate:bucket:' .. name, rate, nil, now), is_paused = mode == 'paused',
+    throttle = load_throttle(base .. 'gate:bucket:' .. name, rate, nil, now, true), is_paused = mode == 'paused',
     is_ordered = mode == 'block' or mode == 'skip', running = 0, reserved = 0, expiries = {}, stale = {},
   }
   gate.has_waiting = redis.call('ZCARD', gate.waiting) > 0

@@ -73,7 +73,11 @@ local function open_gates(base, names, ended, now)
 
   -- Returns whether the gate has to be checked again at once.
   local function open(gate)
-    local start_at = gate.throttle and gate.throttle.opens_at() or now
+    local start_at = now
+    if gate.throttle then
+      start_at = gate.throttle.opens_at()
+      gate.throttle.save()
+    end
     for id, expiry in pairs(gate.expiries) do -- The rate may have been raised or removed.
       local old_start = expiry - RESERVATION_MS
       if old_start > start_at and tonumber(call('ZSCORE', schedule_key, id) or 0) == old_start then

@@ -4,6 +4,7 @@
 --   left            jobs that may start at `now`
 --   rate            the stored rate, or nil if it is missing or invalid; `count` and `period` are its parts
 --   paused_until    the end of the timed pause, or nil if there is none at `now`
+--   is_converted    whether a bucket that `is_per_call` had another rate; it fills at that one until it is saved
 --   spend(n)        takes the tokens for n jobs
 --   add_debt(d)     takes d units, or returns them if d is negative
 --   refill_at()     when the bucket next has a token, or nil if it has one
@@ -12,9 +13,11 @@
 --
 -- The bucket is measured in units of 1/period tokens, so that all arithmetic is exact: a job adds `period` to the debt
 -- and each millisecond removes `count`. See docs/protocol/limits.md.
+--
+-- `is_per_call` means that each caller brings its own rate. Two releases then alternate, which must not add tokens.
 --@use parse_counter
 --@use try_read
-local function load_throttle(bucket_key, rate, paused_until, now)
+local function load_throttle(bucket_key, rate, paused_until, now, is_per_call)
   local function split_rate(text)
     local count, period, burst = string.match(text or '', '^([1-9]%d*) ([1-9]%d*) ([1-9]%d*)$')
     if count and tonumber(count) <= 1e12 and burst * period <= 5e14 then
@@ -39,11 +42,14 @@ local function load_throttle(bucket_key, rate, paused_until, now)
 
   if count then
     local stored_rate, rest, full_at = string.match(try_read('GET', bucket_key) or '', '^(.*) (%d+) (%d+)$')
-    local stored_count, stored_period = split_rate(stored_rate)
+    local stored_count, stored_period, stored_burst = split_rate(stored_rate)
     if stored_count and parse_counter(rest) and parse_counter(full_at) then
       debt = math.max((full_at - now) * stored_count + rest, 0)
       debt = debt <= 1e15 and debt or 0
-      if stored_rate ~= rate then -- Keep one token, because this debt only shrinks at the old rate until it is saved.
+      if stored_rate ~= rate and is_per_call then
+        local tokens = math.min(stored_burst - debt / stored_period, burst)
+        debt, throttle.is_converted = math.min(math.ceil((burst - tokens) * period), 1e15), true
+      elseif stored_rate ~= rate then -- Keep one token: this debt only shrinks at the old rate until it is saved.
         debt = math.min(math.ceil(debt / stored_period), burst - 1) * period
       end
     end
@@ -67,7 +73,7 @@ local function load_throttle(bucket_key, rate, paused_until, now)
   end
 
   function throttle.save()
-    if debt ~= loaded_debt then
+    if debt ~= loaded_debt or throttle.is_converted then
       local full_at = now + math.floor(debt / count)
       local text = string.format('%s %.0f %.0f', rate, debt % count, full_at)
       redis.call('SET', bucket_key, text)
