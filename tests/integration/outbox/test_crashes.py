@@ -50,11 +50,13 @@ def test_committed_jobs_complete_once(framework: str, database: sa.URL, transact
         async def record(number: int) -> None:
             ran.add(number)
 
-        def is_idle() -> bool:
+        def is_idle_after(jobs: int) -> bool:
+            """The counts alone would miss a job that is claimed between two of these reads."""
             with contextlib.suppress(EchoMQError):
                 info = app.inspector().queue_info("default")
                 running = app.workflows("default").list(state=WorkflowState.RUNNING, limit=1).workflows
-                return not (app.inspector().backlog("default").pending or info.active or info.scheduled or running)
+                pending = app.inspector().backlog("default").pending
+                return info.completed >= jobs and not (pending or info.active or info.scheduled or running)
             return False
 
         command = [sys.executable, crashing.__file__, framework, database.render_as_string(), str(transactions)]
@@ -70,7 +72,9 @@ def test_committed_jobs_complete_once(framework: str, database: sa.URL, transact
                     server.kill()
                     server.start()
                 assert clients.wait(TIMEOUT_S) == 0
-                wait_until(is_idle, "the last job", timeout_s=TIMEOUT_S)
+                with engine.connect() as connection:
+                    committed = set(connection.exec_driver_sql("SELECT id FROM orders").scalars())
+                wait_until(lambda: is_idle_after(len(committed)), "the last job", timeout_s=TIMEOUT_S)
             finally:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(clients.pid, signal.SIGKILL)
@@ -84,8 +88,6 @@ def test_committed_jobs_complete_once(framework: str, database: sa.URL, transact
             )
             unexpiring = raw.execute("EVAL", script, 0)
 
-    with engine.connect() as connection:
-        committed = set(connection.exec_driver_sql("SELECT id FROM orders").scalars())
     kills = (tmp_path / "kills").read_text().split()
     assert set(kills) == {*crashing.PRODUCER_POINTS, *crashing.RELAY_POINTS}
     assert len(committed) == transactions * 9 // 10 - kills.count("inserted")
