@@ -9,7 +9,7 @@ from random import Random
 from typing import Any
 
 from echomq import Context, Task
-from echomq.tasks.retry import Suspend
+from echomq.tasks.retry import Suspend, find_control_flow
 from tests.simulator.history import Effect, History, Run, Step
 from tests.simulator.output import Emitter
 from tests.simulator.plan import (
@@ -158,7 +158,8 @@ class Interpreter:
     async def _call(self, statement: Statement, name: str) -> Any:
         if self._kernel.is_closed:  # The threads of killed processes are being unwound.
             return None
-        if isinstance(sys.exception(), Suspend):  # A `finally` block is on its way out, so no wait begins here.
+        # A `finally` block is on its way out, so no wait begins here.
+        if (error := sys.exception()) and isinstance(find_control_flow(error), Suspend):
             return await self._request(statement, name)
         visit = self._history.add(Step(start=self._kernel.now, serial=self._run.serial, name=name, kind=statement.do))
         try:

@@ -1,7 +1,7 @@
 """The promises about what an operator sees of one job, its journal and the limits that hold it back."""
 
 from collections.abc import Iterator
-from math import inf
+from math import inf, nextafter
 
 from tests.simulator.checks.facts import (
     CANCELS,
@@ -33,7 +33,7 @@ def details_match_the_history(facts: Facts) -> Iterator[str]:
     for time, job, listed, details in facts.inspections():
         expected = _from_calls(facts, job, listed, time) | _from_last_run(facts, job, listed, time)
         # A retry at this instant has happened unless the job is still dead.
-        revived_at = job.revived_at(time if listed.state == "dead" else time + TICK)
+        revived_at = job.revived_at(time if listed.state == "dead" else nextafter(time, inf))
         if not job.underwent(CANCELS, revived_at, time) and job.origin.route not in WORKFLOWS:
             expected["is_cancelled"] = False
         for name, value in expected.items():

@@ -258,13 +258,16 @@ class Facts:
             is_bounded = any(setting.name == "max_backlog" for setting in self.settings)
             is_bounded |= any(fault.kind == "full" and fault.start <= enqueue.end for fault in self.faults)
             return not is_bounded and not self.is_disturbed(0, enqueue.end, "producer")
+        if is_debounced(enqueue) and self.may_be_diverted(enqueue):
+            return False
         is_direct = enqueue.route != "schedule" and enqueue.route not in WORKFLOWS
         return is_direct and not self.is_disturbed(enqueue.start, enqueue.end, "producer")
 
     def may_be_diverted(self, enqueue: Enqueue) -> bool:
-        """Return whether an ordered job may have been stored behind rows of the outbox that a full queue holds up."""
+        """Return whether an ordered or debounced call may have been stored behind rows that wait in the outbox."""
         earlier = [each for each in self.enqueues.values() if each.route == "outbox" and each.start < enqueue.start]
-        return bool(enqueue.declared.get("limit", {}).get("ordered")) and not all(map(self.is_certain, earlier))
+        keeps_order = is_debounced(enqueue) or bool(enqueue.declared.get("limit", {}).get("ordered"))
+        return keeps_order and not all(map(self.is_certain, earlier))
 
     def may_be_resent(self, job: Job) -> bool:
         """Return whether a resend after a lost reply may have created the job again after its end."""
