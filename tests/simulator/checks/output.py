@@ -40,8 +40,14 @@ def _shown(read: Read) -> list[str]:
     return [value for part in parts.values() for value in part]
 
 
+def _was_removed_before(job: Job, time: float) -> bool:
+    """A worker that has claimed the job only learns of this from its next request, and may start it until then."""
+    return any(action.verdict == "Removed" for action in job.underwent(DELETIONS, 0, time))
+
+
 def _has_completed(facts: Facts, job: Job) -> bool:
-    return bool(job.runs) and job.runs[-1].outcome == "success" and facts.is_acknowledged(job.runs[-1])
+    last = job.runs[-1]
+    return last.outcome == "success" and facts.is_acknowledged(last) and not _was_removed_before(job, last.end)
 
 
 def _counted_run(facts: Facts, job: Job, owner: str, latest: Run) -> Run | None:
@@ -136,7 +142,8 @@ def readers_end_with_the_job(facts: Facts) -> Iterator[str]:
         is_late = read.end > ended_at + _POLL + RECONNECT and not facts.is_disturbed(ended_at, read.end)
         if read.end == inf or is_late:
             yield f"a {read.kind} reader of {job} was still waiting after {ended_at:.3f}"
-        if any(run.start > read.end and facts.kept_lease(run) for run in job.runs) and not job.underwent(REVIVALS):
+        may_end_early = job.underwent(REVIVALS) or _was_removed_before(job, read.end)
+        if any(run.start > read.end and facts.kept_lease(run) for run in job.runs) and not may_end_early:
             yield f"a {read.kind} reader of {job} ended at {read.end:.3f}, before the job"
 
 
