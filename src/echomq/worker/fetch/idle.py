@@ -166,11 +166,15 @@ class DueTimer:
     Due times come from fetch replies and from jobs that this worker reschedules. A reply supersedes everything that was
     known when its fetch was sent, but not the times added since. Only the earliest time is kept, because the fetch that
     follows it reports the next one.
+
+    A time that the server has assigned stays until it assigns another, even if that job is gone: the other workers
+    rely on this one to fetch then.
     """
 
     def __init__(self, on_due: Callable[[], None]) -> None:
         self._on_due = on_due
         self._loop = asyncio.get_running_loop()
+        self._assigned_s = -inf
         self._known_to_server_s = inf
         self._added_since_fetch_s = inf
         self._handle: asyncio.Handle | None = None
@@ -197,11 +201,15 @@ class DueTimer:
 
     def fetch_finished(self, delay_ms: float | None) -> None:
         """Record the next due time from a fetch reply, or None if the server assigned none to this worker."""
-        self._known_to_server_s = inf if delay_ms is None else self._loop.time() + delay_ms / 1000
+        now = self._loop.time()
+        if delay_ms is not None:
+            self._assigned_s = now + delay_ms / 1000
+        self._known_to_server_s = self._assigned_s if self._assigned_s >= now else inf
         self._reschedule()
 
     def cancel(self) -> None:
         """Forget all due times."""
+        self._assigned_s = -inf
         self._known_to_server_s = self._added_since_fetch_s = inf
         self._reschedule()
 
@@ -217,6 +225,8 @@ class DueTimer:
         self._handle = None if due_s == inf else self._loop.call_at(due_s, self._fire)
 
     def _fire(self) -> None:
+        if self._assigned_s <= self._due_s:  # A timer can fire slightly early.
+            self._assigned_s = -inf
         self._known_to_server_s = self._added_since_fetch_s = inf
         self._handle = None
         self._on_due()
