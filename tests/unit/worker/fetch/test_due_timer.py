@@ -38,9 +38,19 @@ async def test_reply_supersedes_times_known_before_fetch(timer: DueTimer) -> Non
     timer.fetch_started()
     timer.fetch_finished(700_000)
     assert remaining_s(timer) == 700
+    timer.cancel()
+    timer.add(100_000)
     timer.fetch_started()
     timer.fetch_finished(None)
     assert timer.remaining_ms is None
+
+
+async def test_assigned_time_stays_until_the_server_assigns_another(timer: DueTimer) -> None:
+    for delay_ms, expected_s in [(100_000, 100), (None, 100), (700_000, 700)]:
+        timer.fetch_started()
+        timer.fetch_finished(delay_ms)
+        assert remaining_s(timer) == expected_s
+    timer.cancel()
 
 
 async def test_time_added_during_fetch_survives_reply(timer: DueTimer) -> None:
