@@ -161,7 +161,7 @@ docs: $(VENV)/group-docs
 # auditwheel checks which glibc symbols the native module uses before it applies the manylinux tag.
 dist: $(VENV)/group-release
 	rm -rf dist
-	ECHOMQ_BUILD_MODULE=require ECHOMQ_BUILD_ASSETS=require $(BIN)/python -m build
+	ECHOMQ_BUILD_MODULE=require ECHOMQ_BUILD_ASSETS=require $(BIN)/python -m build --no-isolation
 ifeq ($(shell uname),Linux)
 	PATH="$(abspath $(BIN)):$$PATH" auditwheel repair --wheel-dir dist dist/*-linux_*.whl
 	rm dist/*-linux_*.whl
