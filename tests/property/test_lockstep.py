@@ -4,6 +4,8 @@ Both runs check the invariants. One compares the C module with Lua. The other ru
 compares the in-memory commands with the real ones, and is short by default.
 """
 
+import faulthandler
+
 import hypothesis
 import pytest
 
@@ -22,6 +24,7 @@ from tests.support.servers import RealServer
 def test_server_matches_memory(
     request: pytest.FixtureRequest, body: type[LuaBody], server: str, keys: QueueKeys
 ) -> None:
+    faulthandler.cancel_dump_traceback_later()  # The extended run takes minutes, and each command has a timeout.
     running: RealServer = request.getfixturevalue(server)
     implementation = body(running.unix_path)
 
