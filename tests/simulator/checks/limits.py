@@ -17,7 +17,9 @@ from tests.simulator.checks.facts import (
     Setting,
     batch_wait,
     delay,
+    is_debounced,
     option,
+    overlaps,
     unique_key,
 )
 from tests.simulator.history import Enqueue, Run, Snapshot
@@ -36,13 +38,46 @@ def concurrency_limits_hold(facts: Facts) -> Iterator[str]:
 
 
 def rate_limits_hold(facts: Facts) -> Iterator[str]:
-    """Jobs start no more often than a key, task, lane or queue allows."""
-    for subject, rate, runs in _limited_runs(facts, "rate"):
-        per_second, burst, *_ = *map(int, re.findall(r"\d+", rate)), 1
-        burst += 0 if subject.startswith("the limit") else facts.plan.shards - 1  # Each shard has at least one token.
+    """Jobs start no more often than a key, task, lane or queue allows. Two releases stay within the higher rate."""
+    for subject, rate, runs in (*_limited_runs(facts, "rate"), *_runs_of_all_releases(facts)):
+        is_gate = subject.startswith("the limit")
         for (i, first), (j, last) in combinations(enumerate(run for run in runs if not run.batch), 2):
+            # An old worker fills the bucket at its own rate, and a token takes at most a second.
+            is_mixed = any(
+                fault.kind == "shutdown" and overlaps(fault, first.start - 1, last.start) for fault in facts.faults
+            )
+            per_second, burst = _parse_rate(_highest_rate(facts, first) if is_gate and is_mixed else rate)
+            burst += 0 if is_gate else facts.plan.shards - 1  # Each shard has at least one token.
             if j - i + 1 > burst + (last.start - first.start + 0.07) * per_second and not facts.fault_kinds(first):
                 yield f"{j - i + 1} starts from {first.start:.3f} to {last.start:.3f}, but {subject} allows {rate}"
+
+
+def _parse_rate(rate: str) -> tuple[int, int]:
+    per_second, burst, *_ = *map(int, re.findall(r"\d+", rate)), 1
+    return per_second, burst
+
+
+def _declared_limits(facts: Facts, run: Run) -> list[dict[str, Any]]:
+    """Return the limit of a run's task in each release."""
+    task = facts.enqueues[run.number].call.task
+    deploys = [event.options for event in facts.plan.events if event.do == "deploy" and event.task == task]
+    return [options.get("limit", {}) for options in (facts.plan.tasks[task], *deploys)]
+
+
+def _highest_rate(facts: Facts, run: Run) -> str:
+    rates = [_parse_rate(limit["rate"]) for limit in _declared_limits(facts, run) if "rate" in limit]
+    return f"{max(count for count, _ in rates)}/s burst {max(burst for _, burst in rates)}"
+
+
+def _runs_of_all_releases(facts: Facts) -> Iterator[tuple[str, str, list[Run]]]:
+    """Yield each limit whose releases differ only in the rate, with the highest one and the runs that it covers."""
+    groups = defaultdict[tuple[str, str], list[Run]](list)
+    for run in filter(facts.kept_lease, facts.runs):
+        limits = _declared_limits(facts, run)
+        is_same = all(limit == limits[0] | {"rate": limit.get("rate")} for limit in limits)
+        if is_same and not facts.was_refused(facts.jobs[run.job_id]):
+            groups[f"the limit of {facts.gate(run.number, run.lane)}", _highest_rate(facts, run)].append(run)
+    return ((subject, rate, runs) for (subject, rate), runs in groups.items())
 
 
 def _limited_runs(facts: Facts, name: str) -> Iterator[tuple[str, Any, list[Run]]]:
@@ -147,18 +182,31 @@ def backlog_limits_hold(facts: Facts) -> Iterator[str]:
     for enqueue in filter(facts.is_certain, facts.enqueues.values()):
         queue, lane = option(enqueue, "queue", MAIN), option(enqueue, "lane")
         limits = [limit for limit in facts.settings if limit.name == "max_backlog" and limit.covers(queue, lane, None)]
+        is_admitted = enqueue.outcome == "accepted" and not facts.may_be_diverted(enqueue)
         for limit in limits:
             waiting = [job for job in facts.jobs.values() if _waits_during(facts, job, enqueue, limit)]
             is_current = limit.start < enqueue.start and enqueue.end < limit.end
-            if enqueue.outcome == "accepted" and is_current and len(waiting) >= limit.value:
+            if is_admitted and is_current and len(waiting) >= limit.value:
                 yield f"job #{enqueue.call.number} was accepted while {len(waiting)} were waiting, despite {limit}"
-        if enqueue.outcome == "full" and not any("wait_for" in call.steps for call in facts.plan.calls.values()):
+        is_rejected = enqueue.outcome == "full" and not _follows_rejected_call(facts, enqueue)
+        if is_rejected and not any("wait_for" in call.steps for call in facts.plan.calls.values()):
             unfinished = sum(
                 job.origin.start <= enqueue.end and facts.ended_by(job, or_dead=True) >= enqueue.start
                 for job in facts.jobs.values()
             )
             if all(unfinished < limit.value // facts.plan.shards for limit in limits):
                 yield f"job #{enqueue.call.number} was rejected while only {unfinished} were unfinished"
+
+
+def _follows_rejected_call(facts: Facts, enqueue: Enqueue) -> bool:
+    """Return whether a call would overtake one of its ordered or debounced key that the same batch had rejected."""
+    number = enqueue.call.number
+    earlier = [facts.enqueues[call.number] for call in facts.events[number].calls if call.number < number]
+    rejected = [other for other in earlier if other.outcome == "full"]
+    if "ordered" in enqueue.declared.get("limit", {}):
+        gates = [facts.gate(other.call.number, option(other, "lane")) for other in rejected]
+        return facts.gate(number, option(enqueue, "lane")) in gates
+    return is_debounced(enqueue) and unique_key(enqueue) in map(unique_key, rejected)
 
 
 def _waits_during(facts: Facts, job: Job, enqueue: Enqueue, limit: Setting) -> bool:
@@ -173,6 +221,8 @@ def _waits_during(facts: Facts, job: Job, enqueue: Enqueue, limit: Setting) -> b
     # When a slot becomes free or a pause ends, workers claim jobs that they then have to block.
     changes = [run.end for run in facts.runs] + [setting.end for setting in facts.settings]
     if any(enqueue.start - margin < time < enqueue.end for time in changes):
+        return False
+    if facts.may_be_diverted(origin):
         return False
     return bool(job.runs) and origin.end + margin < enqueue.start and enqueue.end + margin < job.runs[0].start
 
