@@ -404,3 +404,22 @@ def test_empty_bucket_fills_at_a_raised_rate(case: Case, *, is_blocked: bool) ->
     case.body.advance(1)
     consumer.run(promote(case.keys))
     assert consumer.start() == [J2]
+
+
+@pytest.mark.parametrize("is_unblocked", [True, False])
+def test_newcomer_waits_its_turn_while_a_gate_moves_to_its_other_name(case: Case, *, is_unblocked: bool) -> None:
+    old, new, pair = "ship:aa", "ship:bb", "ship:bb+aa"
+    worker = Consumer(case, GateRule(1))
+    worker.gate = old
+    worker.enqueue(J1, J2, J3)
+    worker.claim()
+    assert [type(worker.ask(job_id)) for job_id in (J1, J2)] == [Admitted, Refused]
+    worker.finish(J1)
+    worker.run(block(case.keys, J2, worker.tokens[J2], old))
+    if is_unblocked:
+        assert worker.advance() == 1
+    worker.gate = pair
+    assert worker.ask(J3) == Refused(old)
+    worker.run(advance_gates(case.keys, [(old, None)]))
+    assert worker.start() == [J2]
+    assert worker.ask(J3) == Refused(new)

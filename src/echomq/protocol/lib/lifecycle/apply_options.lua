@@ -7,7 +7,7 @@ local function apply_options(job_key, options)
   end
   if options.gate then
     --@use pick_gate
-    local gate = pick_gate(base, options.gate)
+    local gate = pick_gate(base, options.gate, id)
     redis.call('HSET', job_key, 'gate', gate)
     if options.ordered then
       --@use join_line
