@@ -291,6 +291,11 @@ class Facts:
                 return float(seconds)
         return inf
 
+    def _is_forced(self, run: Run) -> bool:
+        """Return whether a run outlasted its `hard_timeout`, which fails the attempt however the run ends."""
+        options = run.declared | self.enqueues[run.number].call.options
+        return "hard_timeout" in options and run.end >= run.start + self.timeout(run) - TICK
+
     def has_timed_out(self, run: Run) -> bool:
         return run.interrupted_at < inf and run.interrupted_at >= run.start + self.timeout(run) - TICK
 
@@ -441,7 +446,7 @@ class Facts:
         key = unique_key(job.origin)
         if key is None:
             return []
-        is_sleeping = job.runs and job.runs[-1].outcome == "suspended"
+        is_sleeping = job.runs and job.runs[-1].outcome == "suspended" and not self._is_forced(job.runs[-1])
         may_be_claimed = (
             self.settings or {"limit", "max_size"} & job.origin.declared.keys() or self.plan.concurrency < 4
         )
