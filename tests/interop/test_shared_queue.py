@@ -128,7 +128,7 @@ def test_dead_letter_and_reprocess_across_clients(echo: Case, foreign: ForeignCl
     else:
         assert foreign.retry(J1, 1, HOUR, 1, b"boom") == b"dead"
         assert echo.body.run(reprocess(echo.keys, J1)) == Reprocessed(J1)
-        echo.assert_state_except_wakeups(echo.seed().ready(J1, 1).failed(1))
+        echo.assert_state_except_wakeups(echo.seed().ready(J1, 1, revived_after=1).failed(1))
 
 
 @either_claimer

@@ -9,6 +9,7 @@ from echomq.protocol.call import Call, ErrorReply
 from echomq.protocol.claim.calls import claim
 from echomq.protocol.enqueue.calls import enqueue
 from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import reprocess
 from echomq.protocol.maintenance.calls import reap
 from echomq.protocol.records import Token
 from echomq.protocol.validation import MAX_ATTEMPTS_LIMIT
@@ -125,6 +126,16 @@ def test_repeated_final_retry_is_stale(case: Case) -> None:
     case.assert_step(retry_call(case, J1, 3), Dead(J1), dead)
     case.assert_no_change(retry_call(case, J1, 3), Stale(J1))
     case.assert_no_change(retry_call(case, J1, 3, max_attempts=30), Stale(J1))
+
+
+@pytest.mark.parametrize("reset_attempts", [True, False])
+def test_repeated_final_retry_does_not_undo_reprocess(case: Case, *, reset_attempts: bool) -> None:
+    case.given(case.seed().active(J1, 3, expires=1))
+    assert case.body.run(retry_call(case, J1, 3)) == Dead(J1)
+    case.body.run(reprocess(case.keys, J1, reset_attempts=reset_attempts))
+    case.assert_no_change(retry_call(case, J1, 3), Stale(J1))
+    case.body.run(claim(case.keys, lease_ms=HOUR))
+    assert case.body.run(retry_call(case, J1, 4, max_attempts=1)) == Dead(J1)
 
 
 def test_repeated_retry_keeps_due_time(case: Case) -> None:

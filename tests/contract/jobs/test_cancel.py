@@ -112,7 +112,7 @@ def test_worker_can_bury_cancelled_job(case: Case) -> None:
 def test_reprocess_clears_cancellation_request(case: Case) -> None:
     case.given(case.seed().dead(J1, 1, cancel=b"r", last_error=b"cancelled: r", died_at=0))
     assert case.body.run(reprocess(case.keys, J1)) == Reprocessed(J1)
-    case.assert_state(case.seed().pending(J1, 1, ready_at=0).wake_tokens(1))
+    case.assert_state(case.seed().pending(J1, 1, ready_at=0, revived_after=1).wake_tokens(1))
 
 
 # --- dead, missing and locked jobs ------------------------------------------------------------------------------------

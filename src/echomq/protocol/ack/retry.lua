@@ -20,7 +20,8 @@
 --   `EMQSTALE`: the caller does not hold the job
 --   `WRONGTYPE`: a key has the wrong type
 --
--- Repeating the final call returns EMQSTALE, so a failure is counted and reported to a flow parent only once.
+-- Repeating the final call returns EMQSTALE, even after `reprocess`, so a failure is counted and reported to a flow
+-- parent only once.
 -- A cancelled job that has the field `resume`, because its workflow has been retried, is revived as it dies, unless it
 -- has run clean-up steps.
 --@use load_attempt
@@ -38,12 +39,15 @@
 --@use flush_lanes
 
 local job, _, rejection = load_attempt(job_key, token, 'group', 'parent', 'parent_queue', 'parent_policy',
-  'max_attempts', 'unspent', 'crashes', 'resume', 'stage')
+  'max_attempts', 'unspent', 'crashes', 'resume', 'stage', 'revived_after')
 if not job then
   return rejection
 end
 local delay = parse_int('delay_ms', delay_ms, 0)
 local attempt_limit = parse_int('max_attempts', max_attempts, 0)
+if job.revived_after == token then
+  return stale_error()
+end
 local now = now_ms()
 
 local is_dead, corruption, _ = attempt_limit == 0, nil, nil

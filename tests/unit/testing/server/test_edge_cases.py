@@ -140,7 +140,8 @@ def test_reprocess_returns_job_to_its_lane(client: RawClient) -> None:
     assert client.send("reprocess", keys, {"id": client.job(1), "fresh": b"1"}) == 1
     assert client.members(client.keys.lane("g")) == [client.job(1)]
     assert client.database.get(client.keys.ring, list) == [b"g"]
-    assert client.row(client.job(1)).keys() == {b"state", b"attempts", b"payload", b"group", b"unspent", b"ready_at"}
+    fields = {b"state", b"attempts", b"payload", b"group", b"unspent", b"ready_at", b"revived_after"}
+    assert client.row(client.job(1)).keys() == fields
 
 
 def test_matching_token_is_stale_without_a_claim(client: RawClient) -> None:

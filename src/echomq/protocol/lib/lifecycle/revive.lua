@@ -1,6 +1,7 @@
 -- Make a job ready after removing it from `dead`, and clear its error, its crash count and any cancellation request.
 --
 -- With `fresh`, all earlier attempts become uncounted. `attempts` is the fencing token and must never decrease.
+-- `revived_after` keeps a late or repeated `retry` of the last attempt from making the job dead again.
 -- Setting `started` keeps a job that expired or was refused from ending that way again.
 -- A job with steps counts its `revivals`, and stays cancelled until it has finished its clean-up.
 --@use make_ready
@@ -11,6 +12,7 @@ local function revive(base, id, job_key, attempts, group, lane, fresh)
   local job = read_fields(job_key, 'last_error', 'steps', 'stage', 'revivals', 'gate', 'ordered')
   local cause = string.match((job.last_error or '') .. ':', '^(%l+):')
   redis.call('HDEL', job_key, 'last_error', 'died_at', 'crashes', 'unbatched', 'resume')
+  redis.call('HSET', job_key, 'revived_after', attempts)
   if not job.steps or cause == 'cancelled' then
     redis.call('HDEL', job_key, 'cancel')
   end
