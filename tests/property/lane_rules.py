@@ -229,7 +229,9 @@ class LaneRules(Machine):
     def list_lanes(self, limit: int) -> None:
         """Each lane is listed once with accurate values. Live lanes come first, sorted; the rest are unordered."""
         view = QueueView(self.keys, self.state)
-        live = len(view.members(self.keys.lanes))
+        registered = view.members(self.keys.lanes)  # A base client leaves a lane there when it ends its last job.
+        listed = sorted(g for g in registered if view.lanes.get(g) or view.has_settings(g))
+        live = len(listed)
         walks = [_list_all_lanes(body, self.keys, limit) for body in self.bodies]
         self.compare("lanes", [(walk[:live], frozenset(walk[live:])) for walk in walks])
         assert self.state == view.state
@@ -237,9 +239,12 @@ class LaneRules(Machine):
         assert len(set(names)) == len(names), f"a lane was listed twice: {names}"
         if view.is_corrupt():
             return
-        listed = sorted(view.members(self.keys.lanes))
         assert names[:live] == listed, f"the live lanes are {listed}, but got {names}"
-        known = {g for g in view.groups() if g in view.ring() or g in listed or view.has_settings(g)}
+        known = {
+            g
+            for g in view.groups()
+            if (g in view.ring() and g not in registered) or g in listed or view.has_settings(g)
+        }
         assert set(names) == known, f"the lanes are {known}, but got {names}"
         for info in walks[0]:
             self.check_lane_info(view, info)
