@@ -203,7 +203,7 @@ class OutputWriter:
                     raise error
                 SYSTEM_CLOCK.sleep(_RETRY_DELAY_S)
 
-    async def aflush(self, should_stop: Callable[[], object] = bool) -> None:
+    async def aflush(self, should_stop: Callable[[], object]) -> None:
         """Asynchronous version of `flush`."""
         end = self._first + len(self._chunks)
         while self._is_unsent(end):
@@ -212,12 +212,22 @@ class OutputWriter:
                     raise error
                 await asyncio.sleep(_RETRY_DELAY_S)
 
-    async def finish(self) -> None:
-        """Flush before the acknowledgement. This always sends a request, which reveals what a failover has lost."""
+    async def finish(self) -> bool:
+        """Flush before the acknowledgement, and return whether that may follow: not if an outage outlasts the lease.
+
+        This always sends a request, which reveals what a failover has lost.
+        """
         with self._lock:
             if not self._chunks and self._first > 1:
                 self._add(b"")
-        await self.aflush()
+        try:
+            await self.aflush(self._has_lost_lease)
+        except EchoMQError:
+            return False
+        return True
+
+    def _has_lost_lease(self) -> bool:
+        return self._lease.lost_reason is not None or not self._lease.is_valid(SYSTEM_CLOCK.monotonic_ms())
 
     def _is_unsent(self, end: int) -> bool:
         """Return whether the chunks before a number are unconfirmed, or the gap in their place is."""
@@ -319,21 +329,24 @@ class OutputWriter:
             self._failing_since = None
 
     def _handle_error(self, end: int | None, error: EchoMQError) -> EchoMQError | None:
-        """Drop the values unless the error is likely to pass. Only finishing jobs makes room on a full server."""
-        now, lease = SYSTEM_CLOCK.monotonic(), self._lease
-        is_held = lease.lost_reason is None and lease.is_valid(SYSTEM_CLOCK.monotonic_ms())
-        is_outage = is_held and error.is_transient and not isinstance(error, OutOfMemoryError)
+        """Drop the values unless the error is likely to pass. Only finishing jobs makes room on a full server.
+
+        A lost lease is no reason to forget them: the server accepts the attempt's steps until the next claim.
+        """
+        now = SYSTEM_CLOCK.monotonic()
+        max_outage_s = 0 if self._has_lost_lease() else _MAX_OUTAGE_S
+        is_outage = error.is_transient and not isinstance(error, OutOfMemoryError)
         with self._lock:
             if end is not None and end <= self._first:
                 return None  # Another sender has stored or dropped these chunks, and may have left a gap to send.
             self._failing_since = since = now if self._failing_since is None else self._failing_since
             count = sum(map(_has_value, self._chunks))
-            if is_outage and not (count and self.is_full and now - since >= _MAX_OUTAGE_S):
+            if is_outage and not (count and self.is_full and now - since >= max_outage_s):
                 return error
             # The server turns the skipped numbers into a gap. Without the resets, readers would keep stale chunks.
             resets = dict.fromkeys(chunk for chunk in self._chunks if chunk.startswith(_RESET_PREFIX))
             self._first += len(self._chunks)
-            self._chunks = [b"", *resets] if is_held and count else []
+            self._chunks = [b"", *resets] if count else []
             self._bytes = sum(map(len, self._chunks))
             if self._parts.count:
                 self._parts_changed_at = self._first

@@ -120,6 +120,28 @@ async def test_lost_replies_duplicate_nothing(own: RealServer, pause: Path, monk
             assert [chunk.value for chunk in await read(job.aoutput())] == TOKENS
 
 
+async def test_job_does_not_complete_without_output_that_an_outage_has_held_up(
+    own: RealServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    next_call = OutputWriter._next_call
+
+    def fail_first_attempt(writer: OutputWriter) -> object:
+        if writer._token == 1:
+            writer._lease.deadline_ms = 0
+            raise OutcomeUnknownError("append_output", idempotent=True, reason="lost")
+        return next_call(writer)
+
+    async def task(ctx: Context) -> None:
+        await ctx.aemit("answer")
+
+    monkeypatch.setattr(OutputWriter, "_next_call", fail_first_attempt)
+    monkeypatch.setattr(OutputWriter, "_start_sender", lambda _: None)  # The acknowledgement meets the outage first.
+    async with EchoMQ(own.url) as app:
+        job = await app.task(name="task")(task).aenqueue()
+        async with running_worker(Worker(app, options=fast_options(lease=1))):
+            assert shown(await read(job.aoutput())) == ["answer"]
+
+
 @pytest.mark.parametrize("is_long", [False, True])
 async def test_full_buffer_waits_out_an_outage_or_leaves_a_gap(
     own: RealServer, monkeypatch: pytest.MonkeyPatch, is_long: bool

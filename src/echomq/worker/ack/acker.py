@@ -238,10 +238,9 @@ class Acker(Service):
         self._in_flight = len(batch)
         self._flush_started.set()
         try:
-            if outputs := [ack.job.output.finish() for ack in batch if ack.job.output is not None]:
-                await asyncio.gather(*outputs)  # Readers stop at the end of the job.
+            failed = await self._finish_outputs(batch)
             self._listener.acks_sending(batch)
-            failed = await self._send_batch(batch)
+            failed += await self._send_batch([ack for ack in batch if ack not in failed] if failed else batch)
         except BaseException:
             # Cancelled during shutdown. Requeue the unconfirmed acks so that they show up in `unacknowledged`.
             unconfirmed = [ack for ack in batch if not ack.is_recorded and ack not in self._retry_timers]
@@ -282,6 +281,12 @@ class Acker(Service):
         return batch
 
     # The following coroutines return the acks that have to be sent again with the next batch.
+
+    async def _finish_outputs(self, batch: list[PendingAck]) -> list[PendingAck]:
+        """Readers stop at the end of a job, so its output has to be stored first."""
+        calls = {ack: ack.job.output.finish() for ack in batch if ack.job.output is not None}
+        results = await asyncio.gather(*calls.values())
+        return [ack for ack, is_stored in zip(calls, results, strict=True) if not is_stored]
 
     async def _send_batch(self, batch: list[PendingAck]) -> list[PendingAck]:
         completions = [ack for ack in batch if type(ack.action) is Completion and not ack.rejections]
