@@ -1,9 +1,13 @@
 """`reprocess`: requeue one dead job."""
 
-from echomq.protocol import Gone, NotDead
+from echomq.protocol import Gone, NotDead, Stale
+from echomq.protocol.ack.calls import delay
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.jobs.calls import reprocess
 from echomq.protocol.jobs.records import Reprocessed
+from echomq.protocol.records import Token
+from echomq.protocol.steps.calls import suspend
+from echomq.protocol.steps.records import Suspension
 from tests.support.case import Case, with_args
 from tests.support.jobs import J1, J2, J3, RED
 
@@ -69,3 +73,10 @@ def test_expired_job_is_marked_as_started_so_that_it_does_not_expire_again(case:
     case.given(case.seed().dead(J1, 2, last_error=b"expired: missed its start deadline"))
     case.body.run(reprocess(case.keys, J1))
     case.assert_state(case.seed().pending(J1, 2, ready_at=0, started=2, revived_after=2).wake_tokens(1))
+
+
+def test_late_attempt_does_not_postpone_a_reprocessed_job(case: Case) -> None:
+    case.given(case.seed().dead(J1, 3))
+    case.body.run(reprocess(case.keys, J1))
+    case.assert_no_change(delay(case.keys, J1, Token(3), delay_ms=1_000, uncounted=True), Stale(J1))
+    case.assert_no_change(suspend(case.keys, J1, Token(3), Suspension("nap", 10**14)), Stale(J1))

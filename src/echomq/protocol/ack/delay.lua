@@ -19,7 +19,7 @@
 --   `EMQSTALE`: the caller does not hold the job
 --   `EMQKIND`: an id does not start with JOB
 --   `WRONGTYPE`: a key has the wrong type
---@use load_attempt
+--@use load_open_attempt
 --@use stale_error
 --@use due_time
 --@use parse_int
@@ -38,7 +38,7 @@
 if string.sub(id, 1, 3) ~= 'JOB' then
   return redis.error_reply('EMQKIND ' .. id .. ' does not begin with JOB')
 end
-local job, _, rejection = load_attempt(job_key, token, 'group', 'unspent', 'unstarted_claims')
+local job, _, rejection = load_open_attempt(job_key, token, 'group', 'unspent', 'unstarted_claims')
 if not job then
   return rejection
 end

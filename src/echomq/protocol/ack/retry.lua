@@ -24,7 +24,7 @@
 -- parent only once.
 -- A cancelled job that has the field `resume`, because its workflow has been retried, is revived as it dies, unless it
 -- has run clean-up steps.
---@use load_attempt
+--@use load_open_attempt
 --@use stale_error
 --@use parse_int
 --@use parse_counter
@@ -38,16 +38,13 @@
 --@use end_lease
 --@use flush_lanes
 
-local job, _, rejection = load_attempt(job_key, token, 'group', 'parent', 'parent_queue', 'parent_policy',
-  'max_attempts', 'unspent', 'crashes', 'resume', 'stage', 'revived_after')
+local job, _, rejection = load_open_attempt(job_key, token, 'group', 'parent', 'parent_queue', 'parent_policy',
+  'max_attempts', 'unspent', 'crashes', 'resume', 'stage')
 if not job then
   return rejection
 end
 local delay = parse_int('delay_ms', delay_ms, 0)
 local attempt_limit = parse_int('max_attempts', max_attempts, 0)
-if job.revived_after == token then
-  return stale_error()
-end
 local now = now_ms()
 
 local is_dead, corruption, _ = attempt_limit == 0, nil, nil

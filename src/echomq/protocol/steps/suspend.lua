@@ -22,7 +22,7 @@
 --
 -- The job is ready at once if it is due, or if the caller has missed a cancellation, a signal or the end of a workflow.
 -- `last_error` is cleared unless a step waits for its retry.
---@use load_attempt
+--@use load_open_attempt
 --@use stale_error
 --@use or_raise
 --@use parse_int
@@ -45,7 +45,7 @@ local call, base = redis.call, base_key
 if not REASONS[reason] then
   return redis.error_reply('ERR reason must be sleep, backoff, workflow or signal')
 end
-local job, _, rejection = load_attempt(job_key, token, 'group', 'unspent', 'cancel', 'steps', 'signals', 'wait')
+local job, _, rejection = load_open_attempt(job_key, token, 'group', 'unspent', 'cancel', 'steps', 'signals', 'wait')
 if not job then
   return rejection
 end

@@ -1,7 +1,7 @@
 -- Make a job ready after removing it from `dead`, and clear its error, its crash count and any cancellation request.
 --
 -- With `fresh`, all earlier attempts become uncounted. `attempts` is the fencing token and must never decrease.
--- `revived_after` keeps a late or repeated `retry` of the last attempt from making the job dead again.
+-- `revived_after` fences off the last attempt; see load_open_attempt.
 -- Setting `started` keeps a job that expired or was refused from ending that way again.
 -- A job with steps counts its `revivals`, and stays cancelled until it has finished its clean-up.
 --@use make_ready
