@@ -191,6 +191,19 @@ def test_debounced_job_waits_for_the_running_one_and_replaces_its_next_attempt(
     assert keys.job(J1) not in after
 
 
+@pytest.mark.parametrize(("stage", "is_kept"), [(b"calling", True), (b"", False)])
+def test_debounced_job_waits_for_the_retry_of_one_that_was_killed_in_a_step(
+    case: Case, stage: bytes, is_kept: bool
+) -> None:
+    run, keys = case.body.run, case.keys
+    seed = case.seed().scheduled(J1, due=5).row(J1, attempts=1, last_error=b"killed", steps=b"0 0", stage=stage)
+    case.given(with_key(seed, J1))
+    run(enqueue_unique(keys, J2, b"x", DEBOUNCED))
+    run(promote(keys))
+    assert run(get_state(keys, J2)) is (StoredState.SCHEDULED if is_kept else StoredState.PENDING)
+    assert (keys.job(J1) in case.body.dump()) is is_kept
+
+
 def test_job_that_is_being_cancelled_is_followed_instead_of_absorbing_a_duplicate(case: Case) -> None:
     run, keys = case.body.run, case.keys
     case.given(with_key(case.seed().active(J1, 1, expires=9, cancel=b""), J1))

@@ -291,10 +291,8 @@ class Facts:
                 return float(seconds)
         return inf
 
-    def _is_forced(self, run: Run) -> bool:
-        """Return whether a run outlasted its `hard_timeout`, which fails the attempt however the run ends."""
-        options = run.declared | self.enqueues[run.number].call.options
-        return "hard_timeout" in options and run.end >= run.start + self.timeout(run) - TICK
+    def _has_outlasted_timeout(self, run: Run) -> bool:
+        return run.end >= run.start + self.timeout(run) - TICK
 
     def has_timed_out(self, run: Run) -> bool:
         return run.interrupted_at < inf and run.interrupted_at >= run.start + self.timeout(run) - TICK
@@ -313,9 +311,7 @@ class Facts:
             period = 0, run.end + RECONNECT
         if not self.is_acknowledged(run) or job.underwent(DELETIONS, *period) or self.may_be_resent(job):
             return None
-        has_cut_step = run.end >= run.start + self.timeout(run) - TICK and any(
-            step.end == inf for step in self.steps[run.serial]
-        )
+        has_cut_step = self._has_outlasted_timeout(run) and any(step.end == inf for step in self.steps[run.serial])
         if has_cut_step or self.may_clean_up(job, run.start):  # Such a timeout may count against the step instead.
             return None
         if run.outcome == "success":
@@ -350,9 +346,7 @@ class Facts:
             steps
             and run.retries
             and any(
-                each.end >= each.start + self.timeout(each) - TICK
-                or each.outcome == "interrupted"
-                or self.fault_kinds(each)
+                self._has_outlasted_timeout(each) or each.outcome == "interrupted" or self.fault_kinds(each)
                 for each in earlier
             )
         ):
@@ -446,7 +440,7 @@ class Facts:
         key = unique_key(job.origin)
         if key is None:
             return []
-        is_sleeping = job.runs and job.runs[-1].outcome == "suspended" and not self._is_forced(job.runs[-1])
+        is_sleeping = job.runs and job.runs[-1].outcome == "suspended"
         may_be_claimed = (
             self.settings or {"limit", "max_size"} & job.origin.declared.keys() or self.plan.concurrency < 4
         )

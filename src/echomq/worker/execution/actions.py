@@ -110,6 +110,11 @@ class ActionChooser:
         overruled = _overrule(job, _Ending.FAILED)
         return self.for_error(job, JobTimeoutError(reason.message)) if overruled is None else overruled
 
+    def for_stuck(self, job: ActiveJob, action: AckAction) -> AckAction:
+        """Discard the action of a handler that has exited too late, unless it leaves its steps to a later attempt."""
+        is_postponed = type(action) is DeferAction or (type(action) is RetryAction and action.wait is not None)
+        return action if is_postponed and job.replay is not None else self.for_stop(job)
+
     def apply_stop(self, job: ActiveJob, action: AckAction) -> AckAction:
         """Revise an action that a thread or task process chose without knowing of the job's stop reason."""
         if (revised := _overrule(job, _ending_of(action))) is not None and job.stopped_by is Event.CANCEL:

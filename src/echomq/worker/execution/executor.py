@@ -494,7 +494,7 @@ class Executor:
         if job in self.stuck:
             if job in self.running and job.stopped_by is not Event.CANCEL:  # A cancellation has its own log line.
                 log_job_event(logging.WARNING, "unstuck", job, "Stuck job returned; its result is discarded")
-            action = self.actions.for_stop(job)
+            action = self.actions.for_stuck(job, action)
         if type(job) is ActiveBatch:
             self._exit_members(job, action)
         elif job.stop_reason is not None:

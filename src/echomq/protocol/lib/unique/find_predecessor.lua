@@ -9,11 +9,12 @@ local function find_predecessor(base, job)
   if reason ~= 'follow' then
     return nil
   end
-  local other = read_fields(base .. 'job:' .. id, 'attempts', 'state', 'wait', 'last_error', 'steps', 'cancel')
+  local other = read_fields(base .. 'job:' .. id, 'attempts', 'state', 'wait', 'last_error', 'steps', 'stage', 'cancel')
   if other.state == 'awaiting_children' or type(redis.pcall('ZSCORE', base .. 'active', id)) == 'string' then
     return id, 500
   end
   local wait = read_wait(other)
-  local is_partway = wait == 'sleep' or wait == 'signal' or (other.steps and (other.cancel or wait ~= 'retry'))
+  local has_failed_outside = wait == 'retry' and other.stage ~= 'calling'
+  local is_partway = wait == 'sleep' or wait == 'signal' or (other.steps and (other.cancel or not has_failed_outside))
   return id, is_partway and (other.state == 'scheduled' or other.state == 'pending') and 5000 or nil
 end
