@@ -84,6 +84,10 @@ local function open_gates(base, names, ended, now)
         schedule_start(id, start_at)
         reserve(gate, id, start_at)
       end
+      if gate.is_open and expiry > 0 then -- Its job will not call `admit`, so it would hold up a later rule.
+        forget_holder(gate, id)
+        call('ZREM', gate.holders, id)
+      end
     end
     while gate.has_waiting and room(gate) > 0 and not find_unlisted(gate) do
       if budget == 0 then
