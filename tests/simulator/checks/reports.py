@@ -3,6 +3,7 @@
 import re
 from collections import Counter
 from collections.abc import Iterator
+from itertools import filterfalse
 from math import inf
 
 from tests.simulator.checks.facts import (
@@ -39,6 +40,8 @@ _SWEPT_LATER = re.compile(
 )
 _SUBSCRIPTIONS = re.compile(r"emq:\{.*\}:(subscribed:.*|expiries)")
 """With hooks, the worker that cleans up renews these."""
+_UNSERVED_MARKERS = re.compile(r"emq:\{default\}:(relayed:.*|expiries)")
+"""A change to a workflow whose queue is unknown has its marker here. With no worker, only the next one deletes it."""
 
 
 def waiters_get_an_answer(facts: Facts) -> Iterator[str]:
@@ -211,7 +214,7 @@ def nothing_outlives_its_retention(facts: Facts) -> Iterator[str]:
     """A job that is gone leaves only what expires or is swept, and after all retention periods only settings remain."""
     remaining = facts.snapshots[-1].jobs
     for leftovers in facts.history.all(Leftovers):
-        for key in leftovers.keys:
+        for key in filterfalse(_UNSERVED_MARKERS.fullmatch, leftovers.keys):
             is_of_dead_job = any(job_id in key for job_id in remaining) or (
                 remaining and re.search(":(dead|gate:line)", key)
             )
