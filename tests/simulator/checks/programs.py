@@ -10,6 +10,8 @@ from tests.simulator.plan import LOOP_ITEMS, MAX_ATTEMPTS, PAUSE, SIGNAL_TIMEOUT
 
 _ATTEMPTS = {"max_attempts": 2, "retry_on": 1, "never_retry": 1}
 _PAUSES = {"sleep": PAUSE, "wait_for_signal": SIGNAL_TIMEOUT}
+_CATCH_UP = 5.0
+"""How long a branch waits for the others before it raises a handled error again, which may have been theirs."""
 
 
 class _FailedError(Exception):
@@ -26,6 +28,7 @@ class _Model:
     Attributes:
         calls: For each step that finishes, whether each call of its function succeeds. A wait has no calls.
         cleanups: The names of those that are in a clean-up block.
+        branched: The names of those that are in a concurrent branch.
         cancelled: The steps at which the cancellation is raised.
         ending: "completed", "failed" or "cancelled".
     """
@@ -33,6 +36,7 @@ class _Model:
     def __init__(self, program: list[Statement], finished: dict[str, Step], *, is_cancelled: bool) -> None:
         self.calls: dict[str, list[bool]] = {}
         self.cleanups: set[str] = set()
+        self.branched: set[str] = set()
         self.cancelled: set[str] = set()
         self.ending = "completed"
         self._finished = finished
@@ -57,10 +61,7 @@ class _Model:
                         self._call(statement, name + item, cleanup)
                         self._run(statement.body, suffix + item, cleanup)
                 case "gather" | "task_group":
-                    try:
-                        self._run(statement.body, suffix, cleanup)
-                    finally:
-                        self._run(statement.other, suffix, cleanup)
+                    self._fork(statement, suffix, cleanup)
                 case "flaky":
                     self._call(statement, name, cleanup)
                     self._run(statement.other, suffix, "always")
@@ -69,6 +70,16 @@ class _Model:
                     self._guard(statement, suffix)
                 case _:
                     self._call(statement, name, cleanup)
+
+    def _fork(self, statement: Statement, suffix: str, cleanup: str | None) -> None:
+        earlier = set(self.calls)
+        try:
+            try:
+                self._run(statement.body, suffix, cleanup)
+            finally:
+                self._run(statement.other, suffix, cleanup)
+        finally:
+            self.branched |= self.calls.keys() - earlier
 
     def _guard(self, statement: Statement, suffix: str) -> None:
         try:
@@ -159,5 +170,6 @@ def programs_react_in_time(facts: Facts) -> Iterator[str]:
             end = min(step.end for step in visits if step.name == name)
             if end < due - TICK and name not in received:
                 yield f"{name} of {job} ended early"
-            if is_calm and end > due + PAUSE and cancelled_at > end:
+            replayed = {step.name for step in visits if step.kind == "flaky" and step.end < end} & model.branched
+            if is_calm and end > due + PAUSE + _CATCH_UP * len(replayed) and cancelled_at > end:
                 yield f"{name} of {job} was due at {due:.3f}, and ended at {end:.3f}"
