@@ -517,6 +517,15 @@ class Executor:
         if job in self.running:
             self._hard_timeouts.add(job, self._grace_ms(job))
             self.stop(job, Event.TIME_OUT, describe_timeout(timeout_ms))
+            if job.stopped_by in (Event.CANCEL, Event.LOSE_LEASE):
+                self._interrupt_if_spared(job)
+
+    def _interrupt_if_spared(self, job: ActiveJob) -> None:
+        """Cancel a coroutine that `_interrupt` has let run on. Its stop reason outranks the timeout and so hides it."""
+        task = job.asyncio_task
+        if task is not None and job.process is None and not (job.has_seen_stop or task.cancelling()):
+            job.has_seen_stop = True
+            task.cancel(job.stop_message)
 
     def _handle_cancel_timeout(self, job: ActiveJob, _timeout_ms: int) -> None:
         if job in self.running and job.may_be_in_step:
