@@ -1,6 +1,7 @@
 """Sets of markers, named rate limits and elections."""
 
 from echomq.protocol.limits.records import RateLimit
+from echomq.protocol.outbox.calls import finish_relay
 from echomq.protocol.shared.calls import add_markers, campaign, get_election, get_markers, reserve_token
 from echomq.protocol.shared.records import Election
 from tests.support.case import Case
@@ -55,3 +56,10 @@ def test_only_a_sitting_leader_replaces_the_state(case: Case) -> None:
 
     assert [store("a", 1, b"1"), store("a", 1, b"2")] == [b"", b"2"]
     assert [store("b", 2, b"3"), store("a", 1, b"4"), store("b", 2, b"5")] == [b"2", b"2", b"5"]
+
+
+def test_relay_markers_do_not_pile_up_in_a_queue_without_workers(case: Case) -> None:
+    old, new = case.keys.relay_marker("old"), case.keys.relay_marker("new")
+    case.given(case.seed().string(old, b"").string(new, b"").expires(old, -1))
+    case.body.run(finish_relay(case.keys, ["new"]))
+    assert case.body.dump().keys() & {old, new} == {new}
