@@ -151,6 +151,7 @@ class Replay:
         self._retried: dict[str, BaseException] = {}
         self._failures: dict[str, BaseException] = {}
         self._cleanups: dict[str, BaseException] = {}
+        self._cleanup_positions: dict[int, int] = {}  # Where in the output each began, by the id of its exception.
         # By the name of a failed step: the next step of the task's own function.
         self._sequels: dict[str, str] = {}
 
@@ -227,6 +228,7 @@ class Replay:
             enclosing.nested.append(name)
         elif handled is not None:
             self._cleanups[name] = handled
+            self._cleanup_positions.setdefault(id(handled), self.output.position)
         elif len(self._failures) > len(self._sequels) and self.branches.is_main:
             self._sequels = dict.fromkeys(list(self._failures), name) | self._sequels
 
@@ -274,7 +276,8 @@ class Replay:
         if is_of_step or any(self._cleanups.get(step) is error for step in list(self._handled)):
             return None
         stored = FailedCalls.of(_as_exception(name, error), self.codec(name, Any))
-        value = replace(stored, position=self.branches.position, passed_steps=self.output.position).encode()
+        passed_steps = self._cleanup_positions[id(error)]
+        value = replace(stored, position=self.branches.position, passed_steps=passed_steps).encode()
         return NewRecord(f"{name}\terror", RecordKind.HANDLED, value, is_progress=False)
 
     def find_missed(self, name: str) -> Record | None:
