@@ -345,7 +345,8 @@ async def test_idle_command_rate_does_not_grow_with_queue_count(queue: str, serv
     fetches = [name for name in sent if name in ("take", "BLPOP", "find_due")]  # The last stands in for a late poll.
     assert {"take", "BLPOP"} <= set(fetches)
     # The window can begin while the worker is still connecting, subscribing and sweeping.
-    assert not {name for name in sent if name not in fetches and sent.count(name) > len(queues)}
+    limits = {"GET": 2 * len(queues)}  # Each handshake reads two versions.
+    assert not {name for name in sent if name not in fetches and sent.count(name) > limits.get(name, len(queues))}
     # Allow one extra poll per queue, because a poll can fall on both edges of the window.
     assert len(fetches) <= (intervals + len(queues)) * 2
 
