@@ -390,8 +390,8 @@ class _Simulation:
             await asyncio.sleep(2 * SHUTDOWN_TIMEOUT)
         await self._undo("schedule")
         if {"evict", "workers.pause"} <= {event.do for event in self._plan.events}:
-            # A worker whose entry was evicted cannot be addressed until it reports again.
-            await asyncio.sleep(_WORKER_OPTIONS.report_interval_ms / 1000 + 1)
+            # An evicted worker cannot be addressed until it reports again: when idle, every fourth time.
+            await asyncio.sleep(4 * _WORKER_OPTIONS.report_interval_ms / 1000 + 1)
             await self._undo("workers.pause")
         await asyncio.sleep(self._faults_end - self._kernel.now)
         progress_at, run_count, was_idle = self._kernel.now, self._behavior.run_count, False
