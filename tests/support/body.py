@@ -122,7 +122,7 @@ def in_hours(verdict: Verdict, start_ms: int) -> Verdict:
         elif name == "extra":
             to_hours = partial(hours, start_ms=start_ms)
             changed[name] = {field: map_field_times(field, text, to_hours) for field, text in value.items()}
-        elif name in ("retry_after_ms", "wait_ms"):
+        elif name in ("retry_after_ms", "wait_ms", "duration_ms"):
             changed[name] = round(value / HOUR)
         else:
             changed[name] = in_hours(value, start_ms)
