@@ -58,7 +58,7 @@ TIME_FIELDS = frozenset(
 )
 """Hash fields that hold a timestamp."""
 
-_JOURNAL_RECORD = re.compile(rb"(\d+) ([a-z]+) (-?\d+) (-?\d+) (.*)", re.DOTALL)
+_JOURNAL_RECORD = re.compile(rb"(\d+) ([a-z]+) (-?\d+) (-?\d+)(?:\+(\d+))? (.*)", re.DOTALL)
 
 Value = bytes | Mapping[bytes, bytes] | tuple[bytes, ...] | frozenset[bytes] | Mapping[bytes, int]
 
@@ -110,8 +110,10 @@ def is_time_scored(key: bytes) -> bool:
 def map_field_times(field: bytes, text: bytes, change: Callable[[int], int]) -> bytes:
     """Apply `change` to the valid timestamps in a hash field."""
     if field.startswith((b"step:", b"signal:")) and (record := _JOURNAL_RECORD.fullmatch(text)):
-        number, kind, saved_at, due, value = record.groups()
+        number, kind, saved_at, due, duration, value = record.groups()
         due = b"%d" % change(int(due)) if kind in (b"sleep", b"wait") else due
+        if whole_hours := round(int(duration or 0) / HOUR):  # The rest is the time that the test has taken.
+            due += b"+%d" % (whole_hours * HOUR)
         return b"%b %b %d %b %b" % (number, kind, change(int(saved_at)), due, value)
     if field == b"output_end":
         return re.sub(rb"\d+(?=-\d+$)", b"1", text)  # As in `Entry`.
