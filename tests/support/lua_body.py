@@ -263,10 +263,10 @@ for _, key in ipairs(redis.call('KEYS', '*')) do
     end
     for _, field in ipairs(redis.call('HKEYS', key)) do
       if field:find('^step:') or field:find('^signal:') then
-        local number, sort, at, due, value = redis.call('HGET', key, field):match('^(%d+) (%l+) (%d+) (%d+) (.*)$')
+        local number, sort, at, due, rest = redis.call('HGET', key, field):match('^(%d+) (%l+) (%d+) (%d+)([ +].*)$')
         if number then
           due = (sort == 'sleep' or sort == 'wait') and text(due - span) or due
-          redis.call('HSET', key, field, table.concat({number, sort, text(at - span), due, value}, ' '))
+          redis.call('HSET', key, field, table.concat({number, sort, text(at - span), due}, ' ') .. rest)
         end
       end
     end
