@@ -227,7 +227,7 @@ class OutputWriter:
         return True
 
     def _has_lost_lease(self) -> bool:
-        return self._lease.lost_reason is not None or not self._lease.is_valid(SYSTEM_CLOCK.monotonic_ms())
+        return self._lease.is_lost(SYSTEM_CLOCK.monotonic_ms())
 
     def _is_unsent(self, end: int) -> bool:
         """Return whether the chunks before a number are unconfirmed, or the gap in their place is."""

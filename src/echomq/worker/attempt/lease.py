@@ -52,6 +52,10 @@ class Lease(Struct, eq=False, gc=False):
             return True
         return (table := self.table) is not None and now_ms < table.lease_deadline_ms(self.position)
 
+    def is_lost(self, now_ms: int) -> bool:
+        """Return whether the lease is known to be lost, or has run out."""
+        return self.lost_reason is not None or not self.is_valid(now_ms)
+
     def held_ms(self) -> int | None:
         """Return the time since the claim, if it is known."""
         return None if self.received_at is None else math.ceil((SYSTEM_CLOCK.monotonic() - self.received_at) * 1000)

@@ -219,7 +219,7 @@ class Heartbeat(Service):
         now_ms = self._clock.monotonic_ms() - slack_ms
         for job in queue.active.snapshot():
             # A rejected progress update sets `lost_reason` but relies on this check to cancel the handler.
-            if not job.is_resolved and (job.lease.lost_reason is not None or not job.lease.is_valid(now_ms)):
+            if not job.is_resolved and job.lease.is_lost(now_ms):
                 self._mark_lost(queue, job, job.lease.lost_reason or "the lease expired before it could be renewed")
 
     def _mark_lost(self, queue: _QueueLeases, job: ActiveJob, reason: str) -> None:
