@@ -134,6 +134,8 @@ class ActiveJob(AttemptState):
     """The thread that is decoding the payload or running a sync handler, or 0."""
     process: JobProcess | None = None
     """Set once the handler is running in a subprocess."""
+    is_spared: bool = False
+    """Whether a stop has let `asyncio_task` run on, to finish its step or to outlive its lease."""
 
     # What its code has done.
     started_at: float | None = None

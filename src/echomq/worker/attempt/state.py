@@ -78,9 +78,9 @@ class Effect(StrEnum):
     START_CANCEL_TIMER = auto()
     """Schedule `CANCEL_TIMEOUT`."""
     FORCE_CANCEL = auto()
-    """Kill a task process, or report a handler in this process as stuck."""
+    """Interrupt a handler that was spared to finish its step. Otherwise kill its process, or report it as stuck."""
     FORCE_TIMEOUT = auto()
-    """The same, and have a supervisor replace this process."""
+    """Kill a task process, or report a handler in this process as stuck and have a supervisor replace the process."""
     CLEAN_UP = auto()
     """Stop the job's timers, and stop counting it as running."""
     ACKNOWLEDGE = auto()

@@ -167,7 +167,7 @@ class Executor:
             Effect.DEQUEUE: owner.dequeue,
             Effect.INTERRUPT: self._interrupt,
             Effect.START_CANCEL_TIMER: self._start_cancel_timer,
-            Effect.FORCE_CANCEL: partial(self._force, may_replace_process=False),
+            Effect.FORCE_CANCEL: self._force_cancel,
             Effect.FORCE_TIMEOUT: partial(self._force, may_replace_process=True),
             Effect.CLEAN_UP: self._clean_up,
             Effect.ACKNOWLEDGE: self._acknowledge,
@@ -517,15 +517,8 @@ class Executor:
         if job in self.running:
             self._hard_timeouts.add(job, self._grace_ms(job))
             self.stop(job, Event.TIME_OUT, describe_timeout(timeout_ms))
-            if job.stopped_by in (Event.CANCEL, Event.LOSE_LEASE):
-                self._interrupt_if_spared(job)
-
-    def _interrupt_if_spared(self, job: ActiveJob) -> None:
-        """Cancel a coroutine that `_interrupt` has let run on. Its stop reason outranks the timeout and so hides it."""
-        task = job.asyncio_task
-        if task is not None and job.process is None and not (job.has_seen_stop or task.cancelling()):
-            job.has_seen_stop = True
-            task.cancel(job.stop_message)
+            if job.is_spared:  # Its stop reason outranks the timeout, which has therefore had no effect.
+                self._interrupt_task(job, Event.TIME_OUT)
 
     def _handle_cancel_timeout(self, job: ActiveJob, _timeout_ms: int) -> None:
         if job in self.running and job.may_be_in_step:
@@ -555,28 +548,39 @@ class Executor:
             if event is Event.RELEASE or (event is Event.LOSE_LEASE and not outlives_lease):
                 # These have no timer of their own, and a shutdown abandons the job after the whole `cancel_timeout`.
                 self._loop.call_later(self._resources.options.cancel_timeout_ms / 2000, job.asyncio_task.cancel)
-        elif event is Event.TIME_OUT and job.process is not None:
-            if self._grace_ms(job):  # Otherwise the process is about to be killed, in the middle of its cleanup.
-                job.process.raise_timeout()
+        elif job.asyncio_task is None:
+            return  # A thread cannot be interrupted.
         elif event is Event.LOSE_LEASE and job.has_started and outlives_lease:
-            return
+            job.is_spared = True
         elif event is Event.CANCEL and job.may_be_in_step:
-            return  # Its clean-up has to know the outcome of the step.
-        elif job.asyncio_task is not None:  # A thread has no task, and cannot be interrupted.
+            job.is_spared = True  # Its clean-up has to know the outcome of the step.
+        else:
+            self._interrupt_task(job, event)
+
+    def _interrupt_task(self, job: ActiveJob, event: Event) -> None:
+        """Interrupt a coroutine or a process task, even if it has been spared so far."""
+        assert job.asyncio_task is not None
+        job.is_spared = False
+        if event is not Event.TIME_OUT or job.process is None:
             job.has_seen_stop = True
-            job.asyncio_task.cancel(message)  # This also kills a task process.
+            job.asyncio_task.cancel(job.stop_message)  # This also kills a task process.
+        elif self._grace_ms(job):  # Otherwise the process is about to be killed, in the middle of its cleanup.
+            job.process.raise_timeout()
 
     def _start_cancel_timer(self, job: ActiveJob) -> None:
         if job in self.running:
             self._cancel_timeouts.add(job, self._resources.options.cancel_timeout_ms)
 
+    def _force_cancel(self, job: ActiveJob) -> None:
+        if job.is_spared:
+            self._interrupt_task(job, Event.CANCEL)
+        else:
+            self._force(job, may_replace_process=False)
+
     def _force(self, job: ActiveJob, *, may_replace_process: bool) -> None:
         """Deal with a handler that has not stopped in time. Only a task process can really be forced to."""
         if job.process is not None and job.asyncio_task is not None:
             job.asyncio_task.cancel()  # This kills the task process, so the job is about to exit.
-            return
-        if job.asyncio_task is not None and job.replay is not None and not job.asyncio_task.cancelling():
-            job.asyncio_task.cancel(job.stop_message)  # `_interrupt` has spared its step so far.
             return
         is_thread = job.asyncio_task is None
         is_counted = job in self.stuck and not is_thread

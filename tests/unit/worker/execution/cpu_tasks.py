@@ -88,6 +88,15 @@ def hang(path: str, children: int = 0, own_groups: bool = False) -> None:
     time.sleep(1000)
 
 
+@app.task(executor="process", outlive_lease=True, timeout=3600)
+def hang_and_clean_up(path: str) -> None:
+    try:
+        write_pids(path)
+        time.sleep(1000)
+    finally:
+        Path(path).unlink()
+
+
 @app.task(executor="process")
 def hang_holding_gil(path: str) -> None:
     program = subprocess.Popen(["sleep", "1000"])

@@ -254,6 +254,19 @@ async def test_timeout_kills_subprocess_and_excludes_time_spent_waiting_for_it(
     assert isinstance(await harness.action_for(second), Completion)
 
 
+@pytest.mark.slow
+async def test_timeout_is_raised_in_a_subprocess_that_has_outlived_its_lease(
+    harness: ExecutorHarness, tmp_path: Path
+) -> None:
+    path = tmp_path / "pids"
+    job = harness.start(payload_for(harness.register(cpu_tasks.hang_and_clean_up), str(path)))
+    await wait_for_pids(path)
+    harness.executor.stop(job, Event.LOSE_LEASE, "the lease has expired")
+    interrupt(harness, job, "timeout")
+    await wait_until(lambda: job.phase is Phase.FINISHED)
+    assert not path.exists()
+
+
 async def test_time_left_counts_down(harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("echomq.worker.execution.executor.SYSTEM_CLOCK", SimpleNamespace(monotonic=lambda: 100.0))
     monkeypatch.setattr(
