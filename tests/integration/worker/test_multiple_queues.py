@@ -338,15 +338,16 @@ async def test_idle_command_rate_does_not_grow_with_queue_count(queue: str, serv
                 running_worker(worker := Worker(app, queues, options=WorkerOptions(poll_interval=poll_interval)))
             )
             await poll_until(lambda: sum(health.is_idle for health in worker.health()) == len(queues))
+            await probe.wait_for_blocked(1)
+            await poll_until(lambda: bool(server.execute("CLIENT", "LIST", "TYPE", "pubsub")))
             started_s = loop.time()
             async with record_commands(server, probe) as sent:
                 await asyncio.sleep(1)  # the measurement window
             intervals = (loop.time() - started_s) / poll_interval
     fetches = [name for name in sent if name in ("take", "BLPOP", "find_due")]  # The last stands in for a late poll.
     assert {"take", "BLPOP"} <= set(fetches)
-    # The window can begin while the worker is still connecting, subscribing and sweeping.
-    limits = {"GET": 2 * len(queues)}  # Each handshake reads two versions.
-    assert not {name for name in sent if name not in fetches and sent.count(name) > limits.get(name, len(queues))}
+    # The window can begin while the worker is still subscribing and sweeping.
+    assert not {name for name in sent if name not in fetches and sent.count(name) > len(queues)}
     # Allow one extra poll per queue, because a poll can fall on both edges of the window.
     assert len(fetches) <= (intervals + len(queues)) * 2
 
