@@ -1,6 +1,6 @@
 """`save_step`, `suspend` and `send_signal`."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import pytest
 
@@ -51,6 +51,18 @@ def test_replaced_step_keeps_its_number(case: Case) -> None:
     steps = case.body.run(load_journal(case.keys, J1)).steps
     assert [(step.number, step.name, step.value) for step in steps] == [(1, "b", b"3 \n"), (2, "a", b"2")]
     case.assert_no_change(result(case.keys, "a", b"late", TWO), Stale(J1))
+
+
+def test_duration_of_a_step_runs_from_its_first_write_to_its_last(case: Case) -> None:
+    start(case)
+    for value in (b"1", b"2", b"3"):
+        case.body.run(result(case.keys, "a", value))
+        case.body.advance(1)
+    [step] = case.body.run(load_journal(case.keys, J1)).steps
+    assert step.duration_ms == 2  # `run` reports times in hours.
+    fields = case.body.dump()[case.keys.job(J1)].value
+    assert isinstance(fields, Mapping)
+    assert fields[b"step:a"] == b"1 result 2 0+%d 3" % (2 * HOUR)
 
 
 @pytest.mark.parametrize(
