@@ -196,13 +196,16 @@ def test_every_fragment_is_used() -> None:
 @every_transition
 def test_script_defines_fragments_before_use_and_their_variables_once(transition: Transition) -> None:
     script = strip_comments(scripts.load_script(transition).text.decode())
+    definitions = list(re.finditer(r"^local (?:function )?(\w+)", script, re.MULTILINE))
+    # A table can also be passed whole, as in `ipairs(name)`.
+    uses = list(re.finditer(r"\b(?=(?:ipairs|unpack)\((\w+)\)|(\w+)[(.[])", script))
+    first_use = {use[1] or use[2]: use.start() for use in reversed(uses)}
+    last_use = {use[1] or use[2]: use.start() for use in uses}
     for name in included_fragments(BODIES[transition.name]):
-        definition, *copies = re.finditer(rf"^local (?:function )?{name}\b", script, re.MULTILINE)
+        definition, *copies = (found for found in definitions if found[1] == name)
         assert not (copies and re.search(r"^local (?!function )", FRAGMENTS[name], re.MULTILINE)), name
-        # A table can also be passed whole, as in `ipairs(name)`.
-        usage = re.compile(rf"\b{name}[(.[]|\b(?:ipairs|unpack)\({name}\)")
-        assert not usage.search(script[: definition.start()]), name
-        assert usage.search(script[definition.end() :]), name
+        assert last_use.get(name, 0) >= definition.end(), name
+        assert first_use[name] >= definition.start(), name
 
 
 def test_builtin_pcall_is_not_shadowed_where_a_fragment_needs_it() -> None:
