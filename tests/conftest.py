@@ -95,13 +95,21 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 def pytest_sessionstart() -> None:
     """Spare the garbage collector from scanning the growing list of tests again and again."""
-    gc.set_threshold(100_000)
+    gc.set_threshold(0)
 
 
 def pytest_collection_finish() -> None:
     """Exclude collected tests from garbage collection: scanning them can pause a worker for a whole lease."""
     gc.set_threshold(10_000)  # Most of a test's objects are then freed before a collection would scan them.
     gc.collect()
+    gc.freeze()
+
+
+@pytest.fixture(scope="module")
+def refreeze_gc() -> Iterator[None]:
+    """Exclude the collected tests from garbage collection again, after code that calls `gc.unfreeze`."""
+    gc.collect()  # Frozen garbage would never raise its ResourceWarning.
+    yield
     gc.freeze()
 
 

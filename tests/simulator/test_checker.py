@@ -14,6 +14,8 @@ from tests.simulator.history import Details, Effect, Exposure, History, Hook, Le
 from tests.simulator.plan import MAIN, Call, Event, Plan, Statement
 from tests.simulator.runner import simulate
 
+pytestmark = pytest.mark.usefixtures("refreeze_gc")
+
 PLAN = Plan(
     seed=1,
     concurrency=20,

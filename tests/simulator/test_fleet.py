@@ -8,7 +8,7 @@ from echomq import EchoMQ, WorkerOptions
 from echomq.worker.services.leadership import group_name
 from tests.simulator.fleet import Fleet, run_fleet
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("refreeze_gc")]
 
 HOUR = 3600
 LEASE = 30

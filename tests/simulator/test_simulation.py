@@ -14,6 +14,8 @@ from tests.simulator.plan import Call, Event, Plan
 from tests.simulator.runner import simulate
 from tests.simulator.shrinker import shrink
 
+pytestmark = pytest.mark.usefixtures("refreeze_gc")
+
 HERE = Path(__file__).parent
 
 

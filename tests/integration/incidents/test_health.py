@@ -63,6 +63,7 @@ def test_failing_jobs(app: EchoMQ) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("refreeze_gc")
 def test_hung_job_and_the_schedule_that_it_holds_back() -> None:
     async def scenario(fleet: Fleet) -> None:
         (task,), inspector = fleet.tasks, fleet.app.ainspector()

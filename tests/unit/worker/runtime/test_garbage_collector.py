@@ -6,6 +6,8 @@ import pytest
 
 from echomq.worker.runtime.process import _tune_garbage_collector
 
+pytestmark = pytest.mark.usefixtures("refreeze_gc")
+
 
 @pytest.mark.parametrize(("before", "after"), [(700, 900), (0, 0)], ids=["enabled", "disabled"])
 def test_threshold_grows_and_objects_are_frozen_until_exit(before: int, after: int) -> None:
