@@ -32,7 +32,6 @@ SECONDS ?= 120
 FUZZ_SEED ?= $(shell date +%s)
 FLUSH_HZ ?= 10
 CELERY ?= 5.4
-TYPED ?= src tests tools
 BIN := $(VENV)/bin
 UV_VERSION := 0.13.15
 INSTALL := $(BIN)/uv pip install --quiet --python $(BIN)/python
@@ -40,6 +39,8 @@ SOURCES := $(shell find src module/src -not -path '*/__pycache__*' -not -path '*
 CODE := src tests tools bench examples hatch_build.py
 GENERATORS := generate_sync tables module_version module_page acl_page cli_reference public_api
 PYTEST := -m pytest -n auto --dist worksteal --script-flush-hz=$(FLUSH_HZ)
+# Imports the test modules without collecting their tests, so that parallel processes do not each compile them.
+COMPILE_TESTS := $(BIN)/pytest --collect-only -o python_functions= -o python_classes= --ignore tests/browser > /dev/null
 # Named after the interpreter, so that the environment is recreated when PYTHON changes.
 CREATED := $(VENV)/created-by-$(subst /,-,$(PYTHON))
 DEV := $(VENV)/installed $(VENV)/group-dev
@@ -47,8 +48,9 @@ DEV := $(VENV)/installed $(VENV)/group-dev
 unexport PYTHONDONTWRITEBYTECODE
 # The order of a set can decide which example a test draws.
 export PYTHONHASHSEED ?= 1
+CORES := $(shell getconf _NPROCESSORS_ONLN)
 # Many tests spend their time waiting, so run two pytest processes per core.
-export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* `getconf _NPROCESSORS_ONLN`)
+export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* $(CORES))
 
 .PHONY: demo test test-slow lint types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-lowest test-upgrade test-all simulate chaos soak fuzz coverage docs dist generate bench bench-page clean
 .NOTPARALLEL:
@@ -56,12 +58,13 @@ export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* `getconf _NPROCESSORS_
 demo: $(VENV)/installed
 	$(BIN)/echomq demo
 
-# The set-up and the checks use one core. The other compiles what the pytest processes would otherwise wait for.
-# If the native module does not compile, the tests that need it say so.
+# Each step of the set-up uses one core, so they overlap. If the native module does not compile, its tests say so.
+# The fast tests rarely wait, and each pytest process has to collect them all, so there are fewer processes.
 test:
-	$(MAKE) -C module > /dev/null 2>&1 & $(MAKE) $(DEV) && wait
-	$(MAKE) lint types TYPED=src & checks=$$!; $(BIN)/pytest --collect-only --ignore tests/browser > /dev/null; wait $$checks
-	$(BIN)/python $(PYTEST) --ignore tests/browser -m "not slow or smoke" $(ARGS)
+	$(MAKE) -C module > /dev/null 2>&1 & $(MAKE) $(VENV)/group-dev && wait
+	$(BIN)/mypy src & types=$$!; $(MAKE) $(DEV) && { $(COMPILE_TESTS) & $(MAKE) lint; }; \
+		status=$$?; wait $$types || status=1; wait; exit $$status
+	$(BIN)/python $(PYTEST) --maxprocesses $$(( $(CORES) * 3 / 2 )) --ignore tests/browser -m "not slow or smoke" $(ARGS)
 
 test-slow: $(DEV)
 	$(BIN)/python $(PYTEST) -m "slow and not smoke" $(ARGS)
@@ -73,7 +76,7 @@ lint: $(DEV)
 	for name in $(GENERATORS); do $(BIN)/python tools/$$name.py --check || exit 1; done
 
 types: $(DEV)
-	$(BIN)/mypy $(TYPED)
+	$(BIN)/mypy src tests tools
 
 pytest: $(DEV)
 	$(BIN)/python $(PYTEST) $(ARGS)
@@ -83,7 +86,7 @@ test-servers: $(DEV)
 
 # One browser per core: unlike the other tests, these rarely wait.
 test-browser: $(DEV)
-	PYTEST_XDIST_AUTO_NUM_WORKERS=`getconf _NPROCESSORS_ONLN` $(BIN)/python $(PYTEST) --browser tests/browser $(ARGS)
+	PYTEST_XDIST_AUTO_NUM_WORKERS=$(CORES) $(BIN)/python $(PYTEST) --browser tests/browser $(ARGS)
 
 test-postgres: $(DEV)
 	$(BIN)/python $(PYTEST) --postgres -m postgres tests/integration/django $(ARGS)
@@ -193,6 +196,8 @@ $(BIN)/uv: $(CREATED)
 	$(BIN)/pip install --quiet uv==$(UV_VERSION)
 	@touch $@
 
+# With the package's own requirements, mypy need not wait for the wheel.
+$(VENV)/group-dev: INSTALL += --requirements pyproject.toml --extra all
 $(VENV)/group-%: $(BIN)/uv pyproject.toml
 	$(INSTALL) --group $*
 	@touch $@
