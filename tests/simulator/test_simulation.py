@@ -25,6 +25,7 @@ def run_command(*arguments: str) -> str:
     return subprocess.run(command, cwd=HERE.parents[1], env=environ, capture_output=True, text=True, check=True).stdout
 
 
+@pytest.mark.slow
 def test_fixed_seeds_keep_every_promise_and_are_mostly_accepted() -> None:
     histories = [simulate(generate(seed)) for seed in range(2, 10)]
     assert [check(history) for history in histories] == [{}] * len(histories)
@@ -32,6 +33,7 @@ def test_fixed_seeds_keep_every_promise_and_are_mostly_accepted() -> None:
     assert outcomes.count("refused") < len(outcomes) / 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", sorted(HERE.glob("plans/*.json")), ids=lambda path: path.stem)
 def test_a_plan_that_once_failed_keeps_every_promise(path: Path) -> None:
     assert check(simulate(msgspec.json.decode(path.read_bytes(), type=Plan))) == {}

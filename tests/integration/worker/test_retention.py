@@ -107,6 +107,7 @@ async def test_small_server_never_fills(small: RealServer, policy: str, jobs: in
     assert ("evicted_keys:0" in stats, "errorstat_OOM" in stats) == (True, False)
 
 
+@pytest.mark.slow
 async def test_dead_jobs_are_announced_dropped_and_counted(small: RealServer, caplog: pytest.LogCaptureFixture) -> None:
     async with EchoMQ(small.url) as app:
         task, jobs = app.task(echo), app.ajobs("default")
