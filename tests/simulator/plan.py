@@ -179,6 +179,10 @@ class Plan(Struct, omit_defaults=True):
         events = events.replace(', {"number"', ',\n      {"number"')
         return f'{_line(fields)[:-1]},\n "tasks": {{\n{tasks}}},\n "events": [\n{events}]}}'
 
+    @property
+    def has_outbox(self) -> bool:
+        return any(event.do == "outbox" or "transaction" in event.options for event in self.events)
+
 
 def mark(number: int) -> int:
     """Return a number that begins with `MARKER`, for use as a result or a signal."""

@@ -90,8 +90,7 @@ class _Simulation:
         self._server = Server(self._kernel, self._report, self._note if verbose else None)
         self._network = Network(self._kernel, self._server, self._random, plan.latency)
         self._behavior = Behavior(self._kernel, history, self._on_run, self._on_run_end)
-        has_outbox = any(event.do == "outbox" or "transaction" in event.options for event in plan.events)
-        self._database = Database() if has_outbox else None
+        self._database = Database() if plan.has_outbox else None
         self._declared = plan.tasks
         self._limits = plan.limits
         self._schedules: list[Event] = []

@@ -25,6 +25,8 @@ TICK = 0.012
 TRANSIT = 0.15
 """How long a claim, a notification or a delayed acknowledgement can be under way."""
 RECONNECT = 2.0
+OUTBOX_PAUSE = 5.0
+"""How long a producer with an outbox leaves the server alone after a failure."""
 IDLE_PUMP = 17.0
 """How long idle workers can take to notice that an operator has removed a node of a workflow."""
 
@@ -258,10 +260,18 @@ class Facts:
             is_bounded = any(setting.name == "max_backlog" for setting in self.settings)
             is_bounded |= any(fault.kind == "full" and fault.start <= enqueue.end for fault in self.faults)
             return not is_bounded and not self.is_disturbed(0, enqueue.end, "producer")
-        if is_debounced(enqueue) and self.may_be_diverted(enqueue):
+        if self._was_stored_in_outage(enqueue) or (is_debounced(enqueue) and self.may_be_diverted(enqueue)):
             return False
         is_direct = enqueue.route != "schedule" and enqueue.route not in WORKFLOWS
         return is_direct and not self.is_disturbed(enqueue.start, enqueue.end, "producer")
+
+    def _was_stored_in_outage(self, enqueue: Enqueue) -> bool:
+        """Return whether a call went to the outbox without a round trip, because the server had recently failed."""
+        return (
+            (enqueue.outcome, enqueue.end) == ("accepted", enqueue.start)
+            and self.plan.has_outbox
+            and self.is_disturbed(enqueue.start - OUTBOX_PAUSE, enqueue.end, "producer")
+        )
 
     def may_be_diverted(self, enqueue: Enqueue) -> bool:
         """Return whether an ordered or debounced call may have been stored behind rows that wait in the outbox."""

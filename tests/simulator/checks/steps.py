@@ -136,7 +136,13 @@ def _find_deadlocks(facts: Facts, event: Event) -> Iterator[str]:
         jobs = [(job, facts.gate(job.number, job.lane)) for job in snapshot.jobs.values() if job.number is not None]
         for job, gate in jobs if snapshot.is_settled else ():
             dead = {other.number for other, other_gate in jobs if other.state == "dead" and other_gate == gate}
-            if job.number in own and job.state == "blocked" and dead and dead <= own:
+            if job.number not in own or job.state != "blocked" or not dead:
+                continue
+            task = facts.enqueues[job.number].call.task
+            if facts.changed_at(task, "limit") < snapshot.start:  # A worker may have given the node another key.
+                same_task = {number for number, enqueue in facts.enqueues.items() if enqueue.call.task == task}
+                dead |= {other.number for other, _ in jobs if other.state == "dead"} & same_task
+            if dead <= own:
                 yield f"node #{job.number} is blocked by a dead node of its own workflow"
 
 
