@@ -3,7 +3,7 @@
 import contextlib
 import socket
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import hiredis
@@ -15,11 +15,18 @@ from echomq.protocol import NewJob
 from echomq.protocol.queries.records import StoredJob
 from echomq.tasks import Task
 from tests.faults.connector.scripted_server import Script, ScriptedConnection, scripted_server
-from tests.support.servers import RealServer
+from tests.support.servers import RealServer, valkey_server
 
 TOTAL = 3_000  # Three full batches.
 OPTIONS = ConnectionOptions(reply_timeout=60)  # The proxy is slow.
 MARKER = b'"note"'  # Appears in every payload.
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[RealServer]:
+    """Keeps its scripts. Calls that got NOSCRIPT would be resent on the next connection, and change the counts."""
+    with valkey_server(exclusive=True) as started:
+        yield started
 
 
 def proxy(server: RealServer, *, cut_after: int | None = None, is_applied: bool = False) -> Script:

@@ -92,9 +92,9 @@ async def add_dead(app: EchoMQ, error: str, count: int = 1, data: bytes = payloa
     job_ids = await add(app, count, data)
     for shard in await app.ajobs("mail").shards():
         while isinstance(taken := await shard.consumer.take(lease_ms=600_000, size=1000), Taken) and taken.jobs:
-            await asyncio.gather(
-                *(shard.consumer.bury(job.job_id, job.token, error=error.format(n)) for n, job in enumerate(taken.jobs))
-            )
+            # One at a time: after a script flush, every call in flight is sent again with the whole script.
+            for number, job in enumerate(taken.jobs):
+                await shard.consumer.bury(job.job_id, job.token, error=error.format(number))
     return job_ids
 
 
