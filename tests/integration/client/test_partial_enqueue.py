@@ -30,21 +30,21 @@ def server() -> Iterator[RealServer]:
 
 
 def proxy(server: RealServer, *, cut_after: int | None = None, is_applied: bool = False) -> Script:
-    """Proxy to a real server, and disconnect after `cut_after` successful enqueue calls.
+    """Proxy to a real server, and disconnect after `cut_after` enqueue calls.
 
     With `is_applied`, the next call still reaches the server and only its reply is lost.
     """
 
-    def forward(upstream: socket.socket, command: list[bytes]) -> tuple[bytes, bool]:
-        """Return the raw reply and whether it was successful."""
+    def forward(upstream: socket.socket, command: list[bytes]) -> bytes:
+        """Return the raw reply."""
         upstream.sendall(b"*%d\r\n" % len(command) + b"".join(b"$%d\r\n%b\r\n" % (len(arg), arg) for arg in command))
         reader, raw = hiredis.Reader(), b""
-        while (reply := reader.gets()) is False:
+        while reader.gets() is False:
             if not (data := upstream.recv(65536)):
                 raise EOFError
             raw += data
             reader.feed(data)
-        return raw, not isinstance(reply, hiredis.ReplyError)
+        return raw
 
     def script(conn: ScriptedConnection) -> None:
         calls_left = cut_after
@@ -55,8 +55,8 @@ def proxy(server: RealServer, *, cut_after: int | None = None, is_applied: bool 
                 is_enqueue = command[0] in (b"EVALSHA", b"EVAL") and any(MARKER in arg for arg in command[-4:])
                 if is_enqueue and calls_left == 0 and not is_applied:
                     return conn.half_close()
-                raw, succeeded = forward(upstream, command)
-                if is_enqueue and succeeded and calls_left is not None:  # Do not count NOSCRIPT errors.
+                raw = forward(upstream, command)
+                if is_enqueue and calls_left is not None:
                     if calls_left == 0:
                         return conn.half_close()
                     calls_left -= 1
