@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import os
-import shutil
 import subprocess
 import sys
 from datetime import UTC, datetime, timedelta
@@ -18,6 +17,7 @@ from echomq.errors import DisconnectedError, HandshakeError, InvalidOptionError,
 from echomq.protocol import NewSchedule
 from echomq.protocol.timing import Cron
 from echomq.worker.services.maintenance import warn_about_eviction
+from tests.faults.embedded.harness import StateDir
 from tests.support.errors import raises
 from tests.support.servers import valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, wait_for_counts
@@ -67,7 +67,7 @@ def test_fallback_prints_one_line_without_logging_configuration(tmp_path: Path) 
         assert line in run_python("-m", "echomq", "job", "add", "mail", "x", ECHOMQ_HOME=home).stderr
         assert run_python("-m", "echomq", "queue", "list", ECHOMQ_HOME=home).stderr == ""
     finally:
-        shutil.rmtree(home)  # Stops the server.
+        StateDir(Path(home)).clean()
 
 
 @pytest.mark.slow
