@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shutil
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,7 +16,9 @@ from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import EchoMQError
 from echomq.tasks import Task
 from echomq.testing import memory_app, private_server, server_app
+from tests.faults.embedded.harness import StateDir
 from tests.support.servers import RealServer
+from tests.support.subprocesses import wait_for_exit
 
 QUEUE = "override"
 
@@ -133,3 +136,20 @@ def test_private_server_stops_on_exit() -> None:
         SyncConnector.connect(ConnectionOptions(url=server.url))
     with pytest.raises(ProcessLookupError):
         os.kill(pid, 0)
+
+
+@pytest.mark.slow
+def test_stopping_private_server_does_not_hide_the_error_of_its_block(monkeypatch: pytest.MonkeyPatch) -> None:
+    context, rmdir = private_server(), os.rmdir
+    directory = Path(context.__enter__().url.removeprefix("unix://")).parent
+    daemon = StateDir(directory).daemon_pid()
+
+    def rmdir_after_last_write(path: str, *, dir_fd: int | None = None) -> None:
+        (directory / "last.log").touch()
+        rmdir(path, dir_fd=dir_fd)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "rmdir", rmdir_after_last_write)
+        assert not context.__exit__(KeyError, KeyError(), None)
+    wait_for_exit(daemon)
+    shutil.rmtree(directory)

@@ -43,7 +43,8 @@ def private_server() -> Iterator[PrivateServer]:
         EmbeddedServerError: The `embedded` extra is not installed, or the server failed to start or stop.
     """
     # Unix socket paths are limited in length, and pytest's temporary paths are too long.
-    with tempfile.TemporaryDirectory(prefix="echomq-") as name:
+    # If the block raises, the server may write while its directory is deleted. That must not hide the block's error.
+    with tempfile.TemporaryDirectory(prefix="echomq-", ignore_cleanup_errors=True) as name:
         state_dir = Path(name)
         with acquire(state_dir, linger_ms=_LINGER_MS) as server, allow_test_server(server.url):
             yield PrivateServer(server.url)
