@@ -138,6 +138,7 @@ def test_half_migrated_slot_rejects_transition_without_changes(peers: dict[Node,
                 assert [peer.call("DEBUG", "DIGEST") for peer in (source, target)] == before
 
 
+@pytest.mark.slow
 def test_denied_probe_is_not_reported_as_a_migration(peers: dict[Node, Peer]) -> None:
     source, _ = source_and_target(peers, KEYS.base)
     source.call("ACL", "SETUSER", "reader", "on", "nopass", "~emq:{*", "+eval", "+hgetall", "+exists")

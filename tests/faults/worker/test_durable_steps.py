@@ -234,6 +234,7 @@ async def test_cancelled_task_finishes_its_step_and_cleans_up(
     assert (scenario.effects(), details.reasons[0].code) == ("ac", "cancelled")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [KINDS[0], KINDS[2]])
 @pytest.mark.parametrize("is_cancelled_first", [False, True])
 async def test_interrupted_step_finishes_before_the_clean_up(

@@ -120,6 +120,7 @@ async def test_lost_replies_duplicate_nothing(own: RealServer, pause: Path, monk
             assert [chunk.value for chunk in await read(job.aoutput())] == TOKENS
 
 
+@pytest.mark.slow
 async def test_job_does_not_complete_without_output_that_an_outage_has_held_up(
     own: RealServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -221,6 +221,7 @@ def test_altered_message_is_discarded(url: str, caplog: pytest.LogCaptureFixture
     assert [record.levelname for record in caplog.records if record.name == "echomq.celery"] == ["ERROR"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("revoker", "worker"), [(None, f"{KEY},none,{HASH}"), (KEYS, f"none,{KEYS}")], ids=["plain", "hashed"]
 )

@@ -97,6 +97,7 @@ def test_import_keeps_order_priorities_and_etas(brokers: Brokers) -> None:
     assert cli("celery import proj:app --force --json").data["queues"] == []
 
 
+@pytest.mark.slow
 def test_import_leaves_other_messages_and_queues(brokers: Brokers, server: RealServer) -> None:
     for number in range(205):  # More than one batch.
         brokers.stock.send_task("shop.add")

@@ -39,6 +39,7 @@ def test_eight_threads_enqueue_in_two_round_trips(
     assert len(sizes) <= 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sync", [True, False])
 async def test_enqueues_fail_at_once_after_the_first_failure(is_sync: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("echomq.client.breaker._PROBE_WAIT_S", 60)

@@ -66,6 +66,7 @@ async def test_ten_workers_never_exceed_a_rate(server: RealServer, app: EchoMQ, 
         assert number <= 5 + (at_ms - before_ms + 1) * rate.count / 1000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lane", [None, "acme"])
 async def test_jobs_that_waited_in_the_worker_do_not_start_together(
     app: EchoMQ, queue: str, lane: str | None, monkeypatch: pytest.MonkeyPatch

@@ -238,6 +238,7 @@ def park(watcher: bytes, watch: str, due_ms: float, max_wait_ms: int) -> tuple[i
     return 0, until_ms - NOW, f"{watcher.decode()} {until_ms}"
 
 
+@pytest.mark.slow
 @given(
     after=DUE_OFFSETS,
     watcher=st.sampled_from([b"", b"me"]),

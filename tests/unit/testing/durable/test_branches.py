@@ -12,6 +12,7 @@ from echomq.testing import MemoryApp
 from tests.support.durable import DAY, Service, each_join, enqueue, in_task_group
 
 
+@pytest.mark.slow
 @each_join
 def test_reminder_is_sent_while_another_branch_waits_for_a_signal(jobs: MemoryApp, join: Any) -> None:
     service = Service(remind=1)

@@ -204,6 +204,7 @@ async def test_due_timer_triggers_maintenance_during_long_poll() -> None:
     await harness.stop()
 
 
+@pytest.mark.slow
 async def test_timer_is_cleared_when_another_worker_is_watcher() -> None:
     harness = FetchHarness(ready=0, slots=4, can_long_poll=True)
     harness.queue.scripted = [taken(wait_ms=1_500), taken(wait_ms=POLL_INTERVAL_MS)]
