@@ -30,7 +30,8 @@ PYTHON ?= $(shell for v in 3.11 3.12 3.13 3.14 3.15 3; do command -v python$$v &
 VENV ?= .venv
 SECONDS ?= 120
 FUZZ_SEED ?= $(shell date +%s)
-FLUSH_HZ ?= 10
+# How often the test servers forget their scripts. Compiling them again is costly, so only CI and test-all do it often.
+FLUSH_HZ ?= 1
 CELERY ?= 5.4
 BIN := $(VENV)/bin
 UV_VERSION := 0.13.15
