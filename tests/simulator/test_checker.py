@@ -169,6 +169,15 @@ def test_a_check_fails_when_its_promise_is_broken(name: str) -> None:
     assert name in check(history)
 
 
+@pytest.mark.parametrize(("verdict", "is_lost"), [("SignalSent", True), ("Duplicate", True), ("unknown", False)])
+def test_a_wait_may_time_out_only_if_no_signal_was_confirmed(verdict: str, is_lost: bool) -> None:
+    history = deepcopy(real_history())
+    facts = Facts(history)
+    change(last_step(facts, "wait_for_signal"), value=None, start=9, end=9)
+    change(next(action for action in facts.actions if action.event.do == "jobs.signal"), verdict=verdict)
+    assert ("signals_are_received_once" in check(history)) == is_lost
+
+
 def test_the_marker_is_in_every_kind_of_data() -> None:
     commands = {exposure.command for exposure in real_history().all(Exposure)}
     assert commands >= {"enqueue", "complete_recorded", "retry", "save_step", "send_signal", "append_output"}

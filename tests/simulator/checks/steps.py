@@ -78,6 +78,7 @@ def signals_are_received_once(facts: Facts) -> Iterator[str]:
         earlier = received.setdefault(job.id, [])
         signals = [(action.event.options.get("value", 1), action) for action in facts.signals(job)]
         stored = [(value, action) for value, action in signals if value not in earlier and action.start < step.end]
+        confirmed = [(value, action) for value, action in stored if action.verdict in ("SignalSent", "Duplicate")]
         if step.value is None:
             sent_at = min(visits[0].start + SIGNAL_TIMEOUT, step.start) - TRANSIT
             sent_at = min([sent_at, *(action.start for action in job.underwent(RESCHEDULES))])
@@ -86,7 +87,7 @@ def signals_are_received_once(facts: Facts) -> Iterator[str]:
             sent_at = min((action.start for value, action in stored if value == step.value), default=inf)
         if sent_at == inf:
             yield f"{step.name} of {job} received {step.value}, which was not sent or was already received"
-        elif missed := [value for value, action in stored if action.end < sent_at and action.verdict != "unknown"]:
+        elif missed := [value for value, action in confirmed if action.end < sent_at]:
             yield f"{step.name} of {job} received {step.value} instead of {missed[0]}"
 
 
