@@ -90,7 +90,6 @@ def start(request: pytest.FixtureRequest, server: RealServer, ran: list[Any]) ->
 on_server = pytest.mark.parametrize("start", ["server"], indirect=True)
 
 
-@pytest.mark.slow
 @adjacent_stages
 def test_duplicates_are_dropped_and_debounced(start: Start, ran: list[Any], earlier: str, later: str) -> None:
     old, new = start(earlier, shards=4), start(later, shards=4)
@@ -107,7 +106,6 @@ def test_duplicates_are_dropped_and_debounced(start: Start, ran: list[Any], earl
     assert sorted(ran) == [(patient, number) for patient in PATIENTS for number in (3, 6)]
 
 
-@pytest.mark.slow
 @adjacent_stages
 def test_running_job_and_spent_token_block_the_key(start: Start, ran: list[Any], earlier: str, later: str) -> None:
     old, new = start(earlier, shards=4), start(later, shards=4)
@@ -123,7 +121,6 @@ def test_running_job_and_spent_token_block_the_key(start: Start, ran: list[Any],
     assert ran[2:] == [("Ada", 3)]
 
 
-@pytest.mark.slow
 @adjacent_stages
 def test_dead_job_holds_up_its_line(start: Start, ran: list[Any], earlier: str, later: str) -> None:
     old, new = start(earlier, shards=4), start(later, shards=4)

@@ -257,7 +257,6 @@ async def test_async_listing_spans_pages(server: RealServer, app: EchoMQ) -> Non
             break
 
 
-@pytest.mark.slow
 def test_lists_empty_and_unregistered_lanes_once(app: EchoMQ) -> None:
     mail, lanes = app.jobs("mail"), app.lanes("mail")
     mail.enqueue(b"x", lane="t0007")

@@ -154,7 +154,6 @@ async def test_filters_jobs_by_task_lane_and_error(app: EchoMQ, client: httpx.As
     assert (await visit(client, "/queues/mail", state="dead", error=HOSTILE)).job_ids == timeouts
 
 
-@pytest.mark.slow
 async def test_leads_to_failed_jobs_that_will_be_retried(app: EchoMQ, client: httpx.AsyncClient) -> None:
     @app.task(queue="mail")
     async def flaky() -> None:
@@ -181,7 +180,6 @@ async def test_search_for_a_rare_job_continues_in_the_background(app: EchoMQ, cl
     assert (await page.until(str(rare[0]))).job_ids == rare
 
 
-@pytest.mark.slow
 async def test_pauses_resumes_and_limits_a_queue(app: EchoMQ, client: httpx.AsyncClient) -> None:
     page = await (await (await visit(client, "/queues/mail")).click("Pause queue")).click("Edit limits")
     page = await page.click("Save", concurrency="3")

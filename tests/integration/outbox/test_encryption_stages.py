@@ -2,8 +2,6 @@
 
 from typing import Any
 
-import pytest
-
 from echomq import Limit, Task
 from echomq.protocol import Duplicate
 from echomq.testing import server_app
@@ -22,7 +20,6 @@ def open_stage(open_shop: OpenShop, stage: str, ran: list[int]) -> tuple[Shop, T
     return shop, apply
 
 
-@pytest.mark.slow
 @adjacent_stages
 def test_jobs_do_not_overtake_rows_of_another_stage(
     open_shop: OpenShop, server: RealServer, earlier: str, later: str

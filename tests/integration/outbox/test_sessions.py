@@ -260,7 +260,6 @@ def test_full_queue_is_raised_after_the_other_jobs_are_sent(shop: Shop) -> None:
     assert shop.complete_jobs() == [1]
 
 
-@pytest.mark.slow
 @sqlite_only
 def test_abandoned_session_returns_its_connection(shop: Shop) -> None:
     session = Session(shop.engine)

@@ -271,7 +271,6 @@ async def test_adjacent_deploys_read_each_other(services: Services, producer_key
         assert await (await producer.greet.aenqueue("Ada")).aresult(timeout=WAIT_TIMEOUT_S) == "Hello, Ada"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("producer_key", "worker_keys"), [(NEW, NEW), (OLD, f"{NEW},{OLD}")], ids=["same", "rotated"])
 async def test_history_has_the_current_key(services: Services, producer_key: str, worker_keys: str) -> None:
     producer, worker = await services.open(f"{producer_key},{HASH}"), await services.open(f"{worker_keys},{HASH}")
@@ -346,7 +345,6 @@ async def test_altered_result_raises(services: Services, server: RealServer) -> 
     assert not isinstance(raised.value, MissingKeyError)
 
 
-@pytest.mark.slow
 async def test_operators_without_the_key_see_placeholders_and_can_act(
     server: RealServer, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

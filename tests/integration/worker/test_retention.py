@@ -126,7 +126,6 @@ async def test_dead_jobs_are_announced_dropped_and_counted(small: RealServer, ca
     assert sources[:2] == ["_warn_about_dead_jobs", "_check_server"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_sync", [True, False])
 async def test_new_producer_drops_records_to_fit_its_backlog(small: RealServer, is_sync: bool) -> None:
     async with EchoMQ(small.url) as app:
@@ -191,7 +190,6 @@ def test_freeing_keeps_what_unfinished_jobs_depend_on() -> None:
         assert (holder.status().state, dead.status().state, waiting.result(0)) == ("dead", "absent", "a")
 
 
-@pytest.mark.slow
 def test_doctor_names_the_task_whose_results_fill_the_server(small: RealServer) -> None:
     app = EchoMQ(small.url, history=False)
     render = app.task(name="render", queue="pdf")(echo)

@@ -135,7 +135,6 @@ async def test_order_holds_while_a_bulk_enqueue_waits_for_capacity(app: EchoMQ, 
     assert applied == list(range(400))
 
 
-@pytest.mark.slow
 async def test_skipped_jobs_are_retried_in_order_while_workers_run(app: EchoMQ, queue: str) -> None:
     applied: list[int] = []
     is_broken = True

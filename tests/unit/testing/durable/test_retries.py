@@ -154,7 +154,6 @@ def test_step_is_not_blamed_for_the_time_that_earlier_steps_took(jobs: MemoryApp
     assert job.status().state is JobState.COMPLETED
 
 
-@pytest.mark.slow
 def test_each_step_starts_with_the_first_backoff(jobs: MemoryApp, start: Start) -> None:
     service = Service(**{str(number): 1 for number in range(0, 100, 5)})
 

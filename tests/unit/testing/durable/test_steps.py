@@ -360,7 +360,6 @@ def test_iteration_neither_skips_nor_repeats_items_of_a_changed_sequence(
     assert "".join(seen) == expected
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, itemgetter("id", "shop")], ids=["id", "function"])
 def test_iteration_continues_after_finished_rows_have_changed_or_left(jobs: MemoryApp, key: Any) -> None:
     rows = [{"id": number, "shop": 1, "mails": 0} for number in range(900)]
