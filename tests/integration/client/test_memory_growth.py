@@ -138,10 +138,11 @@ async def test_awaiting_results_leaks_no_objects_or_keys(
             handle = await double.aenqueue(1)
             await handle.aresult(timeout=WAIT_TIMEOUT_S)
 
-            async def is_registered() -> bool:
-                return bool(execute(server, "KEYS", "{emq}:worker:*"))
+            async def has_started() -> bool:  # Separate services write these, and the task list follows the report.
+                kinds = "queues", "tasks", "continuity", "election"
+                return all(execute(server, "KEYS", f"{{emq}}:{kind}*") for kind in kinds)
 
-            await eventually(is_registered)
+            await eventually(has_started)
             before = set(execute(server, "KEYS", "*"))
             growth = await measure_growth(run_round)
             # The worker adds a key for every minute and hour of the dashboard's charts, and keeps it for longer.
