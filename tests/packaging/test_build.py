@@ -5,9 +5,11 @@ import shutil
 import subprocess
 import sys
 import zipfile
+from importlib.metadata import metadata
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 from tests.support.servers import built_module
 
@@ -110,3 +112,14 @@ def test_builds_platform_wheel_with_module(tree: Path) -> None:
     assert not name.endswith("-any.whl")
     assert SO in contents
     assert BUILD_FAILURE_FILE not in contents
+
+
+@pytest.mark.parametrize(("python", "extras"), [("3.14", {"all", "django", "testing"}), ("3.15", {"testing"})])
+def test_lupa_is_only_compiled_on_request(python: str, extras: set[str]) -> None:
+    package = metadata("echomq")
+    markers = [each.marker for each in map(Requirement, package.get_all("Requires-Dist", [])) if each.name == "lupa"]
+    assert extras == {
+        extra
+        for extra in package.get_all("Provides-Extra", [])
+        if any(not marker or marker.evaluate({"extra": extra, "python_version": python}) for marker in markers)
+    }
