@@ -31,7 +31,7 @@ plugins:
         python:
           paths: [src]
           options:
-            docstring_options: { warn_missing_types: false }
+            docstring_options: { warn_missing_types: false, returns_multiple_items: false }
             filters: ["!^_"]
             inherited_members: true
             members_order: source
