@@ -55,7 +55,8 @@ class JobStatus:
         priority: The job's priority, or 0 once it has completed.
         due_at_ms: When a delayed, retrying or sleeping job is due, or the wait of a durable step ends.
         lease_expires_at_ms: When an active job is taken from its worker, unless that renews the lease.
-        overdue_ms: How long such a job has been due, or a lease has been expired, without a worker acting on it.
+        overdue_ms: How long ago `due_at_ms` or `lease_expires_at_ms` passed without a worker acting on it.
+            A due job counts as overdue after three seconds.
         started_at_ms: When the current attempt started.
         ahead: The number of jobs ahead of a pending job in its lane, or among the jobs without a lane.
         higher_priority: How many of those have a higher priority.
