@@ -150,6 +150,25 @@ def test_refund_waits_for_approval(project: Path) -> None:
     assert run(program, project).splitlines() == expected_output(program)
 
 
+@pytest.mark.parametrize(("late_s", "expected"), [(-1, "202 paid"), (1, "410 expired")])
+def test_view_and_job_agree_on_the_deadline_without_a_worker(project: Path, late_s: int, expected: str) -> None:
+    program = f"""
+import refunds
+from fastapi.testclient import TestClient
+from echomq.testing import memory_app
+
+with memory_app(refunds.app) as test, TestClient(refunds.api) as client:
+    job = refunds.refund.enqueue(7)
+    test.clock.advance(refunds.WINDOW.total_seconds() + {late_s})
+    refunds.time = test.clock.now.timestamp
+    response = client.post(f"/refunds/{{job.job_id}}/approve")
+    job.signal("approved")
+    test.drain()
+    print(response.status_code, job.result(timeout=1))
+"""
+    assert run(program, project).strip() == expected
+
+
 def test_connection_error_maps_to_503(project: Path) -> None:
     program = "import web_helpers, echomq.errors as e; print(web_helpers.error_response(e.DisconnectedError('x'))[1])"
     assert run(program, project) == "503\n"
