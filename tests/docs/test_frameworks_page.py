@@ -158,9 +158,9 @@ from fastapi.testclient import TestClient
 from echomq.testing import memory_app
 
 with memory_app(refunds.app) as test, TestClient(refunds.api) as client:
+    refunds.time = lambda: test.clock.now.timestamp()
     job = refunds.refund.enqueue(7)
     test.clock.advance(refunds.WINDOW.total_seconds() + {late_s})
-    refunds.time = test.clock.now.timestamp
     response = client.post(f"/refunds/{{job.job_id}}/approve")
     job.signal("approved")
     test.drain()
