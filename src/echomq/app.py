@@ -538,7 +538,7 @@ class EchoMQ:
 
         Lifespans are entered in registration order before a worker fetches jobs, and exited in reverse order after its
         last job. Tasks look up the yielded value by type, with `ctx.get(Pool)` or `pool: Pool = Depends(Pool)`.
-        Task processes do not enter them, so a sync task must then set its `executor` in order to have a timeout.
+        Tasks with `executor="process"` cannot use them, because task processes do not enter them.
 
         Example:
             ```py
@@ -562,7 +562,6 @@ class EchoMQ:
         is_generator = inspect.isasyncgenfunction(function)
         lifespan = asynccontextmanager(cast("Any", function)) if is_generator else cast("Lifespan", function)
         self._lifespans = Declaration.of(function).add_to(self._lifespans, lifespan)
-        self._registry.lifespan_names.add(getattr(function, "__name__", type(function).__name__))
         return function
 
     def register_type(

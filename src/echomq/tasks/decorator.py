@@ -50,9 +50,7 @@ class TaskDecorator:
             generators and functions annotated `-> None`.
         expires_in: Dead-letter a job that has not started this long after it was due. Defaults to never.
         history: Whether to record its jobs, True by default. "metadata" omits arguments, headers and results.
-        executor: Where a sync function runs: "thread" or "process". By default it runs in a thread, but
-            `echomq worker` runs a job that has a timeout in a task process. A timeout requires this option if the
-            application has a lifespan.
+        executor: Where a sync function runs: "thread", the default, or "process". No other option changes that.
         on_commit: Whether to wait for the current database transaction before sending a job. It is read by middleware,
             such as the Django integration, and has no effect otherwise. Defaults to the middleware's choice.
         on_type_mismatch: "error", the default, rejects an argument or result that does not match its annotation. "warn"
@@ -124,7 +122,7 @@ class TaskDecorator:
             check_options(merged)
             return TaskDecorator(self._registry, self._backend, merged)
         definition = define_task(function, merged, self._registry.types, defaults=self._registry.defaults)
-        definition = replace(definition, keyring=self._registry.keyring, lifespan_names=self._registry.lifespan_names)
+        definition = replace(definition, keyring=self._registry.keyring)
         task: TaskFunction[..., Any, ..., Any] = TaskFunction(definition, self._backend)
         self._registry.add(task)
         return task

@@ -304,7 +304,6 @@ class TaskDefinition:
     priority: int = 0
     function: Callable[..., Any]
     kind: TaskKind
-    executor: ExecutorName | None = None
     policy: RetryPolicy
     timeout_ms: int | None
     grace_ms: int | None
@@ -326,8 +325,6 @@ class TaskDefinition:
     find_secret_paths: Callable[[str], tuple[str, ...]] | None = field(default=None, compare=False)
     """For a reference, asks the registry, which may have the task itself."""
     keyring: Keyring = field(default=NO_KEYS, compare=False)
-    lifespan_names: set[str] = field(default_factory=set, compare=False)
-    """Shared with the registry, because a lifespan may be registered after the task."""
     by_queue: dict[str, "TaskDefinition"] = field(default_factory=dict, compare=False)
 
     def on_queue(self, queue: str) -> "TaskDefinition":
@@ -349,24 +346,6 @@ class TaskDefinition:
             hint = "Schedule or chain another task that enqueues this one, or use `Limit(concurrency=1)`."
             raise InvalidOptionError(f"the limit of {self.name}", limit, expected, hint=hint)
 
-    def find_timeout_problem(self) -> str | None:
-        """Return why the task's jobs cannot have a timeout, and what to do about it, or None if they can.
-
-        This only depends on declarations, so producers, workers and tests agree. Any lifespan counts, because nothing
-        shows whether a task uses it through `ctx.get` or a global variable.
-        """
-        if not self.needs_process_for_timeout or (self.batch is None and not self.lifespan_names):
-            return None
-        if self.batch is None:
-            obstacle = f"lacks what the lifespans set up ({', '.join(sorted(self.lifespan_names))})"
-            alternative = '`executor="process"` if the task needs none of that'
-        else:
-            obstacle, alternative = "cannot run batches", "`async def`"
-        return (
-            f"A timeout would move this sync task to a subprocess, which {obstacle}. Use {alternative}, or"
-            ' `executor="thread"` to accept that a stuck job runs until its worker process has been replaced.'
-        )
-
     def accepts_by_name(self, queue: str, shards: int) -> bool:
         """Return whether `limit` and `unique` hold for a job on this queue whose producer did not know them."""
         if self.unique is not None:
@@ -376,11 +355,6 @@ class TaskDefinition:
     def is_same_task(self, other: "TaskDefinition") -> bool:
         """Return whether the definitions differ at most in their queue."""
         return self.by_queue is other.by_queue
-
-    @property
-    def needs_process_for_timeout(self) -> bool:
-        """Whether `echomq worker` runs the jobs that have a timeout in a task process, which it can kill."""
-        return self.kind is TaskKind.THREAD and self.executor is None
 
     @property
     def secret_paths(self) -> tuple[str, ...]:
@@ -451,7 +425,6 @@ def define_task(
         priority=check_priority(options.get("priority", 0)),
         function=function,
         kind=kind,
-        executor=options.get("executor"),
         policy=RetryPolicy().with_options(options),
         timeout_ms=timeout_ms,
         grace_ms=grace_ms,

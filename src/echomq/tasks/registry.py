@@ -70,7 +70,6 @@ class TaskRegistry:
         defaults: The options of tasks that do not set their own.
         dependency_overrides: The replacements for providers, which workers read when they start.
         keyring: The application's encryption keys.
-        lifespan_names: The names of the application's lifespans.
         on_replace: Called with the declaration of a task that was redefined, that task and its replacement.
         types: The classes that were registered with `EchoMQ.register_type`.
     """
@@ -85,7 +84,6 @@ class TaskRegistry:
         "defaults",
         "dependency_overrides",
         "keyring",
-        "lifespan_names",
         "on_replace",
         "types",
     )
@@ -94,7 +92,6 @@ class TaskRegistry:
         self.keyring = keyring
         self.defaults = check_defaults({} if defaults is None else defaults)
         self.dependency_overrides: DependencyOverrides = {}
-        self.lifespan_names: set[str] = set()
         self.types = TypeRegistry()
         self.on_replace: Callable[[Declaration, Task[..., Any], Task[..., Any]], None] = lambda *_: None
         self._tasks: dict[Task[..., Any], Declaration] = {}

@@ -268,8 +268,6 @@ class Task(Generic[P, R]):
         task = object.__new__(type(self))
         task.__dict__ = self.__dict__.copy()
         task.resolved_options = resolve_options(self.resolved_options, options)
-        if (timeout_ms := task.resolved_options.timeout_ms) and (problem := self.definition.find_timeout_problem()):
-            raise InvalidOptionError("timeout", timeout_ms / 1000, f"omitted for {self.name}", hint=problem)
         if "queue" in options:
             task.definition = self.definition.on_queue(options["queue"])
             if task.definition is not self.definition and self.definition.limit is not None:

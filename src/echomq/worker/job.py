@@ -36,7 +36,7 @@ from echomq.tasks.serialization.secrets import list_parts, read_secrets
 from echomq.tasks.workflows.handle import WorkflowBackend
 from echomq.worker.attempt.lease import Lease
 from echomq.worker.attempt.outcome import AckAction, BuryAction, RetryAction
-from echomq.worker.attempt.state import AttemptState, Effect, Event, StopReason
+from echomq.worker.attempt.state import AttemptState, Effect, Event
 from echomq.worker.gates import GateKeeper, JobGates
 from echomq.worker.job_table import JobTable, RecordState
 from echomq.worker.output import OutputChannel, OutputWriter
@@ -47,13 +47,10 @@ _START, _INACTIVE = Event.START, RecordState.INACTIVE  # Looking up an enum memb
 
 
 class JobProcess(Protocol):
-    """The task process that runs a job. Both operations require the job to have a timeout."""
-
-    def request_stop(self, reason: StopReason) -> None:
-        """Show the reason in `Context.cancelled`."""
+    """The task process that runs a job."""
 
     def raise_timeout(self) -> None:
-        """Raise `JobTimeoutError` in the task."""
+        """Raise `JobTimeoutError` in the task, which must have a timeout."""
 
 
 class EarlierAttempts(NamedTuple):
@@ -227,7 +224,7 @@ class ActiveJob(AttemptState):
 
     @property
     def is_process_task(self) -> bool:
-        """Whether the task has `executor="process"`. Other jobs only run in a task process for their timeout."""
+        """Whether the task has `executor="process"`."""
         return self.request is not None and self.request.definition.kind is TaskKind.PROCESS
 
     @property

@@ -229,10 +229,9 @@ def finish_logging_setup() -> None:
         COMPLETED_LOG.setLevel(logging.DEBUG if is_enabled else logging.WARNING)
 
 
-def log_stack(job: ActiveJob, stack: str, *, has_timed_out: bool = False) -> None:
-    """Log where a job is, at an operator's request or at its timeout."""
-    message = "Job exceeded its timeout and will be killed unless it returns" if has_timed_out else "Job is running"
-    log_job_event(logging.WARNING, "stack", job, message, details=stack)
+def log_stack(job: ActiveJob, stack: str) -> None:
+    """Log where a job is, at an operator's request."""
+    log_job_event(logging.WARNING, "stack", job, "Job is running", details=stack)
 
 
 def log_job_event(

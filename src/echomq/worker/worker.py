@@ -66,7 +66,6 @@ from echomq.worker.stats import ConsumerHealth, WorkerStats
 from echomq.worker.subprocesses import default_signals_in_forks
 
 _DEFAULT_OPTIONS: Final = WorkerOptions()
-_MAX_PROCESS_IDLE_S: Final = 60.0
 _MAX_LOGGED_TASKS: Final = 20
 
 
@@ -445,33 +444,25 @@ class Worker:
         stack.callback(threads.close)
         hook_threads = ThreadPool(options.concurrency, "echomq-hook")
         stack.callback(hook_threads.close)
-        new_pool = partial(
-            ProcessPool,
+        processes = ProcessPool(
+            options.process_pool_size or available_cpus(),
             app_target=locate_app(app) if self._supervision is None else self._supervision.app_target,
             fork_server=None if self._supervision is None else self._supervision.fork_server,
             setup_s=setup_s,
             max_jobs=options.max_jobs_per_child,
             max_memory_bytes=options.max_process_memory_bytes,
         )
-        processes = new_pool(options.process_pool_size or available_cpus())
-        timed_processes = new_pool(sys.maxsize, max_idle_s=_MAX_PROCESS_IDLE_S)
         stack.callback(processes.close)
-        stack.callback(timed_processes.close)
-        stack.push_async_callback(lambda: asyncio.gather(processes.stop_idle(), timed_processes.stop_idle()))
-        is_supervised = self._supervision is not None
+        stack.push_async_callback(processes.stop_idle)
         is_main_thread = threading.current_thread() is threading.main_thread()  # No other thread receives Ctrl-C.
         return WorkerResources(
             resolver=self._raw_invoker
             or TaskResolver(
-                app.registry,
-                lifespan_resources,
-                kills_on_timeout=is_supervised,
-                late_middleware=late_middleware if self._use_subprocesses else (),
+                app.registry, lifespan_resources, late_middleware=late_middleware if self._use_subprocesses else ()
             ),
             options=options,
             threads=threads,
             processes=processes if self._use_subprocesses else None,
-            timed_processes=timed_processes if is_supervised else None,
             server_clock=app.session.server_clock,
             stats=self._stats,
             rng=self._rng,
@@ -521,7 +512,7 @@ class Worker:
         retention = RetentionKeeper(app.session, app.namespace, options, self._stats, rng=self._rng, outage=outage)
         await stack.enter_async_context(retention.run())
         consumers = self._create_consumers(resources, weights, outage, heartbeat, deadlocks, retention=retention)
-        self._stacks = StackReader(consumers.running_jobs, resources.process_pools)
+        self._stacks = StackReader(consumers.running_jobs, resources.processes)
 
         def set_capacity(concurrency: int, is_paused: bool) -> None:  # noqa: FBT001 - called by the event loop
             state = "paused" if is_paused else "fetching"

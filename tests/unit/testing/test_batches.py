@@ -3,12 +3,10 @@
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from typing import Any
-from unittest import mock
 
 import pytest
 
 from echomq import Context, EchoMQ, Fail, InvalidArgumentsError, JobState, RateLimited, Retry
-from echomq._utils.errors import SignatureMismatchError
 from echomq.errors import InvalidOptionError, InvalidTaskError
 from echomq.tasks import BatchItem
 from echomq.testing import AttemptOutcome, MemoryApp, memory_app
@@ -206,18 +204,7 @@ def test_retried_dead_jobs_share_a_batch_again(test: MemoryApp) -> None:
     assert calls[-1] == [0, 1]
 
 
-def test_sync_batch_with_a_timeout_is_rejected_as_in_a_worker(test: MemoryApp) -> None:
-    test.app.batch_task(timeout=60)(valid)
-    with pytest.raises(InvalidTaskError, match='executor="thread"'):
-        test.drain()
-
-
-def test_job_timeout_of_a_sync_batch_is_refused_by_producer_and_worker(test: MemoryApp) -> None:
-    task = test.app.batch_task(name="batch")(valid)
-    with pytest.raises(InvalidOptionError):
-        task.options(hard_timeout=60)
-    with mock.patch.object(type(task.definition), "find_timeout_problem", return_value=None):  # As in another release.
-        job = task.options(timeout=60).enqueue(1)
-    with pytest.raises(SignatureMismatchError):
-        test.drain()
-    assert job.status().unknown_task_count == 1
+def test_sync_batch_can_have_a_timeout(test: MemoryApp) -> None:
+    test.app.batch_task(name="timed", timeout=60)(valid).enqueue(1)
+    test.app.batch_task(name="untimed")(valid).options(timeout=60).enqueue(1)
+    assert len(test.drain().completed) == 2

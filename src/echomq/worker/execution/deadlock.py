@@ -65,7 +65,7 @@ class DeadlockDetector:
         waiting = [job for job in self._running() if job.last_wait_at is not None and job.last_wait_at > since]
         if len(waiting) >= self.concurrency:
             return f"slot (concurrency={self.concurrency}) of this worker"
-        if sum(job.is_process_task and job.process is not None for job in waiting) >= self.pool_size:
+        if sum(job.process is not None for job in waiting) >= self.pool_size:
             return f"task process (process_pool_size={self.pool_size}) of this worker"
         return None
 

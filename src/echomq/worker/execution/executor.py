@@ -10,8 +10,7 @@ and interrupts the handler: a coroutine gets `CancelledError`, a task process is
 and a thread runs on unless it checks `Context.cancelled`. When the handler exits, `ActionChooser` decides from how it
 ended and from the stop reason with the highest precedence, by the table in `actions.py`. A handler obeys a stop by
 raising `CancelledError`, or by returning None after it has seen the stop. A cancelled job that has durable steps
-finishes the one that it is in. A job that is in a task process only for its timeout is stopped like a thread, and
-killed if it does not obey.
+finishes the one that it is in.
 
 An `ActiveBatch` is started and timed like a job. Its jobs are stopped individually, and the batch is interrupted once
 all of them have been.
@@ -76,8 +75,6 @@ class WorkerResources:
     threads: ThreadPool
     processes: ProcessPool | None
     """If None, process tasks run in threads."""
-    timed_processes: ProcessPool | None = None
-    """For jobs that need a process only for their timeout. The slots limit their number, as they do for threads."""
     server_clock: ServerClock
     stats: WorkerStats
     rng: RandomSource
@@ -90,11 +87,6 @@ class WorkerResources:
     """Has this process replaced. Called when a handler is still running in it at its hard timeout."""
     on_interrupt: Callable[[KeyboardInterrupt], None] | None = None
     """Called when a job raises a `KeyboardInterrupt` on the event loop, which may be a real Ctrl-C."""
-
-    @property
-    def process_pools(self) -> list[ProcessPool]:
-        """The pools that are in use."""
-        return [pool for pool in (self.processes, self.timed_processes) if pool is not None]
 
 
 class JobOwner(Protocol):
@@ -201,8 +193,8 @@ class Executor:
     def announce_shutdown(self) -> None:
         """Set `Context.stopping`."""
         self._queue.is_stopping = True
-        for pool in self._resources.process_pools:
-            pool.announce_shutdown()
+        if self._resources.processes is not None:
+            self._resources.processes.announce_shutdown()
 
     def watch_processes(self, callback: Callable[[], None]) -> None:
         """Register a function to call whenever `process_fetch_limit` may have increased."""
@@ -430,15 +422,12 @@ class Executor:
             self._start_timer(job)  # Waiting for a subprocess does not count toward the timeout.
 
         self._end_preparation(job)
-        pool = self._resources.timed_processes
-        if job.is_process_task:
-            pool = self._resources.processes
-            self._jobs_since_process_job = 0
-            self.awaiting_process.add(job)
-            self._owner.limit_wait()
-        assert pool is not None
+        assert self._resources.processes is not None
+        self._jobs_since_process_job = 0
+        self.awaiting_process.add(job)
+        self._owner.limit_wait()
         try:
-            result = await pool.run(
+            result = await self._resources.processes.run(
                 RunRequest.for_job(
                     job,
                     self._queue.jobs.keys.shard,
@@ -453,8 +442,6 @@ class Executor:
             )
         finally:
             self.awaiting_process.discard(job)
-        if result.has_obeyed_stop:
-            raise asyncio.CancelledError
         if result.recorded_retry is not None:
             cause, delay_ms = result.recorded_retry
             job.recorded_retry = (rebuild_exception(cause), delay_ms)
@@ -542,12 +529,6 @@ class Executor:
             event = Event.RELEASE if event is Event.LOSE_LEASE else event
             if event is not batch.stopped_by and all(member.stop_reason for member in reversed(batch.jobs)):
                 self._apply(batch, event, message)
-        elif job.process is not None and not job.is_process_task:
-            job.process.request_stop(job.stop_reason)
-            assert job.asyncio_task is not None
-            if event is Event.RELEASE or (event is Event.LOSE_LEASE and not outlives_lease):
-                # These have no timer of their own, and a shutdown abandons the job after the whole `cancel_timeout`.
-                self._loop.call_later(self._resources.options.cancel_timeout_ms / 2000, job.asyncio_task.cancel)
         elif job.asyncio_task is None:
             return  # A thread cannot be interrupted.
         elif event is Event.LOSE_LEASE and job.has_started and outlives_lease:

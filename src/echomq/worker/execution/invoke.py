@@ -5,7 +5,6 @@ part of execution that differs between `Worker(...)` and `Worker.raw(...)`.
 """
 
 import asyncio
-import copy
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack
@@ -14,7 +13,6 @@ from functools import partial
 from typing import Any, Protocol, Self, TypeVar
 
 from echomq._utils.aio import run_in_thread
-from echomq._utils.errors import SignatureMismatchError
 from echomq._utils.introspection import is_async_callable, wraps_async_callable
 from echomq.errors import InvalidResultError, InvalidTaskError
 from echomq.tasks.context import Context, Dependency, encode_progress
@@ -68,16 +66,14 @@ class Resolver(Protocol):
         ...
 
     def resolve(self, request: TaskRequest | None) -> Invoker:
-        """Return the invoker for what `decode` has returned, or raise `SignatureMismatchError`."""
+        """Return the invoker for what `decode` has returned."""
         ...
 
 
 class TaskResolver:
     """Resolves payloads to registered tasks.
 
-    With `kills_on_timeout`, a sync job that has a timeout and no executor resolves to a process invoker. A timeout that
-    the task cannot have is rejected either way, so that tests fail as `echomq worker` would. `late_middleware` names
-    what a process would lack.
+    `late_middleware` names the middleware that a task process would lack.
 
     Raises:
         InvalidTaskError: A task has a dependency that cannot be provided, or needs a process and cannot use one.
@@ -88,7 +84,6 @@ class TaskResolver:
         registry: TaskRegistry,
         lifespan_resources: Mapping[type, object],
         *,
-        kills_on_timeout: bool = False,
         late_middleware: Sequence[str] = (),
     ) -> None:
         self._registry = registry
@@ -104,15 +99,8 @@ class TaskResolver:
             if isinstance(invoker := self._invokers[task.name], BatchInvoker)
             for name in task.definition.names
         }
-        self._timed_invokers = dict(self._invokers)
-        for definition in (task.definition for task in registry):
-            name, problem = definition.name, definition.find_timeout_problem()
-            if problem and definition.timeout_ms is not None:
-                raise InvalidTaskError(name, f"it cannot have a timeout. {problem}")
-            if kills_on_timeout and definition.needs_process_for_timeout and not problem:
-                self._timed_invokers[name] = copy.copy(self._invokers[name])
-                self._timed_invokers[name].kind = TaskKind.PROCESS
-            if late_middleware and self._timed_invokers[name].kind is TaskKind.PROCESS:
+        for name, invoker in self._invokers.items():
+            if late_middleware and invoker.kind is TaskKind.PROCESS:
                 problem = f"its subprocess would lack the middleware {', '.join(late_middleware)}"
                 raise InvalidTaskError(name, f'{problem}. Add that at import time, or set `executor="thread"`.')
 
@@ -123,12 +111,7 @@ class TaskResolver:
     def resolve(self, request: TaskRequest | None) -> Invoker:
         """Return the task's invoker."""
         assert request is not None
-        name = request.definition.name
-        if request.timeout_ms is None:
-            return self._invokers[name]
-        if problem := request.definition.find_timeout_problem():  # The producer may have a newer version of the task.
-            raise SignatureMismatchError(name, f"the job cannot have a timeout. {problem}")
-        return self._timed_invokers[name]
+        return self._invokers[request.definition.name]
 
 
 class TaskInvoker:

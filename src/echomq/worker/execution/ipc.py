@@ -25,7 +25,6 @@ from echomq.client.records.tasks.output import OutputChange
 from echomq.client.records.tasks.replay import JournalReply
 from echomq.protocol.steps.records import NewRecord
 from echomq.worker.attempt.outcome import BuryAction, DeferAction, RetryAction, RetryDefaults
-from echomq.worker.attempt.state import Event
 from echomq.worker.job import ActiveJob, EarlierAttempts
 
 TASK_PROCESS_HOOKS: Final = ("on_enqueue", "around_send", "around", "on_process_start", "on_process_stop")
@@ -130,8 +129,6 @@ class RunResult(msgspec.Struct, tag=True, omit_defaults=True):
     """The task's exception."""
     recorded_retry: tuple[ExceptionInfo, int] | None = None
     """The error and the delay in milliseconds that the task passed to `Context.record_retry` before it returned."""
-    has_obeyed_stop: bool = False
-    """Whether the task gave up because of `SharedFlag.STOP_EVENT`, which then decides the outcome."""
     rss_bytes: int = 0
     """0 unless the pool has a memory limit."""
     has_standard_streams: bool = True
@@ -153,14 +150,9 @@ class SharedFlag(IntEnum):
     """Set by the worker before SIGUSR1, and cleared by the process when it has written to `SHARED_STACK`."""
     IS_STOPPING = 3
     """Set by the worker when it begins to shut down."""
-    STOP_EVENT = 4
-    """The index in `STOP_EVENTS` of why the job should stop. Unlike `HAS_TIMED_OUT`, it raises nothing in the task."""
 
 
-STOP_EVENTS: Final = (None, Event.TIME_OUT, Event.RELEASE, Event.CANCEL, Event.LOSE_LEASE)
-SHARED_STOP_MESSAGE: Final = slice(len(SharedFlag), 4096)
-"""The message of that event, padded with zeros."""
-SHARED_STACK: Final = slice(SHARED_STOP_MESSAGE.stop, 12288)
+SHARED_STACK: Final = slice(len(SharedFlag), 8192)
 """The rest of that memory: the running job's id, a newline and its stack, padded with zeros."""
 
 

@@ -6,7 +6,6 @@ use. It encodes results and applies the retry policy, so arbitrary objects never
 When the worker dies, the process kills its own process group, so programs started by a task do not outlive it.
 """
 
-import asyncio
 import contextlib
 import importlib
 import importlib.util
@@ -39,15 +38,13 @@ from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.retry import Backoff, RetryPolicy, unwrap_step_error
 from echomq.tasks.task import Task
-from echomq.worker.attempt.outcome import BuryAction, RetryDefaults, action_for_error, describe_timeout, dictates_action
+from echomq.worker.attempt.outcome import BuryAction, RetryDefaults, action_for_error, describe_timeout
 from echomq.worker.attempt.state import Event
 from echomq.worker.execution.context import IpcContextBackend
 from echomq.worker.execution.hooks import ProcessHooks
 from echomq.worker.execution.invoke import MiddlewareChain, TaskResolver
 from echomq.worker.execution.ipc import (
     SHARED_STACK,
-    SHARED_STOP_MESSAGE,
-    STOP_EVENTS,
     TASK_PROCESS_HOOKS,
     Preload,
     RunRequest,
@@ -56,7 +53,6 @@ from echomq.worker.execution.ipc import (
     UpdateReply,
     UpdateRequest,
     WaitReport,
-    read_shared,
     write_shared,
 )
 from echomq.worker.job import CURRENT_JOB, ActiveJob
@@ -201,7 +197,7 @@ def _report_stack(flags: mmap.mmap) -> None:
         write_shared(flags, SHARED_STACK, "" if job is None else f"{job.job_id}\n{stack}")
         flags[SharedFlag.WANTS_STACK] = False
     elif job is not None:
-        log_stack(job, stack, has_timed_out=STOP_EVENTS[flags[SharedFlag.STOP_EVENT]] is Event.TIME_OUT)
+        log_stack(job, stack)
 
 
 def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> RunResult:
@@ -267,10 +263,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
         if job.replay is not None:
             job.replay.check_finished()
         if value is None and job.has_seen_stop:  # As in the worker, giving up does not complete the job.
-            if not flags[SharedFlag.STOP_EVENT]:
-                raise JobTimeoutError(job.stop_message)
-            result.has_obeyed_stop = True
-            return None
+            raise JobTimeoutError(job.stop_message)
         encoded = invoker.encode_result(job, value)
         if encoded is None and value is not None and request.needs_result:
             with contextlib.suppress(InvalidResultError):  # Adding a hook must not fail the job.
@@ -284,10 +277,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
         try:
             result.value = middleware.call_sync(invoker, job, Context(job, backend), encode_result)
         except BaseException as error:
-            ending = backend.conclude(job, error)
-            if not (flags[SharedFlag.STOP_EVENT] and _obeys_stop(job, ending)):
-                raise ending  # noqa: B904 - it is usually `error` itself, whose cause must stay
-            result.has_obeyed_stop = True
+            raise backend.conclude(job, error)  # noqa: B904 - it is usually `error` itself, whose cause must stay
     if job.recorded_retry is not None:
         cause, delay_ms = job.recorded_retry
         result.recorded_retry = (_capture(cause), delay_ms)
@@ -295,18 +285,9 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
 
 
 def _receive_stop(job: ActiveJob, flags: mmap.mmap) -> None:
-    if (event := STOP_EVENTS[flags[SharedFlag.STOP_EVENT]]) is not None:
-        job.record_stop(event, read_shared(flags, SHARED_STOP_MESSAGE))
-    elif flags[SharedFlag.HAS_TIMED_OUT]:
+    if flags[SharedFlag.HAS_TIMED_OUT]:
         job.record_stop(Event.TIME_OUT, describe_timeout(job.timeout_ms))
         raise JobTimeoutError(job.observe_abort())
-
-
-def _obeys_stop(job: ActiveJob, error: BaseException) -> bool:
-    """Return whether the stop explains an exception, by the rules of `ActionChooser.for_exception`."""
-    if issubclass(type(error), asyncio.CancelledError):
-        return True
-    return job.has_seen_stop and job.stopped_by is not Event.TIME_OUT and not dictates_action(error)
 
 
 class ModuleLoader:

@@ -31,12 +31,9 @@ from echomq.protocol.ids import JobId
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.registry import TaskRegistry
 from echomq.worker.attempt.outcome import BuryAction, DeferAction, EndAttempt, ReleaseAction
-from echomq.worker.attempt.state import Event, StopReason
 from echomq.worker.execution.fork_server import UNKNOWN_RETURNCODE, ForkedChild, ForkServer
 from echomq.worker.execution.ipc import (
     SHARED_STACK,
-    SHARED_STOP_MESSAGE,
-    STOP_EVENTS,
     Preload,
     ProcessMessage,
     RunRequest,
@@ -46,7 +43,6 @@ from echomq.worker.execution.ipc import (
     UpdateRequest,
     WaitReport,
     read_shared,
-    write_shared,
 )
 from echomq.worker.execution.process_main import PROCESS_MARKER, TIMEOUT_SIGNAL, find_task, main
 from echomq.worker.job_table import create_anonymous_file
@@ -106,7 +102,6 @@ class ProcessPool:
     A process is replaced after `max_jobs` jobs, and if a job times out, leaves it above `max_memory_bytes` or closes
     one of its standard streams. It is forked by `fork_server` or, failing that, is a fresh interpreter that imports
     `app_target`, a `module:attribute`. `setup_s` is how long the import and the start hooks took in the worker.
-    A process that has had no job for `max_idle_s` exits.
 
     Attributes:
         has_short_jobs: Whether the latest job was short enough for others to be prefetched.
@@ -121,7 +116,6 @@ class ProcessPool:
         setup_s: float = 0.0,
         max_jobs: int | None = None,
         max_memory_bytes: int | None = None,
-        max_idle_s: float | None = None,
     ) -> None:
         self.size = size
         self.has_short_jobs = False
@@ -130,15 +124,13 @@ class ProcessPool:
         self._setup_s = setup_s
         self._max_jobs = max_jobs
         self._max_memory_bytes = max_memory_bytes
-        self._max_idle_s = max_idle_s
-        self._idle_timer: asyncio.TimerHandle | None = None
         self._demand = 0  # The jobs that are running or waiting for a process.
         self._loop = asyncio.get_running_loop()
         self._fetch_pause: asyncio.TimerHandle | None = None
         self._listeners: list[Callable[[], None]] = []
         self._line: OrderedDict[asyncio.Future[None], None] = OrderedDict()  # Each resolves when it is a job's turn.
         self._processes: set[TaskProcess] = set()
-        self._idle: list[TaskProcess] = []  # The latest is reused first, so that a surplus stays idle.
+        self._idle: list[TaskProcess] = []
         self._exiting: dict[asyncio.Task[None], TaskProcess] = {}
         self._is_stopping = self._is_closed = False
         self._log_throttle = LogThrottle()
@@ -205,7 +197,7 @@ class ProcessPool:
             if idle is None or request.task_name not in idle.loaded_tasks:
                 idle = await self._load(request, idle, on_update)
             process = idle
-            process.flags[SharedFlag.STOP_EVENT], process.flags[SharedFlag.IS_STOPPING] = 0, self._is_stopping
+            process.flags[SharedFlag.IS_STOPPING] = self._is_stopping
             await on_started(process)
             process.job_count += 1
             sent_at = SYSTEM_CLOCK.monotonic()
@@ -288,10 +280,7 @@ class ProcessPool:
         elif process.job_count == self._max_jobs:
             self._retire(process)
         elif (problem := self._reason_to_replace(result)) is None:
-            process.idle_since = self._loop.time()
             self._idle.append(process)
-            if self._idle_timer is None:
-                self._shrink()
         else:
             LOG.warning("Replacing task process %d after job %s: %s", process.pid, request.job_id, problem)
             self._retire(process)
@@ -299,15 +288,6 @@ class ProcessPool:
             if result.has_ended_program:
                 PROGRAMS.record_end()
             raise EndAttempt(result.failure, None if result.error is None else rebuild_exception(result.error))
-
-    def _shrink(self) -> None:
-        """Retire the processes that have been idle for too long, and set the timer for the next one."""
-        self._idle_timer = None
-        while self._idle and self._max_idle_s is not None:
-            if (due := self._idle[0].idle_since + self._max_idle_s) > self._loop.time():
-                self._idle_timer = self._loop.call_at(due, self._shrink, context=Context())
-                return
-            self._retire(self._idle.pop(0))
 
     def _reason_to_replace(self, result: RunResult) -> str | None:
         if not result.has_standard_streams:
@@ -371,14 +351,12 @@ class TaskProcess(asyncio.Protocol):
         flags: The memory that holds each `SharedFlag`.
         loaded_tasks: The names of the tasks that it has imported.
         job_count: The number of jobs that it has been given.
-        idle_since: The event loop time at which it last became idle.
     """
 
     def __init__(self, child: ChildInterpreter | ForkedChild, flags: mmap.mmap, setup_s: float) -> None:
         self.flags = flags
         self.loaded_tasks: set[str] = set()
         self.job_count = 0
-        self.idle_since = 0.0
         self._popen = child.popen
         self._liveness_pipe = child.liveness_pipe
         self._loop = asyncio.get_running_loop()
@@ -506,14 +484,6 @@ class TaskProcess(asyncio.Protocol):
         """Asynchronous version of `wait_finished`."""
         while self._popen.poll() is None:  # noqa: ASYNC110 - there is no portable exit notification
             await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
-
-    def request_stop(self, reason: StopReason) -> None:
-        """Show the reason in `Context.cancelled`. The job must have a timeout."""
-        write_shared(self.flags, SHARED_STOP_MESSAGE, reason.message)
-        self.flags[SharedFlag.STOP_EVENT] = STOP_EVENTS.index(reason.event)
-        if reason.event is Event.TIME_OUT:
-            self._signal(signal.SIGUSR1)  # Logs the stack, because a kill leaves no traceback.
-        self._signal(TIMEOUT_SIGNAL)
 
     def raise_timeout(self) -> None:
         """Raise `JobTimeoutError` in the task. The job must have a timeout."""

@@ -2,7 +2,6 @@
 
 import contextlib
 import fcntl
-import logging
 import os
 import socket
 import stat
@@ -25,7 +24,7 @@ def preload(config: RuntimeConfig, private_fds: Sequence[int]) -> tuple[EchoMQ, 
     earlier_fds = _stateful_fds()
     app, method = load_app(config.app), config.start_method
     tasks = [task.definition for task in app.registry]
-    tasks = [task for task in tasks if task.kind is TaskKind.PROCESS or task.needs_process_for_timeout]
+    tasks = [task for task in tasks if task.kind is TaskKind.PROCESS]
     if not tasks or method is StartMethod.SPAWN or (method is None and sys.platform == "darwin"):
         return app, None
     ProcessHooks(app.middleware).close_connections()
@@ -45,12 +44,9 @@ def preload(config: RuntimeConfig, private_fds: Sequence[int]) -> tuple[EchoMQ, 
         server.close()
         lost = sorted(set(threads) - set(server.thread_names))
         problem = f"forks would lack the threads that the import has started: {', '.join(lost)}"
-    is_certain = any(task.kind is TaskKind.PROCESS or task.timeout_ms for task in tasks)  # Any job may bring a timeout.
-    LOG.log(
-        logging.WARNING if is_certain else logging.DEBUG,
+    LOG.warning(
         "Each task process imports the application again, because %s."
-        " Avoid that at import, or choose a --start-method."
-        ' A sync task with a timeout needs no process if it sets `executor="thread"`.',
+        " Avoid that at import, or choose a --start-method.",
         problem,
     )
     return app, None

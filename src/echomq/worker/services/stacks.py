@@ -23,9 +23,9 @@ _MAX_JOBS: Final = 100
 class StackReader:
     """Create it on the worker's event loop. `running_jobs` must be thread-safe."""
 
-    def __init__(self, running_jobs: Callable[[], Sequence[ActiveJob]], pools: Sequence[ProcessPool]) -> None:
+    def __init__(self, running_jobs: Callable[[], Sequence[ActiveJob]], pool: ProcessPool | None) -> None:
         self._running_jobs = running_jobs
-        self._pools = pools
+        self._pool = pool
         self._loop = asyncio.get_running_loop()
         self._loop_thread_id = threading.get_ident()
 
@@ -36,14 +36,13 @@ class StackReader:
         for job in jobs:
             if (stack := self._format(job)) is not None:
                 log_stack(job, stack)
-        for pid in [pid for pool in self._pools for pid in pool.pids]:  # Each logs its own job.
+        for pid in () if self._pool is None else self._pool.pids:  # Each logs its own job.
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGUSR1)
 
     async def dump(self) -> StackDump:
         """Return the stacks. Await this in another thread if the worker's event loop is blocked."""
-        replies = await asyncio.gather(*(pool.read_stacks() for pool in self._pools))
-        in_processes = {job_id: stack for reply in replies for job_id, stack in reply.items()}
+        in_processes = {} if self._pool is None else await self._pool.read_stacks()
         now = SYSTEM_CLOCK.monotonic()
         jobs = heapq.nsmallest(
             _MAX_JOBS, self._running_jobs(), key=lambda job: (not self._is_on_loop(job), job.started_at or now)
@@ -74,5 +73,4 @@ class StackReader:
             return format_thread_stack(job.thread_id)
         if self._is_on_loop(job):
             return format_thread_stack(self._loop_thread_id)
-        is_in_process = job.is_process_task or job.process is not None
-        return None if is_in_process else format_task_stack(task)
+        return None if job.is_process_task or job.process is not None else format_task_stack(task)

@@ -9,7 +9,6 @@ from typing import Annotated, Any
 import pytest
 
 from echomq import Context, Depends
-from echomq._utils.errors import SignatureMismatchError
 from echomq.errors import InvalidOptionError, InvalidTaskError
 from echomq.tasks.context import ContextBackend
 from echomq.tasks.definition import TaskKind
@@ -252,47 +251,15 @@ async def set_up_globals() -> AsyncIterator[None]:
     yield
 
 
-@pytest.mark.parametrize("kills_on_timeout", [True, False])
-async def test_sync_task_with_a_timeout_needs_an_executor_beside_a_lifespan(
-    harness: ExecutorHarness, kills_on_timeout: bool
+async def test_timeout_leaves_a_sync_task_in_a_thread_beside_a_lifespan_and_late_middleware(
+    harness: ExecutorHarness,
 ) -> None:
-    harness.app.task(name="thread", timeout=60, executor="thread")(do_nothing)
-    harness.app.task(name="process", timeout=60, executor="process")(do_nothing)
-    harness.app.task(name="untimed")(do_nothing)
     harness.app.lifespan(set_up_globals)
-    TaskResolver(harness.app.registry, {}, kills_on_timeout=kills_on_timeout)
-    harness.app.task(name="implicit", timeout=60)(do_nothing)
-    with pytest.raises(InvalidTaskError, match="set_up_globals") as raised:
-        TaskResolver(harness.app.registry, {}, kills_on_timeout=kills_on_timeout)
-    assert raised.value.task == "implicit"
-
-
-@pytest.mark.parametrize(("kills_on_timeout", "kind"), [(True, TaskKind.PROCESS), (False, TaskKind.THREAD)])
-async def test_producer_and_worker_refuse_a_job_timeout_beside_a_lifespan(
-    harness: ExecutorHarness, kills_on_timeout: bool, kind: TaskKind
-) -> None:
-    def resolve(payload: bytes) -> TaskKind:
-        resolver = TaskResolver(harness.app.registry, {}, kills_on_timeout=kills_on_timeout)
-        return resolver.resolve(resolver.decode(payload)).kind
-
-    implicit = harness.app.task(name="implicit")(do_nothing)
-    explicit = harness.app.task(name="explicit", executor="thread")(do_nothing)
-    timed = payload_for(implicit.options(timeout=60))
-    assert resolve(timed) is kind
-
-    harness.app.lifespan(set_up_globals)
-    with pytest.raises(InvalidOptionError):
-        implicit.options(timeout=60)
-    with pytest.raises(SignatureMismatchError):
-        resolve(timed)
-    assert resolve(payload_for(implicit)) is resolve(payload_for(explicit.options(timeout=60))) is TaskKind.THREAD
-
-
-async def test_late_middleware_is_rejected_if_a_job_could_bring_a_timeout(harness: ExecutorHarness) -> None:
-    harness.app.task(do_nothing)
-    TaskResolver(harness.app.registry, {}, late_middleware=["Late"])
-    with pytest.raises(InvalidTaskError, match="Late"):
-        TaskResolver(harness.app.registry, {}, kills_on_timeout=True, late_middleware=["Late"])
+    timed = harness.app.task(name="timed", timeout=60)(do_nothing)
+    untimed = harness.app.task(name="untimed")(do_nothing)
+    resolver = TaskResolver(harness.app.registry, {}, late_middleware=["Late"])
+    for task in (timed, untimed.options(timeout=60)):
+        assert resolver.resolve(resolver.decode(payload_for(task))).kind is TaskKind.THREAD
 
 
 async def test_late_middleware_is_rejected_for_a_process_task(harness: ExecutorHarness) -> None:

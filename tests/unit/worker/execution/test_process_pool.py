@@ -482,17 +482,3 @@ async def test_fetch_limit_leaves_process_jobs_to_other_workers(monkeypatch: pyt
     finish.set()
     await runs
     assert (limits(), changes.call_count) == ([2, 2], 4)
-
-
-@pytest.mark.slow
-async def test_only_processes_that_stay_idle_are_retired(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = ManualLoopTime(monkeypatch)
-    with contextlib.closing(ProcessPool(2, max_idle_s=60)) as pool:
-        await asyncio.gather(get_pid(pool), get_pid(pool))
-        await clock.advance(40_000)
-        reused = await get_pid(pool)
-        assert len(pool.pids) == 2
-        await clock.advance(40_000)
-        assert pool.pids == [reused]
-        await clock.advance(40_000)
-        assert not pool.pids
