@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, cast
 
 from echomq import (
     BatchItem,
@@ -43,6 +43,7 @@ from tests.simulator.plan import (
     PAUSE,
     SIGNAL,
     SIGNAL_TIMEOUT,
+    SYNC,
     TASK,
     Call,
     Event,
@@ -51,6 +52,7 @@ from tests.simulator.plan import (
     unmark,
 )
 from tests.simulator.programs import Interpreter
+from tests.simulator.threads import blocking_context, is_in_thread, run_blocking, sleep
 from tests.simulator.world.kernel import Kernel, current_thread
 
 _CONNECTION = ConnectionOptions(spin_us=0)  # Virtual time does not pass during a busy wait.
@@ -76,7 +78,7 @@ FINAL_LOOKUP_ERROR: Options = {
 
 def to_arguments(options: Options, *, is_batch: bool) -> Options:
     """Convert the options in a plan to those of the public API."""
-    arguments = {name: FINAL_LOOKUP_ERROR.get(name, value) for name, value in options.items()}
+    arguments = {name: FINAL_LOOKUP_ERROR.get(name, value) for name, value in options.items() if name != SYNC}
     if (limit := options.get("limit")) is not None:
         arguments["limit"] = Limit(**limit | ({"key": "value.key"} if is_batch and "key" in limit else {}))
     if isinstance(unique := options.get("unique"), dict):
@@ -148,16 +150,24 @@ class Release:
         async def single(ctx: Context, key: int, number: int, padding: str = "") -> int:
             return await behavior.run(ctx, number, options, child)
 
-        async def batch(items: list[BatchItem[dict[str, Any], int]]) -> None:
-            await behavior.run_batch(items, options)
+        def sync_single(ctx: Context, key: int, number: int, padding: str = "") -> int:
+            return run_blocking(single(blocking_context(ctx), key, number))
+
+        async def batch(ctx: Context, items: list[BatchItem[dict[str, Any], int]]) -> None:
+            await behavior.run_batch(ctx, items, options)
+
+        def sync_batch(ctx: Context, items: list[BatchItem[dict[str, Any], int]]) -> None:
+            run_blocking(batch(ctx, items))
 
         if "max_size" in options:
-            return self.app.batch_task(name=name, **to_arguments(options, is_batch=True))(batch)
-        return self.app.task(name=name, **to_arguments(options, is_batch=False))(single)
+            define: Any = self.app.batch_task(name=name, **to_arguments(options, is_batch=True))
+            return cast("Task[..., Any]", define(sync_batch if SYNC in options else batch))
+        define = self.app.task(name=name, **to_arguments(options, is_batch=False))
+        return cast("Task[..., Any]", define(sync_single if SYNC in options else single))
 
 
 async def _child(serial: int) -> int:
-    await asyncio.sleep(0.1)
+    await sleep(0.1)
     return serial
 
 
@@ -194,20 +204,21 @@ class Behavior:
                 await self._take_step(ctx, step, child, output)
                 step.end = self.kernel.now
             await output.emit(TASK, "before the work")
-            await self._work([run])
+            await self._work(ctx, [run])
             await output.emit(TASK, "after the work")
         if (error := self._choose_outcome(run)) is not None:
             raise error
         return mark(run.serial)
 
-    async def run_batch(self, items: list[BatchItem[dict[str, Any], int]], declared: Options) -> None:
+    async def run_batch(self, ctx: Context, items: list[BatchItem[dict[str, Any], int]], declared: Options) -> None:
         runs = [self._start(item.context, item.value["number"], declared) for item in items]
         for run in runs:
             run.batch = [member.serial for member in runs]
         with self._recording_end(runs):
             for item, run in zip(items, runs, strict=True):
-                await self._create_emitter(item.context, run).emit(TASK, "before the work")
-            await self._work(runs)
+                context = blocking_context(item.context) if is_in_thread() else item.context
+                await self._create_emitter(context, run).emit(TASK, "before the work")
+            await self._work(ctx, runs)
         for item, run in zip(items, runs, strict=True):
             if (error := self._choose_outcome(run)) is None:
                 item.complete(mark(run.serial))
@@ -273,14 +284,18 @@ class Behavior:
                 if outcome == "interrupted":
                     run.interrupted_at = min(run.interrupted_at, run.end)
 
-    async def _work(self, runs: list[Run]) -> None:
+    async def _work(self, ctx: Context, runs: list[Run]) -> None:
+        def obey_stop() -> None:
+            if ctx.cancelled:
+                raise asyncio.CancelledError
+
         calls = [self._calls[run.number] for run in runs]
         try:
-            await asyncio.sleep(max(0.001, *(call.work for call in calls)))
+            await sleep(max(0.001, *(call.work for call in calls)), blocks=calls[0].blocks, until=obey_stop)
         except asyncio.CancelledError:
             for run in runs:
                 run.interrupted_at = self.kernel.now
-            await asyncio.sleep(max(call.cleanup for call in calls))
+            await sleep(max(call.cleanup for call in calls))
             raise
 
     def _choose_outcome(self, run: Run) -> BaseException | None:
@@ -295,7 +310,7 @@ class Behavior:
         async def execute() -> int:
             step.is_executed = True
             await output.emit(step.name, f"start of {step.name}")
-            await asyncio.sleep(0.4)
+            await sleep(0.4)
             await output.emit(step.name, f"end of {step.name}")
             return mark(step.serial)
 

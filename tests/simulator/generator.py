@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from tests.simulator import actions
 from tests.simulator.application import FINAL_LOOKUP_ERROR, OUTCOMES, STEPS
 from tests.simulator.openings import OPENINGS, Opening
-from tests.simulator.plan import LEASE, MAIN, OTHER, TAG, UNAWAITED_SIGNALS, Call, Event, Options, Plan
+from tests.simulator.plan import LEASE, MAIN, OTHER, SYNC, TAG, UNAWAITED_SIGNALS, Call, Event, Options, Plan
 from tests.simulator.producer import SHAPES
 from tests.simulator.programs import generate_program
 from tests.simulator.runner import FAULTS
@@ -167,7 +167,23 @@ def generate(seed: int, *, only_programs: bool = False) -> Plan:
     _add_output(plan, random)
     if random.random() < 0.35:
         _add_encryption(plan, random)
+    _add_threads(plan, Random(f"threads {seed}"))
     return plan
+
+
+def _add_threads(plan: Plan, random: Random) -> None:
+    """Make half of the tasks `def` functions. A deploy may change that."""
+    if any(call.program for call in plan.calls.values()) or "timeout" in str(plan):
+        return
+    for name in plan.tasks:
+        is_sync = random.random() < 0.5
+        plan.tasks[name] = plan.tasks[name] | ({SYNC: True} if is_sync else {})
+        for event in plan.events:
+            if event.do == "deploy" and event.task == name and is_sync != (random.random() < 0.2):
+                event.options = event.options | {SYNC: True}
+    share = random.choice((0, 0.3, 0.7))
+    for call in plan.calls.values():
+        call.blocks = call.work > 0 and random.random() < share
 
 
 def _add_output(plan: Plan, random: Random) -> None:

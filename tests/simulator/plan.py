@@ -19,6 +19,11 @@ MAX_ATTEMPTS = 4
 PAUSE = 1.0
 """The length of a task's snooze, sleep, explicit retry delay or `RateLimited`."""
 SIGNAL_TIMEOUT = 4.0
+POLL = 0.04
+"""How often a `def` task wakes while it works, unless its call `blocks`."""
+
+SYNC = "def"
+"""Among the options of a task, makes it a `def` function, which runs in a thread."""
 
 SIGNAL = "go"
 UNAWAITED_SIGNALS = ("g", "o")
@@ -72,6 +77,7 @@ class Call(Struct, omit_defaults=True, repr_omit_defaults=True):
         work: How long the task then runs.
         outcomes: How its first runs end, from `application.OUTCOMES`. Later ones succeed.
         cleanup: How long it takes to stop when it is interrupted.
+        blocks: Whether a `def` task does that work in one blocking call, instead of polling `ctx.cancelled`.
         padding: The size of an additional argument.
         waits: Whether the caller waits for the result.
         emits: Whether the task has output, in and around each of its steps. It may then have only one checkpoint.
@@ -87,6 +93,7 @@ class Call(Struct, omit_defaults=True, repr_omit_defaults=True):
     work: float = 0
     outcomes: list[str] = []
     cleanup: float = 0
+    blocks: bool = False
     padding: int = 0
     waits: bool = False
     emits: bool = False
@@ -132,7 +139,7 @@ class Plan(Struct, omit_defaults=True):
 
     Attributes:
         seed: Determines latencies, jitter and ids.
-        tasks: The options of each task. One with `max_size` is a batch task.
+        tasks: The options of each task. One with `max_size` is a batch task, and one with `SYNC` is not async.
         limits: The declared limits of the main queue.
         shards: The shard count of the main queue.
         hooks: Whether the application has middleware, which makes the server keep notices.

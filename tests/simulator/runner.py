@@ -210,6 +210,10 @@ class _Simulation:
     async def _serve_worker(self, slot: int, process: Process) -> None:
         """Run in a worker's process, and replace it if an operator has stopped it."""
         await self._workers[process].arun(ctrl_c_raises=False)
+        # As in Python, the process lasts until its threads have exited, such as that of a task which has not stopped.
+        others = [thread for thread in self._kernel.threads if thread.process is process][1:]
+        while not all(thread.dead or thread.is_daemon for thread in others):  # noqa: ASYNC110 - they are not tasks
+            await asyncio.sleep(0.01)
         self._end_process(process)
         if self._slots.get(slot) is process:
             self._start_worker(slot)

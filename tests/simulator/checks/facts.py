@@ -16,6 +16,7 @@ from tests.simulator.plan import (
     RERUN,
     SIGNAL,
     SIGNAL_TIMEOUT,
+    SYNC,
     Event,
     Options,
 )
@@ -294,6 +295,11 @@ class Facts:
         return job.underwent(["workflows.retry"])
 
     # Runs
+
+    def is_blocking(self, run: Run) -> bool:
+        """Return whether a run does its work in one blocking call, which nothing can interrupt."""
+        first = self.runs[run.batch[0] - 1] if run.batch else run
+        return SYNC in run.declared and self.enqueues[first.number].call.blocks
 
     def timeout(self, run: Run) -> float:
         for options in (self.enqueues[run.number].call.options, run.declared):

@@ -199,7 +199,7 @@ def only_timeouts_and_requests_interrupt(facts: Facts) -> Iterator[str]:
             cancels = [] if facts.may_clean_up(job, run.start) else cancels
             ends = [action.end for action in cancels if action.verdict == "CancelRequested"]
             ends = [end for end in ends if not any(overlaps(step, end, end + TICK) for step in facts.steps[run.serial])]
-            deadline = min([run.start + facts.timeout(run), *ends])
+            deadline = inf if facts.is_blocking(run) else min([run.start + facts.timeout(run), *ends])
             if min(run.interrupted_at, run.end) > deadline + TRANSIT:
                 yield f"{job} was not interrupted at {deadline:.3f}"
             if (

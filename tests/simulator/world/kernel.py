@@ -46,8 +46,9 @@ class Kernel:
     def call_at(self, time: float, callback: Callable[..., object], *args: object) -> None:
         heapq.heappush(self._events, (max(time, self.now), next(self._serials), callback, args))
 
-    def spawn(self, process: Process, function: Callable[[], object]) -> "Thread":
+    def spawn(self, process: Process, function: Callable[[], object], *, is_daemon: bool = False) -> "Thread":
         thread = Thread(self, process, function)
+        thread.ident, thread.is_daemon = len(self.threads) + 1, is_daemon
         self.threads.append(thread)
         thread.wake()
         return thread
@@ -76,6 +77,8 @@ class Thread(greenlet):  # type: ignore[misc]
         super().__init__(self._main, kernel.scheduler)
         self.kernel = kernel
         self.process = process
+        self.ident = 0
+        self.is_daemon = False
         self.exited = WaitQueue()
         self._function = function
         self._turn = 0  # Invalidates the timer and the wake-ups of an earlier wait.
@@ -147,8 +150,10 @@ class WaitQueue:
             if deadline is not None and thread.kernel.now >= deadline:
                 return False
             self._threads.append(thread)
-            thread.block(None if deadline is None else deadline - thread.kernel.now)
-            self._threads.remove(thread)
+            try:
+                thread.block(None if deadline is None else deadline - thread.kernel.now)
+            finally:
+                self._threads.remove(thread)
         return True
 
     def notify_all(self) -> None:

@@ -12,6 +12,7 @@ import socket
 import sys
 import threading
 import warnings
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
@@ -92,6 +93,24 @@ class _RLock(_Lock):
         return self._owner is getcurrent()
 
 
+class _SimpleQueue:
+    def __init__(self) -> None:
+        self._items = deque[object]()
+        self._waiters = WaitQueue()
+
+    def put(self, item: object) -> None:
+        self._items.append(item)
+        self._waiters.notify_all()
+
+    def get(self, block: bool = True, timeout: float | None = None) -> object:
+        if not self._waiters.wait_for(lambda: self._items, timeout if block else 0):
+            raise queue.Empty
+        return self._items.popleft()
+
+    def empty(self) -> bool:
+        return not self._items
+
+
 class _Task(asyncio.Task[Any]):
     """Unlike the built-in class, this one can be given another hash."""
 
@@ -114,6 +133,13 @@ def import_product() -> None:
                 importlib.import_module(module.name)
 
 
+@cache
+def _find_importers(name: str, value: object) -> list[object]:
+    """Return the modules of echomq that have imported a value by its name."""
+    modules = [module for module_name, module in sys.modules.items() if module_name.startswith("echomq.")]
+    return [module for module in modules if vars(module).get(name) is value]
+
+
 @contextmanager
 def virtual_runtime(network: Network, random: Random, on_log: Callable[[logging.LogRecord], None]) -> Iterator[None]:
     """Run the block with everything replaced, and then dispose of the simulated processes."""
@@ -124,7 +150,9 @@ def virtual_runtime(network: Network, random: Random, on_log: Callable[[logging.
             logger = logging.getLogger(name)
             stack.enter_context(patch.multiple(logger, handlers=[_LogHandler(on_log)], propagate=False))
         for owner, name, replacement in _replacements(network):
-            stack.enter_context(patch.object(owner, name, _if_simulated(replacement, getattr(owner, name))))
+            original = getattr(owner, name)
+            for each in (owner, *_find_importers(name, original)):
+                stack.enter_context(patch.object(each, name, _if_simulated(replacement, original)))
         stack.enter_context(_ordered_hashes())
         stack.callback(sys.set_asyncgen_hooks, *sys.get_asyncgen_hooks())
         sys.set_asyncgen_hooks(None, _close_generator)
@@ -173,9 +201,11 @@ def _close_generator(generator: Any) -> None:
 
 def _replacements(network: Network) -> list[tuple[object, str, Callable[..., object]]]:
     threads: dict[threading.Thread, Thread] = {}
+    objects: dict[Thread, threading.Thread] = {}
 
     def start(thread: threading.Thread) -> None:
-        threads[thread] = network.kernel.spawn(current_thread().process, thread.run)
+        threads[thread] = network.kernel.spawn(current_thread().process, thread.run, is_daemon=thread.daemon)
+        objects[threads[thread]] = thread
 
     def join(thread: threading.Thread, timeout: float | None = None) -> None:
         threads[thread].exited.wait_for(lambda: threads[thread].dead, timeout)
@@ -189,7 +219,9 @@ def _replacements(network: Network) -> list[tuple[object, str, Callable[..., obj
         (threading, "Lock", _Lock),
         (threading, "_allocate_lock", _Lock),
         (threading, "RLock", _RLock),
-        (queue, "SimpleQueue", queue.Queue),
+        (threading, "get_ident", lambda: current_thread().ident),
+        (threading, "current_thread", lambda: objects.get(current_thread(), threading.main_thread())),
+        (queue, "SimpleQueue", _SimpleQueue),
         (asyncio, "run", run),
         (secrets, "token_bytes", Random(0).randbytes),  # The nonces of encrypted values.
         (os, "getpid", lambda: 1),
