@@ -22,7 +22,7 @@ _MAX_FRAMES: Final = 100
 _MAX_ITEMS: Final = 20
 _MAX_MEMBERS: Final = 5
 _MAX_TEXT_LENGTH: Final = 10_000
-_MESSAGE_ATTRIBUTE: Final = "__echomq_message__"
+MESSAGE_ATTRIBUTE: Final = "__echomq_message__"
 
 _FindTraceback = Callable[[BaseException], TracebackType | None]
 
@@ -136,8 +136,8 @@ def _instantiate(info: ExceptionInfo) -> BaseException:
             if index == 0 and str(error := _new(base, args, info)) == info.message:
                 return error
         with contextlib.suppress(BaseException):
-            error = _new(_substitute_class(cast("Any", base), *info.classes[0]), args, info)
-            vars(error)[_MESSAGE_ATTRIBUTE] = info.message
+            error = _new(substitute_class(cast("Any", base), *info.classes[0]), args, info)
+            vars(error)[MESSAGE_ATTRIBUTE] = info.message
             return error
     return Exception(info.message)
 
@@ -157,10 +157,12 @@ def _find_class(module: str, qualname: str) -> type[BaseException] | None:
 
 
 @lru_cache(maxsize=256)
-def _substitute_class(base: type[BaseException], module: str, qualname: str) -> type[BaseException]:
+def substitute_class(base: type[BaseException], module: str, qualname: str) -> type[BaseException]:
+    """Return a subclass whose `str` is `MESSAGE_ATTRIBUTE`. Only such classes define that attribute themselves."""
     namespace = {
         "__module__": module,
         "__qualname__": qualname,
-        "__str__": lambda self: vars(self)[_MESSAGE_ATTRIBUTE],
+        "__str__": lambda self: getattr(self, MESSAGE_ATTRIBUTE),
+        MESSAGE_ATTRIBUTE: "",
     }
     return type(qualname.rpartition(".")[2], (base,), namespace)

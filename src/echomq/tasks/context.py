@@ -488,7 +488,8 @@ class Context:
         Args:
             name: Identifies the step within the job, in up to 200 characters. Sleeps, waits and iterations are steps
                 too, and no two can have the same name.
-            function: Its return annotation determines how the result is serialized.
+            function: Its result is checked against its return annotation, if it has one. Once it has returned, it is
+                not called again, even if the result cannot be serialized.
             *args: Passed to the function.
             **kwargs: Passed to the function.
 

@@ -4,17 +4,18 @@ Both are JSON with type tags, because the code that reads them can be days young
 """
 
 import json
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from enum import EnumType
 from functools import lru_cache, partial
 from types import NoneType, UnionType
-from typing import Annotated, Any, ClassVar, Literal, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 
 from echomq.errors import InvalidOptionError
-from echomq.tasks.serialization.codecs import InvalidValueError
+from echomq.tasks.serialization.codecs import InvalidValueError, UnknownNameError, type_name
 from echomq.tasks.serialization.encryption import escape_marker
 from echomq.tasks.serialization.hints import (
     UnregisteredTypeError,
@@ -24,20 +25,115 @@ from echomq.tasks.serialization.hints import (
     resolve_hints,
 )
 from echomq.tasks.serialization.secrets import NOT_A_PARAMETER, has_secret
-from echomq.tasks.serialization.tags import TypeRegistry
+from echomq.tasks.serialization.tags import UNCHECKED_TAG, RegisteredType, TypeRegistry, has_structure, tagged
 from echomq.tasks.serialization.values import ValueCodec
 
+_UNCHECKED_PREFIX: Final = msgspec.json.encode(tagged(UNCHECKED_TAG, 0)).removesuffix(b"0}")
+_LOST_PREFIX: Final = msgspec.json.encode(tagged("error", 0)).removesuffix(b"0}")
 
-def return_hint(function: Callable[..., object]) -> Any:
+
+class LostResultError(InvalidValueError):
+    """A step has finished, but its result could not be stored."""
+
+
+class ResultOf(NamedTuple):
+    """The annotation of a step's result, as opposed to that of a signal, which anyone can send."""
+
+    hint: Any
+
+
+class _LoadedTypes(TypeRegistry):
+    """Treats each enum and record class that its module exposes as registered under `module:qualname`.
+
+    A stored name only selects among such classes that the process has loaded. Nothing is imported.
+    """
+
+    __slots__ = ()
+
+    def find(self, cls: object) -> RegisteredType | None:
+        if (registered := super().find(cls)) is not None or not isinstance(cls, type):
+            return registered
+        name = f"{cls.__module__}:{cls.__qualname__}"
+        return RegisteredType(cls, name, None, None) if _find_loaded_class(name) is cls else None
+
+    def find_named(self, name: str) -> RegisteredType | None:
+        if ":" not in name:
+            return super().find_named(name)
+        if (cls := _find_loaded_class(name)) is None:
+            raise UnknownNameError(
+                f"the class {name!r:.200} is not loaded. Import its module at the top of the task's module."
+                " If the class has moved, import it in its old module too"
+            )
+        return RegisteredType(cls, name, None, None)
+
+
+def _find_loaded_class(name: str) -> type | None:
+    module, _, qualname = name.partition(":")
+    target: object = sys.modules.get("__main__" if module == "__mp_main__" else module)
+    for part in qualname.split("."):  # `getattr` could run the lazy import of a module.
+        target = getattr(target, "__dict__", {}).get(part)
+    return target if isinstance(target, type) and _is_data_class(target) else None
+
+
+@lru_cache(maxsize=1024)
+def _is_data_class(cls: type) -> bool:
+    return has_structure(cls) and not has_secret(cls)
+
+
+class StepCodec(ValueCodec):
+    """Stores whatever the function of a step has returned, because calling it again would repeat its effect.
+
+    Where the annotation does not name a class, the stored value does. A value that contradicts the annotation is stored
+    without it, and can be read once that is corrected. Of a value that cannot be serialized, only the reason is stored.
+    """
+
+    __slots__ = ("_named", "_untyped")
+
+    def __init__(self, hint: object, types: TypeRegistry) -> None:
+        super().__init__(hint, "json", types, dicts_as_records=True)
+        self._named = ValueCodec(hint, "json", _LoadedTypes(types), dicts_as_records=True)
+        self._untyped = self_describing_codec(types)
+
+    def encode(self, value: object, *, with_tags: bool = True) -> bytes:
+        """Serialize a result. Any problem with it is raised by `decode`, in every attempt."""
+        try:
+            if self.hint in (Any, object):
+                return self._untyped.encode(value, with_tags=with_tags)
+            with suppress(InvalidValueError):
+                return super().encode(value, with_tags=with_tags)
+            return _UNCHECKED_PREFIX + self._untyped.encode(value, with_tags=with_tags) + b"}"
+        except InvalidValueError as error:
+            reason = f"returned {type_name(value)}, which cannot be stored: {error.describe().rstrip('.')}"
+            return msgspec.json.encode(tagged("error", reason.encode(errors="replace").decode()))
+
+    def decode(self, encoded: bytes | msgspec.Raw) -> Any:
+        """Deserialize a result. Raises `LostResultError` if it was not stored."""
+        encoded = bytes(encoded)
+        if encoded.startswith(_LOST_PREFIX):
+            raise LostResultError(str(self._untyped.decode(encoded[len(_LOST_PREFIX) : -1])))
+        if encoded.startswith(_UNCHECKED_PREFIX):  # Decoding alone would convert it, and could drop parts of it.
+            return self._named.decode(self._named.encode(self._untyped.decode(encoded), with_tags=True))
+        try:
+            return super().decode(encoded)
+        except UnknownNameError:
+            return self._named.decode(encoded)
+
+
+def self_describing_codec(types: TypeRegistry) -> ValueCodec:
+    """Return a codec without an annotation that keeps enums and records, for data that only a worker writes."""
+    return ValueCodec(Any, "json", _LoadedTypes(types))
+
+
+def return_hint(function: Callable[..., object]) -> ResultOf:
     """Return the type that a callable declares for its result, or `Any`."""
     while isinstance(function, partial):
         function = function.func
     if isinstance(function, type):
-        return function
+        return ResultOf(function)
     try:
-        return resolve_hints(function, ["return"], {}).get("return", Any)
+        return ResultOf(resolve_hints(function, ["return"], {}).get("return", Any))
     except (UnresolvedHintError, UnsupportedHintError):
-        return Any
+        return ResultOf(Any)
 
 
 @lru_cache(maxsize=1024)
@@ -47,6 +143,8 @@ def codec_for(hint: Any, types: TypeRegistry) -> ValueCodec:
     Raises:
         UnregisteredTypeError: Values of this type cannot be serialized.
     """
+    if is_result := isinstance(hint, ResultOf):
+        hint = hint.hint
     if has_secret(hint):
         raise UnregisteredTypeError("the value", NOT_A_PARAMETER)
     try:
@@ -55,7 +153,7 @@ def codec_for(hint: Any, types: TypeRegistry) -> ValueCodec:
         raise
     except (UnresolvedHintError, UnsupportedHintError):
         hint = Any
-    return ValueCodec(hint, "json", types, dicts_as_records=True)
+    return StepCodec(hint, types) if is_result else ValueCodec(hint, "json", types, dicts_as_records=True)
 
 
 def encode_signal(value: object, types: TypeRegistry) -> bytes:

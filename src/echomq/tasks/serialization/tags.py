@@ -167,7 +167,7 @@ class TypeRegistry:
         }
         if not isinstance(cls, type) or cls in _BUILT_IN_CLASSES or cls in taken.values():
             raise InvalidOptionError("cls", cls, "a class that is neither built in nor already registered")
-        if encode is not None or decode is not None or not _has_structure(cls):
+        if encode is not None or decode is not None or not has_structure(cls):
             for option, function in (("encode", encode), ("decode", decode)):
                 if not callable(function):
                     hint = "Only enums, dataclasses, named tuples, structs and models can omit `encode` and `decode`."
@@ -191,6 +191,10 @@ class TypeRegistry:
         if not self.by_class or not isinstance(cls, type):
             return None
         return next((self.by_class[base] for base in cls.__mro__ if base in self.by_class), None)
+
+    def find_named(self, name: str) -> RegisteredType | None:
+        """Return the registration that a tag refers to."""
+        return self.by_name.get(name)
 
 
 class Packer:
@@ -282,7 +286,7 @@ class Packer:
     def _unpack_tag(self, tag: object, content: object) -> object:
         if not isinstance(tag, str):
             raise InvalidValueError(f"a type tag must be a string, got {type_name(tag)}")
-        custom = self._types.by_name.get(tag)
+        custom = self._types.find_named(tag)
         if custom is None and tag not in _READERS:
             raise UnknownNameError(f"type {tag!r:.130} is not registered; call `app.register_type` in this process")
         content = self.unpack(content)
@@ -387,7 +391,8 @@ def _base_value(value: Any) -> object:
     return value
 
 
-def _has_structure(cls: type) -> bool:
+def has_structure(cls: type) -> bool:
+    """Return whether a class is an enum, or declares the fields that its instances consist of."""
     is_record = is_dataclass(cls) or is_pydantic_model(cls) or hasattr(cls, "__attrs_attrs__")
     return is_record or issubclass(cls, Enum | msgspec.Struct) or (issubclass(cls, tuple) and hasattr(cls, "_fields"))
 

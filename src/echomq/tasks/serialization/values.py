@@ -9,6 +9,8 @@ import re
 import typing
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from contextlib import suppress
+from enum import Enum
 from functools import cache, partial
 from itertools import islice
 from pathlib import PurePath
@@ -359,7 +361,19 @@ def _convert(value: object, hint: Any) -> Any:
     try:
         return msgspec.convert(value, hint, str_keys=True, dec_hook=decode_hook)
     except msgspec.ValidationError as error:
+        # msgspec rejects a member of an enum with integer values, which a tag has restored, unless it is an `IntEnum`.
+        if "Expected `int" in str(error):
+            with suppress(msgspec.ValidationError, RecursionError):
+                return msgspec.convert(_unwrap_int_members(value), hint, str_keys=True, dec_hook=decode_hook)
         raise _locate(error, hint) from error
+
+
+def _unwrap_int_members(value: Any) -> Any:
+    if type(value) is dict:
+        return {_unwrap_int_members(key): _unwrap_int_members(item) for key, item in value.items()}
+    if type(value) in (list, tuple, set, frozenset):
+        return type(value)(map(_unwrap_int_members, value))
+    return value.value if isinstance(value, Enum) and type(value.value) is int else value
 
 
 def _convert_to_member(value: object, members: tuple[Any, ...]) -> object:

@@ -49,7 +49,7 @@ from echomq.tasks.serialization.codecs import InvalidValueError
 from echomq.tasks.serialization.encryption import check_decrypted
 from echomq.tasks.serialization.exceptions import FailedCalls
 from echomq.tasks.serialization.hints import UnregisteredTypeError
-from echomq.tasks.serialization.steps import codec_for
+from echomq.tasks.serialization.steps import LostResultError, codec_for
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.serialization.values import ValueCodec
 from echomq.tasks.transactions import Transaction, Transactions
@@ -494,18 +494,19 @@ class Replay:
         if inspect.iscoroutine(value):
             value.close()
             raise self.fail(name, "has an async function. Use `await ctx.astep(...)` in an async task")
-        try:
-            return codec.encode(value, with_tags=True)
-        except InvalidValueError as error:
-            problem = f"returned {type(value).__name__}, which cannot be stored: {error.describe().rstrip('.')}"
-            raise self.fail(name, f"{problem}. Check the return annotation of its function") from error
+        return codec.encode(value, with_tags=True)
 
     def decode(self, name: str, codec: ValueCodec, stored: bytes) -> Any:
         """Deserialize the value of a step."""
         try:
             return codec.decode(stored)
+        except LostResultError as error:
+            advice = "A retry does not call it again, so finish this job by hand. Make it return plain data"
+            raise self.fail(name, f"has finished, but {error.reason}. {advice}") from None
         except InvalidValueError as error:
-            raise self.fail(name, f"has a stored value that does not match its type: {error.describe()}") from error
+            problem = f"has a stored value that does not match its type: {error.describe().rstrip('.')}"
+            advice = "Correct the code, such as the annotation, and retry the job. The step will not run again"
+            raise self.fail(name, f"{problem}. {advice}") from error
 
     def take_signal(
         self, wait: Record, names: Sequence[str], codec: ValueCodec, rejections: dict[str, NewRecord]
