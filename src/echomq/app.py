@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
 from copy import copy
 from dataclasses import replace
 from functools import partial
@@ -81,11 +81,13 @@ if TYPE_CHECKING:
     from echomq.tasks.workflows.handle import WorkflowHandle
 
 
-Lifespan = Callable[[], AbstractAsyncContextManager[object]]
+_Manager = AbstractAsyncContextManager[object] | AbstractContextManager[object]
+
+Lifespan = Callable[[], _Manager]
 """A factory for a context manager that wraps a worker's lifetime. See `EchoMQ.lifespan`."""
 
 T = TypeVar("T")
-L = TypeVar("L", bound=Callable[[], AbstractAsyncContextManager[object] | AsyncIterator[object]])
+L = TypeVar("L", bound=Callable[[], _Manager | AsyncIterator[object] | Iterator[object]])
 
 import_before_fork("echomq.client.backend")
 
@@ -540,6 +542,8 @@ class EchoMQ:
         last job. Tasks look up the yielded value by type, with `ctx.get(Pool)` or `pool: Pool = Depends(Pool)`.
         Tasks with `executor="process"` cannot use them, because task processes do not enter them.
 
+        An `async def` runs on the worker's event loop. A `def` runs in a thread of its own, from its start to its end.
+
         Example:
             ```py
             @app.lifespan
@@ -549,7 +553,8 @@ class EchoMQ:
             ```
 
         Args:
-            function: An async generator function that yields once, or a callable that returns an async context manager.
+            function: A generator function that yields once, or a callable that returns a context manager. Either may be
+                sync or async.
 
         Returns:
             The function, unchanged.
@@ -557,10 +562,13 @@ class EchoMQ:
         Raises:
             InvalidOptionError: `function` is neither of these.
         """
-        if inspect.isgeneratorfunction(function) or inspect.iscoroutinefunction(function) or not callable(function):
-            raise InvalidOptionError("lifespan", function, "an `async def` that yields once")
-        is_generator = inspect.isasyncgenfunction(function)
-        lifespan = asynccontextmanager(cast("Any", function)) if is_generator else cast("Lifespan", function)
+        if inspect.iscoroutinefunction(function) or not callable(function):
+            raise InvalidOptionError("lifespan", function, "a `def` or `async def` that yields once")
+        lifespan: Any = function
+        if inspect.isasyncgenfunction(function):
+            lifespan = asynccontextmanager(lifespan)
+        elif inspect.isgeneratorfunction(function):
+            lifespan = contextmanager(lifespan)
         self._lifespans = Declaration.of(function).add_to(self._lifespans, lifespan)
         return function
 

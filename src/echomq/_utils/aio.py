@@ -109,6 +109,38 @@ async def _wait_deferring_cancel(completion: "asyncio.Future[T]") -> T:
     return completion.result()
 
 
+@contextlib.asynccontextmanager
+async def enter_in_thread(manager: contextlib.AbstractContextManager[T], name: str) -> AsyncIterator[T]:
+    """Enter and exit a blocking context manager in one new thread. A cancellation waits until it has been exited."""
+    entered: Future[T] = Future()
+    block_error: Future[BaseException | None] = Future()
+    final_error: Future[BaseException | None] = Future()
+
+    def run() -> None:
+        try:
+            with manager as value:
+                entered.set_result(value)
+                if (error := block_error.result()) is not None:
+                    raise error  # noqa: TRY301 - the manager has to see it
+        except BaseException as error:
+            final_error.set_result(error)
+        else:
+            final_error.set_result(None)
+
+    threading.Thread(target=copy_context().run, args=(run,), name=name, daemon=True).start()
+    exited = asyncio.wrap_future(final_error)
+    try:
+        await asyncio.wait([asyncio.wrap_future(entered), exited], return_when=asyncio.FIRST_COMPLETED)
+        if entered.done():
+            yield entered.result()
+    except BaseException as error:
+        block_error.set_result(error)
+    else:
+        block_error.set_result(None)
+    if (raised := await _wait_deferring_cancel(exited)) is not None:
+        raise raised
+
+
 class BlockingCallGuard:
     """Warns once when a synchronous API is called from a running event loop."""
 

@@ -172,12 +172,15 @@ async def test_sigterm_interrupts_application_import(server: RealServer, tmp_pat
         ("yield; raise RuntimeError('the pool was lost')", "RuntimeError: the pool was lost"),
     ],
 )
+@pytest.mark.parametrize("keyword", ["def", "async def"])
 @pytest.mark.sample(2)
-async def test_lifespan_failure_shows_user_traceback(server: RealServer, tmp_path: Path, body: str, error: str) -> None:
+async def test_lifespan_failure_shows_user_traceback(
+    server: RealServer, tmp_path: Path, keyword: str, body: str, error: str
+) -> None:
     module = tmp_path / "down.py"
     module.write_text(
         "from echomq import EchoMQ\napp = EchoMQ()\n@app.task\ndef serve() -> None: ...\n"
-        f"@app.lifespan\nasync def database():\n    {body}\n"
+        f"@app.lifespan\n{keyword} database():\n    {body}\n"
     )
     async with start_worker(server.url, "--burst", app="down:app", cwd=tmp_path) as worker:
         assert await worker.exit_code() == 1

@@ -384,8 +384,7 @@ class TestExecution:
                 return nullcontext()
 
         @test.app.lifespan
-        @asynccontextmanager
-        async def pool() -> AsyncIterator[Pool]:
+        def pool() -> Iterator[Pool]:
             calls.append("open")
             yield Pool()
             calls.append("close")

@@ -3,9 +3,17 @@
 import inspect
 import typing
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+)
 from typing import Any, Final
 
+from echomq._utils.aio import enter_in_thread
 from echomq._utils.introspection import get_signature
 from echomq.app import Lifespan
 from echomq.errors import InvalidOptionError, InvalidTaskError
@@ -16,11 +24,21 @@ _POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSIT
 _VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
+def open_lifespan(lifespan: Lifespan) -> AbstractAsyncContextManager[object]:
+    """Return the context manager of a lifespan. A sync one gets a thread, so that it cannot block the event loop."""
+    manager = lifespan()
+    if isinstance(manager, AbstractAsyncContextManager):
+        return manager
+    if not isinstance(manager, AbstractContextManager):
+        raise InvalidOptionError("lifespan", lifespan, "a `def` or `async def` that yields once")
+    return enter_in_thread(manager, "echomq-lifespan")
+
+
 async def enter_lifespans(lifespans: Sequence[Lifespan], stack: AsyncExitStack) -> dict[type, object]:
     """Enter the lifespans in order and return the objects they yield, by type."""
     resources: dict[type, object] = {}
     for lifespan in lifespans:
-        resource = await stack.enter_async_context(lifespan())
+        resource = await stack.enter_async_context(open_lifespan(lifespan))
         if resource is None:
             continue
         if type(resource) in resources:

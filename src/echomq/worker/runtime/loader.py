@@ -12,12 +12,21 @@ from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Final
 
+from echomq._utils import aio
 from echomq._utils.errors import InvalidAppError
 from echomq.app import EchoMQ, Lifespan
 from echomq.errors import EchoMQError, ValidationError
+from echomq.worker.execution import dependencies
 from echomq.worker.runtime.log_config import LOG
 
-_INTERNAL_FRAMES: Final = (str(Path(importlib.__file__).parent), "<frozen importlib", contextlib.__file__, __file__)
+_INTERNAL_FRAMES: Final = (
+    str(Path(importlib.__file__).parent),
+    "<frozen importlib",
+    contextlib.__file__,
+    aio.__file__,
+    dependencies.__file__,
+    __file__,
+)
 _PACKAGE_DIR: Final = str(Path(__file__).parents[2])
 _MAX_LISTED_NAMES: Final = 10
 
@@ -131,7 +140,7 @@ def _join(names: Sequence[str]) -> str:
 
 
 def _user_traceback(error: BaseException) -> TracebackType | None:
-    """Strip the leading frames that belong to this module, importlib or contextlib."""
+    """Strip the leading frames that only load the application or enter its lifespans."""
     tb = error.__traceback__
     while tb is not None and tb.tb_next is not None and tb.tb_frame.f_code.co_filename.startswith(_INTERNAL_FRAMES):
         tb = tb.tb_next
@@ -160,7 +169,7 @@ class _LifespanWrapper(contextlib.AbstractAsyncContextManager[object]):
 
     async def __aenter__(self) -> object:
         try:
-            self._manager = self._lifespan()
+            self._manager = dependencies.open_lifespan(self._lifespan)
             return await self._manager.__aenter__()
         except Exception as error:
             raise self._log_and_wrap(error) from error

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import inspect
+import threading
 from collections.abc import AsyncIterator, Iterator
 from typing import Annotated, Any
 
@@ -96,6 +97,55 @@ async def test_lifespans_yield_resources_by_type_and_exit_in_reverse(harness: Ex
     assert EVENTS == ["enter first", "enter second", "exit second", "exit first"]
 
 
+@pytest.mark.parametrize("decorate", [lambda function: function, contextlib.contextmanager])
+async def test_sync_lifespan_runs_in_one_thread_beside_the_event_loop(harness: ExecutorHarness, decorate: Any) -> None:
+    pool, loop = Pool(), asyncio.get_running_loop()
+    threads: list[threading.Thread] = []
+
+    def wait_for_the_loop() -> None:
+        asyncio.run_coroutine_threadsafe(asyncio.sleep(0), loop).result(30)
+        threads.append(threading.current_thread())
+
+    def create_pool() -> Iterator[Pool]:
+        wait_for_the_loop()
+        try:
+            yield pool
+        except KeyError:
+            wait_for_the_loop()
+            raise
+
+    harness.app.lifespan(decorate(create_pool))
+    with pytest.raises(KeyError):  # noqa: PT012 - it passes through the lifespan
+        async with contextlib.AsyncExitStack() as stack:
+            assert await enter_lifespans(harness.app.lifespans, stack) == {Pool: pool}
+            raise KeyError
+    first, last = threads
+    assert first is last
+
+
+async def test_sync_lifespan_is_exited_if_the_worker_is_cancelled_while_it_starts(harness: ExecutorHarness) -> None:
+    loop = asyncio.get_running_loop()
+
+    @harness.app.lifespan
+    def slow() -> Iterator[None]:
+        loop.call_soon_threadsafe(starting.cancel)
+        asyncio.run_coroutine_threadsafe(asyncio.sleep(0.01), loop).result(30)
+        try:
+            yield
+        finally:
+            EVENTS.append("exit")
+
+    starting = asyncio.create_task(enter_lifespans(harness.app.lifespans, contextlib.AsyncExitStack()))
+    await asyncio.wait([starting])
+    assert (starting.cancelled(), EVENTS) == (True, ["exit"])
+
+
+async def test_lifespan_that_does_not_yield_is_rejected_at_the_start(harness: ExecutorHarness) -> None:
+    harness.app.lifespan(Pool)  # type: ignore[type-var]
+    with pytest.raises(InvalidOptionError, match="yields once"):
+        await enter_lifespans(harness.app.lifespans, contextlib.AsyncExitStack())
+
+
 async def test_two_lifespans_cannot_yield_same_type(harness: ExecutorHarness) -> None:
     async def create_pool() -> AsyncIterator[Pool]:
         yield Pool()
@@ -107,8 +157,8 @@ async def test_two_lifespans_cannot_yield_same_type(harness: ExecutorHarness) ->
             await enter_lifespans(harness.app.lifespans, stack)
 
 
-@pytest.mark.parametrize("lifespan", [generator_provider, async_provider, Pool()])
-async def test_lifespan_must_be_async_generator(harness: ExecutorHarness, lifespan: Any) -> None:
+@pytest.mark.parametrize("lifespan", [async_provider, Pool()])
+async def test_lifespan_must_be_a_generator(harness: ExecutorHarness, lifespan: Any) -> None:
     with pytest.raises(InvalidOptionError, match="yields once"):
         harness.app.lifespan(lifespan)
 
