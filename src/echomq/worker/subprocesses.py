@@ -10,7 +10,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import IO, Any, Final, NoReturn
+from typing import IO, Any, Final, NamedTuple, NoReturn
 
 import psutil
 
@@ -19,10 +19,30 @@ from echomq._utils.signals import CONTROL_SIGNALS, block_signals
 _MAX_KILL_PASSES: Final = 20
 _BOOTSTRAP_VARIABLE: Final = "ECHOMQ_BOOTSTRAP"
 _BOOTSTRAP: Final = (
-    f"import json, os, sys; sys.path[:], sys.argv[:], kwargs = json.loads(os.environ.pop('{_BOOTSTRAP_VARIABLE}'));"
+    f"import json, os, sys; path, sys.argv[:], kwargs = json.loads(os.environ.pop('{_BOOTSTRAP_VARIABLE}'));"
+    " sys.path[:] = dict.fromkeys(each for entry in path for each in (sys.path if entry is None else [entry]));"
     " sys.stdout and sys.stdout.reconfigure(line_buffering=True);"  # As in a terminal, also for a file or a pipe.
     " from {module} import {function}; sys.exit({function}(**kwargs))"
 )
+
+
+class Launch(NamedTuple):
+    """Where a new interpreter starts. None stands for the value in this process.
+
+    Attributes:
+        environ: The environment.
+        cwd: The working directory.
+        executable: The interpreter.
+        path: The import path. An entry of None stands for the path that the interpreter has by itself.
+    """
+
+    environ: Mapping[str, str] | None = None
+    cwd: str | None = None
+    executable: str | None = None
+    path: Sequence[str | None] | None = None
+
+
+_INHERITED: Final = Launch()
 
 
 class ChildInterpreter:
@@ -36,7 +56,7 @@ class ChildInterpreter:
         title: A command-line argument that identifies the process, for example in `ps`.
         kwargs: JSON-serializable arguments.
         pass_fds: Further file descriptors to inherit.
-        environ: The environment. Defaults to this process's.
+        launch: What it does not inherit from this process.
 
     Attributes:
         popen: The process.
@@ -54,15 +74,16 @@ class ChildInterpreter:
         kwargs: Mapping[str, object],
         *,
         pass_fds: Sequence[int] = (),
-        environ: Mapping[str, str] | None = None,
+        launch: Launch = _INHERITED,
     ) -> None:
         with contextlib.ExitStack() as on_failure, contextlib.ExitStack() as child_ends:
             self.socket, self.liveness_pipe, fds = open_child_channels(on_failure, child_ends)
-            command, variables = _bootstrap(entry_point, {**kwargs, **fds})
+            command, environ = _bootstrap(entry_point, {**kwargs, **fds}, launch)
             child_ends.enter_context(block_signals())
             self.popen = subprocess.Popen(  # noqa: S603 - the command contains no untrusted input
                 [*command, title],
-                env={**(os.environ if environ is None else environ), **variables},
+                env=environ,
+                cwd=launch.cwd,
                 pass_fds=[*fds.values(), *pass_fds],
                 stdin=subprocess.DEVNULL,
                 start_new_session=True,
@@ -85,18 +106,21 @@ def open_child_channels(
 
 def exec_interpreter(entry_point: Callable[..., object], kwargs: Mapping[str, object]) -> NoReturn:
     """Replace this process with a fresh interpreter that calls a function. `ps` still shows the original arguments."""
-    command, variables = _bootstrap(entry_point, kwargs)
-    os.execve(sys.executable, [*command, *sys.orig_argv[1:]], {**os.environ, **variables})  # noqa: S606
+    command, environ = _bootstrap(entry_point, kwargs, _INHERITED)
+    os.execve(sys.executable, [*command, *sys.orig_argv[1:]], environ)  # noqa: S606
 
 
-def _bootstrap(entry_point: Callable[..., object], kwargs: Mapping[str, object]) -> tuple[list[str], dict[str, str]]:
+def _bootstrap(
+    entry_point: Callable[..., object], kwargs: Mapping[str, object], launch: Launch
+) -> tuple[list[str], dict[str, str]]:
     """Return the command and environment variables that make a new interpreter call a function."""
     code = _BOOTSTRAP.format(module=entry_point.__module__, function=entry_point.__name__)
     flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # noqa: SLF001 - as in multiprocessing
     if getattr(sys.__stdout__, "write_through", False):
         flags.append("-u")
-    state = json.dumps([list(map(str, sys.path)), sys.argv, kwargs])
-    return [sys.executable, *flags, "-P", "-c", code], {_BOOTSTRAP_VARIABLE: state}
+    state = json.dumps([launch.path or list(map(str, sys.path)), sys.argv, kwargs])
+    environ = {**(os.environ if launch.environ is None else launch.environ), _BOOTSTRAP_VARIABLE: state}
+    return [launch.executable or sys.executable, *flags, "-P", "-c", code], environ
 
 
 def exit_with_parent(liveness_fd: int) -> None:

@@ -65,13 +65,19 @@ class WorkerCommand(Subprocess):
 
 @contextlib.asynccontextmanager
 async def start_worker(
-    url: str, *arguments: str, app: str = _SHOP, cwd: Path = ROOT, wrapper: tuple[str, ...] = (), **environ: str
+    url: str,
+    *arguments: str,
+    app: str = _SHOP,
+    cwd: Path = ROOT,
+    wrapper: tuple[str, ...] = (),
+    python: str = sys.executable,
+    **environ: str,
 ) -> AsyncIterator[WorkerCommand]:
     """Start `echomq worker`, optionally under a `wrapper` command. Kills it and its children on exit."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("ECHOMQ_")}
     process = await asyncio.create_subprocess_exec(
         *wrapper,
-        sys.executable,
+        python,
         "-m",
         "echomq",
         "worker",

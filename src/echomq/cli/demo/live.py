@@ -26,7 +26,7 @@ from echomq.errors import EchoMQError
 from echomq.worker import WorkerOptions
 from echomq.worker.runtime import main as supervisor
 from echomq.worker.runtime.config import RuntimeConfig
-from echomq.worker.subprocesses import ChildInterpreter, exit_with_parent
+from echomq.worker.subprocesses import ChildInterpreter, Launch, exit_with_parent
 
 _WORKER_QUEUES: Final = ({"orders": 3, "emails": 2, "webhooks": 2}, {"webhooks": 2, "media": 2, "reports": 1})
 _KEEP_DEAD_S: Final = 3600
@@ -70,7 +70,7 @@ def _worker(url: str, queues: Mapping[str, int]) -> Iterator[None]:
     )
     environ = {name: value for name, value in os.environ.items() if not name.startswith("ECHOMQ_")}
     arguments = {"config_json": msgspec.json.encode(config).decode()}
-    child = ChildInterpreter(run_worker, "echomq demo worker", arguments, environ={**environ, "ECHOMQ_URL": url})
+    child = ChildInterpreter(run_worker, "echomq demo worker", arguments, launch=Launch({**environ, "ECHOMQ_URL": url}))
     with child.popen, child.socket, child.liveness_pipe:  # Closing the pipe kills the worker.
         yield
 

@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import os
 import signal
-from collections.abc import Mapping
 from dataclasses import replace
 from enum import IntEnum, auto
 from typing import Final, Protocol
@@ -42,7 +41,7 @@ from echomq.worker.runtime.log_config import LOG
 from echomq.worker.runtime.metrics_report import ExitCause, MetricsReport
 from echomq.worker.runtime.watchdog import Watchdog, is_suspended
 from echomq.worker.shutdown import ShutdownPhase
-from echomq.worker.subprocesses import ChildInterpreter
+from echomq.worker.subprocesses import ChildInterpreter, Launch
 
 _HEALTHY_UPTIME_S: Final = 60.0  # A crash after this much uptime resets the backoff.
 _HEALTH_TIMEOUT_S: Final = 2.0
@@ -100,7 +99,7 @@ class ChildProcess:
         self,
         number: int,
         config: RuntimeConfig,
-        environ: Mapping[str, str],
+        launch: Launch,
         *,
         lock_fd: int,
         control: ReportedControl,
@@ -126,7 +125,7 @@ class ChildProcess:
         kwargs["control_json"] = msgspec.json.encode(control).decode()
         try:
             self._interpreter = ChildInterpreter(
-                process.main, "echomq-worker", kwargs, pass_fds=[self._table.fd, lock_fd], environ=environ
+                process.main, "echomq-worker", kwargs, pass_fds=[self._table.fd, lock_fd], launch=launch
             )
         except BaseException:
             self._table.close()

@@ -44,6 +44,7 @@ from echomq.worker.runtime.health import HealthReport, serve_health
 from echomq.worker.runtime.log_config import LOG
 from echomq.worker.runtime.metrics import MetricsRenderer, serve_metrics
 from echomq.worker.runtime.metrics_report import MetricsAggregator, MetricsReport
+from echomq.worker.runtime.release import ReleaseLocator
 from echomq.worker.runtime.watchdog import Watchdog
 from echomq.worker.shutdown import ShutdownPhase
 from echomq.worker.subprocesses import describe_exit
@@ -92,7 +93,7 @@ class Supervisor:
         self._total = ExitReport()
         self._has_started = False
         # Bytecode caches use one-second timestamps, so they could hide a quick edit.
-        self._environ = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"} if config.reload else os.environ
+        self._release = ReleaseLocator({**os.environ, "PYTHONDONTWRITEBYTECODE": "1"} if config.reload else os.environ)
 
     async def run(self) -> WorkerExitCode:
         """Run until all processes have exited for good. Call this once, from the main thread."""
@@ -145,7 +146,7 @@ class Supervisor:
                 child = ChildProcess(
                     number,
                     self._config,
-                    self._environ,
+                    self._release.locate(),
                     lock_fd=lock_fd,
                     control=ReportedControl(control_id, self._desired[number]),
                     listener=self,
