@@ -75,7 +75,6 @@ class Cell:
 
     def work(self, write: Callable[[], object], name: Any, task: Any = shop.ship) -> None:
         enqueue = partial(task.options(on_commit=name if self.is_named else None).enqueue, self.number)
-        del name  # The caller's variables have to show an unused session.
         for action in (enqueue, write) if self.moment == "before" else (write, enqueue):
             action()
         self.end()

@@ -230,20 +230,28 @@ def test_job_can_be_cancelled_before_the_commit(shop: Shop) -> None:
 
 
 @sqlite_only
-async def test_asyncio_task_only_joins_the_transaction_of_one_that_awaits_it(
-    shop: Shop, async_engine: AsyncEngine
-) -> None:
+async def test_transaction_of_another_asyncio_task_has_to_be_named(shop: Shop, async_engine: AsyncEngine) -> None:
     async with AsyncSession(async_engine) as session, session.begin():
-        await asyncio.gather(shop.ship.aenqueue(1), asyncio.wait_for(shop.ship.aenqueue(2), 60))
-        await asyncio.wait_for(shop.ship.aenqueue(3), 60)
-        has_ended = asyncio.Event()
-        background = asyncio.create_task(shop.ship.aenqueue(4))
-        background.add_done_callback(lambda _: has_ended.set())
-        await has_ended.wait()
+        with pytest.raises(InvalidOptionError):
+            await asyncio.create_task(shop.ship.aenqueue(1))
+        named = shop.ship.options(on_commit=session)
+        await asyncio.gather(named.aenqueue(2), asyncio.wait_for(named.aenqueue(3), 60))
         assert await asyncio.to_thread(shop.complete_jobs) == []
 
-    assert isinstance(background.exception(), InvalidOptionError)
-    assert sorted(await asyncio.to_thread(shop.complete_jobs)) == [1, 2, 3]
+    assert sorted(await asyncio.to_thread(shop.complete_jobs)) == [2, 3]
+
+
+@sqlite_only
+def test_unused_session_only_holds_the_jobs_that_name_it(shop: Shop) -> None:
+    with Session(shop.engine) as session:
+        shop.ship.enqueue(1)
+        with pytest.raises(InvalidOptionError):
+            shop.ship.options(on_commit=True).enqueue(2)
+        shop.ship.options(on_commit=session).enqueue(3)
+        assert shop.complete_jobs() == [1]
+        session.commit()
+
+    assert shop.complete_jobs() == [3]
 
 
 @sqlite_only
@@ -335,7 +343,7 @@ def test_job_is_not_sent_ahead_of_a_change_to_an_object_from_another_context(sho
             session.delete(order)
 
         with pytest.raises(InvalidOptionError), ThreadPoolExecutor() as pool:
-            pool.submit(lambda loaded: shop.ship.enqueue(loaded.id), order).result()
+            pool.submit(shop.ship.options(on_commit=True).enqueue, 1).result()
         assert shop.ship.options(on_commit=session).enqueue(1).status().awaits_commit
         session.commit()
 

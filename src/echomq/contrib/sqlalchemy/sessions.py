@@ -1,26 +1,20 @@
 """Report to an application which SQLAlchemy transactions a call may join."""
 
-import inspect
-import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice, takewhile
-from types import FrameType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sqlalchemy import Connection, Engine
-from sqlalchemy.orm import Session, object_session, scoped_session
+from sqlalchemy.orm import Session, scoped_session
 
 from echomq.app import EchoMQ
 from echomq.contrib.sqlalchemy.outbox import RelayDatabase
 from echomq.contrib.sqlalchemy.transactions import (
     Binding,
     Tracked,
-    default_binds,
     find_tracked,
     follow,
-    is_unused,
     used_transactions,
 )
 from echomq.errors import InvalidOptionError
@@ -31,16 +25,13 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
 
-_MAX_CALLERS: Final = 5
-_MAX_ATTRIBUTES: Final = 10
-_OUTER_MODULES: Final = ("asyncio.events", "echomq.worker.", "echomq.client.waits")
-"""The frames above those of these modules belong to another task, or are outside the caller's durable step."""
-
-
 def install(app: EchoMQ, engine: "Engine | AsyncEngine", *, outbox: bool = False) -> None:
     """Make the enqueues, signals and cancellations in a transaction wait for its commit. Does not connect.
 
     Call it at import time, in a module that workers import too. Call it once for each engine.
+
+    A session has no transaction until `begin()` or its first use, so a call before that is made at once. To make it
+    wait, pass `on_commit=session`. To have it rejected, declare the task with `on_commit=True`.
 
     Example:
         ```py
@@ -92,7 +83,7 @@ class _Transaction(NamedTuple):
 
     def join(self) -> Deferral:
         if self.named is None and self.tracked.is_of_other_task:
-            raise ambiguity_error("a background task was started in a transaction that is still open")
+            raise ambiguity_error("the open transaction belongs to another asyncio task")
         binds = [self.named] if isinstance(self.named, Connection) else self.tracked.binds()
         bindings = self.middleware.find_bindings(binds)
         if not bindings:
@@ -139,20 +130,7 @@ class _SessionMiddleware(Middleware, TransactionSource):
         if is_required:
             is_elsewhere = any(tracked.is_intended for tracked in used_transactions())
             raise _not_installed_error() if is_elsewhere else ambiguity_error("no transaction is open")
-        if any(map(self._may_commit, _callers_values())):
-            raise ambiguity_error("the caller has a session or connection that it has not used yet")
         return None
-
-    def _may_commit(self, value: object) -> bool:
-        """Return whether a value has a session or connection that is new, or in a transaction of another context."""
-        holder = object_session(value) if "_sa_instance_state" in _attributes(value) else _unwrap(value)
-        if holder is None or isinstance(getattr(holder, "bind", None), Connection):
-            return False
-        tracked = find_tracked(holder)
-        is_undecided = is_unused(holder) if tracked is None else self._counts(tracked)
-        return is_undecided and bool(
-            self.find_bindings(default_binds(holder) if isinstance(holder, Session) else [holder])
-        )
 
     def _counts(self, tracked: Tracked) -> bool:
         """Return whether the application would regard a transaction as open."""
@@ -173,31 +151,3 @@ def _unwrap(value: Any) -> Session | Connection | None:
     if any(cls.__name__ in ("AsyncSession", "AsyncConnection") for cls in type(value).__mro__):
         value = getattr(value, "sync_session", None) or value.sync_connection
     return value if issubclass(type(value), Session | Connection) else None
-
-
-def _callers_values() -> Iterator[object]:
-    """Yield the variables and attributes that the nearest callers refer to.
-
-    No event shows a session before its first use, or one that another thread has begun. What is found here only ever
-    leads to an error, and never chooses a transaction.
-    """
-    stack = (frame for frame, _ in traceback.walk_stack(inspect.currentframe()))
-    own = takewhile(lambda frame: not _module_of(frame).startswith(_OUTER_MODULES), stack)
-    for frame in islice((frame for frame in own if not _module_of(frame).startswith("echomq.")), _MAX_CALLERS):
-        names = frame.f_code.co_names
-        for value in [*frame.f_locals.values(), *(frame.f_globals[name] for name in frame.f_globals.keys() & names)]:
-            attributes = _attributes(value)
-            yield value
-            for attribute in [attributes[name] for name in attributes.keys() & names]:  # Such as a repository.
-                yield from [attribute, *islice(dict(_attributes(attribute)).values(), _MAX_ATTRIBUTES)]
-
-
-def _module_of(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__"))
-
-
-def _attributes(value: object) -> Mapping[str, Any]:
-    """Return an object's own attributes, without evaluating a lazy proxy."""
-    with suppress(Exception):
-        return cast("Mapping[str, Any]", object.__getattribute__(value, "__dict__"))
-    return {}

@@ -20,7 +20,7 @@ from sqlalchemy.exc import DBAPIError, UnboundExecutionError
 from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction, SessionTransactionOrigin
 from sqlalchemy.util import await_only
 
-from echomq._utils.aio import is_joining, run_in_thread, running_task
+from echomq._utils.aio import run_in_thread, running_task
 from echomq.app import EchoMQ
 from echomq.contrib.sqlalchemy.outbox import execute
 from echomq.tasks.transactions import is_write
@@ -98,11 +98,10 @@ class Tracked(ABC):
 
     @property
     def is_of_other_task(self) -> bool:
-        """Whether the caller has only inherited it, from an asyncio task that is not waiting for the caller."""
+        """Whether the caller has only inherited it, from an asyncio task that may end it at any moment."""
         if (caller := running_task()) is None or caller in self._tasks:
             return False
-        users = [task for task in self._tasks if not task.done()]
-        return bool(users) and not any(map(is_joining, users))
+        return not all(task.done() for task in self._tasks)
 
     @abstractmethod
     def binds(self) -> Sequence[Engine | Connection]:
@@ -252,7 +251,7 @@ class _OfSession(Tracked):
         binds += [connection for connection, own in self.connections.items() if own and own.has_written]
         with suppress(UnboundExecutionError):
             binds += map(session.get_bind, {type(each) for each in (*session.new, *session.deleted, *session.dirty)})
-        return binds or default_binds(session) or list(self.connections)
+        return binds or _default_binds(session) or list(self.connections)
 
     def _is_explicit(self) -> bool:
         return self._root.origin is not SessionTransactionOrigin.AUTOBEGIN
@@ -345,12 +344,7 @@ def find_tracked(holder: Session | Connection) -> Tracked | None:
     return None if (own := _by_connection.get(holder)) is None else own.owner
 
 
-def is_unused(holder: Session | Connection) -> bool:
-    """Return whether a session or a connection has never had a transaction."""
-    return _KEY not in holder.info if isinstance(holder, Session) else holder not in _by_connection
-
-
-def default_binds(session: Session) -> list[Engine | Connection]:
+def _default_binds(session: Session) -> list[Engine | Connection]:
     """Return the database that a session uses by default, or else all that it is bound to."""
     with suppress(UnboundExecutionError):
         return [session.get_bind()]
