@@ -395,7 +395,9 @@ class UnknownTaskError(EchoMQError):
 CANCELLED: Final = "cancelled"
 EXPIRED: Final = "expired"
 COMPENSATED: Final = "compensated"
-"""Precedes the error of a job that has failed and then run clean-up steps."""
+"""Precedes the error of a job that has failed and then cleaned up."""
+UNDO_INCOMPLETE: Final = "undo incomplete"
+"""Precedes the error of a job that is dead although it has outstanding undos."""
 
 _DEAD_SUMMARIES: Final = {CANCELLED: "was cancelled", EXPIRED: "expired before it started"}
 
@@ -443,7 +445,7 @@ class JobFailedError(EchoMQError):
 class StepFailedError(EchoMQError):
     """The function of a durable step has raised `Fail`, or `Retry` on its last attempt.
 
-    Unlike those, this is an `Exception`, so that the task's clean-up handles it like any other failure of the step.
+    Unlike those, this is an `Exception`, so that the task handles it like any other failure of the step.
     """
 
     def __init__(self, step: str, reason: str) -> None:

@@ -75,6 +75,13 @@ class Service:
     async def step(self, ctx: Context, name: str) -> str:
         return await ctx.astep(name, self.call, name)
 
+    def undo(self, name: str) -> None:
+        self.call(f"-{name}")
+
+    async def book(self, ctx: Context, name: str) -> str:
+        """Run a step whose undo is recorded as `-name`."""
+        return await self.step(ctx.options(undo=self.undo), name)
+
 
 async def in_task_group(*coroutines: Coroutine[Any, Any, Any]) -> None:
     async with asyncio.TaskGroup() as group:

@@ -25,7 +25,7 @@ from echomq.tasks.serialization.envelope import decrypt_payload, encrypt_payload
 T = TypeVar("T")
 
 _CAUSE: Final = re.compile(f"(?:(?:{CANCELLED}|{COMPENSATED}|{EXPIRED}|refused)(?:: |$))?".encode())
-_STEP_KINDS: Final = (RecordKind.STAGE, RecordKind.WAIT, RecordKind.RECEIVED, RecordKind.WORKFLOW)
+_STEP_KINDS: Final = (RecordKind.STAGE, RecordKind.DECLARED, RecordKind.WAIT, RecordKind.RECEIVED, RecordKind.WORKFLOW)
 _READABLE_KINDS: Final = frozenset(kind.encode() for kind in _STEP_KINDS)  # Their values are names and ids.
 _READABLE_TARGETS: Final = frozenset({"queue", "lane", "task", "name", "job_id", "workflow_id"})
 _MAX_CHUNK_GROWTH: Final = 4  # The shortest chunk grows the most: from 37 to 119 bytes of its stream's limit.

@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, TypeVar
 
-from echomq._utils.aio import run_in_thread
+from echomq._utils.aio import run_coroutine, run_in_thread
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client.node_lease import LEASE_WAIT_MS, LeaseFuture
 from echomq.client.registrar import QueueRegistrar
@@ -28,6 +28,12 @@ class SyncWaits:
     def call_step(function: Callable[[], Any]) -> Any:
         """Return the result of the function of a step."""
         return function()
+
+    @staticmethod
+    def call_any(function: Callable[[], Any]) -> Any:
+        """Like `call_step`, but run an async function on a temporary event loop."""
+        result = function()
+        return run_coroutine(asyncio.wait_for(result, None), "step") if inspect.isawaitable(result) else result
 
     @staticmethod
     def timeout(_seconds: float) -> AbstractContextManager[None]:
@@ -67,6 +73,8 @@ class AsyncWaits:
         """See `SyncWaits.call_step`. The function may be async."""
         result = function()
         return await result if inspect.isawaitable(result) else result
+
+    call_any = call_step
 
     @staticmethod
     def timeout(seconds: float) -> asyncio.Timeout:

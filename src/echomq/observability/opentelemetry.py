@@ -15,7 +15,7 @@ from opentelemetry.trace import Link, Span, SpanKind, StatusCode, TracerProvider
 
 from echomq.errors import CANCELLED, TIMED_OUT, InvalidOptionError, JobTimeoutError
 from echomq.tasks import Context, EnqueueRequest, Fail, Middleware, Retry, Snooze
-from echomq.tasks.retry import Suspend, find_control_flow
+from echomq.tasks.retry import DeadLetter, Suspend, find_control_flow
 
 __all__ = ["OpenTelemetryMiddleware"]
 
@@ -202,6 +202,8 @@ def _record_outcome(span: Span, ctx: Context, error: BaseException) -> None:
         span.set_attribute("echomq.outcome", "snoozed")
     elif isinstance(decision, Retry) and not ctx.is_last_attempt:
         span.set_attribute("echomq.outcome", "retried")
+    elif isinstance(decision, DeadLetter) and decision.reason.startswith(CANCELLED):  # It has run its undos.
+        span.set_attribute("echomq.outcome", "interrupted")
     elif isinstance(decision, Retry | Fail):
         _record_error(span, decision)
     elif isinstance(error, asyncio.CancelledError) and (reason := ctx.cancelled):
@@ -209,8 +211,6 @@ def _record_outcome(span: Span, ctx: Context, error: BaseException) -> None:
             _record_error(span, JobTimeoutError(reason).with_traceback(error.__traceback__))
         else:  # The job was cancelled, or its worker is stopping or has lost the lease.
             span.set_attribute("echomq.outcome", "interrupted")
-    elif isinstance(error, asyncio.CancelledError) and str(error).startswith(CANCELLED):  # It has cleaned up.
-        span.set_attribute("echomq.outcome", "interrupted")
     else:
         _record_error(span, error)
 

@@ -455,12 +455,15 @@ class Context:
         backoff: Backoff | Duration | None = None,
         retry_on: type[BaseException] | tuple[type[BaseException], ...] | None = None,
         never_retry: type[BaseException] | tuple[type[BaseException], ...] | None = None,
+        undo: Callable[[Any], object] | None = None,
+        irreversible: bool | None = None,
     ) -> "Context":
-        """Return a context whose steps have these retry options. The task's own are the defaults.
+        """Return a context whose steps have these options. The task's own retry options are the defaults.
 
         Example:
             ```py
-            ctx.options(never_retry=CardDeclined).step("charge", charge, order_id)
+            ctx.options(never_retry=CardDeclined, undo=refund).step("charge", charge, order_id)
+            ctx.options(irreversible=True).step("ship", ship, order_id)
             ```
 
         Args:
@@ -468,14 +471,34 @@ class Context:
             backoff: The delay between those calls: a `Backoff`, or seconds or a timedelta for a fixed one.
             retry_on: Only these exceptions are retried.
             never_retry: These exceptions are final at once.
+            undo: Is called with the step's result if the step has finished, and the job then fails for good or is
+                cancelled. It may be async. Undos run newest first, each like a step with the same retry options, and
+                the job is dead afterwards.
+            irreversible: Once the step has finished, those that finished before it are no longer undone.
 
         Raises:
-            InvalidOptionError: A value is invalid.
+            InvalidOptionError: A value is invalid, or the step would both have an undo and be irreversible.
         """
-        options = {"max_attempts": max_attempts, "backoff": backoff, "retry_on": retry_on, "never_retry": never_retry}
+        options: dict[str, Any] = {
+            "max_attempts": max_attempts,
+            "backoff": backoff,
+            "retry_on": retry_on,
+            "never_retry": never_retry,
+        }
         RetryPolicy().with_options(options)
-        given = {name: value for name, value in options.items() if value is not None}
-        return Context(self._job, self._backend, {**self._step_options, **given})
+        options |= {"undo": undo, "irreversible": irreversible}
+        merged = {**self._step_options, **{name: value for name, value in options.items() if value is not None}}
+        if not (undo is None or callable(undo)):
+            raise InvalidOptionError("undo", type(undo).__name__, "a function that takes the result of the step")
+        if "undo" in merged and merged.get("irreversible"):
+            raise InvalidOptionError("irreversible", irreversible, "False for a step that has an undo")
+        return Context(self._job, self._backend, merged)
+
+    def _waits(self, runner: Callable[[Any], StepRunner]) -> StepRunner:
+        """Return the runner for a call that has no function, and would ignore a declared clean-up."""
+        if "undo" in self._step_options or self._step_options.get("irreversible"):
+            raise Fail("`undo` and `irreversible` only apply to `step` and `astep`. Call this method on `ctx` itself.")
+        return runner(self._job)
 
     @blocking_wait
     def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -483,7 +506,7 @@ class Context:
 
         The step that is in progress when a worker crashes runs again, so pass `idempotency_key(name)` to external
         APIs. A function that raises is retried, with attempts of its own; see `options`. The task only gets the last
-        exception, and later attempts get a copy of it. If the task lets it out, the job is dead.
+        exception, as a copy that is the same in every attempt. If the task lets it out, the job is dead.
 
         Args:
             name: Identifies the step within the job, in up to 200 characters. Sleeps, waits and iterations are steps
@@ -525,16 +548,18 @@ class Context:
         This ends the attempt by raising an exception that `except Exception` does not catch. Afterwards **the task
         runs again from the top**, its finished steps return their results, and this call returns.
 
+        Call it from the task's own function. In a step or a concurrent branch, it dead-letters the job.
+
         Args:
             name: The name of this step. See `step`.
             duration: Seconds or a timedelta from the first call, or a timezone-aware datetime to sleep until. If
                 that time has passed, the call returns at once.
         """
-        self._backend.steps(self._job).sleep(name, *_to_due("duration", duration))
+        self._waits(self._backend.steps).sleep(name, *_to_due("duration", duration))
 
     async def asleep(self, name: str, duration: Duration | datetime) -> None:
         """Asynchronous version of `sleep`."""
-        await self._backend.asteps(self._job).sleep(name, *_to_due("duration", duration))
+        await self._waits(self._backend.asteps).sleep(name, *_to_due("duration", duration))
 
     @blocking_wait
     def wait_for_signal(
@@ -561,7 +586,7 @@ class Context:
         """
         names, due = _signal_names(name, signals), _to_due("timeout", timeout)
         return cast(
-            "Signal[V] | None", self._backend.steps(self._job).wait_for_signal(name, names, value_type or Any, *due)
+            "Signal[V] | None", self._waits(self._backend.steps).wait_for_signal(name, names, value_type or Any, *due)
         )
 
     async def await_for_signal(
@@ -576,7 +601,7 @@ class Context:
         names, due = _signal_names(name, signals), _to_due("timeout", timeout)
         return cast(
             "Signal[V] | None",
-            await self._backend.asteps(self._job).wait_for_signal(name, names, value_type or Any, *due),
+            await self._waits(self._backend.asteps).wait_for_signal(name, names, value_type or Any, *due),
         )
 
     @blocking_wait
@@ -584,7 +609,7 @@ class Context:
         """Run a workflow and return its result. The task is suspended as in `sleep`.
 
         Cancelling the job cancels the workflow. Unless the task catches `WorkflowFailedError`, the job is dead at once.
-        Unless a step has cleaned up after that, retrying the dead job continues the workflow.
+        Unless it has cleaned up after that, retrying the dead job continues the workflow.
         While the server is too full to accept the workflow, the task sleeps, which uses no attempt.
 
         Args:
@@ -596,11 +621,11 @@ class Context:
             WorkflowNotFoundError: The workflow was deleted.
             ValidationError: The workflow is invalid.
         """
-        return cast("T", self._backend.steps(self._job).wait_for(name, workflow))
+        return cast("T", self._waits(self._backend.steps).wait_for(name, workflow))
 
     async def await_for(self, name: str, workflow: WorkflowLike[T]) -> T:
         """Asynchronous version of `wait_for`."""
-        return cast("T", await self._backend.asteps(self._job).wait_for(name, workflow))
+        return cast("T", await self._waits(self._backend.asteps).wait_for(name, workflow))
 
     def iterate(self, name: str, items: Iterable[T], *, key: Callable[[T], object] | None = None) -> Iterator[T]:
         """Yield the items that no attempt has finished yet. An item is finished when the loop asks for the next one.
@@ -618,11 +643,11 @@ class Context:
             InvalidOptionError: `items` is something else, is a sliced QuerySet or has an item without a key. Or it has
                 over 100,000 items, and is neither a range nor a QuerySet in the order of its primary key.
         """
-        return cast("Iterator[T]", self._backend.steps(self._job).iterate(name, items, key))
+        return cast("Iterator[T]", self._waits(self._backend.steps).iterate(name, items, key))
 
     def aiterate(self, name: str, items: Iterable[T], *, key: Callable[[T], object] | None = None) -> AsyncIterator[T]:
         """Asynchronous version of `iterate`, for `async for`."""
-        return cast("AsyncIterator[T]", self._backend.asteps(self._job).iterate(name, items, key))
+        return cast("AsyncIterator[T]", self._waits(self._backend.asteps).iterate(name, items, key))
 
     def record_retry(self, error: BaseException, delay: Duration = 0) -> None:
         """Report that this attempt has failed and that the task has enqueued its own retry, as Celery tasks do.

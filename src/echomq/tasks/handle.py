@@ -109,7 +109,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
 
         Returns:
             `Cancelled` if a waiting job was removed or will not be sent at the commit, `CancelRequested` if a worker
-            will stop it or run its clean-up steps, `AlreadyDead`, `Gone` if the job does not exist, `Locked` if another
+            will stop it or run its undos, `AlreadyDead`, `Gone` if the job does not exist, `Locked` if another
             client implementation has locked it, or `Deferred` if the call waits for a commit or in the outbox.
         """
         return self._require_backend().sync.cancel(self, reason, on_commit)

@@ -198,7 +198,7 @@ class Fail(ControlFlow):
 
 
 class DeadLetter(Fail):
-    """Ends a job whose steps have made `error` final. Without an error, `reason` is the job's cancellation."""
+    """Ends a job whose steps have made `error` final. Without an error, `reason` is all that is stored."""
 
     def __init__(self, reason: str, error: BaseException | None = None, *, is_compensated: bool = False) -> None:
         super().__init__(reason)

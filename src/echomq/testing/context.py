@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import partial
 from typing import Any, Final, cast
 
 import msgspec
@@ -60,6 +61,7 @@ class FakeJob:
         app: The application whose registered types the task emits, if it does.
         steps: The results of durable steps by name. A step that is listed here is not run, and others are added.
             List the result of each `Context.wait_for`. An exception is raised instead.
+        undos: The outstanding undos by the names of their steps, each with its argument bound. Call one to test it.
         signals: The signals that `Context.wait_for_signal` can receive. A wait that finds none times out at once.
         sleeps: The names of the task's sleeps, which return at once.
         workflows: The workflows that the task passed to `wait_for`.
@@ -86,6 +88,7 @@ class FakeJob:
     output: list[tuple[str, object]] = field(default_factory=list)
     app: EchoMQ | None = field(default=None, repr=False, compare=False)
     steps: dict[str, object] = field(default_factory=dict)
+    undos: dict[str, Callable[[], object]] = field(default_factory=dict)
     signals: list[Signal[object]] = field(default_factory=list)
     sleeps: list[str] = field(default_factory=list)
     workflows: list[Workflow[Any]] = field(default_factory=list)
@@ -164,13 +167,17 @@ class _FakeSteps:
         self.job = job
         self._used: set[str] = set()
 
-    def step(self, name: str, function: Callable[[], object], _options: object = None) -> object:
+    def step(self, name: str, function: Callable[[], object], options: Mapping[str, Any] | None = None) -> object:
         self.claim(name)
         if name not in self.job.steps:
             with _converting_failure(name):
                 self.job.steps[name] = function()
         if isinstance(result := self.job.steps[name], BaseException):
             raise result
+        if options and options.get("irreversible"):
+            self.job.undos.clear()
+        elif options and "undo" in options:
+            self.job.undos[name] = partial(options["undo"], result)
         return result
 
     def sleep(self, name: str, *_due: object) -> None:
@@ -227,10 +234,10 @@ class _AsyncSteps:
 
         return call
 
-    async def step(self, name: str, function: Callable[[], object], _options: object) -> object:
+    async def step(self, name: str, function: Callable[[], object], options: Mapping[str, Any]) -> object:
         with _converting_failure(name):
             result = None if name in self._steps.job.steps else await AsyncWaits.call_step(function)
-        return self._steps.step(name, lambda: result)
+        return self._steps.step(name, lambda: result, options)
 
     async def iterate(self, name: str, items: Any, key: Callable[[Any], object] | None) -> AsyncIterator[object]:
         check_iterable(items, key)

@@ -63,7 +63,7 @@ class EarlierAttempts(NamedTuple):
         failures: The encoded failures, for the history. None on the first attempt and until they have been loaded.
         is_unbatched: Whether the job must run in a batch of its own, because one that it shared has failed.
         has_steps: Whether the job has begun any durable step.
-        cancellation: The error to end with, if the job was cancelled. This attempt then only cleans up.
+        ending: The error to end with, if the job has failed for good or was cancelled. This attempt only runs undos.
         output_parts: The parts of the job's output that may still be superseded, if it has emitted any.
     """
 
@@ -73,7 +73,7 @@ class EarlierAttempts(NamedTuple):
     failures: bytes | None = None
     is_unbatched: bool = False
     has_steps: bool = False
-    cancellation: str | None = None
+    ending: str | None = None
     output_parts: bytes | None = None
 
 
@@ -238,9 +238,9 @@ class ActiveJob(AttemptState):
         return None if self.started_at is None else (self.finished_at or SYSTEM_CLOCK.monotonic()) - self.started_at
 
     @property
-    def cancellation(self) -> str | None:
+    def ending(self) -> str | None:
         """See `EarlierAttempts`."""
-        return self.earlier.cancellation
+        return self.earlier.ending
 
     @property
     def timeout_ms(self) -> int | None:
@@ -291,6 +291,13 @@ class ActiveJob(AttemptState):
     def may_be_in_step(self) -> bool:
         """Whether a durable step is in progress. Of a task process, the worker only knows that it uses steps."""
         return self.records is not None if self.replay is None else bool(self.replay.branches.running)
+
+    def check_finished(self) -> None:
+        """Raise if the handler has returned, although a step has ended the attempt or its undos have yet to run."""
+        if self.replay is not None and self.replay.interruption is not None and self.is_leased:
+            raise self.replay.interruption
+        if self.earlier.ending is not None:
+            raise asyncio.CancelledError(self.earlier.ending)
 
     def record_journal(self, written: NewRecord | None, reply: JournalReply) -> None:
         """Take in the reply to a read or write of the journal."""

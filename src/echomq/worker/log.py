@@ -306,15 +306,10 @@ def log_ack(job: ActiveJob, action: AckAction, verdict: Completed | Scheduled | 
     """Log the outcome of an attempt once the server has accepted its acknowledgement."""
     if isinstance(action, RetryAction | BuryAction) and isinstance(verdict, Dead):
         _log_dead(job, action)
-    elif isinstance(action, RetryAction):
-        summary, _, details = _redact_error(job, action.error).partition("\n")
-        message, delay = "Job failed, retrying in %gs: %s", action.delay_ms / 1000
-        if type(job.error) is Retry:  # The task asked for it, so a traceback would be noise.
-            log_job_event(logging.WARNING, "retrying", job, message, delay, summary)
-        else:
-            log_job_event(logging.WARNING, "retrying", job, message, delay, summary, error=job.error, details=details)
+    elif isinstance(action, RetryAction | BuryAction) and isinstance(verdict, Scheduled):
+        _log_retry(job, action, verdict)
     elif isinstance(action, DeferAction) and action.wait is not None:
-        state = "cancelled, and runs again to clean up" if job.stopped_by is Event.CANCEL else action.wait
+        state = "cancelled, and ends at its next claim" if job.stopped_by is Event.CANCEL else action.wait
         log_job_event(logging.INFO, "deferred", job, "Job is %s", state)
     elif isinstance(action, BlockAction):
         log_job_event(logging.DEBUG, "blocked", job, "Job is blocked because its task is paused or at a limit")
@@ -331,6 +326,19 @@ def log_ack(job: ActiveJob, action: AckAction, verdict: Completed | Scheduled | 
         log_job_event(level, "released", job, "Job released back to the queue")
     else:
         log_completed_jobs([job])
+
+
+def _log_retry(job: ActiveJob, action: RetryAction | BuryAction, verdict: Scheduled) -> None:
+    summary, _, details = _redact_error(job, action.error).partition("\n")
+    if isinstance(action, BuryAction) or verdict.is_undoing:
+        message = "Job failed permanently, and runs its undos next: %s"
+        log_job_event(logging.WARNING, "retrying", job, message, summary, error=job.error, details=details)
+        return
+    message, delay = "Job failed, retrying in %gs: %s", action.delay_ms / 1000
+    if type(job.error) is Retry:  # The task asked for it, so a traceback would be noise.
+        log_job_event(logging.WARNING, "retrying", job, message, delay, summary)
+    else:
+        log_job_event(logging.WARNING, "retrying", job, message, delay, summary, error=job.error, details=details)
 
 
 def _log_dead(job: ActiveJob, action: RetryAction | BuryAction) -> None:

@@ -76,11 +76,8 @@ def failures(ctx: Context, directory: str) -> None:
 
 
 async def rent(ctx: Context, directory: str, call: Callable[..., Any] = act) -> None:
-    try:
-        await ctx.astep("first", call, directory, "a")
-        await ctx.astep("second", call, directory, "b")
-    finally:
-        await ctx.astep("clean up", call, directory, "c")
+    await ctx.options(undo=lambda _: call(directory, "c")).astep("first", call, directory, "a")
+    await ctx.astep("second", call, directory, "b")
 
 
 @tasks.task(name="rent-coroutine", max_attempts=1)
@@ -230,7 +227,7 @@ async def test_cancelled_task_finishes_its_step_and_cleans_up(
         await wait_for_counts(scenario.jobs, dead=1)
     details = await scenario.app.ainspector().job(scenario.job_id)
     assert details is not None
-    assert [step.name for step in details.status.journal.steps] == ["first", "clean up"]
+    assert [step.name for step in details.status.journal.steps] == ["first\tundo", "first"]
     assert (scenario.effects(), details.reasons[0].code) == ("ac", "cancelled")
 
 
@@ -261,7 +258,7 @@ async def test_shutdown_does_not_run_the_clean_up(scenario: Scenario) -> None:
     scenario.release("a")
     async with running_worker(scenario.worker()):
         await wait_for_counts(scenario.jobs, completed=1)
-    assert scenario.effects() == "aabc"
+    assert scenario.effects() == "aab"
 
 
 async def test_steps_and_signals_need_the_durability_level(scenario: Scenario) -> None:

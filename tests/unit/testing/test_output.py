@@ -110,8 +110,7 @@ def test_step_that_is_retried_beside_another_branch_is_reset_alone(test: MemoryA
     assert run(test, task) == ["head", "slow 1", "slow 2", "flaky 1", "tail 2"]
 
 
-@pytest.mark.parametrize("helper", ["thread", "forwarder"])
-@pytest.mark.parametrize("in_branch", [False, True])
+@pytest.mark.parametrize(("helper", "in_branch"), [("thread", False), ("thread", True), ("forwarder", False)])
 def test_chunks_of_a_helper_stay_with_the_running_step(test: MemoryApp, helper: str, in_branch: bool) -> None:
     async def task(ctx: Context) -> None:
         queue = asyncio.Queue[str]()

@@ -123,7 +123,7 @@ class AsyncBulk:
             jobs: The jobs to retry.
             reset_attempts: Give dead jobs their full number of attempts. Otherwise those that have none left get one.
             cancelled: Also retry cancelled jobs.
-            force: Also retry jobs whose clean-up steps, such as a refund, have run.
+            force: Also retry jobs that have cleaned up, for example with the undo of a step.
             **options: See `BulkOptions`.
         """
         return await self._start(

@@ -63,7 +63,7 @@ _SKIP_REASONS: Final = {
     "gone": "no longer in the queue",
     "locked": "locked, being moved, or running and must be cancelled first",
     "replaced": "replaced by another job with the same unique key",
-    COMPENSATED: "cleaned up, which a retry would not undo; force it to continue regardless",
+    COMPENSATED: "cleaned up, which a retry would not reverse; force it to continue regardless",
     "no_argument": "enqueued without an argument of the filter, whose default may match; select with without:NAME",
     "by_name": "enqueued by name without its task's limit or uniqueness; add error:refused to run regardless",
     "workflow": "part of a workflow",

@@ -95,7 +95,7 @@ def _render_job(
         status_code=HTTPStatus.OK,
         details=details,
         job=job,
-        has_cleaned_up=details.status.journal.stage == COMPENSATED,
+        has_cleaned_up=details.status.journal.stage == COMPENSATED and not details.status.journal.outstanding,
         group=group,
         error=None if job.error is None or job.state is JobState.COMPLETED else split_error(job.error),
         attempts=[(attempt, attempt.error and split_error(attempt.error)) for attempt in job.attempts],
@@ -120,7 +120,7 @@ async def _retry_job(request: Request, form: FormData) -> ActionResult:
     jobs, job_id = _target(request, form)
     verdict = await jobs.reprocess(job_id, force=form.get("force") == "1")
     if isinstance(verdict, Compensated):
-        return _no_effect(request, jobs, verdict, "has run clean-up steps; retry it from its page to go on regardless")
+        return _no_effect(request, jobs, verdict, "has cleaned up; retry it from its page to go on regardless")
     if isinstance(verdict, Reprocessed):
         return _changed(request, jobs, f"Job {job_id} is queued to run again.")
     if isinstance(verdict, Duplicate):

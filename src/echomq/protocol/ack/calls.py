@@ -193,8 +193,8 @@ def retry(
     return RETRY.for_job(keys, job_id, args, partial(_decode_retry, job_id))
 
 
-def bury(keys: QueueKeys, job_id: JobId, token: Token, *, error: str) -> Call[Dead | Gone | Stale]:
-    """Dead-letter a job even if it has attempts left.
+def bury(keys: QueueKeys, job_id: JobId, token: Token, *, error: str) -> Call[Dead | Scheduled | Gone | Stale]:
+    """Dead-letter a job even if it has attempts left. One with outstanding undos is `Scheduled` to run those first.
 
     Safe to retry: the second call returns `Stale`.
     """
@@ -204,8 +204,8 @@ def bury(keys: QueueKeys, job_id: JobId, token: Token, *, error: str) -> Call[De
 
 def _decode_retry(job_id: JobId, reply: Reply) -> Scheduled | Dead | Stale:
     match reply:
-        case b"scheduled":
-            return Scheduled(job_id)
+        case b"scheduled" | b"undoing":
+            return Scheduled(job_id, is_undoing=reply == b"undoing")
         case b"dead":
             return Dead(job_id)
         case ErrorReply(code="EMQSTALE"):
@@ -214,8 +214,10 @@ def _decode_retry(job_id: JobId, reply: Reply) -> Scheduled | Dead | Stale:
             raise MalformedReplyError
 
 
-def _decode_bury(job_id: JobId, reply: Reply) -> Dead | Gone | Stale:
+def _decode_bury(job_id: JobId, reply: Reply) -> Dead | Scheduled | Gone | Stale:
     match reply:
+        case b"undoing":
+            return Scheduled(job_id, is_undoing=True)
         case b"dead":
             return Dead(job_id)
         case ErrorReply(code="EMQSTALE", text=text):

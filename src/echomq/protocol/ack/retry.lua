@@ -16,6 +16,7 @@
 -- Reply:
 --   `"scheduled"`: the job will be retried
 --   `"dead"`: the job was dead-lettered
+--   `"undoing"`: the job is ready instead, to run its [outstanding undos](steps.md#undos)
 --   `EMQSTALE job gone`: the job does not exist
 --   `EMQSTALE`: the caller does not hold the job
 --   `WRONGTYPE`: a key has the wrong type
@@ -23,7 +24,7 @@
 -- Repeating the final call returns EMQSTALE, even after `reprocess`, so a failure is counted and reported to a flow
 -- parent only once.
 -- A cancelled job that has the field `resume`, because its workflow has been retried, is revived as it dies, unless it
--- has run clean-up steps.
+-- has begun to clean up.
 --@use load_open_attempt
 --@use stale_error
 --@use parse_int
@@ -39,7 +40,7 @@
 --@use flush_lanes
 
 local job, _, rejection = load_open_attempt(job_key, token, 'group', 'parent', 'parent_queue', 'parent_policy',
-  'max_attempts', 'unspent', 'crashes', 'resume', 'stage')
+  'max_attempts', 'unspent', 'crashes', 'resume', 'stage', 'undo', 'ending')
 if not job then
   return rejection
 end
@@ -48,7 +49,7 @@ local attempt_limit = parse_int('max_attempts', max_attempts, 0)
 local now = now_ms()
 
 local is_dead, corruption, _ = attempt_limit == 0, nil, nil
-if not is_dead then
+if not is_dead and not (job.ending and crashed == '1') then -- Only the crash limit ends an undo that crashes.
   is_dead, corruption = attempts_exhausted(job_key, job.attempts, job.unspent, job.max_attempts, attempt_limit)
 end
 if is_dead then
@@ -60,8 +61,10 @@ end
 corruption = corruption or load_concurrency(base, active_key)
 
 local lane = job.group and or_raise(load_lane(base, job.group))
-local resumes = is_dead and job.resume and job.stage ~= 'compensated' and string.find(reason, '^cancelled')
-if resumes then
+local resumes = is_dead and job.resume and job.stage ~= 'compensated' and not (job.ending and job.undo)
+  and string.find(reason, '^cancelled')
+local undoes = is_dead and job.undo and not job.ending and not resumes
+if resumes or undoes then
   --@use load_destination
   load_destination(base, job.group)
 end
@@ -80,11 +83,14 @@ if not end_lease(active_key, base, id, job.group, lane) then
 end
 if resumes then
   --@use revive
-  redis.call('HDEL', job_key, 'cancel')
   revive(base, id, job_key, job.attempts, job.group, lane, '1')
+elseif undoes then
+  --@use begin_undo
+  begin_undo(base, id, job.attempts, job.group, lane, reason, now)
 elseif is_dead then
   --@use dead_letter
-  dead_letter(base, id, now, { last_error = reason, is_counted = true, notify_parent = notify_parent })
+  --@use final_error
+  dead_letter(base, id, now, { last_error = final_error(job, reason), is_counted = true, notify_parent = notify_parent })
 else
   --@use defer_job
   redis.call('HSET', job_key, 'last_error', reason)
@@ -94,4 +100,4 @@ else
   defer_job(base, id, now + delay, token, 'retry')
 end
 flush_lanes(base)
-return is_dead and 'dead' or 'scheduled'
+return (undoes and 'undoing') or (is_dead and 'dead') or 'scheduled'

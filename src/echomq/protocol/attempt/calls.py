@@ -122,7 +122,7 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
         case b"broken":
             return Corrupt(job_id)
         case [uncounted, checkpoint, cancel, unknown, started, unstarted_claims, crashes, failures, *optional]:
-            limit, unbatched, steps, output, *_ = *optional, None, None, None, None
+            limit, unbatched, steps, output, ending, *_ = *optional, None, None, None, None, None
             reason = None if cancel is None else decode_bytes(cancel).decode("utf-8", "replace")
             checkpoint_data = None if checkpoint is None else decode_bytes(checkpoint)
             return AttemptInfo(
@@ -139,6 +139,7 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
                 unbatched is not None,
                 steps is not None,
                 None if output is None else decode_bytes(output),
+                None if ending is None else decode_bytes(ending).decode("utf-8", "replace"),
             )
         case _:
             raise MalformedReplyError

@@ -10,7 +10,7 @@
 -- The status is "gone" or "broken". `checkpoint`, `cancel` and `failures` may be null; missing counters are "0".
 -- `unknown` is also "0" unless the previous attempt was deferred for an unknown task.
 --
--- The fields `max_attempts`, `unbatched`, `steps` and `output` follow, up to the last one that the job has.
+-- The fields `max_attempts`, `unbatched`, `steps`, `output` and `ending` follow, up to the last one that the job has.
 --
 -- The reply stops after 4 MiB of checkpoints and failures, with at least one entry; request the rest again.
 --@use parse_counter
@@ -29,7 +29,7 @@ end
 
 local fields = {
   'attempts', 'unspent', 'checkpoint', 'cancel', 'wait', 'started', 'unstarted_claims', 'crashes', 'failures',
-  'max_attempts', 'unbatched', 'steps', 'output',
+  'max_attempts', 'unbatched', 'steps', 'output', 'ending',
 }
 
 return map_rows('get_attempt_info', base_key, more_args_at, fields, function(job)
@@ -39,9 +39,9 @@ return map_rows('get_attempt_info', base_key, more_args_at, fields, function(job
     count(job.crashes), job.failures,
   }
   entry[9], entry[10], entry[11] = job.max_attempts and count(job.max_attempts), job.unbatched, job.steps
-  entry[12] = job.output
+  entry[12], entry[13] = job.output, job.ending
   while #entry > 8 and not entry[#entry] do
     entry[#entry] = nil
   end
-  return entry, #(job.checkpoint or '') + #(job.failures or '') + #(job.output or '')
+  return entry, #(job.checkpoint or '') + #(job.failures or '') + #(job.output or '') + #(job.ending or '')
 end)

@@ -33,6 +33,7 @@ class AttemptInfo(Struct, frozen=True):
         is_unbatched: Whether the job must run in a batch of its own.
         has_steps: Whether it has begun any durable step.
         output_parts: The parts of its output that may still be superseded.
+        ending: The error that it is dead-lettered with once its undos have run, if those are due.
     """
 
     job_id: JobId
@@ -48,6 +49,7 @@ class AttemptInfo(Struct, frozen=True):
     is_unbatched: bool = False
     has_steps: bool = False
     output_parts: bytes | None = None
+    ending: str | None = None
 
 
 class Logged(Struct, frozen=True):

@@ -100,9 +100,13 @@ class Enqueued(Struct, frozen=True, gc=False):
 
 
 class Scheduled(Struct, frozen=True, gc=False):
-    """The job is waiting for its due time, either as a new job or as a retry."""
+    """The job is waiting for its due time, either as a new job or as a retry.
+
+    With `is_undoing`, it has failed for good, and is ready to run the undos of its steps before it is dead-lettered.
+    """
 
     job_id: JobId
+    is_undoing: bool = False
 
 
 class Duplicate(Struct, frozen=True, gc=False):

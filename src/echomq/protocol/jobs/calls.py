@@ -123,8 +123,8 @@ def reprocess(
 ) -> Call[Reprocessed | Compensated | Duplicate | NotDead | Gone]:
     """Make a dead job ready again, unless it is unique and another job has replaced it, which returns `Duplicate`.
 
-    Without `reset_attempts`, a job that had used all its attempts gets only one more. Without `force`, one that has run
-    clean-up steps returns `Compensated`. Safe to retry: the second call returns `NotDead`.
+    Without `reset_attempts`, a job that had used all its attempts gets only one more. Without `force`, one that has
+    cleaned up returns `Compensated`. Safe to retry: the second call returns `NotDead`.
     """
     options = (b"1" if reset_attempts else b"", b"1") if force else (b"1",) if reset_attempts else ()
     return REPROCESS.for_job(

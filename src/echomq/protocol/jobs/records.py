@@ -70,7 +70,7 @@ class Reprocessed(Struct, frozen=True):
 
 
 class Compensated(Struct, frozen=True):
-    """The job stays dead, because a retry would not undo its clean-up steps. `force=True` retries it regardless."""
+    """The job stays dead, because a retry would not reverse its clean-up. `force=True` retries it regardless."""
 
     job_id: JobId
 

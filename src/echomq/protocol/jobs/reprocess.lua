@@ -12,7 +12,7 @@
 --   `1`: the job is ready
 --   `-1`: the job does not exist
 --   `["duplicate"]`: another job holds its unique key, or a newer debounced job has had it
---   `["compensated"]`: its [clean-up steps](steps.md#stages) have run
+--   `["compensated"]`: it has [cleaned up](steps.md#undos), and has no undos left to run
 --   `EMQSTATE`: the job is not dead
 --   `WRONGTYPE`: a key has the wrong type
 --@use queue_base
@@ -25,7 +25,7 @@
 --@use find_holder
 --@use acquire_key
 
-local job, rejection = read_row(job_key, 'attempts', 'group', 'unique', 'unique_rule', 'stage')
+local job, rejection = read_row(job_key, 'attempts', 'group', 'unique', 'unique_rule', 'stage', 'undo', 'ending')
 if not job then
   return rejection
 end
@@ -35,7 +35,7 @@ end
 if not redis.call('ZSCORE', dead_key, id) then
   return redis.error_reply('EMQSTATE ' .. id .. ' is not dead')
 end
-if job.stage == 'compensated' and force ~= '1' then
+if job.stage == 'compensated' and not (job.ending and job.undo) and force ~= '1' then
   return { 'compensated' }
 end
 local base, group = queue_base(job_key, id), job.group or nil

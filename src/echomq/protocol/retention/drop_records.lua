@@ -10,7 +10,7 @@
 --   `[dropped, skip]`: call again unless nothing was dropped and `skip` is unchanged
 --
 -- It keeps a workflow whose job may ask for its result again, a dead job that holds back an ordered key, and a dead job
--- whose workflow would repeat its durable steps.
+-- whose workflow would repeat its durable steps. So are those with outstanding undos.
 --@use parse_int
 --@use try_read
 --@use format_int
@@ -77,8 +77,8 @@ end
 redis.call('ZCARD', base .. 'dead') -- type check
 local dropped = parse_counter(redis.call('HGET', base .. 'retention', 'dropped_dead') or '0') or 0
 local ids = select_oldest(function(id)
-  local job = read_fields(base .. 'job:' .. id, 'state', 'gate', 'parent', 'steps')
-  return (job.state and job.state ~= 'dead') or (job.parent and job.steps)
+  local job = read_fields(base .. 'job:' .. id, 'state', 'gate', 'parent', 'steps', 'undo')
+  return (job.state and job.state ~= 'dead') or (job.parent and job.steps) or job.undo
     or (job.gate and try_read('ZSCORE', base .. 'gate:line:' .. job.gate, id))
 end, dead_records(base))
 if #ids > 0 then

@@ -49,7 +49,8 @@ SignalResult = SignalSent | Duplicate | JournalFull | Locked | Gone
 SAVE_STEP = Transition(
     name="save_step",
     keys=("active", "job", "base"),
-    args=("id", "token", "name", "kind", "mode", "value", "data", "duration", "progress", "max_bytes"),
+    args=("id", "token", "name", "kind", "mode", "value", "data", "duration", "progress", "max_bytes", "undo"),
+    optional_args=1,
     idempotent=True,
     confirm="always",
 )
@@ -72,6 +73,7 @@ def save_step(
         check_number("duration_ms", record.duration_ms),
         int(record.is_progress),
         check_number("max_bytes", max_bytes),
+        *((record.undo.encode(),) if record.undo else ()),
     )
     return SAVE_STEP.for_job(keys, job_id, (*args, *options), partial(decode_save_step, job_id, record))
 

@@ -10,13 +10,15 @@
 --@use read_row
 --@use now_ms
 
+local FIELDS = { revivals = true, stage = true, undo = true }
+
 local _, row_err = read_row(job_key, 'attempts')
 if row_err then
   return row_err
 end
 local row, fields = redis.call('HGETALL', job_key), {}
 for i = 1, #row, 2 do
-  if string.find(row[i], '^step:') or string.find(row[i], '^signal[:s]') or row[i] == 'revivals' or row[i] == 'stage' then
+  if string.find(row[i], '^step:') or string.find(row[i], '^signal[:s]') or FIELDS[row[i]] then
     fields[#fields + 1], fields[#fields + 2] = row[i], row[i + 1]
   end
 end

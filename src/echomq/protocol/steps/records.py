@@ -19,6 +19,8 @@ MIN_STEP_BYTES: Final = 1024 * 1024
 SMALL_VALUE_BYTES: Final = 256
 """A value of this size is stored even beyond that limit."""
 
+IN_BRANCH: Final = b"branch"
+
 
 class RecordKind(StrEnum):
     """What a record stands for, which determines its value.
@@ -27,7 +29,8 @@ class RecordKind(StrEnum):
         RESULT: A function that has returned. The value is its result.
         RETRYING: A function that has raised, and is called again at the due time. The value has its exception.
         FAILED: A function that has no attempts left. The value has its exception, which later attempts get.
-        HANDLED: An exception from outside any step, for which a step is about to clean up. The value has it.
+        DECLARED: A step that has an undo or is irreversible has begun. The outcome of its undo replaces this. The value
+            is `IN_BRANCH` if it runs beside the task's own function.
         SLEEP: A sleep, which ends at the due time.
         SLEPT: A sleep that has ended.
         WAIT: A wait for a signal, which times out at the due time. The value describes the expected type.
@@ -37,14 +40,14 @@ class RecordKind(StrEnum):
         CURSOR: An iteration. The value is its position, or empty once it has ended.
         KEYS: The hashed keys of some finished items of an iteration.
         CHECKPOINT: The checkpoint. It has a row field of its own, which every attempt reads.
-        STAGE: The job's `Stage`, which has a row field too.
+        STAGE: The job's stage, which has a row field too.
         SIGNAL: A signal that was sent to the job.
     """
 
     RESULT = "result"
     RETRYING = "retrying"
     FAILED = "failed"
-    HANDLED = "handled"
+    DECLARED = "declared"
     SLEEP = "sleep"
     SLEPT = "slept"
     WAIT = "wait"
@@ -74,6 +77,31 @@ _KINDS: Final = {kind.encode(): kind for kind in RecordKind}
 _HEADER: Final = re.compile(rb"(\d{1,15}) (%b) (\d{1,16}) (\d{1,17})(?:\+(\d{1,17}))? " % b"|".join(_KINDS))
 
 
+class UndoChange(StrEnum):
+    """What the write of a record does to the job's outstanding undos.
+
+    Attributes:
+        NONE: Nothing.
+        BEGIN: The step's function is about to be called, so its outcome is unsettled.
+        UNDOABLE: It has returned, so its undo is outstanding.
+        IRREVERSIBLE: It has returned, so the undos of the finished steps are dropped.
+        FAILED: It has raised, so there is nothing to undo.
+        UNDONE: Its undo has returned, and the job is compensated.
+    """
+
+    NONE = ""
+    BEGIN = "begin"
+    UNDOABLE = "undoable"
+    IRREVERSIBLE = "irreversible"
+    FAILED = "failed"
+    UNDONE = "undone"
+
+
+def undo_name(step: str) -> str:
+    """Return the name of the record for a step's undo."""
+    return f"{step}\tundo"
+
+
 class NewRecord(Struct, frozen=True):
     """A step to store. It is due after `delay_ms` if that is set, and otherwise at `due_ms`. Internal.
 
@@ -82,6 +110,7 @@ class NewRecord(Struct, frozen=True):
         duration_ms: How long a new step has taken.
         is_progress: Whether the write restores the job's attempts.
         submission: The token that starts the draft workflow whose id is the value.
+        undo: What changes along with the record.
     """
 
     name: str
@@ -93,6 +122,7 @@ class NewRecord(Struct, frozen=True):
     duration_ms: int = 0
     is_progress: bool = True
     submission: bytes | None = None
+    undo: UndoChange = UndoChange.NONE
 
     @property
     def subject(self) -> str:
@@ -100,31 +130,12 @@ class NewRecord(Struct, frozen=True):
         return self.name.partition("\t")[0]
 
 
-class Stage(StrEnum):
-    """What a job may have done that its records do not show.
-
-    Attributes:
-        SETTLED: Nothing.
-        CALLING: It may have begun the next step of each branch. This costs a write per attempt, not one per step.
-        COMPENSATED: It has cleaned up and ended, so its finished steps may have been undone.
-    """
-
-    SETTLED = ""
-    CALLING = "calling"
-    COMPENSATED = "compensated"
-
-    @property
-    def record(self) -> NewRecord:
-        """The write that stores it."""
-        return NewRecord("stage", RecordKind.STAGE, self.encode(), is_progress=False)
-
-
 class Record(Struct, frozen=True, array_like=True):
     """A stored step or signal.
 
     Attributes:
         name: The step's name, or the signal's name and id with a space between them. After a tab, the keys of an
-            iteration add their number, a handled exception adds `error`, and a rejection adds nothing.
+            iteration add their number, an undo adds `undo`, and a rejection adds nothing.
         number: Counts the job's steps, or its signals, from 1.
         kind: What the record stands for.
         saved_at_ms: When it was last written.
@@ -151,6 +162,11 @@ class Record(Struct, frozen=True, array_like=True):
         return self.signal_name if self.kind is RecordKind.SIGNAL else self.name.partition("\t")[0]
 
     @property
+    def is_undo(self) -> bool:
+        """Whether the record is about the undo of a step."""
+        return self.name == undo_name(self.subject)
+
+    @property
     def signal_name(self) -> str:
         """The name of a signal, or of the one that ended a wait. Empty if the wait timed out."""
         key = self.value.decode(errors="replace") if self.kind is RecordKind.RECEIVED else self.name
@@ -166,7 +182,9 @@ class Journal(Struct, frozen=True, tag=True):
         signals: The signals, in the order of their arrival.
         signal_count: The number of signals, including any that are malformed.
         revivals: How often the job has been dead and retried since its first step.
-        stage: A `Stage`, or one of a later release.
+        stage: `compensated` if the job has cleaned up, so that its finished steps may have been undone.
+        outstanding: The finished steps whose undo has not run, in the order in which they finished.
+        unsettled: The steps with an undo, or irreversible ones, that were called and have no outcome.
     """
 
     now_ms: int = 0
@@ -175,6 +193,8 @@ class Journal(Struct, frozen=True, tag=True):
     signal_count: int = 0
     revivals: int = 0
     stage: str = ""
+    outstanding: tuple[str, ...] = ()
+    unsettled: tuple[str, ...] = ()
 
     @property
     def undelivered_signals(self) -> dict[str, str | None]:
@@ -199,7 +219,7 @@ class Suspension(Struct, frozen=True):
         seen_signals: The `signal_count` of the journal in which the step has looked for them.
         workflows: The ids of the workflows that end it earlier.
         is_backoff: Whether the step has failed, and waits for its retry.
-        is_cleanup: Whether the attempt knows that the job is cancelled.
+        is_cleanup: Whether the attempt knows that the job is ending.
     """
 
     step: str
@@ -211,7 +231,7 @@ class Suspension(Struct, frozen=True):
     is_cleanup: bool = False
 
     @classmethod
-    def merge(cls, waits: Sequence[Self], *, is_cleanup: bool) -> Self:
+    def merge(cls, waits: Sequence[Self]) -> Self:
         """Return the wait that ends with the first of several. It is named after a step of the kind that it has."""
         shown = max(waits, key=lambda wait: (bool(wait.signals), bool(wait.workflows), wait.is_backoff, -wait.due_ms))
         return cls(
@@ -221,7 +241,6 @@ class Suspension(Struct, frozen=True):
             min((wait.seen_signals for wait in waits if wait.signals), default=0),
             tuple(workflow for wait in waits for workflow in wait.workflows),
             shown.is_backoff,
-            is_cleanup,
         )
 
     @classmethod
@@ -294,4 +313,9 @@ def parse_journal(fields: Mapping[bytes, bytes], now_ms: int = 0) -> Journal:
 
     counts = count(b"signals", rb"(\d{1,15}) \d+"), count(b"revivals", rb"(\d{1,15})")
     stage = fields.get(b"stage", b"").decode(errors="replace")
-    return Journal(now_ms, records(b"step:"), records(b"signal:"), *counts, stage)
+    steps = records(b"step:")
+    names = {step.number: step.subject for step in steps if step.is_undo}
+    listed = [(int(number), mark) for number, mark in re.findall(rb"(\d{1,15})(\??)", fields.get(b"undo", b""))]
+    outstanding = tuple(names[number] for number, mark in listed if number in names and not mark)
+    unsettled = tuple(names[number] for number, mark in listed if number in names and mark)
+    return Journal(now_ms, steps, records(b"signal:"), *counts, stage, outstanding, unsettled)

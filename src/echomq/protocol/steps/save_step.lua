@@ -15,6 +15,7 @@
 --   duration   how long a new step has taken, in ms
 --   progress   1 to restore the job's attempts
 --   max_bytes  the limit for the values of all steps
+--   [undo]     a change to the [outstanding undos](steps.md#undos), or empty
 -- Reply:
 --   `["saved", record]`: the stored record, without its value
 --   `["saved"]`: a checkpoint or a stage was stored
@@ -43,15 +44,20 @@ if kind ~= 'checkpoint' and kind ~= 'stage' then
 elseif #data <= 98304 then -- Leaves room to encrypt the 64 KiB that clients allow.
   write = function()
     redis.call('HSET', job_key, kind, data)
-    if kind == 'stage' and redis.call('HEXISTS', job_key, 'steps') == 0 then
-      redis.call('HSET', job_key, 'steps', '0 0') -- From now on, a cancellation does not delete the job.
-    end
   end
 end
 if not write then
   return { 'full' }
 end
+local write_undo
+if record and undo and undo ~= '' then
+  --@use plan_undo
+  write_undo = plan_undo(job_key, name, record, undo)
+end
 
 begin_write(kind, progress == '1')
 write()
+if write_undo then
+  write_undo()
+end
 return { 'saved', record }

@@ -13,7 +13,7 @@
 --   due       Unix time in ms at which the wait ends
 --   seen      how many of the job's signals the caller has read
 --   failure   the error of a step that will be retried, or empty
---   cleanup   1 if the caller knows that the job is cancelled
+--   cleanup   1 if the caller knows that the job is ending
 -- Reply:
 --   `1`: the job is scheduled, or is ready because the wait may already be over
 --   `EMQSTALE job gone`: the job does not exist

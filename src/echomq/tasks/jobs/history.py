@@ -15,7 +15,7 @@ import msgspec
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.redaction import Redactor
 from echomq._utils.validation import Duration, check_number, to_ms
-from echomq.errors import COMPENSATED, DecodeError
+from echomq.errors import COMPENSATED, UNDO_INCOMPLETE, DecodeError
 from echomq.protocol import Finished
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import StoredJob
@@ -317,7 +317,7 @@ def encode_journal(records: Iterable[Record], *, max_bytes: int, has_values: boo
         is_kept = len(record.value) <= _MAX_STEP_VALUE_BYTES and (has_values or record.kind is RecordKind.RECEIVED)
         return record if is_kept else msgspec.structs.replace(record, value=b"")
 
-    listed = [record for record in records if record.kind not in (RecordKind.KEYS, RecordKind.HANDLED)]
+    listed = [record for record in records if record.kind not in (RecordKind.KEYS, RecordKind.DECLARED)]
     kept = [*map(shorten, sorted(listed, key=lambda record: record.saved_at_ms)[-MAX_SHOWN_STEPS:])]
     while len(encoded := zlib.compress(_encode(kept), 1)) > max_bytes:
         del kept[: 1 + len(kept) // 4]
@@ -472,5 +472,6 @@ def _from_unix_seconds(unix_s: float) -> datetime | None:
 
 def error_type(error: str | None) -> str | None:
     """Return the exception class that an error names, if any."""
-    match = _ERROR_TYPE.match((error or "").removeprefix(f"{COMPENSATED}: ").partition("\n")[0])
+    summary = (error or "").partition("\n")[0]
+    match = _ERROR_TYPE.match(summary.removeprefix(f"{COMPENSATED}: ").removeprefix(f"{UNDO_INCOMPLETE}: "))
     return None if match is None else match[1]

@@ -9,7 +9,7 @@ import msgspec
 from echomq._utils.clock import format_unix_ms
 from echomq._utils.redaction import ENCRYPTED, redact
 from echomq._utils.text import ellipsize, pluralize
-from echomq.errors import parse_dead_reason
+from echomq.errors import UNDO_INCOMPLETE, parse_dead_reason
 from echomq.protocol.gates.records import Blocker
 from echomq.protocol.ids import JobId
 from echomq.protocol.steps.records import Journal, Suspension
@@ -353,7 +353,8 @@ def _describe_dead(status: JobStatus) -> WaitReason:
     if reason := parse_dead_reason(status.error or ""):
         return WaitReason(reason.kind, f"{reason.kind} ({_first_line(reason.detail)})")
     message = f"dead after {pluralize(status.attempts, 'attempt')} ({_first_line(status.error or '')})"
-    return WaitReason("dead", message, f"run it again with `echomq job retry {status.job_id}`")
+    action = "run its remaining undos" if (status.error or "").startswith(UNDO_INCOMPLETE) else "run it again"
+    return WaitReason("dead", message, f"{action} with `echomq job retry {status.job_id}`")
 
 
 def _cancellation(status: JobStatus) -> Iterator[WaitReason]:
@@ -361,8 +362,8 @@ def _cancellation(status: JobStatus) -> Iterator[WaitReason]:
         return
     detail = f" ({_first_line(status.cancel_reason)})" if status.cancel_reason.strip() else ""
     hint = "the next worker to claim it dead-letters it"
-    if status.journal.steps or status.journal.stage:
-        hint = "it finishes any step that it has begun and runs its clean-up steps, and is then dead-lettered"
+    if status.journal.outstanding or status.journal.unsettled:
+        hint = "it finishes any step that it has begun and runs its undos, and is then dead-lettered"
     elif status.state is JobState.ACTIVE:
         hint = "it stays active until its function returns; a sync task has to check `ctx.cancelled` to stop early"
     yield WaitReason("cancelling", f"cancellation requested{detail}", hint)

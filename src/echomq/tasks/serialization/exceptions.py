@@ -65,15 +65,11 @@ class FailedCalls(Struct):
         calls: How many calls have failed.
         earlier_steps: The number of steps that the job had before the first of them.
         error: The exception of the last one.
-        position: Where the task was, if it has raised the exception outside a step. See `Branches.position`.
-        passed_steps: The `OutputOwners.position` of the step that began to handle such an exception.
     """
 
     calls: int = 0
     earlier_steps: int = 0
     error: _StoredException = msgspec.field(default_factory=_StoredException)
-    position: str = ""
-    passed_steps: int = 0
 
     @classmethod
     def of(cls, error: Exception, codec: ValueCodec, calls: int = 1, earlier_steps: int = 0) -> Self:

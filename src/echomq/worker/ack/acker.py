@@ -28,7 +28,7 @@ from echomq._utils.errors import UnexpectedReplyError, WrongTypeError
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq.client._async.queue.consumer import AsyncConsumerClient
-from echomq.errors import ConnectionFailedError, EchoMQError, ServerError, ValidationError
+from echomq.errors import ConnectionFailedError, EchoMQError, ServerError, ValidationError, parse_dead_reason
 from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Scheduled, Stale
 from echomq.protocol.ack.calls import complete
 from echomq.protocol.ack.records import Delayed, Released
@@ -415,7 +415,10 @@ async def _send_action(jobs: AsyncConsumerClient, ack: PendingAck, history: Hist
                 unbatched=action.unbatched,
             )
         case BuryAction(error):
-            return await jobs.bury(job_id, token, error=error)
+            buried = await jobs.bury(job_id, token, error=error)
+            is_cancelled = ack.job.error is None and parse_dead_reason(error) is not None
+            # No attempt has failed if a cancelled job has undos to run first.
+            return Released(job_id) if is_cancelled and isinstance(buried, Scheduled) else buried
         case _:
             assert_never(action)
 

@@ -44,7 +44,7 @@ class _Ending(Enum):
 class _Outcome(Enum):
     OWN = auto()  # Complete the job or apply its retry policy, as without a stop.
     RELEASE = auto()  # Requeue it without using an attempt.
-    CANCEL = auto()  # Dead-letter it. A job that has steps is released instead, and cleans up in its next attempt.
+    CANCEL = auto()  # Dead-letter it. A job that has steps is released instead, and its next claim ends it.
 
 
 _OUTCOMES: Final[Mapping[_Ending, Mapping[Event, _Outcome]]] = {
@@ -96,8 +96,7 @@ class ActionChooser:
         """Return the action for a return value, or raise `InvalidResultError`."""
         if type(job) is ActiveBatch:  # Only marks the call as successful. Its jobs get their own actions.
             return Completion(job.job_id, job.token, None, None)
-        if job.replay is not None:
-            job.replay.check_finished()
+        job.check_finished()
         if value is None and job.has_seen_stop:  # `if ctx.cancelled: return` does not complete the job.
             return self.for_stop(job)
         job.result = value

@@ -23,7 +23,7 @@ from echomq.client.records.tasks.replay import JournalReply, Replay
 from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ServerError
 from echomq.protocol import Gone, Stale
 from echomq.protocol.output.records import LOG
-from echomq.protocol.steps.records import NewRecord
+from echomq.protocol.steps.records import Journal, NewRecord
 from echomq.protocol.validation import MAX_PROGRESS_BYTES
 from echomq.tasks.context import encode_progress
 from echomq.tasks.definition import DEFAULT_RESULT_TTL_MS
@@ -44,6 +44,8 @@ _NO_TYPES: Final = TypeRegistry()
 
 class _StepBackend(ABC):
     """Creates the step runners. Subclasses decide how their requests reach the server."""
+
+    _always_loads = False
 
     def __init__(self, workflow_backend: WorkflowBackend, shard: int, backoff: Backoff) -> None:
         self._backoff = backoff
@@ -70,11 +72,11 @@ class _StepBackend(ABC):
 
     def conclude(self, job: ActiveJob, error: BaseException) -> BaseException:
         """Return the exception that decides the outcome of an attempt whose handler has raised `error`."""
-        return error if job.replay is None else self.steps(job).conclude(error)
+        return error if job.replay is None and job.ending is None else self.steps(job).conclude(error)
 
     async def aconclude(self, job: ActiveJob, error: BaseException) -> BaseException:
         """Asynchronous version of `conclude`."""
-        return error if job.replay is None else await self.asteps(job).conclude(error)
+        return error if job.replay is None and job.ending is None else await self.asteps(job).conclude(error)
 
     def _replay(self, job: ActiveJob) -> Replay:
         with self._lock:
@@ -85,6 +87,8 @@ class _StepBackend(ABC):
                 policy = replace(policy, max_attempts=job.max_attempts, backoff=policy.backoff or self._backoff)
                 backend, change_output = self._workflow_backend, partial(self._change_output, job)
                 job.replay = Replay(job, backend.with_handles(types), policy, backend.transactions, change_output)
+                if job.token == 1 and not self._always_loads:
+                    job.replay.journal = Journal()
             return job.replay
 
     def _chunk(self, job: ActiveJob, type_name: str, value: object) -> OutputChange:
@@ -254,6 +258,8 @@ class IpcContextBackend(_StepBackend):
     The asynchronous methods are for a task that runs its own event loop, which they block until the worker replies.
     Only child workflows use this process's own connection.
     """
+
+    _always_loads = True  # The request tells the worker to let the first step finish if the job is cancelled.
 
     def __init__(
         self,

@@ -534,7 +534,7 @@ class Executor:
         elif event is Event.LOSE_LEASE and job.has_started and outlives_lease:
             job.is_spared = True
         elif event is Event.CANCEL and job.may_be_in_step:
-            job.is_spared = True  # Its clean-up has to know the outcome of the step.
+            job.is_spared = True  # The step's outcome has to be stored.
         else:
             self._interrupt_task(job, event)
 

@@ -18,11 +18,16 @@ from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq._utils.errors import MissingKeyError, SignatureMismatchError
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.tasks.graphs import load_inputs
+from echomq.client._async.tasks.steps import MAX_WORKFLOW_WAIT_MS
 from echomq.client.server_clock import ServerClock
 from echomq.errors import EXPIRED, DecodeError, EchoMQError, UnknownTaskError, ValidationError
 from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.gates.records import Admitted, Refused
+from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.steps.calls import load_journal
+from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
+from echomq.protocol.workflows.records import WorkflowState
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.options.limits import BY_NAME_ERROR, BY_NAME_HINT
 from echomq.tasks.retry import Backoff
@@ -234,7 +239,7 @@ class JobPreparer:
         """Fill in the fields of a job that another process claimed, as far as they are available.
 
         Raises:
-            EndAttempt: The job was cancelled.
+            EndAttempt: The job was cancelled, or has no undos left to run.
         """
         row = await _retry(job, "load the job", lambda: self._jobs.get_job(job.job_id))
         if isinstance(row, StoredJob):
@@ -274,9 +279,9 @@ class JobPreparer:
     async def _load_attempt_info(self, job: ActiveJob) -> AttemptInfo | None:
         info = await _retry(job, "load earlier attempts", lambda: self._info_loader.add(job))
         if info is not None:
-            ending = None if info.cancel_reason is None else action_for_cancellation(info.cancel_reason)
-            if ending is not None and not info.has_steps:
-                raise EndAttempt(ending)
+            ending = info.ending
+            if ending is None and info.cancel_reason is not None:
+                ending = action_for_cancellation(info.cancel_reason).error
             job.earlier = EarlierAttempts(
                 info.unstarted_claims,
                 info.uncounted,
@@ -284,12 +289,36 @@ class JobPreparer:
                 info.failures or b"",
                 info.is_unbatched,
                 info.has_steps,
-                None if ending is None else ending.error,
+                ending,
                 info.output_parts,
             )
             job.max_attempts = info.max_attempts
             job.checkpoint_data = info.checkpoint
+            if ending is not None:
+                has_undos = info.has_steps and await _retry(job, "end its steps", partial(self._end_steps, job))
+                if not has_undos or info.ending is None:  # With undos, this stores the cancellation as the ending.
+                    raise EndAttempt(BuryAction(ending))
         return info
+
+    async def _end_steps(self, job: ActiveJob) -> bool:
+        """Cancel the workflows of a job that is ending, and return whether it has undos to run.
+
+        Raises:
+            EndAttempt: The job has to wait until a workflow has stopped.
+        """
+        journal = await self._jobs.consumer.run_for_job(load_journal, job.job_id)
+        for step in journal.steps:
+            if step.kind is not RecordKind.WORKFLOW:
+                continue
+            workflows, workflow_id = self._workflows(job.queue, self._jobs.keys.shard), JobId.from_server(step.value)
+            if (info := await workflows.get(workflow_id)) is not None and info.state is WorkflowState.RUNNING:
+                mark = NewRecord(step.name, step.kind, step.value, revival=journal.revivals + 1, is_progress=False)
+                await self._jobs.consumer.save_step(job.job_id, job.token, mark)  # A retry continues the workflow.
+                await workflows.cancel(workflow_id)
+                due_ms = journal.now_ms + MAX_WORKFLOW_WAIT_MS
+                wait = Suspension(step.name, due_ms, workflows=(str(workflow_id),), is_cleanup=True)
+                raise EndAttempt(DeferAction(MAX_WORKFLOW_WAIT_MS, wait=wait))
+        return bool(journal.outstanding or journal.unsettled)
 
     async def _load_expiry(self, job: ActiveJob) -> int | None:
         """Return the job's start deadline. The jobs of a schedule share a payload, so theirs depends on the row."""

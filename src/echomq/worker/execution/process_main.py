@@ -260,8 +260,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
     )
 
     def encode_result(value: object) -> bytes | None:
-        if job.replay is not None:
-            job.replay.check_finished()
+        job.check_finished()
         if value is None and job.has_seen_stop:  # As in the worker, giving up does not complete the job.
             raise JobTimeoutError(job.stop_message)
         encoded = invoker.encode_result(job, value)

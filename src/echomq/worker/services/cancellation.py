@@ -123,7 +123,7 @@ class CancellationTracker:
         return [job for job in self._active.snapshot() if not job.is_resolved]
 
     def _cancel(self, job: ActiveJob, reason: str) -> None:
-        if not job.is_resolved and job.stopped_by is not Event.CANCEL and job.cancellation is None:
+        if not job.is_resolved and job.stopped_by is not Event.CANCEL and job.ending is None:
             LOG.debug("Queue %s: cancelling %r: %s", self._jobs.queue, job, reason)
             self._executor.stop(job, Event.CANCEL, action_for_cancellation(reason).error)
 

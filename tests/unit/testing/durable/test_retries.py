@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
@@ -12,7 +13,7 @@ from urllib.error import HTTPError
 
 import pytest
 
-from echomq import Backoff, Context, Fail, JobHandle, JobState, Middleware, Retry, Snooze
+from echomq import Backoff, Context, Fail, JobHandle, JobState, Middleware, Retry
 from echomq.errors import JobTimeoutError, StepFailedError
 from echomq.protocol import Compensated
 from echomq.tasks.serialization.exceptions import FailedCalls
@@ -81,66 +82,39 @@ def test_retry_after_a_failed_compensation_completes_that(jobs: MemoryApp, start
     assert (service.done, job.status().state) == (["charge", "refund"], JobState.DEAD)
 
 
-@pytest.mark.parametrize("failed_refunds", [0, 2])
-def test_error_outside_a_step_is_final_once_its_clean_up_has_begun(
-    jobs: MemoryApp, start: Start, failed_refunds: int
-) -> None:
-    service = Service(lookup=1, refund=failed_refunds)
+def test_first_run_and_replay_get_the_same_exception(jobs: MemoryApp, start: Start) -> None:
+    seen = []
+
+    def charge() -> None:
+        raise DeclinedError(amount=Decimal(2)) from OSError()
 
     async def program(ctx: Context) -> None:
         try:
-            service.call("lookup")
-            await service.step(ctx, "ship")
-        except ConnectionError:
-            await service.step(ctx, "refund")
-            raise
-
-    job = start(program, max_attempts=5)
-    jobs.drain(raise_errors=False)
-    assert (service.done, job.status().state) == (["lookup"] * failed_refunds + ["refund"], JobState.DEAD)
-    jobs.app.bulk().retry(job.job_id, force=True)
-    jobs.drain()
-    assert service.done[-1] == "ship"
-
-
-def test_later_attempts_take_the_path_of_a_handled_error(jobs: MemoryApp, start: Start) -> None:
-    service = Service(lookup=1, cache=1)
-
-    async def program(ctx: Context) -> None:
-        try:
-            service.call("lookup")
-            await service.step(ctx, "ship")
-        except ConnectionError:
-            await service.step(ctx, "refund")
-        await service.step(ctx, "record")
-        try:
-            service.call("cache")
-        except ConnectionError:
-            await service.step(ctx, "warn")
-        await ctx.asleep("later", DAY)
-        await service.step(ctx, "survey")
+            await ctx.astep("charge", charge)
+        except DeclinedError as error:
+            seen.append((str(error), error.amount, hasattr(error, "response"), error.__notes__, error.__cause__))
+            await ctx.asleep("grace period", DAY)
 
     start(program)
     jobs.run_for(DAY)
-    assert service.done == ["refund", "record", "warn", "lookup", "cache", "survey"]
+    first, replayed = seen
+    assert first == replayed
 
 
-def test_error_of_a_finished_item_is_not_raised_for_the_next(jobs: MemoryApp) -> None:
-    service = Service(a=1, sendb=1)
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_error_of_the_job_shows_where_the_step_has_raised(jobs: MemoryApp, start: Start, is_wrapped: bool) -> None:
+    async def program(ctx: Context) -> None:
+        try:
+            await Service(a=1).step(ctx, "a")
+        except ConnectionError as error:
+            if is_wrapped:
+                raise ValueError from error
+            raise
 
-    def body(ctx: Context) -> None:
-        for name in ctx.iterate("users", "abc"):
-            if name == "b" and ctx.attempt == 1:
-                raise Snooze(0)
-            try:
-                service.call(name)
-                ctx.step(f"send{name}", service.call, f"send{name}")
-            except ConnectionError:
-                ctx.step(f"report{name}", service.call, f"report{name}")
-
-    enqueue(jobs, body, max_attempts=2)
-    jobs.drain(raise_errors=False)
-    assert [name for name in service.done if len(name) > 1] == ["reporta", "sendb", "sendc"]
+    job = start(program)
+    [attempt] = jobs.drain(raise_errors=False)
+    for text in (job.status().error or "", "".join(traceback.format_exception(attempt.error))):
+        assert "raise ConnectionError(name)" in text
 
 
 @pytest.mark.slow
@@ -263,25 +237,6 @@ def test_control_flow_in_a_step_fails_that_step(
     assert job.result(0) == ["no stock", attempts]
 
 
-@pytest.mark.parametrize("decision", [Snooze, Retry])
-def test_clean_up_waits_for_the_attempt_that_finishes(
-    jobs: MemoryApp, start: Start, decision: type[Snooze | Retry]
-) -> None:
-    service = Service()
-
-    async def program(ctx: Context) -> None:
-        try:
-            if ctx.attempt == 1:
-                raise decision(0)
-            await service.step(ctx, "work")
-        finally:
-            await service.step(ctx, "terminate")
-
-    start(program, max_attempts=2)
-    jobs.drain()
-    assert service.done == ["work", "terminate"]
-
-
 def test_step_that_keeps_timing_out_fails(jobs: MemoryApp) -> None:
     calls: list[int] = []
 
@@ -318,12 +273,12 @@ def test_concurrent_failures_are_retried_together_unless_they_were_handled(jobs:
             return service.call("first")
 
         async def others() -> str:
-            await asyncio.gather(service.step(ctx, "second"), return_exceptions=True)
             try:
                 return await service.step(ctx, "handled")
             except ConnectionError:
                 return await service.step(ctx, "notify")
             finally:
+                await asyncio.gather(service.step(ctx, "second"), return_exceptions=True)
                 others_done.set()
 
         return list(await asyncio.gather(ctx.astep("first", first), others()))
@@ -389,11 +344,10 @@ def test_checkpoint_that_keeps_changing_does_not_retry_forever(
 
 @pytest.mark.parametrize("branch", [asyncio.gather, asyncio.shield, None], ids=["gather", "shield", "thread"])
 def test_clean_up_in_another_branch_ends_the_job(jobs: MemoryApp, branch: Any) -> None:
-    service = Service(lookup=1)
+    service = Service(ship=1)
 
     async def coroutine(ctx: Context) -> None:
         try:
-            service.call("lookup")
             await service.step(ctx, "ship")
         except ConnectionError:
             await branch(service.step(ctx, "refund"))
@@ -401,34 +355,16 @@ def test_clean_up_in_another_branch_ends_the_job(jobs: MemoryApp, branch: Any) -
 
     def function(ctx: Context) -> None:
         try:
-            service.call("lookup")
             ctx.step("ship", service.call, "ship")
         except ConnectionError:
             with ThreadPoolExecutor() as pool:
                 pool.submit(ctx.step, "refund", service.call, "refund").result()
             raise
 
-    job = enqueue(jobs, coroutine if branch else function, max_attempts=3)
+    job = enqueue(jobs, coroutine if branch else function)
     jobs.drain(raise_errors=False)
     assert service.done == ["refund"]
     assert str(job.status().error).startswith("compensated:")
-
-
-def test_snooze_does_not_start_a_shielded_clean_up(jobs: MemoryApp) -> None:
-    service = Service()
-    snoozes = [0]
-
-    async def body(ctx: Context) -> None:
-        try:
-            if snoozes:
-                raise Snooze(snoozes.pop())
-            await service.step(ctx, "work")
-        finally:
-            await asyncio.shield(service.step(ctx, "release"))
-
-    enqueue(jobs, body)
-    jobs.run_for(DAY)
-    assert service.done == ["work", "release"]
 
 
 def test_step_between_a_failure_and_its_raise_is_a_clean_up(jobs: MemoryApp) -> None:

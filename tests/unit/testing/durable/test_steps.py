@@ -23,7 +23,7 @@ from echomq.protocol.steps.calls import load_journal
 from echomq.protocol.steps.records import SignalSent
 from echomq.tasks.handle import DeferredHandle
 from echomq.testing import FakeJob, MemoryApp, memory_app
-from tests.support.durable import DAY, enqueue
+from tests.support.durable import DAY, each_join, enqueue
 
 
 @dataclass
@@ -219,8 +219,8 @@ def test_suspension_cannot_be_swallowed(jobs: MemoryApp, caught: type[BaseExcept
     assert (job.result(0), attempts) == (2, [2])
 
 
-@pytest.mark.parametrize("uses_task_group", [False, True])
-def test_concurrent_steps_finish_before_a_suspension(jobs: MemoryApp, uses_task_group: bool) -> None:
+@each_join
+def test_concurrent_steps_finish_before_a_suspension(jobs: MemoryApp, join: Any) -> None:
     calls = []
 
     async def body(ctx: Context) -> None:
@@ -232,18 +232,12 @@ def test_concurrent_steps_finish_before_a_suspension(jobs: MemoryApp, uses_task_
                 await asyncio.sleep(0)
             await ctx.astep("nested", calls.append, "nested")
 
-        branches = [ctx.astep("slow", slow), ctx.asleep("short", 1), ctx.asleep("long", 2)]
-        if uses_task_group:
-            async with asyncio.TaskGroup() as group:
-                for branch in branches:
-                    group.create_task(branch)
-        else:
-            await asyncio.gather(*branches)
+        await join(ctx.astep("slow", slow), ctx.astep("flaky", fail_once, ctx))
 
-    job = enqueue(jobs, body)
-    jobs.run_for(1)
-    assert job.status().waiting_step == "long"
-    jobs.run_for(2)
+    job = enqueue(jobs, body, max_attempts=2, backoff=60)
+    jobs.drain(raise_errors=False)
+    assert job.status().waiting_step == "flaky"
+    jobs.run_for(60)
     assert (job.status().state, calls) == (JobState.COMPLETED, ["slow", "nested"])
 
 

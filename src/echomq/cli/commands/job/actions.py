@@ -75,7 +75,9 @@ def retry(
     jobs: _Selection,
     *,
     cancelled: Annotated[bool, typer.Option("--cancelled", help="Also retry cancelled jobs.")] = False,
-    force: Annotated[bool, typer.Option("--force", help="Also retry jobs whose clean-up steps have run.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Also retry jobs that have cleaned up after themselves.")
+    ] = False,
     reset_attempts: Annotated[
         bool, typer.Option("--reset-attempts", help="Restore the full number of attempts of dead jobs.")
     ] = False,
@@ -271,7 +273,7 @@ def _retry_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, reset_attempts: bool, 
     if isinstance(verdict, Gone) and not has_completed(jobs, job_id):
         raise job_not_found(app, jobs.queue, job_id)
     if isinstance(verdict, Compensated):
-        raise CommandError(f"job {job_id} has run clean-up steps, which a retry would not undo; pass --force to go on")
+        raise CommandError(f"job {job_id} has cleaned up, which a retry would not reverse; pass --force to go on")
     if isinstance(verdict, Duplicate):
         raise CommandError(f"job {job_id} was replaced by another with the same unique key; enqueue the task instead")
     if not isinstance(verdict, Promoted | Reprocessed):

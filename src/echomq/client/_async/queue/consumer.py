@@ -184,8 +184,8 @@ class AsyncConsumerClient(AsyncQueueBase):
             retry, job_id, token, delay_ms=delay_ms, max_attempts=max_attempts, error=error, crashed=crashed
         )
 
-    async def bury(self, job_id: JobId | str, token: Token, *, error: str) -> Dead | Gone | Stale:
-        """Dead-letter an active job, regardless of its remaining attempts.
+    async def bury(self, job_id: JobId | str, token: Token, *, error: str) -> Dead | Scheduled | Gone | Stale:
+        """Dead-letter an active job, regardless of its remaining attempts. It runs any outstanding undos first.
 
         Args:
             job_id: The job to dead-letter.

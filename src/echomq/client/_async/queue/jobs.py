@@ -216,7 +216,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
         A parent job treats a cancelled child like a dead one.
 
         Returns:
-            `Cancelled` if the job was deleted, `CancelRequested` if it is active or has steps to clean up, or the
+            `Cancelled` if the job was deleted, `CancelRequested` if it is active or has durable steps, or the
             reason why nothing was done.
         """
         self._validate(lambda keys: cancel(keys, JobId.parse(job_id), reason=reason))
@@ -237,7 +237,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
         """Make a dead job pending again. With `reset_attempts`, earlier attempts no longer count.
 
         A unique job that another has replaced stays dead, and the verdict is `Duplicate`. Enqueue the task instead.
-        So does a job that has run clean-up steps, such as a refund, with `Compensated`, unless you pass `force`.
+        So does a job that has cleaned up, for example with a refund, with `Compensated`, unless you pass `force`.
         """
         return await self._run_for_job(reprocess, job_id, reset_attempts=reset_attempts, force=force)
 

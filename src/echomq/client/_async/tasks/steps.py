@@ -2,8 +2,10 @@
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Any, Final, NoReturn
 
 from msgspec.structs import replace
@@ -14,25 +16,28 @@ from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client._async.tasks.graphs import AsyncChildWorkflows
 from echomq.client.records.tasks.iteration import create_iteration, identify_item
 from echomq.client.records.tasks.replay import JournalReply, Replay, RunningAttempt
+from echomq.client.records.tasks.undo import StepCall
 from echomq.client.waits import AsyncWaits
 from echomq.errors import EchoMQError, WorkflowFailedError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Updated
 from echomq.protocol.steps.calls import load_journal
 from echomq.protocol.steps.records import (
+    IN_BRANCH,
     SMALL_VALUE_BYTES,
     Journal,
     JournalFull,
     NewRecord,
     Record,
     RecordKind,
-    Stage,
     Suspension,
+    UndoChange,
+    undo_name,
 )
 from echomq.protocol.validation import check_checkpoint
 from echomq.protocol.workflows.records import WorkflowState
 from echomq.tasks.context import CURRENT_STEP, RunningStep, Signal
-from echomq.tasks.retry import RetryPolicy, Snooze
+from echomq.tasks.retry import ControlFlow, Snooze
 from echomq.tasks.serialization.encryption import escape_marker
 from echomq.tasks.serialization.exceptions import FailedCalls
 from echomq.tasks.serialization.steps import describe_shape, return_hint
@@ -44,13 +49,10 @@ _MAX_POLL_S: Final = 0.1
 _FULL_SERVER_WAIT_MS: Final = 5_000
 _RECHECK_MS: Final = 2_000
 """How often a parked branch looks for its signal or workflow while other branches keep the job running."""
-_CATCH_UP_POLLS: Final = 10
-_MAX_WORKFLOW_WAIT_MS: Final = 86_400_000
+MAX_WORKFLOW_WAIT_MS: Final = 86_400_000
 """The end of a workflow wakes the job. In case that is lost, it also checks this often."""
 _MAX_CHECKPOINT_RESETS: Final = 1_000
 """A checkpoint can change forever, so it only restores the attempts of a job during this many claims."""
-_POSITION_BYTES: Final = 64
-"""The record that finishes an item ends with its key."""
 _REPLIES: Final[dict[type, JournalReply]] = {Updated: Journal(), JournalFull: "full"}
 
 _log: Final = logging.getLogger("echomq.worker")
@@ -88,12 +90,6 @@ async def _call_function(step: RunningStep, function: Callable[[], Any]) -> Any:
     return result
 
 
-async def _yield_to_branches() -> None:
-    """Pause for long enough, in time and in event loop iterations, for a cancellation to reach this branch."""
-    for _ in range(_CATCH_UP_POLLS):
-        await AsyncWaits.sleep(_MIN_POLL_S)
-
-
 class AsyncStepRunner:
     """Implements `StepRunner`.
 
@@ -119,86 +115,84 @@ class AsyncStepRunner:
     async def step(self, name: str, function: Callable[[], Any], options: Mapping[str, Any]) -> Any:
         """Return the stored result or raise the final error, after calling the function until there is one."""
         replay = self._replay
-        async with self._enter(name, RecordKind.RESULT) as stored:
-            if options and replay.enclosing_step:
-                raise replay.fail(name, "is retried with the step that encloses it. Give the options to that one")
+        async with self._enter(name, RecordKind.RESULT):
             codec = replay.codec(name, return_hint(function))
             policy = replay.policy.with_options(options) if options else replay.policy
+            call = StepCall(name, function, codec, policy, options.get("undo"), bool(options.get("irreversible")))
+            replay.declare(call, has_options=bool(options))
+            stored = await self._find(name, RecordKind.RESULT)
             record = None if stored is None or replay.is_reopened(stored) else stored
             if record is None or record.kind is RecordKind.RETRYING:
-                is_cancelled = await self._begin(name, may_have_begun=replay.was_calling)
-                # Only another branch can wake the job early by itself. Otherwise someone wants the retry now.
-                if record is None or record.due_ms <= replay.now_ms or replay.branches.is_alone():
-                    record = await self._call(name, function, codec, policy, record)
-                if is_cancelled:
-                    await self._raise_cancellation(name)
+                await self._begin(name)
+                if record is None or replay.is_due(record):
+                    record = await self._call(call, record)
             while record.kind is RecordKind.RETRYING:
-                await self._park(name, Suspension(name, record.due_ms, is_backoff=True))
+                await self._park(Suspension(name, record.due_ms, is_backoff=True))
                 replay.log_retry(name)
-                record = await self._call(name, function, codec, policy, record)
+                record = await self._call(call, record)
             if record.kind is RecordKind.FAILED:
                 raise await self._final_error(record)
             return replay.decode(name, codec, record.value)  # Every attempt gets the same value.
 
-    async def _call(
-        self, name: str, function: Callable[[], Any], codec: ValueCodec, policy: RetryPolicy, previous: Record | None
-    ) -> Record:
-        """Call the function of a step once, and store the outcome."""
-        replay, enclosing = self._replay, self._replay.enclosing_step
+    async def _call(self, call: StepCall, previous: Record | None) -> Record:
+        """Call the function of a step or an undo once, and store the outcome."""
+        replay, enclosing, name = self._replay, self._replay.enclosing_step, call.name
         failure = FailedCalls.parse(previous.value) if previous else FailedCalls(earlier_steps=len(replay.steps))
-        is_last, outer = failure.calls + 1 >= (policy.max_attempts or 1), replay.check_committed(name)
+        is_last, outer = failure.calls + 1 >= (call.policy.max_attempts or 1), replay.check_committed(name)
         step = enclosing or RunningStep(replay.attempt, name, failure.calls, is_last, outer)
-        if not replay.is_calling and replay.attempt.cancellation is None:
-            await self._announce_calls(name)
-        started_at_ms, is_first = SYSTEM_CLOCK.monotonic_ms(), not replay.has_saved_call
+        is_ending = replay.attempt.ending is not None
         outer_owner = replay.output.enter(name, is_step=True)
         replay.branches.calling.add(name)
-        replay.unsaved.add(step.name)
         try:
+            if call.is_declared and not is_ending:
+                where = b"" if replay.branches.is_main else IN_BRANCH
+                declared = NewRecord(undo_name(name), RecordKind.DECLARED, where, is_progress=False)
+                await self._save(replace(declared, undo=UndoChange.BEGIN))
+            replay.check_room(name)
+            started_at_ms, is_first = SYSTEM_CLOCK.monotonic_ms(), not replay.has_saved_call
             try:
-                result = await _call_function(step, function)
+                result = await _call_function(step, call.function)
             except BaseException as error:
                 if enclosing:
                     raise
                 outcome = replay.classify_failure(
-                    step, error, policy, earlier_steps=failure.earlier_steps, is_first=is_first
+                    step, error, call.policy, earlier_steps=failure.earlier_steps, is_first=is_first
                 )
             else:
                 replay.check_committed(name)
-                outcome = NewRecord(name, RecordKind.RESULT, replay.encode(name, codec, result))
-            record = await self._save(replace(outcome, duration_ms=SYSTEM_CLOCK.monotonic_ms() - started_at_ms))
+                value = b"" if call.codec is None else replay.encode(name, call.codec, result)
+                outcome = NewRecord(name, RecordKind.RESULT, value)
+            change = call.change_for(outcome.kind, is_ending=is_ending)
+            duration_ms = SYSTEM_CLOCK.monotonic_ms() - started_at_ms
+            record = await self._save(replace(outcome, duration_ms=duration_ms, undo=change))
         finally:
             replay.branches.calling.discard(name)
             replay.output.leave(name, outer_owner)
         if record.kind is RecordKind.RESULT:
             replay.output.finish(name)
-        replay.unsaved.discard(name)
         replay.has_saved_call = True
         return record
 
-    async def _announce_calls(self, name: str) -> None:
-        """Record that steps may be in progress, so that a cancellation after a crash does not assume otherwise."""
-        replay = self._replay
-        if not replay.was_calling:
-            await self._send(name, Stage.CALLING.record)
-        replay.is_calling = True
-
     async def _final_error(self, record: Record, error: BaseException | None = None) -> BaseException:
-        if self._replay.attempt.stop_message is not None:  # Let an attempt handle it that has time to.
-            return self._replay.interrupt(Snooze(0))
-        if record.revival:  # It has not ended the job after all.
-            await self._save(self._replay.mark(record, ends_job=False))
-        return self._replay.final_error(record, error)
+        replay = self._replay
+        if replay.attempt.stop_message is not None:  # Let an attempt handle it that has time to.
+            return replay.interrupt(Snooze(0))
+        if replay.attempt.ending is not None:
+            await self._approach_undos(before=record.number)  # A `TaskGroup` is about to cancel the other branches.
+        elif record.revival:  # It has not ended the job after all.
+            await self._save(replay.mark(record, ends_job=False))
+        return replay.final_error(record, error)
 
     async def sleep(self, name: str, delay_ms: int | None, due_ms: int) -> None:
         """Return once the sleep is over."""
-        async with self._enter(name, RecordKind.SLEEP) as stored:
+        async with self._enter(name, RecordKind.SLEEP):
+            stored = await self._find(name, RecordKind.SLEEP)
             if stored is not None and stored.kind is RecordKind.SLEPT:
                 return
-            await self._begin(name, is_pause=True)
+            await self._begin(name)
             sleep = stored or await self._save(NewRecord(name, RecordKind.SLEEP, b"", delay_ms, due_ms))
             if sleep.due_ms > self._replay.now_ms:
-                await self._park(name, Suspension(name, sleep.due_ms))
+                await self._park(Suspension(name, sleep.due_ms))
             await self._save(NewRecord(name, RecordKind.SLEPT))
 
     async def wait_for_signal(
@@ -206,10 +200,10 @@ class AsyncStepRunner:
     ) -> Signal[Any] | None:
         """Return the signal, or None once the wait has timed out."""
         replay = self._replay
-        async with self._enter(name, RecordKind.WAIT) as stored:
-            codec, wait = replay.codec(name, hint), stored
+        async with self._enter(name, RecordKind.WAIT):
+            codec, wait = replay.codec(name, hint), await self._find(name, RecordKind.WAIT)
             if wait is None or wait.kind is RecordKind.WAIT:
-                await self._begin(name, is_pause=True)
+                await self._begin(name)
                 shape = describe_shape(hint).encode()[:SMALL_VALUE_BYTES]
                 wait = wait or await self._save(NewRecord(name, RecordKind.WAIT, shape, delay_ms, due_ms))
                 signal = await self._take_signal(wait, signals, codec) or await self._await_signal(wait, signals, codec)
@@ -222,12 +216,13 @@ class AsyncStepRunner:
             journal = await self._load(wait.name)
             if (signal := await self._take_signal(wait, names, codec)) is not None or wait.due_ms <= journal.now_ms:
                 return signal
-            await self._park(wait.name, Suspension(wait.name, wait.due_ms, names, journal.signal_count))
+            await self._park(Suspension(wait.name, wait.due_ms, names, journal.signal_count))
 
     async def wait_for(self, name: str, workflow: Any) -> Any:
         """Return the result of a child workflow."""
         replay = self._replay
         async with self._enter(name, RecordKind.WORKFLOW):
+            await self._find(name, RecordKind.WORKFLOW)
             while True:
                 try:
                     return await self._await_workflow(name, workflow)
@@ -236,7 +231,7 @@ class AsyncStepRunner:
                 except MissingKeyError as error:
                     raise replay.reject(error) from None
                 except OutOfMemoryError:  # Free the slot, because it takes running jobs to make room.
-                    await self._park(name, Suspension(name, replay.now_ms + _FULL_SERVER_WAIT_MS))
+                    await self._park(Suspension(name, replay.now_ms + _FULL_SERVER_WAIT_MS))
                 except EchoMQError as error:
                     await _wait_to_repeat(replay.attempt, error)
                     await self._load(name)  # Only a reply tells a task process that its attempt is over.
@@ -250,39 +245,34 @@ class AsyncStepRunner:
             record = await self._save(NewRecord(name, RecordKind.WORKFLOW, draft_id.encode(), submission=submission))
         workflow_id = JobId.from_server(record.value)
         info = await workflows.get(workflow_id)
-        if (is_cancelled := replay.must_cancel()) and info.state is WorkflowState.RUNNING:
-            await workflows.cancel(workflow_id)  # It stays running until its jobs have stopped.
-            info = await workflows.get(workflow_id)
-        while info.state is WorkflowState.RUNNING or (replay.is_reopened(record) and not is_cancelled):
+        while info.state is WorkflowState.RUNNING or replay.is_reopened(record):
             if info.state is WorkflowState.RUNNING:
-                due_ms = replay.now_ms + _MAX_WORKFLOW_WAIT_MS
-                await self._park(name, Suspension(name, due_ms, workflows=(str(workflow_id),)))
+                due_ms = replay.now_ms + MAX_WORKFLOW_WAIT_MS
+                await self._park(Suspension(name, due_ms, workflows=(str(workflow_id),)))
             else:
                 await workflows.retry(workflow_id)
                 record = await self._save(replay.mark(record, ends_job=False))
             info = await workflows.get(workflow_id)
-        if is_cancelled and info.state is WorkflowState.CANCELLED:
-            await self._save(replay.mark(record, ends_job=True))
-            await self._raise_cancellation(name)
         return await workflows.result(info)
 
     async def iterate(self, name: str, items: Any, key: Callable[[Any], object] | None) -> AsyncIterator[Any]:
         """Yield the remaining items, and store each as finished."""
         replay = self._replay
         iteration = create_iteration(name, items, key, replay)
-        async with self._enter(name, RecordKind.CURSOR) as stored:
+        async with self._enter(name, RecordKind.CURSOR):
+            stored = await self._find(name, RecordKind.CURSOR)
             if stored is not None and not stored.value:
                 return
-            if stored is None:
-                await self._begin(name)
+            await self._begin(name)
             iteration.resume(stored or await self._save(iteration.start()))
         is_first = True
         while (query := iteration.next_query()) is not None:
             rows = query if isinstance(query, Sequence) else [row async for row in query]
             for item, finished in iteration.select(rows):
-                await self._begin_item(name, is_first=is_first)
+                replay.check_stop()
+                if self._is_stopping() and not is_first:
+                    raise replay.interrupt(Snooze(0))  # Another worker continues.
                 is_first = False
-                replay.advance(name, f"\t{finished.value[-_POSITION_BYTES:].hex()}")
                 owner = f"{name}\t{identify_item(finished)}"
                 # After a `break`, the item is unfinished and stays the owner.
                 outer_owner = replay.output.enter(owner, is_step=False)
@@ -291,26 +281,8 @@ class AsyncStepRunner:
                 replay.check_committed(name)
                 await self._save(finished)
                 replay.output.finish(owner)
-        replay.advance(name)
         for record in iteration.finish():
             await self._save(record)
-
-    async def _begin_item(self, name: str, *, is_first: bool) -> None:
-        replay = self._replay
-        replay.check_stop()
-        if self._is_stopping() and not is_first:
-            raise replay.interrupt(Snooze(0))  # Another worker continues.
-        if replay.must_cancel():
-            cursor = replay.steps[name]
-            was_cancelled_here = cursor.revival and not replay.is_reopened(cursor)
-            # The item that was in progress may have steps of its own to clean up.
-            if was_cancelled_here or not (is_first and (replay.has_unreached_steps or replay.was_calling)):
-                replay.branches.start(name)
-                try:
-                    await self._save(replay.mark(cursor, ends_job=True))
-                    await self._raise_cancellation(name)
-                finally:
-                    replay.branches.finish(name)
 
     async def checkpoint(self, data: bytes) -> None:
         """Replace the checkpoint. A lost lease only shows in `Context.cancelled`."""
@@ -325,21 +297,22 @@ class AsyncStepRunner:
 
     async def conclude(self, error: BaseException) -> BaseException:
         """Let the other branches finish after the task has raised, and return the exception to act on."""
-        replay, branches = self._replay, self._replay.branches
-        # `asyncio.gather` does not wait for its other members, which may be cleaning up too.
-        while branches.are_cancelled and not (replay.is_ending or branches.are_idle()):
-            await AsyncWaits.sleep(_MIN_POLL_S)
-        if branches.are_cancelled:
-            replay.resolve_waits()
-        outcome, marks = replay.conclude(error)
+        replay = self._replay
+        if replay.attempt.ending is not None and replay.interruption is None and replay.attempt.stop_message is None:
+            try:
+                await self._conclude_undos(error)
+            except BaseException as outcome:
+                error = outcome
+        interruption = replay.interruption
         replay.interrupt(asyncio.CancelledError("the task has ended"))
-        await self._let_finish(branches.running)  # They could not store their results later.
-        if (stage := replay.final_stage(outcome)) is not None:
-            marks.insert(0, stage.record)
+        await self._let_finish(replay.branches.running)  # They could not store their results later.
+        if interruption is not None or replay.attempt.ending is not None:
+            return interruption if isinstance(interruption, ControlFlow) else error
+        error, marks = replay.conclude(error)
         with suppress(EchoMQError):  # Then the acknowledgement fails too, and the next attempt comes here again.
             for record in marks:
                 await self._request(record)
-        return outcome
+        return error
 
     async def _let_finish(self, steps: set[str]) -> None:
         while steps and self._replay.may_finish_calls:
@@ -360,78 +333,132 @@ class AsyncStepRunner:
         return signal
 
     @asynccontextmanager
-    async def _enter(self, name: str, kind: RecordKind) -> AsyncIterator[Record | None]:
-        """Yield what an earlier attempt has stored under this name."""
-        replay = self._replay
+    async def _enter(self, name: str, kind: RecordKind) -> AsyncIterator[None]:
+        """Count a step as running."""
+        replay, branches = self._replay, self._replay.branches
         try:
             replay.claim(name, kind)
-            replay.branches.start(name)
-            while replay.journal is None:
-                if replay.loader in replay.branches.running:
-                    await AsyncWaits.sleep(_MIN_POLL_S)
-                else:
-                    replay.loader = name
-                    await self._load(name)
-            yield replay.find(name, kind)
-            replay.advance(name)
+            branches.running.add(name)
+            yield
         except BaseException as error:
-            if error is replay.interruption and replay.branches.is_coroutine and not replay.enclosing_step:
-                await self._let_finish(replay.branches.calling)  # A `TaskGroup` would cancel them.
+            if error is replay.interruption and branches.is_coroutine and not replay.enclosing_step:
+                await self._let_finish(branches.calling)  # A `TaskGroup` would cancel them.
             raise
         finally:
-            replay.branches.finish(name)
+            branches.running.discard(name)
             replay.output.pass_step()
 
-    async def _begin(self, name: str, *, is_pause: bool = False, may_have_begun: bool = False) -> bool:
-        """Return once a step that has not finished may run, or raise the exception that takes its place.
-
-        Returns whether the job is cancelled, so that a step which `may_have_begun` runs only to establish its outcome.
-        """
+    async def _find(self, name: str, kind: RecordKind) -> Record | None:
+        """Return what an earlier attempt has stored under this name."""
         replay = self._replay
-        # Stored outcomes come first, so that the same branch wins a race or cancels the others in every attempt.
-        if not replay.branches.is_main and SYSTEM_CLOCK.monotonic() - replay.replayed_at < _MAX_POLL_S:
-            await _yield_to_branches()
-        replay.check_stop()
-        while (handled := replay.find_missed(name)) is not None:
-            if replay.branches.have_caught_up():
-                raise replay.missed_error(handled)
-            await AsyncWaits.sleep(_MIN_POLL_S)
-            replay.check_stop()
-        if (is_cancelled := replay.must_cancel(is_pause=is_pause)) and not may_have_begun:
-            await self._raise_cancellation(name)
-        if not is_pause and (record := replay.record_handled(name)) is not None:
-            await self._save(record)
-        return is_cancelled
+        while replay.journal is None:
+            if replay.loader in replay.branches.running:
+                await AsyncWaits.sleep(_MIN_POLL_S)
+            else:
+                replay.loader = name
+                await self._load(name)
+        if replay.attempt.ending is not None and not replay.enclosing_step:
+            await self._approach_undos(before=0)
+        return replay.find(name, kind)
 
-    async def _park(self, name: str, wait: Suspension) -> None:
-        """Wait in the worker for as long as other branches run, and then raise to suspend the job.
+    async def _begin(self, name: str) -> None:
+        """Raise unless a step that has not finished may run."""
+        replay = self._replay
+        replay.check_stop()
+        if replay.attempt.ending is not None and not replay.enclosing_step:
+            await self._approach_undos(before=math.inf)
+            raise asyncio.CancelledError(replay.attempt.ending)
+        replay.check_room(name)
+
+    async def _park(self, wait: Suspension) -> None:
+        """Wait in the worker for as long as other steps are in progress, and then raise to suspend the job.
 
         Returns if the wait is due before that, or if it is time to look for its signal or workflow again.
         """
         replay, poll_s = self._replay, _MIN_POLL_S
         until_ms = min(wait.due_ms, replay.now_ms + _RECHECK_MS) if wait.signals or wait.workflows else wait.due_ms
-        with replay.branches.park(name, wait):
+        with replay.branches.park(wait):
+            await AsyncWaits.sleep(0)  # The asyncio tasks that were created with this one get to start their steps.
             replay.check_parked()
             while replay.now_ms < until_ms:
                 await AsyncWaits.sleep(poll_s)
                 poll_s = min(2 * poll_s, _MAX_POLL_S)
-                if replay.is_ending or replay.now_ms < until_ms:
+                replay.check_waiting()
+                if replay.now_ms < until_ms:
                     replay.check_parked()
 
-    async def _raise_cancellation(self, name: str) -> NoReturn:
-        """Wait until the other branches have come as far as they can, so that all clean-ups know what has been done."""
+    # An attempt that only runs undos
+
+    async def _approach_undos(self, *, before: float) -> None:
+        """Run the undos and raise, once the task has reached them all. They then run within its middleware.
+
+        Returns if that is up to the caller, after waiting for the branches whose undos precede a record number.
+        """
+        replay, undos, branches = self._replay, self._replay.undos, self._replay.branches
+        # An async task's undos may need its event loop.
+        may_run = branches.is_coroutine or replay.attempt.asyncio_task is None
+        while True:
+            replay.check_waiting()
+            if not replay.missing_undos and may_run and undos.lock.acquire(blocking=False):
+                await self._run_undos()
+            # A coroutine that raised could have its `TaskGroup` cancel the undos.
+            if not ((undos.lock.locked() and branches.is_coroutine) or replay.expects_undos(before)):
+                break
+            await AsyncWaits.sleep(_MIN_POLL_S)
+        if not replay.missing_undos:
+            raise asyncio.CancelledError(replay.attempt.ending)
+
+    async def _conclude_undos(self, error: BaseException) -> NoReturn:
+        """Run the undos that the task has reached, after it has ended without that."""
         replay = self._replay
-        with replay.branches.park(name, None):
-            while not replay.branches.are_cancelled:
-                replay.check_parked()
-                await AsyncWaits.sleep(_MIN_POLL_S)
-            await _yield_to_branches()  # If asyncio cancelled this branch later, that would hit its clean-up.
-        raise asyncio.CancelledError(replay.attempt.cancellation)
+        if replay.journal is None:
+            await self._load("undo")
+        while replay.expects_undos(math.inf) or not replay.undos.lock.acquire(blocking=False):
+            await AsyncWaits.sleep(_MIN_POLL_S)
+            replay.check_waiting()
+        if replay.missing_undos and replay.may_reach_undos(error):
+            raise error
+        await self._run_undos()
+
+    async def _run_undos(self) -> NoReturn:
+        """Settle the steps that were interrupted, run the undos and end the job. Releases `Undos.lock`."""
+        replay, reached = self._replay, self._replay.undos.reached
+        try:
+            replay.check_stop()
+            assert replay.journal is not None
+            for name in filter(reached.__contains__, replay.journal.unsettled):
+                await self._finish(reached[name])
+            journal = await self._load("undo") if replay.journal.unsettled else replay.journal
+            failed, missing = [], replay.missing_undos
+            # A step without an outcome may be irreversible.
+            for name in () if journal.unsettled else reversed(journal.outstanding):
+                if name in missing:
+                    continue
+                step, record = reached[name], replay.steps[undo_name(name)]
+                assert step.undo is not None
+                assert step.codec is not None
+                if record.kind is not RecordKind.FAILED or replay.is_reopened(record):
+                    undo = partial(step.undo, replay.decode(name, step.codec, replay.steps[name].value))
+                    record = await self._finish(StepCall(record.name, undo, None, step.policy))
+                if record.kind is RecordKind.FAILED:
+                    failed.append(await self._save(replay.mark(record, ends_job=True)))
+            raise replay.end_undos(failed, missing)
+        finally:
+            replay.undos.lock.release()
+
+    async def _finish(self, call: StepCall) -> Record:
+        """Return the final outcome of an undo or an interrupted step, or suspend the job until its retry."""
+        replay, previous = self._replay, self._replay.steps.get(call.name)
+        if replay.attempt.stop_message is not None:  # An attempt that has the time continues.
+            raise replay.interrupt(Snooze(0))
+        call = call._replace(function=partial(AsyncWaits.call_any, call.function))
+        record = await self._call(call, previous if previous and previous.kind is RecordKind.RETRYING else None)
+        if record.kind is RecordKind.RETRYING:
+            raise replay.suspend(Suspension(record.subject, record.due_ms, is_backoff=True, is_cleanup=True), call.name)
+        return record
 
     async def _load(self, name: str) -> Journal:
-        replay = self._replay
-        replay.journal = journal = await self._send(name, None)
-        replay.replayed_at = SYSTEM_CLOCK.monotonic()
+        self._replay.journal = journal = await self._send(name, None)
         return journal
 
     async def _save(self, record: NewRecord) -> Record:

@@ -185,8 +185,8 @@ class ConsumerClient(SyncQueueBase):
             retry, job_id, token, delay_ms=delay_ms, max_attempts=max_attempts, error=error, crashed=crashed
         )
 
-    def bury(self, job_id: JobId | str, token: Token, *, error: str) -> Dead | Gone | Stale:
-        """Dead-letter an active job, regardless of its remaining attempts.
+    def bury(self, job_id: JobId | str, token: Token, *, error: str) -> Dead | Scheduled | Gone | Stale:
+        """Dead-letter an active job, regardless of its remaining attempts. It runs any outstanding undos first.
 
         Args:
             job_id: The job to dead-letter.

@@ -18,7 +18,7 @@ from echomq.tasks.serialization.results import decode_stored_result
 
 _LATEST: Final = datetime.max.replace(tzinfo=UTC)
 _FAILURES: Final = {RecordKind.FAILED: "failed", RecordKind.RETRYING: "failed, and has attempts left"}
-_HIDDEN: Final = (RecordKind.REJECTED, RecordKind.KEYS, RecordKind.HANDLED)
+_HIDDEN: Final = (RecordKind.REJECTED, RecordKind.KEYS, RecordKind.DECLARED)
 _ENDED: Final = (RecordKind.RESULT, RecordKind.FAILED, RecordKind.SLEPT, RecordKind.RECEIVED)
 _MAX_DECODED_BYTES: Final = 8 * 1024  # Redacting takes time, and a job can have many steps.
 
@@ -79,7 +79,7 @@ def describe_journal(status: JobStatus, redactor: Redactor | None) -> tuple[list
         has_ended = record.kind in _ENDED or (record.kind is RecordKind.CURSOR and not record.value)
         return TimelineEntry(
             "signal" if is_signal else "step",
-            hide(name),
+            hide(f"undo {name}" if record.is_undo else name),
             hide(summary),
             from_unix_ms(record.saved_at_ms) or _LATEST,
             from_unix_ms(record.due_ms) if record.due_ms else None,
@@ -101,6 +101,8 @@ def _is_waiting(record: Record, status: JobStatus) -> bool:
     """The status names only one of several concurrent waits."""
     if status.waiting_step is None or record.kind is RecordKind.SIGNAL:
         return False
+    if record.is_undo or record.name in status.journal.outstanding:  # They share the name in the status.
+        return record.due_ms > 0
     return record.name == status.waiting_step or (record.due_ms > 0 and status.cancel_reason is None)
 
 
@@ -119,6 +121,8 @@ def _summarize(step: Record, status: JobStatus) -> str:
             return f"started workflow {step.value.decode(errors='replace'):.40}"
         case RecordKind.CURSOR:
             return "began to iterate" if step.value else "finished all items"
+        case RecordKind.RESULT if step.name in status.journal.outstanding:
+            return "completed, and has an undo"
         case _:
             return _FAILURES.get(step.kind, "completed")
 

@@ -95,17 +95,9 @@ class OutputOwners:
         self._positions[self._current] += 1
 
     @property
-    def position(self) -> int:
-        """The number of steps that the caller's owner has passed."""
-        return self._positions[self._current]
-
-    def discount_step(self, earlier_position: int) -> None:
-        """Undo `pass_step` for a step that repeats an exception, if the attempt that raised it never called the step.
-
-        `earlier_position` is that attempt's `position` in the first step that handled the exception.
-        """
-        if self.position >= earlier_position:
-            self._positions[self._current] -= 1
+    def is_in_item(self) -> bool:
+        """Whether the caller is in an item of an iteration that has not finished."""
+        return (running := self._running.get(self._current)) is not None and not running.is_step
 
     def announce_checkpoint(self, data: bytes) -> str:
         """Call this before storing a checkpoint, and `keep` with the returned owner afterwards."""
@@ -149,7 +141,7 @@ class OutputOwners:
         scope = current if has_context and current in running else ""
         steps = {name: each for name, each in running.items() if each.is_step and (not scope or scope in each.outer)}
         # While the task's own function is in a step, it is not waiting for a branch.
-        if has_context and branches.is_awaited and not any(each.is_main for each in steps.values()):
+        if has_context and not any(each.is_main for each in steps.values()):
             return [current]
         enclosing = {name for each in steps.values() for name in each.outer}
         innermost = [name for name in steps if name not in enclosing]

@@ -6,19 +6,26 @@ attempt, and later runs again from the top while the journal answers the calls t
 
 import asyncio
 import inspect
+import itertools
 import logging
-import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, Literal, Protocol
-
-from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import MissingKeyError
 from echomq._utils.text import pluralize
 from echomq.client.records.tasks.branches import Branches, Handler
 from echomq.client.records.tasks.output import OutputChange, OutputOwners
-from echomq.errors import CANCELLED, TIMED_OUT, DecodeError, InvalidTaskError, JobTimeoutError, StepFailedError
+from echomq.client.records.tasks.undo import StepCall, Undos
+from echomq.errors import (
+    CANCELLED,
+    COMPENSATED,
+    TIMED_OUT,
+    DecodeError,
+    InvalidTaskError,
+    JobTimeoutError,
+    StepFailedError,
+)
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 from echomq.protocol.steps.records import (
@@ -28,16 +35,13 @@ from echomq.protocol.steps.records import (
     NewRecord,
     Record,
     RecordKind,
-    Stage,
     Suspension,
 )
 from echomq.protocol.validation import check_step_name
 from echomq.tasks.context import RunningStep
 from echomq.tasks.retry import (
-    ControlFlow,
     DeadLetter,
     Fail,
-    Retry,
     RetryPolicy,
     Snooze,
     Suspend,
@@ -65,6 +69,15 @@ _UNCOMMITTED: Final = (
     "cannot be recorded while a database transaction has uncommitted changes, which a rollback would undo."
     " Begin and commit the transaction inside the step"
 )
+_CONCURRENT_WAIT: Final = (
+    "waits in a concurrent branch, but a job can only wait as a whole. Wait in the task's own function, before or after"
+    " the branches. `wait_for_signal` takes several signals and a timeout, and `wait_for` a group of jobs"
+)
+_SKIPPED_UNDO: Final = (
+    "has `undo` or `irreversible` inside another step or an item of `ctx.iterate`, which a replay skips."
+    " Give the option to the enclosing step, or use a plain `for` loop"
+)
+_COMPENSATED: Final = NewRecord("stage", RecordKind.STAGE, COMPENSATED.encode(), is_progress=False)
 _WAITS: Final = (RecordKind.SLEEP, RecordKind.WAIT, RecordKind.WORKFLOW)
 
 _log: Final = logging.getLogger("echomq.worker")
@@ -79,8 +92,8 @@ class RunningAttempt(Handler, Protocol):
     checkpoint_data: bytes | None
 
     @property
-    def cancellation(self) -> str | None:
-        """The error to end with, if this attempt only cleans up."""
+    def ending(self) -> str | None:
+        """The error to end with, if this attempt only runs undos."""
         ...
 
     @property
@@ -110,14 +123,12 @@ class Replay:
     Attributes:
         policy: The retry policy of steps that have no options, with `max_attempts` and `backoff` set.
         output: Knows which step or item is emitting chunks.
+        undos: The steps that an attempt which only runs undos has reached.
         steps: The stored steps by name.
         signals: The stored signals by the names of their records, oldest first.
         journal: The journal as it was last loaded, or None if it has yet to be.
         loader: The step that is loading it for the first time.
-        replayed_at: When a stored step was last reached, on the monotonic clock.
         interruption: The exception that has ended the attempt. It stands even if the task catches it.
-        is_calling: Whether this attempt has set `Stage.CALLING`, or has taken it over from an earlier one.
-        unsaved: The steps that may have had an effect, and whose outcome has not been stored.
         has_saved_call: Whether any call has had its outcome stored.
     """
 
@@ -134,36 +145,28 @@ class Replay:
         self.policy = policy
         self.branches = Branches(attempt)
         self.output = OutputOwners(self.branches, change_output)
+        self.undos = Undos()
         self.steps: dict[str, Record] = {}
         self.signals: dict[str, Record] = {}
-        self.journal = Journal() if attempt.token == 1 else None
+        self.journal: Journal | None = None
         self.loader: str | None = None
         self._replied_at_ms = self._clock_offset_ms = 0
-        self.replayed_at = -math.inf
         self.interruption: BaseException | None = None
-        self.is_calling = self.has_saved_call = False
-        self.unsaved: set[str] = set()
+        self.has_saved_call = False
         self._transactions = transactions
-        self._handled: dict[str, Record] = {}
-        self._claims: dict[str, object] = {}
         self._consumers: dict[str, str] = {}
-        # By the name of the step: its error that is being retried, its final error, and the error that it handles.
-        self._retried: dict[str, BaseException] = {}
+        # The order in which steps were called, and in which they raised their final errors.
+        self._order = itertools.count(1)
+        self._claims: dict[str, int] = {}
+        self._raised: dict[str, int] = {}
+        # By the name of the step: what its function has raised in this attempt, and the final error that the task got.
+        self._originals: dict[str, BaseException] = {}
         self._failures: dict[str, BaseException] = {}
-        self._cleanups: dict[str, BaseException] = {}
-        self._cleanup_positions: dict[int, int] = {}  # Where in the output each began, by the id of its exception.
-        # By the name of a failed step: the next step of the task's own function.
-        self._sequels: dict[str, str] = {}
 
     @property
     def now_ms(self) -> int:
         """The server's time as of its last reply, plus the time since."""
         return SYSTEM_CLOCK.monotonic_ms() + self._clock_offset_ms
-
-    @property
-    def is_ending(self) -> bool:
-        """Whether no further step can start."""
-        return self.interruption is not None or self.attempt.stop_message is not None
 
     @property
     def enclosing_step(self) -> RunningStep | None:
@@ -177,14 +180,10 @@ class Replay:
         return self.attempt.is_leased and (message is None or message.startswith(CANCELLED))
 
     @property
-    def was_calling(self) -> bool:
-        """Whether the journal had `Stage.CALLING` when it was loaded."""
-        return self.journal is not None and self.journal.stage == Stage.CALLING
-
-    @property
-    def has_unreached_steps(self) -> bool:
-        """Whether the journal has steps that this attempt has not called."""
-        return any(record.subject not in self._claims for record in list(self.steps.values()))
+    def missing_undos(self) -> list[str]:
+        """The steps that the task has yet to reach before its undos can run."""
+        assert self.journal is not None
+        return self.undos.find_missing(self.journal)
 
     def apply(self, name: str, reply: JournalReply) -> Journal:
         """Take in a reply to a request of this step, or raise if the attempt cannot continue."""
@@ -203,8 +202,6 @@ class Replay:
             self.steps[record.name] = record
             if record.kind is RecordKind.RECEIVED:
                 self._consumers[record.value.decode(errors="replace")] = record.name
-            elif record.kind is RecordKind.HANDLED:
-                self._handled[record.subject] = record
         self.signals.update({record.name: record for record in reply.signals})
         return reply
 
@@ -213,40 +210,43 @@ class Replay:
     def claim(self, name: str, kind: RecordKind) -> None:
         """Reserve a name, or raise if its step cannot start."""
         check_step_name(name)
-        handled = self.branches.handled_error()
-        # The job is about to run again, so it is too early for the steps of a `finally` block.
-        if isinstance(handled, Snooze) or (isinstance(handled, Retry) and not self.attempt.is_last_attempt):
-            self.interrupt(handled)
         self.check_stop()
         if not self.attempt.has_journal:
             raise InvalidTaskError(self.attempt.task_name, "steps and waits cannot be used in a batch task or a hook")
         if self.enclosing_step and kind in _WAITS:
             raise self.fail(name, "waits inside another step. Call it from the task's own function")
-        if self._claims.setdefault(name, claim := object()) is not claim:
+        if kind in _WAITS and not self.branches.is_main:
+            raise self.fail(name, _CONCURRENT_WAIT)
+        if self._claims.setdefault(name, claim := next(self._order)) != claim:
             raise self.fail(name, "is used twice. Give each call its own name, such as f'charge-{item_id}'")
         if (enclosing := self.enclosing_step) is not None:
             enclosing.nested.append(name)
-        elif handled is not None:
-            self._cleanups[name] = handled
-            self._cleanup_positions.setdefault(id(handled), self.output.position)
-        elif len(self._failures) > len(self._sequels) and self.branches.is_main:
-            self._sequels = dict.fromkeys(list(self._failures), name) | self._sequels
+            self._claims[name] = 0  # It follows whatever its enclosing step follows.
 
-    def advance(self, name: str, item: str = "") -> None:
-        """Move the caller past a step, or on to an item. Clean-ups do not count, as a later attempt may miss them."""
-        if name not in self._cleanups and not self.enclosing_step:
-            self.branches.position = name + item
+    def declare(self, call: StepCall, *, has_options: bool) -> None:
+        """Check the options of a step that has been claimed, and keep its undo if the job is ending."""
+        if call.is_declared and (self.enclosing_step or self.output.is_in_item):
+            raise self.fail(call.name, _SKIPPED_UNDO)
+        if has_options and self.enclosing_step:
+            raise self.fail(call.name, "is retried with the step that encloses it. Give the options to that one")
+        if self.attempt.ending is not None:
+            self.undos.reach(call)
 
     def find(self, name: str, kind: RecordKind) -> Record | None:
         """Return the stored step, or None if it is new."""
-        if (record := self.steps.get(name)) is None:
-            if len(self.steps) >= MAX_RECORDS:
-                raise self.fail(name, _TOO_MANY)
-            return None
-        if kind is not record.kind.call:
+        if (record := self.steps.get(name)) is not None and kind is not record.kind.call:
             raise self.fail(name, f"was stored as a {record.kind.call} before. Give the new step another name")
-        self.replayed_at = SYSTEM_CLOCK.monotonic()
         return record
+
+    def check_room(self, name: str) -> None:
+        """Raise unless a record can be stored."""
+        if name not in self.steps and len(self.steps) >= MAX_RECORDS:
+            raise self.fail(name, _TOO_MANY)
+
+    def is_due(self, retry: Record) -> bool:
+        """Return whether to end a backoff. If nothing was due when the job was woken, someone wants the next retry."""
+        assert self.journal is not None
+        return retry.due_ms <= max(self.now_ms, min(step.due_ms for step in self.journal.steps if step.due_ms))
 
     def check_committed(self, name: str) -> list[Transaction]:
         """Return the caller's open transactions, or fail if a rollback could undo what is about to be recorded."""
@@ -254,53 +254,6 @@ class Replay:
         if any(transaction.has_changes for transaction in transactions):
             raise self.fail(name, _UNCOMMITTED)
         return transactions
-
-    def must_cancel(self, *, is_pause: bool = False) -> bool:
-        """Return whether the job is cancelled, and the caller's unfinished step is no part of a clean-up.
-
-        An `except` block that recovers from an ordinary error may wait for days, so such a pause is cancelled too.
-        """
-        if self.attempt.cancellation is None or self.enclosing_step:
-            return False
-        blocks = self.branches.cleanup_blocks()
-        return "unwinding" not in blocks if is_pause and not self.branches.are_cancelled else not blocks
-
-    # Exceptions from outside any step. A later attempt may not get one again, and must not ship what has been refunded.
-
-    def record_handled(self, name: str) -> NewRecord | None:
-        """Return the record to store before this step, if it is the first to clean up after such an exception."""
-        error = self._cleanups.get(name)
-        if not isinstance(error, Exception | ControlFlow):
-            return None
-        is_of_step = bool(self._find_steps(self._failures, error, follows_context=False))
-        if is_of_step or any(self._cleanups.get(step) is error for step in list(self._handled)):
-            return None
-        stored = FailedCalls.of(_as_exception(name, error), self.codec(name, Any))
-        passed_steps = self._cleanup_positions[id(error)]
-        value = replace(stored, position=self.branches.position, passed_steps=passed_steps).encode()
-        return NewRecord(f"{name}\terror", RecordKind.HANDLED, value, is_progress=False)
-
-    def find_missed(self, name: str) -> Record | None:
-        """Return such a record, if an earlier attempt has cleaned up where this one has reached an unfinished step."""
-        for cleanup, handled in list(self._handled.items()):
-            if cleanup in self._claims or self.is_reopened(handled) or self.enclosing_step:
-                continue
-            is_its_cleanup = name in self._cleanups and handled.name in self._cleanups
-            has_followed_it = name in self.steps and self.steps[name].number > handled.number
-            if (
-                not (is_its_cleanup or has_followed_it)
-                and FailedCalls.parse(handled.value).position == self.branches.position
-            ):
-                return handled
-        return None
-
-    def missed_error(self, handled: Record) -> BaseException:
-        """Return a copy of the exception of such a record. If it leaves the task, the job counts as cleaned up."""
-        note = f"An earlier attempt raised this outside a step, and began step {handled.subject!r} to handle it."
-        stored = FailedCalls.parse(handled.value)
-        self.output.discount_step(stored.passed_steps)
-        copy = stored.rebuild(self.codec(handled.subject, Any), note=note)
-        return self._cleanups.setdefault(handled.name, copy)
 
     # Failures
 
@@ -314,8 +267,6 @@ class Replay:
         message = self.attempt.stop_message
         if error is self.interruption:
             raise error
-        if message is None or (step.has_seen_stop and message.startswith(CANCELLED)):
-            self.unsaved.discard(step.name)  # The task's own code has ended the call.
         if message is not None and message.startswith(TIMED_OUT):
             if not is_first:
                 raise self.interrupt(Snooze(0))
@@ -330,10 +281,10 @@ class Replay:
             raise self.interrupt(decision)
         visible = _as_exception(step.name, error)
         value = FailedCalls.of(visible, self.codec(step.name, Any), calls, earlier_steps).encode()
+        self._originals[step.name] = visible.with_traceback(error.__traceback__)
         if isinstance(decision, Fail) or step.is_last_attempt:
-            self._failures[step.name] = visible.with_traceback(error.__traceback__)
             return NewRecord(step.name, RecordKind.FAILED, value)
-        self._retried[step.name] = error
+        self._originals[step.name] = error
         for name in step.nested:
             del self._claims[name]
         assert policy.backoff is not None
@@ -342,20 +293,20 @@ class Replay:
 
     def log_retry(self, name: str) -> None:
         """Report a failure that is retried within the attempt, because other branches have kept that running."""
-        if (error := self._retried.pop(name, None)) is not None:
+        if (error := self._originals.pop(name, None)) is not None:
             _log.warning("Job %s: retrying a step after %s", self.attempt.job_id, type(error).__name__)
 
     def final_error(self, record: Record, error: BaseException | None = None) -> BaseException:
-        """Return the exception that a failed step raises in the task. Later attempts get a copy."""
-        name = record.name
-        if name not in self._failures:
-            note = f"Step {name!r} raised this in an earlier attempt."
-            self._failures[name] = error or FailedCalls.parse(record.value).rebuild(self.codec(name, Any), note=note)
-        return self._failures[name]
+        """Return the exception that a failed step raises in the task. It is a copy, so that every attempt agrees."""
+        name, note = record.name, f"Step {record.name!r} raised this."
+        copy = error or FailedCalls.parse(record.value).rebuild(self.codec(name, Any), note=note)
+        self._failures[name], self._raised[name] = copy, next(self._order)
+        return copy
 
     def is_reopened(self, record: Record) -> bool:
         """Return whether a step has ended the job, which someone has since retried."""
-        return self.journal is not None and 0 < record.revival <= self.journal.revivals
+        is_open = self.attempt.ending is None or record.is_undo
+        return is_open and self.journal is not None and 0 < record.revival <= self.journal.revivals
 
     def mark(self, record: Record, *, ends_job: bool) -> NewRecord:
         """Return the write that decides whether the next explicit retry reopens a step."""
@@ -380,103 +331,99 @@ class Replay:
         return self.interrupt(defer_for_key(error) if isinstance(error, MissingKeyError) else Fail(str(error)))
 
     def check_stop(self) -> None:
-        """Raise if the attempt is ending. Even a clean-up must not start then, because the job will continue."""
+        """Raise if the attempt is over."""
         if (message := self.attempt.stop_message) is not None:
             self.interrupt(asyncio.CancelledError(message))
         if self.interruption is not None:
             raise self.interruption
 
-    def check_parked(self) -> None:
-        """Raise if a parked branch has to give up. One of them checks whether all are idle, on behalf of the others."""
-        branches = self.branches
-        if not self.attempt.is_leased:  # The task has ended without waiting for this branch.
+    def check_waiting(self) -> None:
+        """Like `check_stop`, for a branch that waits, and that the task may have left behind."""
+        if not self.attempt.is_leased:
             self.interrupt(asyncio.CancelledError(self.attempt.stop_message))
-        elif self.attempt.stop_message is not None or (branches.is_first_parked() and branches.are_idle()):
-            self.resolve_waits()
         self.check_stop()
 
-    def resolve_waits(self) -> None:
-        """Suspend the job, or else deliver its cancellation. No branch can continue by itself."""
-        cancellation = self.attempt.cancellation
-        self.is_calling |= self.was_calling and not self.is_ending  # Each branch has passed the step that it was in.
-        if waits := [wait for wait in list(self.branches.parked.values()) if wait is not None]:
-            error = next((self._retried[wait.step] for wait in waits if wait.step in self._retried), None)
-            merged = Suspension.merge(waits, is_cleanup=cancellation is not None)
-            self.interrupt(Suspend(merged, self._replied_at_ms, error))
-        elif cancellation is not None and not (self.branches.are_cancelled or self.is_ending):
-            if self.was_calling:  # The next attempt starts from the outcomes of those steps.
-                self.interrupt(Snooze(0))
-            else:
-                self.branches.cancel(cancellation)
+    def suspend(self, wait: Suspension, error_of: str | None = None) -> BaseException:
+        """End the attempt until a wait is over. `error_of` names the record whose retry it includes, if any."""
+        return self.interrupt(Suspend(wait, self._replied_at_ms, self._originals.get(error_of or "")))
 
-    def check_finished(self) -> None:
-        """Raise if the task has returned after catching an interruption or its cancellation."""
-        if self.interruption is not None and self.attempt.is_leased:
-            raise self.interruption
-        if self.branches.are_cancelled:
-            raise asyncio.CancelledError(self.attempt.cancellation)
+    def check_parked(self) -> None:
+        """Suspend the job unless a step is in progress. The waits of all parked steps count."""
+        if self.attempt.is_leased and (self.attempt.stop_message is not None or not self.branches.running):
+            waits = list(self.branches.parked.values())
+            self.suspend(Suspension.merge(waits), next((w.step for w in waits if w.step in self._originals), None))
+        self.check_waiting()
 
     def conclude(self, error: BaseException) -> tuple[BaseException, list[NewRecord]]:
         """Return the exception that decides the outcome of an attempt that has raised, and the writes to make."""
-        if self.interruption is not None or isinstance(find_control_flow(error), Snooze):
-            return self.interruption if isinstance(self.interruption, ControlFlow) else error, []
-        if (
-            self.branches.are_cancelled
-            and isinstance(error, asyncio.CancelledError)
-            and self.attempt.stop_message is None
-        ):
-            handled = [each for name, each in list(self._cleanups.items()) if name in self.steps]
-            has_cleaned_up = any(isinstance(each, asyncio.CancelledError) for each in handled)
-            return DeadLetter(self.attempt.cancellation or "", is_compensated=has_cleaned_up), []
-        failed = self._find_steps(self._failures, error, follows_context=True)
-        # Without a failed step, nothing would lead a retry into the same `except` block.
-        follows_context = (
-            not (failed or self.branches.are_cancelled) or isinstance(error, Fail) or self.attempt.is_last_attempt
-        )
-        cleanups = self._find_steps(self._cleanups, error, follows_context=follows_context)
-        cleanups += [sequel for step in failed if (sequel := self.steps.get(self._sequels.get(step.name, "")))]
-        reopened = self._to_reopen(failed, has_cleaned_up=bool(cleanups))
-        reopened += filter(None, map(self._handled.get, dict.fromkeys(step.subject for step in cleanups)))
-        marks = [self.mark(record, ends_job=True) for record in reopened]
-        if cleanups:
-            reason = f"step {cleanups[0].subject!r} has cleaned up after it, which a retry would not undo"
-            if not (failed or self.branches.are_cancelled or isinstance(error, Fail)):
-                reason += "; put the call that failed into a step to retry it first"
-            return DeadLetter(reason, error, is_compensated=True), marks
-        if causes := self._find_steps(self._failures, error, follows_context=False):
-            return DeadLetter(_describe_failure(causes[0]), error), marks
-        return error, marks
+        failed = [] if isinstance(find_control_flow(error), Snooze) else self._find_failed(error, follows_context=True)
+        causes = self._find_failed(error, follows_context=False)
+        sequels = [sequel for step in failed for sequel in self._find_sequels(step)]
+        if not failed or (sequels and not (causes or isinstance(error, Fail) or self.attempt.is_last_attempt)):
+            return error, []  # The failure stays final, and leads a retry to the same steps.
+        for name, original in list(self._originals.items()):  # Reports show where the function has raised.
+            if error is (copy := self._failures.get(name)):
+                error = original
+            elif copy is not None:
+                copy.__traceback__, copy.__cause__ = original.__traceback__, original.__cause__
+        marks = [self.mark(step, ends_job=True) for step in self._to_reopen(failed, has_cleaned_up=bool(sequels))]
+        if sequels:
+            reason = f"step {sequels[0]!r} began after this failure, and may have cleaned up"
+            return DeadLetter(reason, error, is_compensated=True), [_COMPENSATED, *marks]
+        return DeadLetter(_describe_failure(causes[0]), error) if causes else error, marks
 
-    def final_stage(self, outcome: BaseException) -> Stage | None:
-        """Return the stage in which an attempt leaves its job, if it differs from the stored one."""
-        if isinstance(outcome, DeadLetter) and outcome.is_compensated:
-            return Stage.COMPENSATED
-        return Stage.SETTLED if self.is_calling and not self.unsaved else None
+    def expects_undos(self, before: float) -> bool:
+        """Return whether another branch may yet reach a missing undo whose record precedes a number."""
+        assert self.journal is not None
+        return self.undos.expects_any(self.journal, self.steps, before=before, is_main=self.branches.is_main)
 
-    def _find_steps(
-        self, errors: Mapping[str, BaseException], error: BaseException, *, follows_context: bool
-    ) -> list[Record]:
-        """Return the stored steps whose exception in `errors` has led to `error`."""
-        final, seen, unvisited = {*map(id, list(self._failures.values()))}, set(), [error]
+    def may_reach_undos(self, error: BaseException) -> bool:
+        """Return whether a replay that has raised before it reached all its undos is worth repeating."""
+        if isinstance(error, asyncio.CancelledError) or self._find_failed(error, follows_context=False):
+            return False
+        decision = decide_retry(self.policy, error, 1)
+        return isinstance(decision, Snooze) or not (isinstance(decision, Fail) or self.attempt.is_last_attempt)
+
+    def end_undos(self, failed: Sequence[Record], missing: Sequence[str]) -> BaseException:
+        """End the job. The server adds the original error if undos are left."""
+        problems = [_describe_failure(step) + f": {FailedCalls.parse(step.value).describe()}" for step in failed]
+        if missing:
+            names = ", ".join(map(repr, missing))
+            problems.append(f"the task did not reach {names} with `undo` or `irreversible`; restore that code")
+        error = self._originals.get(failed[0].name) if failed else None
+        return self.interrupt(DeadLetter("; ".join(problems) or self.attempt.ending or "", error))
+
+    def _find_failed(self, error: BaseException, *, follows_context: bool) -> list[Record]:
+        """Return the steps whose final errors have led to `error`."""
+        names, seen, unvisited = {id(each): name for name, each in list(self._failures.items())}, set(), [error]
         while unvisited:
             if id(each := unvisited.pop()) in seen:
                 continue
             seen.add(id(each))
-            if id(each) not in final:  # If a clean-up step has failed, the failure before it stands.
+            if id(each) not in names:  # If a step has failed while it handled a failure, that one stands.
                 sources = each.__cause__, each.__context__ if follows_context else None
                 unvisited += [source for source in sources if source is not None]
                 unvisited += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
-        return [self.steps[name] for name, each in list(errors.items()) if id(each) in seen and name in self.steps]
+        return [self.steps[name] for key, name in names.items() if key in seen]
+
+    def _find_sequels(self, failed: Record) -> list[str]:
+        """Return the steps that began after a step had raised its final error, and that may therefore handle it."""
+        raised_at = self._raised.get(failed.name)
+        return [
+            step.name
+            for step in list(self.steps.values())
+            if raised_at and self._claims.get(step.name, 0) > raised_at and step.number > failed.number
+            if step.kind.call not in (RecordKind.SLEEP, RecordKind.WAIT)
+        ]
 
     def _to_reopen(self, failed: Sequence[Record], *, has_cleaned_up: bool) -> list[Record]:
         """Add the steps that have failed alongside, whose exceptions `asyncio.gather` and thread pools discard."""
         starts = [FailedCalls.parse(step.value).earlier_steps for step in failed if step.kind is RecordKind.FAILED]
-        handled = {*map(id, self._cleanups.values())}
         alongside = [
             step
-            for step in self.steps.values()
+            for step in list(self.steps.values())
             if step.kind is RecordKind.FAILED and step not in failed and step.number > min(starts, default=MAX_RECORDS)
-            if id(self._failures.get(step.name)) not in handled
+            if not step.is_undo and (has_cleaned_up or not self._find_sequels(step))
         ]
         return [step for step in failed if step.kind is RecordKind.FAILED or not has_cleaned_up] + alongside
 
@@ -537,4 +484,5 @@ def _as_exception(step: str, error: BaseException) -> Exception:
 def _describe_failure(step: Record) -> str:
     if step.kind is RecordKind.WORKFLOW:
         return "retry this job to continue the workflow"
-    return f"step {step.name!r} failed after {pluralize(FailedCalls.parse(step.value).calls, 'attempt')}"
+    attempts = pluralize(FailedCalls.parse(step.value).calls, "attempt")
+    return f"{'the undo of ' if step.is_undo else ''}step {step.subject!r} failed after {attempts}"

@@ -3,21 +3,18 @@
 -- With `fresh`, all earlier attempts become uncounted. `attempts` is the fencing token and must never decrease.
 -- `revived_after` fences off the last attempt; see load_open_attempt.
 -- Setting `started` keeps a job that expired or was refused from ending that way again.
--- A job with steps counts its `revivals`, and stays cancelled until it has finished its clean-up.
+-- A job with steps counts its `revivals`, and one whose undos are incomplete continues with those.
 --@use make_ready
 --@use now_ms
 --@use read_fields
 --@use parse_counter
 local function revive(base, id, job_key, attempts, group, lane, fresh)
-  local job = read_fields(job_key, 'last_error', 'steps', 'stage', 'revivals', 'gate', 'ordered')
+  local job = read_fields(job_key, 'last_error', 'steps', 'undo', 'ending', 'revivals', 'gate', 'ordered')
   local cause = string.match((job.last_error or '') .. ':', '^(%l+):')
-  redis.call('HDEL', job_key, 'last_error', 'died_at', 'crashes', 'unbatched', 'resume')
+  redis.call('HDEL', job_key, 'last_error', 'died_at', 'crashes', 'unbatched', 'resume', 'cancel')
   redis.call('HSET', job_key, 'revived_after', attempts)
-  if not job.steps or cause == 'cancelled' then
-    redis.call('HDEL', job_key, 'cancel')
-  end
-  if job.stage == 'compensated' then
-    redis.call('HDEL', job_key, 'stage')
+  if not (job.ending and job.undo) then
+    redis.call('HDEL', job_key, 'ending', 'stage')
   end
   if fresh == '1' then
     redis.call('HDEL', job_key, 'stalled')

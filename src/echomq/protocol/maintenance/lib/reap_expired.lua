@@ -6,6 +6,10 @@
 -- With `crash_limit`, expiries are also counted in the field `crashes`, and a job that reaches the limit is dead.
 --
 -- A claim that is still marked as `prefetched` may never have started, and counts neither as an attempt nor as a crash.
+--
+-- A job with outstanding undos is made ready to run them instead of dying. Then only the crash limit applies.
+--@use begin_undo
+--@use final_error
 --@use read_fields
 --@use end_lease
 --@use dead_letter
@@ -20,12 +24,13 @@
 --@use flush_lanes
 local function plan_recovery(base, id, row, default_limit, crash_limit, now)
   local job_key, group = base .. 'job:' .. id, row.group or nil
-  local job = { id = id, key = job_key, group = group }
+  local job = { id = id, key = job_key, group = group, row = row }
   local exhausted, corruption = attempts_exhausted(job_key, row.attempts, row.unspent, row.max_attempts, default_limit)
   if row.prefetched == row.attempts and not corruption then
     exhausted, job.uncounted = false, parse_counter(row.unspent or '0') + 1
   elseif crash_limit and not corruption then
     job.crashes = (parse_counter(row.crashes or '0') or 0) + 1
+    exhausted = exhausted and not row.ending
     job.at_crash_limit = not exhausted and job.crashes >= crash_limit
     exhausted = exhausted or job.at_crash_limit
   end
@@ -34,6 +39,8 @@ local function plan_recovery(base, id, row, default_limit, crash_limit, now)
     job.lane, key_err = load_lane(base, group)
     corruption = corruption or key_err
   end
+  job.undoes = exhausted and row.undo and not row.ending
+  exhausted = exhausted and not job.undoes
   if exhausted and not corruption then
     job.notify_parent, corruption = plan_child_failure(base, id, row, now)
   end
@@ -42,10 +49,9 @@ local function plan_recovery(base, id, row, default_limit, crash_limit, now)
   return job
 end
 
-local function bury(base, job, now)
+local function describe(job)
   local cause = job.at_crash_limit and 'the crash limit is reached' or 'no attempt is left'
-  local reason = 'lease lapsed on attempt ' .. job.attempts .. ', and ' .. cause
-  dead_letter(base, job.id, now, { last_error = reason, is_counted = true, notify_parent = job.notify_parent })
+  return final_error(job.row, 'lease lapsed on attempt ' .. job.attempts .. ', and ' .. cause)
 end
 
 local function reap_expired(base, active_key, max_count, default_limit, only_group, crash_limit)
@@ -56,7 +62,7 @@ local function reap_expired(base, active_key, max_count, default_limit, only_gro
   for i = 1, #expired do
     local id = expired[i]
     local row, corrupt = read_fields(row_prefix .. id, 'attempts', 'group', 'max_attempts', 'unspent', 'parent',
-      'parent_queue', 'parent_policy', 'crashes', 'prefetched')
+      'parent_queue', 'parent_policy', 'crashes', 'prefetched', 'undo', 'ending', 'stage')
     if not only_group or (row.attempts and row.group == only_group) then
       to_remove[#to_remove + 1] = { id = id, group = row.attempts and row.group }
       if corrupt then
@@ -94,7 +100,9 @@ local function reap_expired(base, active_key, max_count, default_limit, only_gro
     if job.corruption then
       mark_corrupt(job.key, job.corruption, now)
     elseif job.is_dead then
-      bury(base, job, now)
+      dead_letter(base, job.id, now, { last_error = describe(job), is_counted = true, notify_parent = job.notify_parent })
+    elseif job.undoes then
+      begin_undo(base, job.id, job.attempts, job.group, job.lane, describe(job), now)
     else
       make_ready(base, job.id, job.key, job.group, job.lane)
       if job.uncounted then

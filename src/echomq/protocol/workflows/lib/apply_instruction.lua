@@ -26,7 +26,8 @@ end
 -- Return the row of a node's job, or nil if there is none, and an error message if the id cannot be used.
 local function read_node_row(job_key, workflow_id)
   local row, corruption =
-    read_fields(job_key, 'attempts', 'state', 'group', 'parent', 'last_error', 'cancel', 'steps', 'stage')
+    read_fields(job_key, 'attempts', 'state', 'group', 'parent', 'last_error', 'cancel', 'steps', 'stage',
+      'undo', 'ending')
   if corruption or not row.attempts then
     return nil, corruption
   end
@@ -73,8 +74,8 @@ local function enqueue_job(base, source, workflow_id, id, spec, now)
     end
     return problem
   end
-  if row and row.stage == 'compensated' then
-    return 'compensated: its clean-up steps have run. To continue regardless: echomq job retry --force ' .. id
+  if row and row.stage == 'compensated' and not (row.ending and row.undo) then
+    return 'compensated: it has cleaned up. To continue regardless: echomq job retry --force ' .. id
   elseif row then
     group = row.group or nil
   end

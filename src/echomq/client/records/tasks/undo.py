@@ -1,0 +1,77 @@
+"""What an attempt knows of the undos that it has to run, after its job has failed for good or was cancelled. No I/O.
+
+Functions cannot be stored, so the attempt replays the task until it has reached each step whose undo is outstanding.
+"""
+
+import threading
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.protocol.steps.records import IN_BRANCH, Journal, Record, RecordKind, UndoChange, undo_name
+from echomq.tasks.retry import RetryPolicy
+from echomq.tasks.serialization.values import ValueCodec
+
+_REACH_TIMEOUT_S: Final = 30.0
+"""When to report a step of a concurrent branch as missing, if the replay reaches no step at all."""
+
+
+class StepCall(NamedTuple):
+    """The function of a step or of an undo, with its options. Without a codec, its result is discarded."""
+
+    name: str
+    function: Callable[[], Any]
+    codec: ValueCodec | None
+    policy: RetryPolicy
+    undo: Callable[[Any], object] | None = None
+    is_irreversible: bool = False
+
+    @property
+    def is_declared(self) -> bool:
+        """Whether the job's undos depend on the outcome."""
+        return self.undo is not None or self.is_irreversible
+
+    def change_for(self, outcome: RecordKind, *, is_ending: bool) -> UndoChange:
+        """Return what an outcome does to the outstanding undos. A job that is ending has to see its retries through."""
+        if self.codec is None:
+            return UndoChange.UNDONE if outcome is RecordKind.RESULT else UndoChange.NONE
+        if not self.is_declared or (is_ending and outcome is RecordKind.RETRYING):
+            return UndoChange.NONE
+        if outcome is not RecordKind.RESULT:
+            return UndoChange.FAILED
+        return UndoChange.IRREVERSIBLE if self.is_irreversible else UndoChange.UNDOABLE
+
+
+class Undos:
+    """Collects the declared steps of a replay.
+
+    Attributes:
+        reached: Those steps by name.
+        lock: Held by the branch that runs the undos.
+    """
+
+    def __init__(self) -> None:
+        self.reached: dict[str, StepCall] = {}
+        self.lock = threading.Lock()
+        self._reached_at = SYSTEM_CLOCK.monotonic()
+
+    def reach(self, call: StepCall) -> None:
+        """Take note of a step that the task has called."""
+        self._reached_at = SYSTEM_CLOCK.monotonic()
+        if call.is_declared:
+            self.reached[call.name] = call
+
+    def find_missing(self, journal: Journal) -> list[str]:
+        """Return the steps that the undos depend on, and that the task has not declared yet."""
+        reached = self.reached
+        missing = [name for name in journal.outstanding if name not in reached or reached[name].undo is None]
+        return missing + [name for name in journal.unsettled if name not in reached]
+
+    def expects_any(self, journal: Journal, steps: dict[str, Record], *, before: float, is_main: bool) -> bool:
+        """Return whether another branch may yet reach a missing step whose first record precedes a number."""
+        if SYSTEM_CLOCK.monotonic() - self._reached_at >= _REACH_TIMEOUT_S:
+            return False
+        records = [record for name in self.find_missing(journal) if (record := steps[undo_name(name)]).number < before]
+        if is_main:  # It does not wait for a step of its own. Only the first record of an undo tells.
+            return any(record.kind is not RecordKind.DECLARED or record.value == IN_BRANCH for record in records)
+        return bool(records)
