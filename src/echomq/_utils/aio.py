@@ -41,20 +41,6 @@ def walk_awaits(task: asyncio.Task[Any]) -> Iterator[tuple[Any, FrameType]]:
         coroutine = coroutine.cr_await
 
 
-def is_joining(task: asyncio.Task[Any]) -> bool:
-    """Return whether a task is known to be waiting only for other tasks."""
-    if (awaited := getattr(task, "_fut_waiter", None)) is None or awaited.done():
-        return False
-    if isinstance(awaited, asyncio.Task) or hasattr(awaited, "_children"):  # The latter is the future of `gather`.
-        return True
-    return any(
-        frame.f_globals["__name__"] == "asyncio.taskgroups"
-        or frame.f_code is asyncio.wait.__code__
-        or (frame.f_code is asyncio.wait_for.__code__ and isinstance(frame.f_locals.get("fut"), asyncio.Task))
-        for _, frame in walk_awaits(task)
-    )
-
-
 def run_coroutine(coroutine: Coroutine[Any, Any, T], name: str) -> T:
     """Implement the sync method `name` by running its async twin on a temporary event loop."""
     if _get_running_loop() is not None:
@@ -129,8 +115,9 @@ async def enter_in_thread(manager: contextlib.AbstractContextManager[T], name: s
 
     threading.Thread(target=copy_context().run, args=(run,), name=name, daemon=True).start()
     exited = asyncio.wrap_future(final_error)
+    started: list[asyncio.Future[Any]] = [asyncio.wrap_future(entered), exited]
     try:
-        await asyncio.wait([asyncio.wrap_future(entered), exited], return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(started, return_when=asyncio.FIRST_COMPLETED)
         if entered.done():
             yield entered.result()
     except BaseException as error:

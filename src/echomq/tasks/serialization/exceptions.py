@@ -4,7 +4,7 @@ Stored names only select among the exception classes that the process has loaded
 """
 
 from contextlib import suppress
-from typing import Any, Final, NoReturn, Self
+from typing import Any, Final, NoReturn, Self, cast
 
 import msgspec
 from msgspec import Raw, Struct
@@ -151,7 +151,7 @@ def _from_stored(stored: _StoredException, codec: ValueCodec) -> Exception:
     if stored.message and not stored.members and _message(error) != stored.message:
         with suppress(Exception):
             cls = type(error)
-            copy = _instantiate(substitute_class(cls, cls.__module__, cls.__qualname__), args)
+            copy = _instantiate(substitute_class(cast("Any", cls), cls.__module__, cls.__qualname__), args)
             vars(copy).update(vars(error), **{MESSAGE_ATTRIBUTE: stored.message})
             return copy
     return error

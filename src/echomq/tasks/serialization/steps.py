@@ -31,6 +31,9 @@ from echomq.tasks.serialization.values import ValueCodec
 _UNCHECKED_PREFIX: Final = msgspec.json.encode(tagged(UNCHECKED_TAG, 0)).removesuffix(b"0}")
 _LOST_PREFIX: Final = msgspec.json.encode(tagged("error", 0)).removesuffix(b"0}")
 
+OVERSIZED_RESULT: Final = msgspec.json.encode(tagged("error", "the job's results would exceed `max_payload_bytes`"))
+"""Stored instead of a result that does not fit. Even a full journal accepts a value this small."""
+
 
 class LostResultError(InvalidValueError):
     """A step has finished, but its result could not be stored."""

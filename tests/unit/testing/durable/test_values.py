@@ -117,7 +117,9 @@ def local_instance() -> object:
 
 
 @pytest.mark.parametrize(
-    "create", [object, local_instance, lambda: [Login("hunter2")]], ids=["object", "local", "secret"]
+    "create",
+    [object, local_instance, lambda: [Login("hunter2")], lambda: "x" * 2**20],
+    ids=["object", "local", "secret", "large"],
 )
 def test_step_whose_result_cannot_be_stored_is_not_repeated(jobs: MemoryApp, create: Callable[[], object]) -> None:
     calls: list[object] = []
@@ -127,6 +129,21 @@ def test_step_whose_result_cannot_be_stored_is_not_repeated(jobs: MemoryApp, cre
         assert (job.status().state, calls) == (JobState.DEAD, [1])
         assert "'charge' has finished" in (job.status().error or "")
         retry(jobs, job)
+
+
+@pytest.mark.parametrize("result", [RECEIPT, object()], ids=["stored", "lost"])
+def test_undo_gets_the_result_or_is_reported_as_incomplete(jobs: MemoryApp, result: object) -> None:
+    refunded: list[object] = []
+
+    def body(ctx: Context) -> None:
+        ctx.options(undo=refunded.append).step("charge", lambda: result)
+        raise OSError
+
+    job = enqueue(jobs, body)
+    jobs.drain(raise_errors=False)
+    assert job.status().state is JobState.DEAD
+    is_incomplete = (job.status().error or "").startswith("undo incomplete")
+    assert (refunded, is_incomplete) == (([RECEIPT], False) if result is RECEIPT else ([], True))
 
 
 @pytest.mark.parametrize("wrong", [int, dict[str, str], Line])
@@ -202,6 +219,29 @@ def test_attribute_that_was_not_stored_says_so_when_it_is_used(use: Callable[[An
     assert (type(copy), str(copy)) == (type(error), str(error))
     with pytest.raises(AttributeError, match=r"HTTPStatusError\.re.*inside the step"):
         use(copy)
+
+
+def test_first_run_and_replay_get_the_same_copy(jobs: MemoryApp) -> None:
+    seen: list[tuple[object, str]] = []
+
+    def charge() -> None:
+        vars(error := status_error())["status"] = Status.PAID
+        raise error
+
+    def body(ctx: Context) -> None:
+        try:
+            ctx.step("charge", charge)
+        except httpx.HTTPStatusError as error:
+            with pytest.raises(AttributeError) as raised:
+                _ = error.response.status_code
+            seen.append((vars(error)["status"], str(raised.value)))
+        ctx.sleep("nap", 1)
+
+    enqueue(jobs, body)
+    jobs.run_for(1)
+    first, replayed = seen
+    assert first == replayed
+    assert first[0] is Status.PAID
 
 
 class WrapperError(Exception):

@@ -97,8 +97,10 @@ async def test_lifespans_yield_resources_by_type_and_exit_in_reverse(harness: Ex
     assert EVENTS == ["enter first", "enter second", "exit second", "exit first"]
 
 
-@pytest.mark.parametrize("decorate", [lambda function: function, contextlib.contextmanager])
-async def test_sync_lifespan_runs_in_one_thread_beside_the_event_loop(harness: ExecutorHarness, decorate: Any) -> None:
+@pytest.mark.parametrize("is_decorated", [False, True])
+async def test_sync_lifespan_runs_in_one_thread_beside_the_event_loop(
+    harness: ExecutorHarness, is_decorated: bool
+) -> None:
     pool, loop = Pool(), asyncio.get_running_loop()
     threads: list[threading.Thread] = []
 
@@ -114,7 +116,10 @@ async def test_sync_lifespan_runs_in_one_thread_beside_the_event_loop(harness: E
             wait_for_the_loop()
             raise
 
-    harness.app.lifespan(decorate(create_pool))
+    if is_decorated:
+        harness.app.lifespan(contextlib.contextmanager(create_pool))
+    else:
+        harness.app.lifespan(create_pool)
     with pytest.raises(KeyError):  # noqa: PT012 - it passes through the lifespan
         async with contextlib.AsyncExitStack() as stack:
             assert await enter_lifespans(harness.app.lifespans, stack) == {Pool: pool}

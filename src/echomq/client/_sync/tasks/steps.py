@@ -41,7 +41,7 @@ from echomq.tasks.context import CURRENT_STEP, RunningStep, Signal
 from echomq.tasks.retry import ControlFlow, Snooze
 from echomq.tasks.serialization.encryption import escape_marker
 from echomq.tasks.serialization.exceptions import FailedCalls
-from echomq.tasks.serialization.steps import describe_shape, return_hint
+from echomq.tasks.serialization.steps import OVERSIZED_RESULT, describe_shape, return_hint
 from echomq.tasks.serialization.values import ValueCodec
 
 _RETRY_DELAY_S: Final = 0.1
@@ -467,7 +467,10 @@ class SyncStepRunner:
 
     def _send(self, name: str, record: NewRecord | None) -> Journal:
         try:
-            return self._replay.apply(name, self._request(record))
+            reply = self._request(record)
+            if reply == "full" and record is not None and record.kind is RecordKind.RESULT:  # Its effect has happened.
+                reply = self._request(replace(record, value=OVERSIZED_RESULT))
+            return self._replay.apply(name, reply)
         except EchoMQError as error:  # The task must not compensate for a step that has succeeded.
             self._replay.interrupt(error)
             raise

@@ -53,7 +53,7 @@ from echomq.tasks.serialization.codecs import InvalidValueError
 from echomq.tasks.serialization.encryption import check_decrypted
 from echomq.tasks.serialization.exceptions import FailedCalls
 from echomq.tasks.serialization.hints import UnregisteredTypeError
-from echomq.tasks.serialization.steps import LostResultError, codec_for
+from echomq.tasks.serialization.steps import LostResultError, codec_for, self_describing_codec
 from echomq.tasks.serialization.tags import TypeRegistry
 from echomq.tasks.serialization.values import ValueCodec
 from echomq.tasks.transactions import Transaction, Transactions
@@ -280,7 +280,7 @@ class Replay:
         if isinstance(decision, Snooze):
             raise self.interrupt(decision)
         visible = _as_exception(step.name, error)
-        value = FailedCalls.of(visible, self.codec(step.name, Any), calls, earlier_steps).encode()
+        value = FailedCalls.of(visible, self_describing_codec(self.types), calls, earlier_steps).encode()
         self._originals[step.name] = visible.with_traceback(error.__traceback__)
         if isinstance(decision, Fail) or step.is_last_attempt:
             return NewRecord(step.name, RecordKind.FAILED, value)
@@ -299,7 +299,7 @@ class Replay:
     def final_error(self, record: Record, error: BaseException | None = None) -> BaseException:
         """Return the exception that a failed step raises in the task. It is a copy, so that every attempt agrees."""
         name, note = record.name, f"Step {record.name!r} raised this."
-        copy = error or FailedCalls.parse(record.value).rebuild(self.codec(name, Any), note=note)
+        copy = error or FailedCalls.parse(record.value).rebuild(self_describing_codec(self.types), note=note)
         self._failures[name], self._raised[name] = copy, next(self._order)
         return copy
 
@@ -448,7 +448,7 @@ class Replay:
         try:
             return codec.decode(stored)
         except LostResultError as error:
-            advice = "A retry does not call it again, so finish this job by hand. Make it return plain data"
+            advice = "A retry does not call it again, so finish this job by hand. Make it return small, plain data"
             raise self.fail(name, f"has finished, but {error.reason}. {advice}") from None
         except InvalidValueError as error:
             problem = f"has a stored value that does not match its type: {error.describe().rstrip('.')}"
