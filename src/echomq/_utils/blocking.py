@@ -1,6 +1,6 @@
-"""Explain the mistake when the sync method of a pair is awaited, as in `await task.enqueue()`.
+"""Marks the sync methods that contact the server. They are `shielded`, and explain the mistake if they are awaited.
 
-Python's own error only names the type of the return value, and that value can be None, a list or the user's own result.
+For `await task.enqueue()`, Python's own error only names the type of the return value, which can be anything.
 Making it awaitable is no option either, because frameworks await whatever `inspect.isawaitable` accepts. So the method
 looks at its caller's next instruction. An `await` elsewhere, of a stored value, raises Python's own `TypeError`.
 """
@@ -12,6 +12,8 @@ from collections.abc import Callable
 from dis import opmap
 from types import FrameType
 from typing import Any, Final, TypeVar, cast
+
+from echomq._utils.interrupts import shield, shielded_iterator
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -36,6 +38,9 @@ def blocking_client(client: type, async_client: type, factory: str, *, runs: boo
         if not name.startswith("_") and hasattr(client, name):
             advice = f"Use the client that `app.{factory}(...)` returns instead."
             setattr(client, name, _reject_await(getattr(client, name), advice, runs=runs))
+    for name, _ in inspect.getmembers(async_client, inspect.isasyncgenfunction):
+        if not name.startswith("_"):
+            setattr(client, name, shielded_iterator(getattr(client, name)))
 
 
 def _reject_await(method: F, advice: str, *, runs: bool) -> F:
@@ -47,7 +52,7 @@ def _reject_await(method: F, advice: str, *, runs: bool) -> F:
         except ValueError:  # An `atexit` callback has no caller.
             caller = None
         if caller is None or not caller.f_code.co_flags & _ASYNC_FLAGS or not _is_about_to_await(caller):
-            return method(*args, **kwargs)
+            return shield(method)(*args, **kwargs)
         if runs:
             method(*args, **kwargs)
         outcome = "The call has already taken effect" if runs else "The call has had no effect"

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from echomq._utils.aio import BlockingCallGuard
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.interrupts import limit_wait, shielded
 from echomq.client._async.clients import AsyncClients
 from echomq.client._sync.clients import SyncClients
 from echomq.client.deferred import DeferredSends
@@ -96,16 +97,19 @@ class ClientBackend:
             for create in databases
         ]
 
+    @shielded
     def send_deferred(
         self, messages: Sequence[Message[Any]], originals: Sequence[Message[Any] | None]
     ) -> list[JobHandle[Any]]:
         """Send jobs that a hook has deferred. That is always synchronous, even after `aenqueue`."""
         return self.sync.hooked_producer.send(messages, originals)
 
+    @shielded
     def send_deferred_workflow(self, *arguments: Any) -> None:
         """Like `send_deferred`, with the arguments of the graph client's `send`."""
         self.sync.graphs.send(*arguments)
 
+    @shielded
     def send_deferred_change(self, change: Change) -> None:
         """Like `send_deferred`, for a signal, a cancellation or the like."""
         self.sync.apply_change(change)
@@ -251,7 +255,7 @@ class ClientBackend:
             except EchoMQError as error:
                 if not error.is_transient:
                     raise
-                SYSTEM_CLOCK.sleep(max(0, min(MAX_POLL_INTERVAL_S, deadline - SYSTEM_CLOCK.monotonic())))
+                SYSTEM_CLOCK.sleep(limit_wait(max(0, min(MAX_POLL_INTERVAL_S, deadline - SYSTEM_CLOCK.monotonic()))))
                 if SYSTEM_CLOCK.monotonic() >= deadline:
                     return describe_lookup_error(error)
 

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.interrupts import limit_wait
 from echomq.client.records.outbox import OutboxRow
 from echomq.errors import ResultTimeoutError, UsageError
 from echomq.protocol.ids import JobId
@@ -185,7 +186,7 @@ class DeferredSends(Generic[T]):
             ResultTimeoutError: The timeout has passed.
         """
         for timeout_ms in self._poll(job_id, timeout_ms):  # noqa: B007, B020 - the last value is returned
-            SYSTEM_CLOCK.sleep(_POLL_INTERVAL_S)
+            SYSTEM_CLOCK.sleep(limit_wait(_POLL_INTERVAL_S))
         return timeout_ms
 
     async def await_(self, job_id: JobId, timeout_ms: int | None = None) -> int | None:

@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from echomq._utils.aio import wait_event
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.interrupts import limit_wait, shielded
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq._utils.validation import Duration, check_number, to_ms
@@ -245,6 +246,7 @@ class Subscription(_Subscription):
         """Whether the connection was up at the end of the last `get`."""
         return self._pubsub is not None and self._pubsub.is_connected
 
+    @shielded
     def __enter__(self) -> Self:
         if self._pubsub is None:
             self._session = self._sessions.current
@@ -275,8 +277,8 @@ class Subscription(_Subscription):
                 raise ClosedError(_NOT_OPEN)
             if self._session.is_closed:
                 raise ClosedError("The application is closed")
-            reconnects, wait_s = pubsub.reconnects, min(deadline - SYSTEM_CLOCK.monotonic(), _CHECK_INTERVAL_S)
-            message = None
+            wait_s = limit_wait(min(deadline - SYSTEM_CLOCK.monotonic(), _CHECK_INTERVAL_S))
+            reconnects, message = pubsub.reconnects, None
             try:
                 message = pubsub.get(timeout_ms=max(math.ceil(wait_s * 1000), 1), return_on_reconnect=True)
             except EchoMQError as error:
@@ -291,6 +293,7 @@ class Subscription(_Subscription):
             if SYSTEM_CLOCK.monotonic() >= deadline and not pubsub.has_messages:
                 return None
 
+    @shielded
     def close(self) -> None:
         """Unsubscribe. Idempotent."""
         pubsub, self._pubsub = self._pubsub, None

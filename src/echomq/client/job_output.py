@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from echomq._utils.aio import wait_event
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.interrupts import limit_wait
 from echomq.client._async.output import AsyncOutputReader
 from echomq.client._sync.output import SyncOutputReader
 from echomq.client.session import SessionManager
@@ -73,11 +74,11 @@ def follow_output(
                 if reader.is_watching and pubsub.is_connected:
                     wait_s = min(_SUBSCRIBED_POLL_INTERVAL_S, keepalive.remaining_s)
                 with suppress(EchoMQError):  # The next read reports an error that does not pass.
-                    pubsub.get(timeout_ms=math.ceil(wait_s * 1000), return_on_reconnect=True)
+                    pubsub.get(timeout_ms=math.ceil(limit_wait(wait_s) * 1000), return_on_reconnect=True)
                     while pubsub.has_messages:
                         pubsub.get(timeout_ms=0)
                     continue
-            SYSTEM_CLOCK.sleep(wait_s)
+            SYSTEM_CLOCK.sleep(limit_wait(wait_s))
 
 
 async def afollow_output(

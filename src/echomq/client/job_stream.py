@@ -9,6 +9,7 @@ from typing import Any, Final, assert_never
 
 from echomq._utils.aio import wait_event
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.interrupts import limit_wait
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client.encryption import decrypt_verdict
 from echomq.client.events import Subscription
@@ -56,7 +57,7 @@ def stream_events(
                 last = status
                 yield JobChanged(status)
             yield from buffer.drain()
-            _receive(subscription, buffer, _POLL_INTERVAL_S)
+            _receive(subscription, buffer, limit_wait(_POLL_INTERVAL_S))
 
 
 async def astream_events(

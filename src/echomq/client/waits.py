@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from echomq._utils.aio import run_coroutine, run_in_thread
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.interrupts import interruptible, limit_wait
 from echomq.client.node_lease import LEASE_WAIT_MS, LeaseFuture
 from echomq.client.registrar import QueueRegistrar
 
@@ -21,13 +22,13 @@ class SyncWaits:
 
     @staticmethod
     def sleep(seconds: float) -> None:
-        """Wait for a number of seconds."""
-        SYSTEM_CLOCK.sleep(seconds)
+        """Wait for a number of seconds, or until the timeout of the caller's job."""
+        SYSTEM_CLOCK.sleep(limit_wait(seconds))
 
     @staticmethod
     def call_step(function: Callable[[], Any]) -> Any:
         """Return the result of the function of a step."""
-        return function()
+        return interruptible(function)()
 
     @staticmethod
     def call_any(function: Callable[[], Any]) -> Any:
@@ -37,7 +38,7 @@ class SyncWaits:
 
     @staticmethod
     def timeout(_seconds: float) -> AbstractContextManager[None]:
-        """Do nothing. A thread cannot be interrupted, so the connection's timeouts are the limit."""
+        """Do nothing. The connection's timeouts are the limit."""
         return nullcontext()
 
     @staticmethod

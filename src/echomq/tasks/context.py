@@ -13,6 +13,7 @@ import msgspec
 
 from echomq._utils.blocking import blocking, blocking_wait
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.interrupts import shielded_iterator
 from echomq._utils.validation import Duration, to_ms, to_unix_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
@@ -338,8 +339,8 @@ class Context:
         """The reason the task should stop now, or None if it can continue.
 
         Set when the job is cancelled, times out or loses its lease, and when the worker's shutdown timeout expires.
-        Async tasks also receive `asyncio.CancelledError`. Sync tasks cannot be interrupted and should check this
-        regularly. A task that sees a reason here and then returns None is treated as interrupted, not completed.
+        Async tasks also receive `asyncio.CancelledError`. A task in a thread is only interrupted by its timeout, and
+        has to check this to notice the other reasons. If it then returns None, it is treated as interrupted.
         """
         if (reason := self._job.observe_abort()) is not None and (step := RunningStep.of(self._job)) is not None:
             step.has_seen_stop = True
@@ -627,6 +628,7 @@ class Context:
         """Asynchronous version of `wait_for`."""
         return cast("T", await self._waits(self._backend.asteps).wait_for(name, workflow))
 
+    @shielded_iterator
     def iterate(self, name: str, items: Iterable[T], *, key: Callable[[T], object] | None = None) -> Iterator[T]:
         """Yield the items that no attempt has finished yet. An item is finished when the loop asks for the next one.
 

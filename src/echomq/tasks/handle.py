@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, assert_never,
 import msgspec
 
 from echomq._utils.blocking import blocking, blocking_wait
+from echomq._utils.interrupts import shielded_iterator
 from echomq._utils.text import AttributeHint
 from echomq._utils.validation import Duration, to_ms, to_timeout_ms
 from echomq.errors import JobFailedError, ResultNotFoundError
@@ -151,6 +152,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             "SignalResult | Deferred", await self._require_backend().aio.signal(self, name, value, key, on_commit)
         )
 
+    @shielded_iterator
     def events(self) -> Generator["JobEvent", None, None]:
         """Stream the job's state changes and progress until it finishes.
 
@@ -164,6 +166,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         """Asynchronous version of `events`. The streams of an event loop share one connection."""
         return self._require_backend().aevents(self)
 
+    @shielded_iterator
     def output(self, *, after: str | None = None, keepalive: Duration | None = None) -> Generator[Chunk, None, None]:
         """Yield the chunks from `Context.emit` and `Context.log`, and wait for more until the job has ended.
 

@@ -205,6 +205,7 @@ def test_retried_dead_jobs_share_a_batch_again(test: MemoryApp) -> None:
 
 
 def test_sync_batch_can_have_a_timeout(test: MemoryApp) -> None:
-    test.app.batch_task(name="timed", timeout=60)(valid).enqueue(1)
-    test.app.batch_task(name="untimed")(valid).options(timeout=60).enqueue(1)
-    assert len(test.drain().completed) == 2
+    timed, untimed = test.app.batch_task(name="timed", timeout=60)(valid), test.app.batch_task(name="untimed")(valid)
+    jobs = [timed.enqueue(1), untimed.options(timeout=60).enqueue(1)]
+    test.drain()
+    assert [job.status().state for job in jobs] == [JobState.COMPLETED] * 2

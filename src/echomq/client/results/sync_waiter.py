@@ -16,6 +16,7 @@ from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import RequiresResp3Error
+from echomq._utils.interrupts import limit_wait
 from echomq.client.connections import SyncConnectionManager
 from echomq.client.results.common import (
     MAX_PIPELINED_CALLS,
@@ -114,7 +115,7 @@ class SyncResultWaiter:
         try:
             self._register(waiter)
             while not self._use_polling:
-                self._step(waiter, max(deadline - SYSTEM_CLOCK.monotonic(), 0.0))
+                self._step(waiter, limit_wait(max(deadline - SYSTEM_CLOCK.monotonic(), 0.0)))
                 if waiter.error is not None:
                     raise waiter.error
                 if waiter.state is not None or waiter.is_timed_out:
@@ -353,5 +354,5 @@ class SyncResultWaiter:
             delay_s = min(delay_s, deadline - SYSTEM_CLOCK.monotonic())
             if delay_s <= 0:
                 return None
-            SYSTEM_CLOCK.sleep(delay_s)
+            SYSTEM_CLOCK.sleep(limit_wait(delay_s))
             delay_s = min(delay_s * 2, MAX_POLL_INTERVAL_S)

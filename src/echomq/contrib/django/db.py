@@ -15,6 +15,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.interrupts import shielded
 from echomq.app import EchoMQ
 from echomq.contrib.django.isolation import is_under_test
 from echomq.errors import InvalidOptionError, PartialEnqueueError, QueueFullError
@@ -252,6 +253,7 @@ class _CommitCallback:
         self.function = function
         self.is_due = True
 
+    @shielded
     def __call__(self) -> None:
         was_due, self.is_due = self.is_due, False
         if not was_due or self.function is None:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, Self, TypeVar
 
 from echomq._utils.blocking import blocking, blocking_wait
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.interrupts import shielded_iterator
 from echomq._utils.text import AttributeHint, pluralize
 from echomq._utils.validation import Duration, to_ms, to_timeout_ms
 from echomq.errors import InvalidOptionError
@@ -194,6 +195,7 @@ class WorkflowHandle(Generic[R_co]):
         """Asynchronous version of `status`."""
         return await self.backend.aio.status(self)
 
+    @shielded_iterator
     def output(self, *, after: str | None = None, keepalive: Duration | None = None) -> Generator[Chunk, None, None]:
         """Yield the chunks of the last node, whose result is the workflow's. See `JobHandle.output` for the arguments.
 

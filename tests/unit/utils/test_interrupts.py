@@ -1,0 +1,139 @@
+"""Where an exception that is requested for a thread lands."""
+
+import logging
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from echomq._utils.interrupts import Interrupt, interruptible, limit_wait, shielded, shielded_iterator
+
+
+class Requested(BaseException):
+    pass
+
+
+def request_from_another_thread(interrupt: Interrupt) -> None:
+    """Return once the request has been made, unless its exception arrives first."""
+    done = threading.Lock()
+    done.acquire()
+
+    def request() -> None:
+        interrupt.request(Requested("late"))
+        done.release()
+
+    threading.Timer(0, request).start()
+    done.acquire()
+
+
+def test_busy_loop_gets_the_very_exception() -> None:
+    error, started = Requested(), threading.Event()
+    interrupt = Interrupt(0)
+
+    def spin() -> None:
+        started.set()
+        while True:
+            pass
+
+    def run() -> None:
+        with interrupt:
+            interruptible(spin)()
+
+    with ThreadPoolExecutor(1) as pool:
+        future = pool.submit(run)
+        started.wait()
+        interrupt.request(error)
+        assert future.exception() is error
+        assert pool.submit(sum, range(100_000)).result()  # The thread's next call is left alone.
+
+
+def test_shielded_function_finishes_first() -> None:
+    events: list[str] = []
+
+    @shielded
+    def library() -> None:
+        request_from_another_thread(interrupt)
+        events.append("library")
+
+    @interruptible
+    def task() -> None:
+        try:
+            library()
+            events.append("task")
+        finally:
+            library()  # There is no second exception.
+
+    with Interrupt(0) as interrupt, pytest.raises(Requested):
+        task()
+    assert events == ["library", "library"]
+
+
+def test_request_outside_the_application_waits_for_it() -> None:
+    with Interrupt(0) as interrupt:
+        request_from_another_thread(interrupt)
+        shielded(int)()
+        with pytest.raises(Requested):
+            interruptible(pytest.fail)("The function was called")
+
+
+def test_request_after_the_block_has_no_effect() -> None:
+    with Interrupt(0) as interrupt:
+        interruptible(int)()
+    request_from_another_thread(interrupt)
+    with Interrupt(0):
+        assert interruptible(int)() == 0
+
+
+def test_iterator_is_shielded_and_closed() -> None:
+    events: list[object] = []
+
+    @shielded_iterator
+    def produce() -> Iterator[int]:
+        try:
+            yield 1
+            request_from_another_thread(interrupt)
+            events.append("produced")
+            yield 2
+        finally:
+            events.append("closed")
+
+    with Interrupt(0) as interrupt, pytest.raises(Requested):
+        interruptible(lambda: events.extend(produce()))()
+    assert events == [1, "produced", "closed"]
+
+
+def test_wait_is_limited_until_the_exception_has_been_raised() -> None:
+    assert limit_wait(3600) == 3600
+    with Interrupt(time.monotonic() + 60) as interrupt:
+        assert (limit_wait(1), 0 < limit_wait(3600) <= 60) == (1, True)
+        request_from_another_thread(interrupt)
+        with pytest.raises(Requested):
+            limit_wait(3600)
+        assert limit_wait(3600) == 3600
+
+
+def test_signal_handler_ends_a_blocking_call(request: pytest.FixtureRequest) -> None:
+    previous = signal.signal(signal.SIGURG, lambda *_: interrupt.request(Requested()))
+    request.addfinalizer(lambda: signal.signal(signal.SIGURG, previous))
+    threading.Timer(0.01, signal.pthread_kill, [threading.get_ident(), signal.SIGURG]).start()
+    with Interrupt(0) as interrupt, pytest.raises(Requested):
+        interruptible(time.sleep)(3600)
+
+
+def test_lock_of_a_log_handler_is_not_left_held() -> None:
+    handler = logging.StreamHandler()
+    assert handler.lock is not None
+    try_acquire: Callable[..., bool] = handler.lock.acquire
+
+    def log() -> None:
+        handler.acquire()
+        interrupt.request(Requested())
+
+    with Interrupt(0) as interrupt, pytest.raises(Requested):
+        interruptible(log)()
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(try_acquire, blocking=False).result()
+        pool.submit(handler.release).result()
