@@ -12,7 +12,7 @@
 --   max_attempts  attempt limit if the job has none, or 0 to dead-letter it regardless
 --   reason        error message, stored as `last_error`
 --   base          the queue's key prefix
---   [crashed]     1 if the attempt crashed the process that ran it
+--   [crashed]     1 if the attempt crashed the process that ran it; increments `crashes` and `known_crashes`
 -- Reply:
 --   `"scheduled"`: the job will be retried
 --   `"dead"`: the job was dead-lettered
@@ -40,7 +40,7 @@
 --@use flush_lanes
 
 local job, _, rejection = load_open_attempt(job_key, token, 'group', 'parent', 'parent_queue', 'parent_policy',
-  'max_attempts', 'unspent', 'crashes', 'resume', 'stage', 'undo', 'ending')
+  'max_attempts', 'unspent', 'crashes', 'known_crashes', 'resume', 'stage', 'undo', 'ending')
 if not job then
   return rejection
 end
@@ -95,7 +95,8 @@ else
   --@use defer_job
   redis.call('HSET', job_key, 'last_error', reason)
   if crashed == '1' then
-    redis.call('HSET', job_key, 'crashes', (parse_counter(job.crashes or '0') or 0) + 1)
+    redis.call('HSET', job_key, 'crashes', (parse_counter(job.crashes or '0') or 0) + 1,
+      'known_crashes', (parse_counter(job.known_crashes or '0') or 0) + 1)
   end
   defer_job(base, id, now + delay, token, 'retry')
 end

@@ -10,7 +10,8 @@
 -- The status is "gone" or "broken". `checkpoint`, `cancel` and `failures` may be null; missing counters are "0".
 -- `unknown` is also "0" unless the previous attempt was deferred for an unknown task.
 --
--- The fields `max_attempts`, `unbatched`, `steps`, `output` and `ending` follow, up to the last one that the job has.
+-- The fields `max_attempts`, `unbatched`, `steps`, `output`, `ending` and `known_crashes` follow, up to the last one
+-- that the job has.
 --
 -- The reply stops after 4 MiB of checkpoints and failures, with at least one entry; request the rest again.
 --@use parse_counter
@@ -29,7 +30,7 @@ end
 
 local fields = {
   'attempts', 'unspent', 'checkpoint', 'cancel', 'wait', 'started', 'unstarted_claims', 'crashes', 'failures',
-  'max_attempts', 'unbatched', 'steps', 'output', 'ending',
+  'max_attempts', 'unbatched', 'steps', 'output', 'ending', 'known_crashes',
 }
 
 return map_rows('get_attempt_info', base_key, more_args_at, fields, function(job)
@@ -39,7 +40,7 @@ return map_rows('get_attempt_info', base_key, more_args_at, fields, function(job
     count(job.crashes), job.failures,
   }
   entry[9], entry[10], entry[11] = job.max_attempts and count(job.max_attempts), job.unbatched, job.steps
-  entry[12], entry[13] = job.output, job.ending
+  entry[12], entry[13], entry[14] = job.output, job.ending, job.known_crashes and count(job.known_crashes)
   while #entry > 8 and not entry[#entry] do
     entry[#entry] = nil
   end

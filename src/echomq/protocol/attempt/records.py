@@ -34,6 +34,7 @@ class AttemptInfo(Struct, frozen=True):
         has_steps: Whether it has begun any durable step.
         output_parts: The parts of its output that may still be superseded.
         ending: The error that it is dead-lettered with once its undos have run, if those are due.
+        known_crashes: Those among `crashes` that a worker has reported, because it knows that this job caused them.
     """
 
     job_id: JobId
@@ -50,6 +51,7 @@ class AttemptInfo(Struct, frozen=True):
     has_steps: bool = False
     output_parts: bytes | None = None
     ending: str | None = None
+    known_crashes: int = 0
 
 
 class Logged(Struct, frozen=True):

@@ -5,7 +5,7 @@
 --@use make_ready
 local function begin_undo(base, id, attempts, group, lane, reason, now)
   local job_key = base .. 'job:' .. id
-  redis.call('HDEL', job_key, 'crashes')
+  redis.call('HDEL', job_key, 'crashes', 'known_crashes')
   redis.call('HSET', job_key, 'ending', reason, 'last_error', reason, 'unspent', attempts, 'revived_after', attempts)
   make_ready(base, id, job_key, group, lane, now)
 end

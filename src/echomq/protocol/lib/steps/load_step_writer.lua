@@ -24,7 +24,7 @@ local function load_step_writer(base, active_key, id, token)
       redis.call('HSET', job_key, 'unspent', format_int(earlier))
     end
     if is_progress and kind ~= 'checkpoint' then
-      redis.call('HDEL', job_key, 'crashes')
+      redis.call('HDEL', job_key, 'crashes', 'known_crashes')
     end
   end
 end
