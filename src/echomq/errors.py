@@ -518,8 +518,11 @@ TIMED_OUT: Final = "Job timed out"
 """The start of the error message of an attempt that exceeded its timeout."""
 
 
-class JobTimeoutError(EchoMQError, TimeoutError):
-    """An attempt exceeded its `timeout`. A process task can catch this to clean up before its `hard_timeout`."""
+class JobTimeoutError(BaseException):
+    """An attempt exceeded its `timeout`. It is raised in a sync task, which can clean up until its `hard_timeout`.
+
+    Like `asyncio.CancelledError`, it is not an `Exception`, so a loop that ignores errors does not ignore its timeout.
+    """
 
 
 class TaskProcessExitedError(EchoMQError):

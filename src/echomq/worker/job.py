@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, Protocol, Self
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.interrupts import Interrupt
 from echomq._utils.redaction import NO_SECRETS, SecretValues
 from echomq.app import EchoMQ
 from echomq.client._async.queue.jobs import AsyncJobs
@@ -43,6 +44,7 @@ from echomq.worker.output import OutputChannel, OutputWriter
 from echomq.worker.stats import FetchStatus
 
 _MAX_RECENTLY_SCHEDULED: Final = 1_000
+_NO_TIMEOUT: Final = contextlib.nullcontext()
 _START, _INACTIVE = Event.START, RecordState.INACTIVE  # Looking up an enum member is slow in Python 3.11.
 
 
@@ -129,6 +131,8 @@ class ActiveJob(AttemptState):
     asyncio_task: asyncio.Task[None] | None = None
     thread_id: int = 0
     """The thread that is decoding the payload or running a sync handler, or 0."""
+    interrupt: Interrupt | None = None
+    """Raises the timeout in that thread. Set if a sync handler has one."""
     process: JobProcess | None = None
     """Set once the handler is running in a subprocess."""
     is_spared: bool = False
@@ -139,6 +143,10 @@ class ActiveJob(AttemptState):
     finished_at: float | None = None
     last_wait_at: float | None = None
     """When the handler last reported that it is waiting for another job's result."""
+    has_timed_out: bool = False
+    """Whether the timeout has passed, even if another reason to stop outranks it."""
+    forced_replacement: bool = False
+    """Whether the handler was stuck, and its worker process is replaced because of that."""
     has_seen_stop: bool = False
     """Whether the handler knows that it should stop, through `CancelledError` or `Context.cancelled`."""
     result: object = None
@@ -343,6 +351,13 @@ class ActiveJob(AttemptState):
         """Record when a supervisor has to stop the job, on the monotonic clock. 0 clears the deadline."""
         if (table := self.lease.table) is not None:
             table.set_hard_deadline(self.lease.position, deadline_ms, needs_loop=needs_loop)
+
+    def allow_timeout(self) -> contextlib.AbstractContextManager[object]:
+        """Return the block in which the calling thread runs a sync handler, so that `interrupt` can reach it."""
+        if self.timeout is None or self.started_at is None:
+            return _NO_TIMEOUT
+        self.interrupt = Interrupt(self.started_at + self.timeout)
+        return self.interrupt
 
     @property
     def stop_message(self) -> str | None:

@@ -54,7 +54,9 @@ class TableField(IntEnum):
     """The record of the job that is blocking the event loop, or `NO_POSITION`."""
     IS_RETIRING = 3
     """Set when the process has stopped fetching by its own decision, and is to be replaced."""
-    IS_SUSPENDED = 4
+    WANTS_REPLACEMENT = 4
+    """Set when the process has a stuck job. It goes on fetching until the supervisor drains it."""
+    IS_SUSPENDED = 5
     """Set when the process suspends itself along with the supervisor, which clears it and resumes the process."""
 
 

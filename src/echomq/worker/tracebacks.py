@@ -15,7 +15,7 @@ from textwrap import indent
 from types import FrameType, TracebackType
 from typing import Any, Final
 
-from echomq._utils import signals
+from echomq._utils import interrupts, signals
 from echomq._utils.aio import walk_awaits
 from echomq._utils.text import truncate
 from echomq.tasks.retry import ControlFlow, Retry
@@ -83,7 +83,7 @@ def _user_frames(frames: list[traceback.FrameSummary]) -> list[traceback.FrameSu
 
 
 def _is_internal(filename: str) -> bool:
-    return filename.startswith(_EXECUTION_DIR) or filename == contextlib.__file__
+    return filename.startswith(_EXECUTION_DIR) or filename in (contextlib.__file__, interrupts.__file__)
 
 
 def _format_error(error: BaseException) -> str:

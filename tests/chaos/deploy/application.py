@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from echomq import BatchItem, Context, EchoMQ, Fail, MisfirePolicy, Unique
+from echomq import BatchItem, Context, EchoMQ, Fail, JobTimeoutError, MisfirePolicy, Unique
 from tests.chaos.deploy.events import (
     LIMITED_QUEUE,
     RATES,
@@ -62,7 +62,7 @@ class Application:
         def sync(ctx: Context, job: Job) -> int:
             return self.run(ctx, job)
 
-        thread = app.task(name="thread", executor="thread")(sync)
+        thread = app.task(name="thread")(sync)
         timed = app.task(name="timed", timeout=3600)(sync)
 
         @app.task(name="unique", unique=Unique(by=["key"]))
@@ -135,7 +135,7 @@ class Application:
         except Fail:
             outcome = "failed"
             raise
-        except Exception:
+        except (Exception, JobTimeoutError):
             outcome = "raised"
             raise
         finally:
@@ -145,7 +145,7 @@ class Application:
         if job.behavior == "crash":
             resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
             signal.raise_signal(signal.SIGSEGV)
-        if (job.kind, job.behavior) == ("timed", "hang"):
+        if (job.kind, job.behavior) == ("thread", "hang"):
             event = msgspec.json.encode(Running(attempt))
             subprocess.run(["sh", "-c", _REPEAT_EVENT, "sh", event, self._history.path], check=True)
         program = None

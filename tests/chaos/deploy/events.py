@@ -36,9 +36,9 @@ class Job(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         number: Identifies it in the history.
-        kind: The name of its task. `timed` is a sync task that runs in a task process because it has a timeout.
+        kind: The name of its task. `timed` is like `thread`, but has a timeout.
         behavior: `flaky` raises an error once, `raise` always does, and `fail` raises `Fail`. `crash` segfaults and
-            `hang` ignores its timeout, inside `subprocess.run` if the task is `timed`. The others, from `hold` on, run
+            `hang` outlasts its timeout, in a blocking call if the task is `thread`. The others, from `hold` on, run
             until the driver lets them finish: `program` waits for an external program, and `allocate` exceeds the
             memory limit.
         after: The workflow nodes that must have returned before it starts.

@@ -111,7 +111,7 @@ def recycle(fleet: Fleet, rng: random.Random) -> None:
 
 
 def hang(fleet: Fleet, rng: random.Random) -> None:
-    """Have a thread ignore its timeout, so that its process must be replaced."""
+    """Have a thread block beyond its hard timeout, so that its process must be replaced."""
     jobs = _start_long_jobs(fleet, rng)
     with fleet.fault("stop", fleet.workers):
         job = fleet.enqueue("thread", "hang", max_attempts=1)
@@ -122,7 +122,7 @@ def hang(fleet: Fleet, rng: random.Random) -> None:
 
 
 def time_out(fleet: Fleet, rng: random.Random) -> None:
-    """Have a job hang in a program, twice. Its timeout must hold while long jobs go on, and must not disturb them."""
+    """Have a job poll forever, twice. Its timeout must hold while long jobs go on, and must not disturb them."""
     jobs = _start_long_jobs(fleet, rng)
     fleet.wait_for_jobs([fleet.enqueue("timed", "hang", max_attempts=2)])
     _finish(fleet, list(jobs))

@@ -15,6 +15,7 @@ _MODULE_INDEPENDENT = {
     "test_shards.py",
     "test_shutdown.py",
     "test_tasks.py",
+    "test_thread_timeouts.py",
     "test_workflow_api.py",
 }
 

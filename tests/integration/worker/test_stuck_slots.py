@@ -21,8 +21,10 @@ async def test_timed_out_thread_keeps_its_lease_until_it_returns(app: EchoMQ, qu
     @app.task(queue=queue, timeout=3600, hard_timeout=3600.02, backoff=0)
     def hang_once() -> str:
         events.append("start")
-        proceed.wait(WAIT_TIMEOUT_S)
-        events.append("end")
+        try:
+            proceed.wait(WAIT_TIMEOUT_S)
+        finally:
+            events.append("end")
         return f"result of run {len(events) // 2}"
 
     @app.task(queue=queue)

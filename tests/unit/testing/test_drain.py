@@ -12,7 +12,7 @@ import pytest
 
 from echomq import Context, Depends, EchoMQ, Fail, JobFailedError, JobState, Retry, Snooze, Worker, WorkerOptions
 from echomq._utils.errors import DrainLimitError
-from echomq.errors import DecodeError, InvalidOptionError, UsageError
+from echomq.errors import DecodeError, InvalidOptionError, JobTimeoutError, UsageError
 from echomq.protocol import CancelRequested, Claimed
 from echomq.protocol.jobs.records import Removed
 from echomq.tasks import Middleware
@@ -174,7 +174,7 @@ class TestOutcomes:
             await asyncio.sleep(60)
 
         slow.enqueue()
-        with pytest.raises(TimeoutError, match="timed out"):
+        with pytest.raises(JobTimeoutError, match="timed out"):
             test.drain()
 
     def test_expired_job_is_dead_lettered_without_raising(self, test: MemoryApp) -> None:

@@ -31,6 +31,10 @@ from echomq.worker.options import WorkerOptions
 from echomq.worker.tracebacks import format_error
 
 _DEFAULT_POLICY: Final = RetryPolicy()
+_REPLACED: Final = (
+    " and did not stop, so its worker process was replaced. Give blocking calls their own timeouts, or run them in a"
+    ' task with `executor="process"`, which can be killed'
+)
 
 
 class _Ending(Enum):
@@ -71,6 +75,11 @@ def _ending_of(action: AckAction) -> _Ending:
     return _Ending.FAILED if type(action) is RetryAction and action.wait is None else _Ending.DECIDED
 
 
+def _complete(job: ActiveJob, invoker: Invoker, value: object) -> Completion:
+    job.result = value
+    return Completion(job.job_id, job.token, invoker.encode_result(job, value), invoker.result_ttl_ms)
+
+
 def _hide_secrets(job: ActiveJob, action: AckAction) -> AckAction:
     """Hide declared secrets before an error is stored, because events and workflows show it without the arguments."""
     if isinstance(action, RetryAction | BuryAction) and job.secrets:
@@ -97,17 +106,19 @@ class ActionChooser:
         if type(job) is ActiveBatch:  # Only marks the call as successful. Its jobs get their own actions.
             return Completion(job.job_id, job.token, None, None)
         job.check_finished()
-        if value is None and job.has_seen_stop:  # `if ctx.cancelled: return` does not complete the job.
+        # No return value completes an attempt that has timed out, and neither does `if ctx.cancelled: return`.
+        if job.has_timed_out or (value is None and job.has_seen_stop):
             return self.for_stop(job)
-        job.result = value
-        return Completion(job.job_id, job.token, invoker.encode_result(job, value), invoker.result_ttl_ms)
+        return _complete(job, invoker, value)
 
     def for_stop(self, job: ActiveJob) -> AckAction:
         """Dead-letter a cancelled job without steps, fail one that timed out, and release any other."""
         if (reason := job.stop_reason) is None:
             return ReleaseAction()
         overruled = _overrule(job, _Ending.FAILED)
-        return self.for_error(job, JobTimeoutError(reason.message)) if overruled is None else overruled
+        if overruled is not None:
+            return overruled
+        return self.for_error(job, JobTimeoutError(f"{reason.message}{_REPLACED if job.forced_replacement else ''}"))
 
     def for_stuck(self, job: ActiveJob, action: AckAction) -> AckAction:
         """Discard the action of a handler that has exited too late, unless it leaves its steps to a later attempt."""
@@ -156,7 +167,7 @@ class ActionChooser:
             error, policy, self.retry_defaults, attempt=job.counted_attempts, rng=self._rng
         )
         action = _hide_secrets(job, action)
-        if issubclass(type(error), TaskProcessExitedError):
+        if job.forced_replacement or issubclass(type(error), TaskProcessExitedError):
             return action_for_crash(action, crashes=job.earlier.crashes + 1, max_crashes=self._max_crashes)
         return action
 
@@ -180,15 +191,15 @@ class ActionChooser:
         if item.error is not None:
             return self.for_error(job, item.error)
         # A failure after the function has returned may be that of a commit, which undoes what it has reported.
-        if item.is_completed and (isinstance(action, Completion) or not batch.has_returned):
-            job.has_seen_stop = False
-        elif batch.error is not None:
-            return self.for_error(job, batch.error)
-        elif not isinstance(action, Completion):
-            return action if job.stop_reason is None else self.for_stop(job)
-        elif invoker.needs_results and not job.has_seen_stop:
-            return self.for_error(job, Retry(reason="the batch task reported no outcome for this job"))
+        is_completed = item.is_completed and (isinstance(action, Completion) or not batch.has_returned)
+        if not is_completed:
+            if batch.error is not None:
+                return self.for_error(job, batch.error)
+            if not isinstance(action, Completion):
+                return action if job.stop_reason is None else self.for_stop(job)
+            if invoker.needs_results and not (job.has_seen_stop or job.has_timed_out):
+                return self.for_error(job, Retry(reason="the batch task reported no outcome for this job"))
         try:
-            return self.for_result(job, invoker, item.result)
+            return _complete(job, invoker, item.result) if is_completed else self.for_result(job, invoker, item.result)
         except BaseException as error:
             return self.for_error(job, error)

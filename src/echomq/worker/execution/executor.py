@@ -6,11 +6,11 @@ Each job has its own context variables. An async or process job also has its own
 only if its preparation has to wait, and the thread pool reports its end with a callback.
 
 A timeout, a cancellation, a lost lease, a shutdown and recycling all go through `Executor.stop`. It records the reason
-and interrupts the handler: a coroutine gets `CancelledError`, a task process is killed (or signalled, for a timeout),
-and a thread runs on unless it checks `Context.cancelled`. When the handler exits, `ActionChooser` decides from how it
-ended and from the stop reason with the highest precedence, by the table in `actions.py`. A handler obeys a stop by
-raising `CancelledError`, or by returning None after it has seen the stop. A cancelled job that has durable steps
-finishes the one that it is in.
+and interrupts the handler: a coroutine gets `CancelledError`, a task process is killed, and a thread runs on unless it
+checks `Context.cancelled`. Only a timeout differs, which raises `JobTimeoutError` in a thread or a task process
+(`_utils/interrupts.py`). When the handler exits, `ActionChooser` decides from how it ended and from the stop reason
+with the highest precedence, by the table in `actions.py`. A handler obeys a stop by raising `CancelledError`, or by
+returning None after it has seen the stop. A cancelled job that has durable steps finishes the one that it is in.
 
 An `ActiveBatch` is started and timed like a job. Its jobs are stopped individually, and the batch is interrupted once
 all of them have been.
@@ -30,7 +30,7 @@ from echomq._utils.aio import create_lazy_task
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq._utils.remote_errors import rebuild_exception
 from echomq.client.server_clock import ServerClock
-from echomq.errors import EXPIRED
+from echomq.errors import EXPIRED, JobTimeoutError
 from echomq.protocol import Completion
 from echomq.tasks.batch import ITEM_PARAMETER, BatchItem
 from echomq.tasks.context import Context
@@ -388,14 +388,15 @@ class Executor:
         """Call a sync handler and encode its result or error."""
         job.thread_id = get_ident()
         try:
-            with self._start_lock:
-                job.start()
-            context = Context(job, self._backend if invoker.kind is _THREAD else self._process_backend)
-            if self._middleware.has_sync_hooks:
-                encode = partial(self.actions.for_result, job, invoker)
-                action = self._middleware.call_sync(invoker, job, context, encode)
-            else:
-                action = self.actions.for_result(job, invoker, invoker.call_sync(job, context))
+            with job.allow_timeout():
+                with self._start_lock:
+                    job.start()
+                context = Context(job, self._backend if invoker.kind is _THREAD else self._process_backend)
+                if self._middleware.has_sync_hooks:
+                    encode = partial(self.actions.for_result, job, invoker)
+                    action = self._middleware.call_sync(invoker, job, context, encode)
+                else:
+                    action = self.actions.for_result(job, invoker, invoker.call_sync(job, context))
         except BaseException as error:
             if not job.has_started:
                 raise
@@ -502,9 +503,13 @@ class Executor:
 
     def _handle_timeout(self, job: ActiveJob, timeout_ms: int) -> None:
         if job in self.running:
+            for each in (job, *job.members):
+                each.has_timed_out = True
             self._hard_timeouts.add(job, self._grace_ms(job))
             self.stop(job, Event.TIME_OUT, describe_timeout(timeout_ms))
-            if job.is_spared:  # Its stop reason outranks the timeout, which has therefore had no effect.
+            if job.interrupt is not None:
+                job.interrupt.request(JobTimeoutError(describe_timeout(timeout_ms)))
+            elif job.is_spared:  # Its stop reason outranks the timeout, which has therefore had no effect.
                 self._interrupt_task(job, Event.TIME_OUT)
 
     def _handle_cancel_timeout(self, job: ActiveJob, _timeout_ms: int) -> None:
@@ -516,6 +521,8 @@ class Executor:
     def _grace_ms(self, job: ActiveJob) -> int:
         """Return the time between a job's timeout and its hard timeout."""
         grace_ms = None if job.request is None else job.request.grace_ms
+        if grace_ms == 0 and not job.is_process_task:  # Only a process can be killed. Others need time to unwind.
+            grace_ms = None
         return self._resources.options.cancel_timeout_ms if grace_ms is None else grace_ms
 
     # The effects, which `Effect` describes
@@ -530,7 +537,7 @@ class Executor:
             if event is not batch.stopped_by and all(member.stop_reason for member in reversed(batch.jobs)):
                 self._apply(batch, event, message)
         elif job.asyncio_task is None:
-            return  # A thread cannot be interrupted.
+            return  # A thread is only interrupted by its timeout.
         elif event is Event.LOSE_LEASE and job.has_started and outlives_lease:
             job.is_spared = True
         elif event is Event.CANCEL and job.may_be_in_step:
@@ -579,6 +586,8 @@ class Executor:
         reason, stack = job.stop_reason and job.stop_reason.message, format_thread_stack(job.thread_id)
         log_job_event(logging.WARNING, "stuck", job, "Job is stuck (%s); %s", reason, effect, details=stack)
         if replace is not None:
+            for member in job.members:
+                member.forced_replacement = True
             replace()
 
     def _clean_up(self, job: ActiveJob) -> None:

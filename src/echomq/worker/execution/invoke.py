@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Protocol, Self, TypeVar
 
 from echomq._utils.aio import run_in_thread
+from echomq._utils.interrupts import interruptible
 from echomq._utils.introspection import is_async_callable, wraps_async_callable
 from echomq.errors import InvalidResultError, InvalidTaskError
 from echomq.tasks.context import Context, Dependency, encode_progress
@@ -125,6 +126,8 @@ class TaskInvoker:
         self._function = definition.function
         if wraps_async_callable(definition.function):
             self._function = partial(_call_wrapper if self.is_async else _call_wrapper_in_process, definition.function)
+        if not self.is_async:
+            self._function = interruptible(self._function)
         self._injector = injector
         self._can_call_directly = not self._injector.has_providers and definition.kind is not TaskKind.GENERATOR
 

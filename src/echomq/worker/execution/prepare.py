@@ -351,9 +351,9 @@ class JobPreparer:
         return EndAttempt(action_for_unknown_task(error, count, self._rng), error)
 
     def _is_suspect(self, job: ActiveJob, info: AttemptInfo) -> bool:
-        """Return whether the job has been through a crash, and the reaper would dead-letter it after another."""
+        """Return whether the job has been through an unexplained crash, and another would dead-letter it."""
         is_last_attempt = job.counted_attempts >= (info.max_attempts or self._options.max_attempts)
-        return info.crashes > 0 and (is_last_attempt or info.crashes + 1 >= self._options.max_crashes)
+        return info.crashes > info.known_crashes and (is_last_attempt or info.crashes + 1 >= self._options.max_crashes)
 
     def _may_crash_while_decoding(self, job: ActiveJob, info: AttemptInfo) -> bool:
         """Return whether crashes continue although the job's handler runs alone, or is never reached."""

@@ -261,7 +261,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
 
     def encode_result(value: object) -> bytes | None:
         job.check_finished()
-        if value is None and job.has_seen_stop:  # As in the worker, giving up does not complete the job.
+        if job.has_timed_out or (value is None and job.has_seen_stop):  # As in `ActionChooser.for_result`.
             raise JobTimeoutError(job.stop_message)
         encoded = invoker.encode_result(job, value)
         if encoded is None and value is not None and request.needs_result:
@@ -269,10 +269,10 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
                 return task.definition.schema.results.encode(value)
         return encoded
 
-    with _SignalStateGuard():
+    with job.allow_timeout(), _SignalStateGuard():
         if job.timeout_ms is not None:
-            signal.signal(TIMEOUT_SIGNAL, lambda *_: _receive_stop(job, flags))
-            _receive_stop(job, flags)
+            signal.signal(TIMEOUT_SIGNAL, lambda *_: _receive_timeout(job, flags))
+            _receive_timeout(job, flags)
         try:
             result.value = middleware.call_sync(invoker, job, Context(job, backend), encode_result)
         except BaseException as error:
@@ -283,10 +283,11 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
     return result
 
 
-def _receive_stop(job: ActiveJob, flags: mmap.mmap) -> None:
-    if flags[SharedFlag.HAS_TIMED_OUT]:
-        job.record_stop(Event.TIME_OUT, describe_timeout(job.timeout_ms))
-        raise JobTimeoutError(job.observe_abort())
+def _receive_timeout(job: ActiveJob, flags: mmap.mmap) -> None:
+    if flags[SharedFlag.HAS_TIMED_OUT] and job.interrupt is not None:
+        job.has_timed_out = True
+        job.record_stop(Event.TIME_OUT, message := describe_timeout(job.timeout_ms))
+        job.interrupt.request(JobTimeoutError(message))
 
 
 class ModuleLoader:

@@ -1,6 +1,6 @@
 """The supervisor's view of one worker process, and the only place where its state changes.
 
-    STARTING -> SERVING -> DRAINING -> STOPPING -> ABORTING -> KILLED -> EXITED
+    STARTING -> SERVING -> REPLACING -> DRAINING -> STOPPING -> ABORTING -> KILLED -> EXITED
 
 A process may skip states, but never goes back.
 """
@@ -56,6 +56,8 @@ class ProcessState(IntEnum):
     """It is loading the application."""
     SERVING = auto()
     """It fetches jobs."""
+    REPLACING = auto()
+    """It has a stuck job, and fetches others until its replacement is ready."""
     DRAINING = auto()
     """It finishes its running jobs. There is no deadline unless its replacement has to wait for it."""
     STOPPING = auto()
@@ -149,7 +151,7 @@ class ChildProcess:
     @property
     def is_retired(self) -> bool:
         """Whether the process was taken out of service, as opposed to exiting while it started or served."""
-        return self._last_live_state >= ProcessState.DRAINING
+        return self._last_live_state >= ProcessState.REPLACING
 
     @property
     def exit_code(self) -> int:
@@ -215,6 +217,8 @@ class ChildProcess:
         """Notice if the process has retired itself or exited."""
         if self._state is not ProcessState.EXITED:
             has_exited = self._popen.poll() is not None
+            if self._table[TableField.WANTS_REPLACEMENT] and self.has_started:
+                self._advance(ProcessState.REPLACING)
             if self._table[TableField.IS_RETIRING]:
                 self._advance(ProcessState.DRAINING)
             if has_exited:

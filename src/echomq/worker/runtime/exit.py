@@ -54,6 +54,11 @@ class ExitReason:
         self.code = WorkerExitCode.OK
         worker.add_shutdown_callback(self._on_shutdown)
 
+    def record(self, message: str, code: WorkerExitCode) -> None:
+        """Set the reason for a shutdown that the supervisor will start, unless one is already in progress."""
+        if not self._worker.is_stopping:
+            self.message, self.code = message, code
+
     def request_stop(self, message: str, code: WorkerExitCode = WorkerExitCode.OK) -> None:
         """Start a shutdown, unless one is already in progress. At a limit, the running jobs get no deadline."""
         if not self._worker.is_stopping:

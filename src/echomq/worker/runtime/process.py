@@ -154,7 +154,7 @@ class _WorkerProcess:
             fork_server,
             import_s,
             on_started=self._report_ready,
-            on_stuck=self._retire,
+            on_stuck=self._retire_when_replaced,
             control=control,
             on_control=channel.send,
             replacement=replacement,
@@ -279,6 +279,11 @@ class _WorkerProcess:
     def _retire(self, reason: str = REASON_STUCK) -> None:
         """Drain and exit, because this process cannot go on running new jobs."""
         self._reason.request_stop(reason, WorkerExitCode.LIMIT_REACHED)
+
+    def _retire_when_replaced(self) -> None:
+        """Go on fetching until another process is ready, because the application may take long to load."""
+        self._reason.record(REASON_STUCK, WorkerExitCode.LIMIT_REACHED)
+        self._table[TableField.WANTS_REPLACEMENT] = True
 
     async def _tick(self) -> None:
         """Show the supervisor that the event loop is responsive."""

@@ -158,11 +158,13 @@ class Supervisor:
             supervising = asyncio.create_task(self._supervise(child))
             await child.wait_until(ProcessState.SERVING)
             has_predecessors = bool(retired)
-            await child.wait_until(ProcessState.DRAINING)
+            await child.wait_until(ProcessState.REPLACING)
             if child.is_retired:
                 retired.add(supervising)
                 supervising.add_done_callback(retired.discard)
-                await self._wait_for_draining(number, 0 if self._config.reload else self._config.max_draining)
+                if not (max_draining := 0 if self._config.reload else self._config.max_draining):
+                    child.shut_down(ShutdownPhase.DRAINING)  # Its replacement has to wait for it.
+                await self._wait_for_draining(number, max_draining)
                 continue
             await supervising
             if not (child.has_finished_burst or self._stopping.is_set()):
@@ -261,6 +263,9 @@ class Supervisor:
     def handle_ready(self, child: ChildProcess) -> None:
         """Implement `ChildListener`."""
         self._has_started = True
+        for predecessor in self._draining(child.number):
+            if predecessor is not child:
+                predecessor.shut_down(ShutdownPhase.DRAINING)
         # A new process waits for this, because the first job that it fetches may block it too.
         child.send(Handover(self._assign_timed_out(child)))
 

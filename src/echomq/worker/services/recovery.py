@@ -105,8 +105,10 @@ class JobRecovery:
             action = error.action
         else:
             job.max_attempts = job.max_attempts or self._options.max_attempts
+            message = f"{reason}; its worker process was replaced" if reason else describe_timeout(job.timeout_ms)
             # There is nothing to dequeue or clean up in this process, so the effects do not apply.
-            job.apply(Event.TIME_OUT, f"{reason or describe_timeout(job.timeout_ms)}; its worker process was replaced")
+            job.apply(Event.TIME_OUT, message)
+            job.forced_replacement = reason is None
             action = self._executor.actions.for_stop(job)
         job.lease.deadline_ms = self._clock.monotonic_ms() + self._options.lease_ms
         self._acker.add(PendingAck(job, action), is_last=True)

@@ -14,7 +14,7 @@ from urllib.error import HTTPError
 import pytest
 
 from echomq import Backoff, Context, Fail, JobHandle, JobState, Middleware, Retry
-from echomq.errors import JobTimeoutError, StepFailedError
+from echomq.errors import StepFailedError
 from echomq.protocol import Compensated
 from echomq.tasks.serialization.exceptions import FailedCalls
 from echomq.tasks.serialization.steps import codec_for
@@ -245,7 +245,7 @@ def test_step_that_keeps_timing_out_fails(jobs: MemoryApp) -> None:
             calls.append(ctx.retries)
             await asyncio.Event().wait()
 
-        with pytest.raises(JobTimeoutError):
+        with pytest.raises(StepFailedError, match="timed out"):
             await ctx.options(max_attempts=2).astep("ship", hang)
 
     job = enqueue(jobs, program, max_attempts=20, timeout=0.1)

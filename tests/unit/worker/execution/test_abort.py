@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from echomq import Context, Fail, Middleware, Snooze
+from echomq import Context, Fail, JobTimeoutError, Middleware, Snooze
 from echomq.protocol import Completion
 from echomq.worker.attempt.outcome import (
     AckAction,
@@ -127,12 +127,12 @@ async def test_sync_task_sees_timeout_in_context(harness: ExecutorHarness) -> No
 
 
 @with_and_without_middleware
-async def test_overdue_sync_task_can_still_complete(harness: ExecutorHarness) -> None:
+async def test_overdue_sync_task_fails_when_it_returns(harness: ExecutorHarness) -> None:
     job, proceed = await start_blocked_thread(harness, 1)
     interrupt(harness, job, "timeout")
     assert harness.finished == []
     proceed.set()
-    assert await harness.action_for(job) == completion(b"1")
+    assert_interrupted(await harness.action_for(job), "timeout")
     assert harness.stats.stuck == 0
 
 
@@ -340,7 +340,8 @@ class TestResponseToInterruption:
         """Interrupt a running task, which notices and then returns `respond()`."""
 
         def thread(ctx: Context) -> object:
-            wait_for_abort(ctx)
+            with contextlib.suppress(JobTimeoutError):
+                wait_for_abort(ctx)
             return respond()
 
         async def coroutine() -> object:
@@ -358,7 +359,12 @@ class TestResponseToInterruption:
     async def test_returning_none_counts_as_interrupted(self, harness: ExecutorHarness, kind: str, cause: str) -> None:
         assert_interrupted(await self.run(harness, kind, cause, lambda: None), cause)
 
-    @pytest.mark.parametrize("cause", ["cancel", "timeout", "shutdown"])
+    async def test_no_return_value_completes_a_job_that_has_timed_out(
+        self, harness: ExecutorHarness, kind: str
+    ) -> None:
+        assert_interrupted(await self.run(harness, kind, "timeout", lambda: 7), "timeout")
+
+    @pytest.mark.parametrize("cause", ["cancel", "shutdown"])
     async def test_returning_value_completes_job(self, harness: ExecutorHarness, kind: str, cause: str) -> None:
         assert await self.run(harness, kind, cause, lambda: 7) == completion(b"7")
 

@@ -273,7 +273,7 @@ class Replay:
             error = JobTimeoutError(message).with_traceback(error.__traceback__)
         elif message is not None and (step.has_seen_stop or not message.startswith(CANCELLED)):
             raise self.interrupt(asyncio.CancelledError(message))  # The stop is the likely cause.
-        if not isinstance(error, Exception) and find_control_flow(error) is None:
+        if not isinstance(error, Exception | JobTimeoutError) and find_control_flow(error) is None:
             raise error
         calls = step.retries + 1
         decision = decide_retry(policy, error, calls)
@@ -478,7 +478,7 @@ class Replay:
 
 
 def _as_exception(step: str, error: BaseException) -> Exception:
-    return error if isinstance(error, Exception) else StepFailedError(step, str(find_control_flow(error)))
+    return error if isinstance(error, Exception) else StepFailedError(step, str(find_control_flow(error) or error))
 
 
 def _describe_failure(step: Record) -> str:

@@ -1,0 +1,78 @@
+"""Under `echomq worker`, a timeout leaves a sync task where it is, and stops it there."""
+
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from echomq import JobFailedError
+from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, pid_in, start_worker
+from tests.support.servers import RealServer, free_port
+
+pytestmark = pytest.mark.slow
+
+APP = "tests.faults.task_processes.threaded:app"
+
+
+async def run_varied_tasks(server: RealServer, module: ModuleType, seconds: str) -> dict[str, list[Any]]:
+    calls: dict[str, list[tuple[object, ...]]] = {
+        "count": [()] * 20,
+        "draw": [()] * 20,
+        "meet": [()] * 2,
+        "use_helper": [()],
+        "use_lifespan": [()],
+        "use_steps": [()],
+        "use_batch": [("a",), ("b",)],
+        "describe_process": [()],
+    }
+    results = {}
+    async with start_worker(server.url, app=APP, TIMEOUT=seconds, PORT=str(free_port())):
+        for name, arguments in calls.items():
+            jobs = await getattr(module, name).aenqueue_many(arguments)
+            results[name] = sorted([await job.aresult(timeout=WAIT_TIMEOUT_S) for job in jobs])
+    return results
+
+
+async def test_generous_timeout_changes_nothing(server: RealServer, tasks: ModuleType) -> None:
+    untimed = await run_varied_tasks(server, tasks, "0")
+    server.execute("FLUSHALL")
+    assert await run_varied_tasks(server, tasks, "3600") == untimed
+    assert untimed["count"] == list(range(20))
+    assert len(set(untimed["draw"])) == 20
+    assert untimed["describe_process"] == [(True, False, ["a", "b", "step"])]
+
+
+async def test_polling_task_cleans_up_and_is_retried(server: RealServer, tasks: ModuleType, tmp_path: Path) -> None:
+    job = await tasks.poll_under_lock.aenqueue(str(tmp_path / "lock"))
+    async with start_worker(server.url, app=APP) as worker:
+        assert await job.aresult(timeout=WAIT_TIMEOUT_S) == "done"
+        await worker.wait_for_job_log("JobTimeoutError", job.job_id)
+    assert sum(") started" in line for line in worker.log) == 1
+
+
+async def test_jobs_keep_starting_while_a_blocked_thread_gets_its_process_replaced(
+    server: RealServer, tasks: ModuleType, tmp_path: Path
+) -> None:
+    gate = tmp_path / "slow import"
+    async with start_worker(server.url, app=APP, IMPORT_GATE=str(gate)) as worker:
+        await worker.wait_for_log(") started")
+        gate.touch()
+        job = await tasks.receive.aenqueue()
+        for attempt in (1, 2, 3):
+            stuck_pid = pid_in(await worker.wait_for_output("receiving", times=attempt))
+            gate.touch()
+            await worker.wait_for_output("importing", times=attempt + 1)
+            assert await (await tasks.get_pid.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S) == stuck_pid
+            gate.unlink()
+        with pytest.raises(JobFailedError, match=r'JobTimeoutError.*executor="process".*max_crashes is 3'):
+            await job.aresult(timeout=WAIT_TIMEOUT_S)
+    assert sum("receiving" in line for line in worker.out) == 3
+    assert not any("has to run alone" in line for line in worker.log)
+
+
+async def test_blocked_thread_is_replaced_when_processes_cannot_overlap(server: RealServer, tasks: ModuleType) -> None:
+    job = await tasks.receive.aenqueue()
+    async with start_worker(server.url, "--max-draining", "0", "--max-crashes", "1", app=APP):
+        with pytest.raises(JobFailedError, match="max_crashes is 1"):
+            await job.aresult(timeout=WAIT_TIMEOUT_S)

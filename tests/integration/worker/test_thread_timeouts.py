@@ -1,0 +1,150 @@
+"""A timeout is raised in the thread of a sync task, and never in echomq's own code or in another job."""
+
+import itertools
+import logging
+import os
+import random
+import traceback
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import echomq
+from echomq import BatchItem, Context, EchoMQ, JobFailedError, JobHandle, JobTimeoutError, Middleware
+from echomq._utils import blocking, interrupts
+from echomq.worker import Worker
+from echomq.workflows import chain
+from tests.support.server_probe import ServerProbe
+from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker, wait_for_counts
+from tests.unit.worker.helpers import wait_until
+
+PACKAGE = str(Path(echomq.__file__).parent)
+BOUNDARIES = {blocking.__file__, interrupts.__file__}
+
+WAITS: dict[str, Callable[[EchoMQ, Any], object]] = {
+    "result": lambda _, task: task.enqueue().result(),
+    "workflow result": lambda _, task: chain(task.node()).enqueue().result(),
+    "events": lambda _, task: list(task.enqueue().events()),
+    "output": lambda _, task: list(task.enqueue().output()),
+    "subscription": lambda app, task: list(app.events(task.definition.queue)),
+    "capacity": lambda app, task: [
+        app.jobs(task.definition.queue).set_limits(max_backlog=1),
+        *(task.options(wait_for_capacity=3600).enqueue() for _ in range(2)),
+    ],
+}
+
+
+def do_nothing() -> None: ...
+
+
+@pytest.mark.parametrize("wait", WAITS)
+async def test_timeout_ends_a_wait_inside_echomq(app: EchoMQ, queue: str, wait: str) -> None:
+    unserved = app.task(name="unserved", queue=f"{queue}-unserved")(do_nothing)
+
+    @app.task(queue=queue, timeout=0.1, hard_timeout=3600, max_attempts=1)
+    def waiting() -> None:
+        WAITS[wait](app, unserved)
+
+    job = await waiting.aenqueue()
+    async with running_worker(Worker(app, queue, options=fast_options())):
+        with pytest.raises(JobFailedError, match="JobTimeoutError"):
+            await job.aresult(timeout=WAIT_TIMEOUT_S)
+
+
+@pytest.mark.slow
+async def test_batch_keeps_the_items_that_it_completed_before_its_timeout(app: EchoMQ, queue: str) -> None:
+    @app.batch_task(queue=queue, max_size=2, max_wait=0.5, timeout=1, hard_timeout=3600, max_attempts=1)
+    def spin(items: list[BatchItem[str, str]]) -> None:
+        for item in items:
+            while item.value == "endless":
+                pass
+            item.complete("done")
+
+    first, second = await spin.aenqueue_many([("short",), ("endless",)])
+    async with running_worker(Worker(app, queue, options=fast_options())):
+        assert await first.aresult(timeout=WAIT_TIMEOUT_S) == "done"
+        with pytest.raises(JobFailedError, match="JobTimeoutError"):
+            await second.aresult(timeout=WAIT_TIMEOUT_S)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("first_seed", "count"),
+    [(0, 400), *(pytest.param(start, 10_000, marks=pytest.mark.extended) for start in range(0, 100_000, 10_000))],
+)
+async def test_timeouts_at_random_moments_harm_nothing_else(  # noqa: C901 - the task and its hooks
+    app: EchoMQ, probe: ServerProbe, queue: str, first_seed: int, count: int, request: pytest.FixtureRequest
+) -> None:
+    """Every fourth job has no timeout. The others run until theirs, in and around every kind of call."""
+    rng, problems, ended = random.Random(first_seed), list[str](), Counter[str]()
+    returned_from_enqueue, calls_of_enqueue = itertools.count(), itertools.count()
+    log = logging.Logger("task")
+    log.addHandler(handler := logging.FileHandler(os.devnull))
+    request.addfinalizer(handler.close)
+    child = app.task(name="child", queue=f"{queue}-unserved")(do_nothing)
+
+    def enqueue() -> None:
+        next(calls_of_enqueue)
+        job: JobHandle[None] = child.enqueue()
+        next(returned_from_enqueue)
+        if not job.is_new or job.status().job_id != job.job_id:
+            problems.append("a reply was that of another request")
+
+    @app.task(queue=queue, max_attempts=1)
+    def work(ctx: Context, seed: int, is_timed: bool) -> None:
+        choices = random.Random(seed)
+        try:
+            for turn in itertools.count() if is_timed else range(3):
+                actions: list[Callable[[], object]] = [
+                    lambda: sum(number for number in range(3000)),
+                    lambda: [log.warning("line") for _ in range(10)],
+                    lambda: ctx.emit("chunk"),
+                    lambda: ctx.progress(0.5),
+                    lambda: ctx.checkpoint(seed),
+                    enqueue,
+                ]
+                action = choices.choice(actions)
+                if choices.random() < 0.3:
+                    ctx.step(f"step {turn}", lambda action=action: bool(action()))  # type: ignore[misc]
+                else:
+                    action()
+        except JobTimeoutError as error:
+            innermost = traceback.extract_tb(error.__traceback__)[-1]
+            is_inside = innermost.filename.startswith(PACKAGE) and innermost.filename not in BOUNDARIES
+            if is_inside or not is_timed or f"{ctx.timeout:g}s" not in str(error):
+                problems.append(f"{ctx.job_id} got {error!r} in {innermost}")
+            raise
+
+    class Outcomes(Middleware):
+        def on_success(self, ctx: Context, result: object) -> None:
+            ended["completed" if ctx.timeout is None else "completed despite its timeout"] += 1
+
+        def on_failure(self, ctx: Context, error: BaseException) -> None:
+            ended["timed out" if ctx.timeout and "timed out" in str(error) else repr(error)] += 1
+
+    app.add_middleware(Outcomes())
+    options = fast_options(concurrency=8, cancel_timeout=WAIT_TIMEOUT_S, lease=3600)
+    worker = Worker(app, queue, options=options)
+    async with running_worker(worker):
+        connections: set[str] = set()
+        for start in range(first_seed, first_seed + count, 200):
+            await work.aenqueue_many(
+                work.options(timeout=rng.randint(1, 20) / 1000).message(seed, is_timed=True)
+                if seed % 4
+                else work.message(seed, is_timed=False)
+                for seed in range(start, start + 200)
+            )
+            await wait_for_counts(app.ajobs(queue), pending=0, active=0, scheduled=0)
+            # The connections of the test harness use RESP2.
+            current = {client["id"] for client in await probe.list_clients() if client["resp"] == "3"}
+            assert current >= connections
+            connections = current
+        await wait_until(lambda: worker.running == 0 and ended.total() >= count)
+    assert connections
+    assert (problems, worker.stats.stuck, worker.stats.errors) == ([], 0, 0)
+    assert ended == {"completed": count // 4, "timed out": 3 * count // 4}
+    enqueued = (await app.ajobs(child.definition.queue).counts(("pending",)))["pending"]
+    assert next(returned_from_enqueue) <= enqueued <= next(calls_of_enqueue)
