@@ -25,6 +25,7 @@ WAIT_S = 2
 _TIMEOUT_S = 60
 _KEYS = ["11" * 32, "hash:" + "22" * 32]
 _STARTED = {"retrying", "dead", "slept", "asked", "asked in outbox", "parent", "row 1", "page 1", "event 1", "call 1"}
+_STARTED |= {"waiting order", "rejected order"}
 
 
 class Application:
@@ -46,6 +47,7 @@ class Application:
         self._define_jobs()
         self._define_nodes_and_batches()
         self._define_durable_jobs()
+        self._define_order()
 
     @property
     def notes(self) -> list[str]:
@@ -169,6 +171,21 @@ class Application:
             ctx.sleep("pause", WAIT_S)
             ctx.emit("after")
 
+    def _define_order(self) -> None:
+        note = self.note
+
+        @self._task()
+        def order(ctx: Context, text: str, is_rejected: bool) -> None:
+            def undo(payment: str) -> None:
+                if is_rejected and not ctx.retries:
+                    raise Retry(delay=WAIT_S)
+                note(f"refunded {payment}")
+
+            ctx.options(undo=undo).step("charge", note, text)
+            if is_rejected:
+                raise Fail("rejected")
+            ctx.wait_for_signal("approved", timeout=3600)
+
     def enqueue(self, label: str, result: object, task: str, *args: object, **options: object) -> Any:
         handle = self.tasks[task].options(**options).enqueue(*args)
         self.expected[label] = task, str(handle.job_id), result
@@ -191,6 +208,8 @@ class Application:
         self.enqueue("sleep", "slept", "sleeper")
         self.enqueue("signal", "yes", "approval", "asked")
         self.enqueue("outbox signal", "sure", "approval", "asked in outbox")
+        self.enqueue("outstanding undo", "undone", "order", "waiting order", False)
+        self.enqueue("undo in progress", "undone", "order", "rejected order", True)
         self.enqueue("child workflow", [2, 4], "parent")
         self.enqueue("checkpoint", "row 1", "checkpointed")
         self.enqueue("iterate", 3, "iterating")
@@ -224,6 +243,7 @@ class Application:
     def resume(self) -> None:
         """Do what the remaining work needs from a person."""
         self.handle("signal").signal("approved", "yes")
+        self.handle("outstanding undo").cancel()
         self.app.jobs("default").reprocess(self.handle("dead").job_id)
 
     def check(self, timeout_s: float) -> None:
@@ -233,11 +253,12 @@ class Application:
                 result = self.handle(label).result(timeout=timeout_s)
             except EchoMQError as error:
                 result = "failed" if getattr(error, "task", None) == "refuse" else error
+                result = "undone" if getattr(error, "task", None) == "order" else result
             assert result == expected, f"{label}: expected {expected!r}, got {result!r}"
         output = [chunk.value for chunk in self.handle("output").output() if chunk.type == "message"]
         assert output == ["before", "after"]
         counts = Counter(self.notes)
-        assert {"refuse failed", "tick interval"} <= set(counts)
+        assert {"refuse failed", "tick interval", "refunded waiting order", "refunded rejected order"} <= set(counts)
         assert [text for text, count in counts.items() if count > 1 and not text.startswith("tick")] == []
 
 

@@ -1,6 +1,7 @@
 """`enqueue_unique`, `sweep_unique`, and the transitions that release a unique key."""
 
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -191,12 +192,12 @@ def test_debounced_job_waits_for_the_running_one_and_replaces_its_next_attempt(
     assert keys.job(J1) not in after
 
 
-@pytest.mark.parametrize(("stage", "is_kept"), [(b"calling", True), (b"", False)])
-def test_debounced_job_waits_for_the_retry_of_one_that_was_killed_in_a_step(
-    case: Case, stage: bytes, is_kept: bool
+@pytest.mark.parametrize(("fields", "is_kept"), [({"crashes": 1}, True), ({"undo": b"1"}, True), ({}, False)])
+def test_debounced_job_waits_for_the_retry_of_one_that_was_killed_or_has_undos(
+    case: Case, fields: dict[str, Any], is_kept: bool
 ) -> None:
     run, keys = case.body.run, case.keys
-    seed = case.seed().scheduled(J1, due=5).row(J1, attempts=1, last_error=b"killed", steps=b"0 0", stage=stage)
+    seed = case.seed().scheduled(J1, due=5).row(J1, attempts=1, last_error=b"killed", steps=b"0 0", **fields)
     case.given(with_key(seed, J1))
     run(enqueue_unique(keys, J2, b"x", DEBOUNCED))
     run(promote(keys))

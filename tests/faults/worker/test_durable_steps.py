@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import os
 import time
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from pathlib import Path
+from signal import SIGKILL
 from typing import Any
 
 import pytest
@@ -93,6 +95,18 @@ def rent_in_thread(ctx: Context, directory: str) -> None:
 @tasks.task(name="rent-process", max_attempts=1, executor="process")
 def rent_in_process(ctx: Context, directory: str) -> None:
     as_sync(partial(rent, directory=directory))(ctx)
+
+
+def kill_once(directory: str, name: str) -> None:
+    if Path(directory, "effects").read_text().count(act(directory, name)) == 0:
+        os.kill(os.getpid(), SIGKILL)
+
+
+@tasks.task(name="killed", max_attempts=1, backoff=0, executor="process")
+def killed(ctx: Context, directory: str) -> None:
+    ctx.options(undo=lambda _: act(directory, "A")).step("first", act, directory, "a")
+    ctx.options(undo=lambda _: kill_once(directory, "B")).step("second", kill_once, directory, "b")
+    act(directory, "c")
 
 
 def is_retrying(caplog: pytest.LogCaptureFixture) -> bool:
@@ -195,6 +209,14 @@ async def test_task_process_retries_a_step_before_it_cleans_up(scenario: Scenari
     async with running_worker(scenario.worker()):
         assert isinstance(await wait_for_result(scenario.app, "q", scenario.job_id), Finished)
     assert scenario.effects() == "cuuf"
+
+
+@pytest.mark.slow
+async def test_undos_survive_a_kill_in_the_step_and_in_its_undo(scenario: Scenario) -> None:
+    await scenario.start("killed", held_at="nothing")
+    async with running_worker(scenario.worker()):
+        await wait_for_counts(scenario.jobs, dead=1)
+    assert scenario.effects() == "abbBBA"
 
 
 @pytest.mark.parametrize("kind", KINDS)

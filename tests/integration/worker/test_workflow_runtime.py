@@ -240,7 +240,7 @@ async def test_job_waits_for_several_workflows(app: EchoMQ, queue: str) -> None:
 
     @app.task(name="parent", queue=queue, max_attempts=1)
     async def parent(ctx: Context) -> int:
-        return sum(await asyncio.gather(ctx.await_for("a", add.node(1, 1)), ctx.await_for("b", add.node(2, 2))))
+        return await ctx.await_for("a", add.node(1, 1)) + await ctx.await_for("b", add.node(2, 2))
 
     job = await parent.aenqueue()
     async with running_worker(Worker(app, queue, options=fast_options())):

@@ -142,6 +142,18 @@ def test_undo_that_new_code_does_not_reach_is_reported(jobs: MemoryApp, start: S
     assert (sorted(service.done[2:]), error_of(job)) == (["-flight", "-hotel"], "cancelled: no need")
 
 
+def test_result_that_cannot_be_stored_does_not_hold_up_the_other_undos(jobs: MemoryApp, start: Start) -> None:
+    service = Service()
+
+    async def program(ctx: Context) -> None:
+        await service.book(ctx, "flight")
+        await ctx.options(undo=service.undo).astep("hotel", lambda: threading.Lock())  # noqa: PLW0108 - no annotation
+
+    job = start(program, max_attempts=5)
+    jobs.drain(raise_errors=False)
+    assert (service.done, error_of(job).partition(":")[0]) == (["flight", "-flight"], "undo incomplete")
+
+
 def test_replay_that_fails_before_the_steps_is_retried(jobs: MemoryApp, start: Start) -> None:
     service = Service()
 

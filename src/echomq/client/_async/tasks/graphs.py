@@ -338,7 +338,6 @@ class AsyncChildWorkflows:
         self, workflows: AsyncWorkflows, registry: TaskRegistry, draft: Callable[[Workflow[Any]], Awaitable[Draft]]
     ) -> None:
         self.draft = draft
-        self.cancel = workflows.cancel
         self.retry = workflows.retry
         self._workflows = workflows
         self._registry = registry
@@ -348,7 +347,7 @@ class AsyncChildWorkflows:
         if (info := await self._workflows.get(workflow_id)) is None:
             raise WorkflowNotFoundError(str(workflow_id), self._workflows.queue)
         if info.state is WorkflowState.CANCELLED and info.counts[NodeState.COMPLETED] == sum(info.counts.values()):
-            # The cancellation came too late, so the job must not clean up as if the work had not been done.
+            # The cancellation came too late, so a retry of the job gets the result.
             return structs.replace(info, state=WorkflowState.COMPLETED)
         return info
 

@@ -435,10 +435,8 @@ class AsyncStepRunner:
                 if name in missing:
                     continue
                 step, record = reached[name], replay.steps[undo_name(name)]
-                assert step.undo is not None
-                assert step.codec is not None
                 if record.kind is not RecordKind.FAILED or replay.is_reopened(record):
-                    undo = partial(step.undo, replay.decode(name, step.codec, replay.steps[name].value))
+                    undo = partial(step.call_undo, replay.steps[name].value)
                     record = await self._finish(StepCall(record.name, undo, None, step.policy))
                 if record.kind is RecordKind.FAILED:
                     failed.append(await self._save(replay.mark(record, ends_job=True)))

@@ -331,7 +331,6 @@ class SyncChildWorkflows:
 
     def __init__(self, workflows: Workflows, registry: TaskRegistry, draft: Callable[[Workflow[Any]], Draft]) -> None:
         self.draft = draft
-        self.cancel = workflows.cancel
         self.retry = workflows.retry
         self._workflows = workflows
         self._registry = registry
@@ -341,7 +340,7 @@ class SyncChildWorkflows:
         if (info := self._workflows.get(workflow_id)) is None:
             raise WorkflowNotFoundError(str(workflow_id), self._workflows.queue)
         if info.state is WorkflowState.CANCELLED and info.counts[NodeState.COMPLETED] == sum(info.counts.values()):
-            # The cancellation came too late, so the job must not clean up as if the work had not been done.
+            # The cancellation came too late, so a retry of the job gets the result.
             return structs.replace(info, state=WorkflowState.COMPLETED)
         return info
 

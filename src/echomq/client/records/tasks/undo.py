@@ -9,7 +9,8 @@ from typing import Any, Final, NamedTuple
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.protocol.steps.records import IN_BRANCH, Journal, Record, RecordKind, UndoChange, undo_name
-from echomq.tasks.retry import RetryPolicy
+from echomq.tasks.retry import Fail, RetryPolicy
+from echomq.tasks.serialization.codecs import InvalidValueError
 from echomq.tasks.serialization.values import ValueCodec
 
 _REACH_TIMEOUT_S: Final = 30.0
@@ -30,6 +31,16 @@ class StepCall(NamedTuple):
     def is_declared(self) -> bool:
         """Whether the job's undos depend on the outcome."""
         return self.undo is not None or self.is_irreversible
+
+    def call_undo(self, stored: bytes) -> object:
+        """Call the undo with the step's stored result. If that cannot be read, only this undo fails."""
+        assert self.undo is not None
+        assert self.codec is not None
+        try:
+            result = self.codec.decode(stored)
+        except InvalidValueError as error:
+            raise Fail(f"its stored result cannot be read: {error.describe()}") from None
+        return self.undo(result)
 
     def change_for(self, outcome: RecordKind, *, is_ending: bool) -> UndoChange:
         """Return what an outcome does to the outstanding undos. A job that is ending has to see its retries through."""

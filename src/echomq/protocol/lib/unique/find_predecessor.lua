@@ -1,7 +1,7 @@
 -- Return the id of the job that a unique job follows, if any. `job` has `attempts` and `wait`.
 --
 -- The second value is how many ms to wait before checking again, or nil if `job` may supersede it now. A job that is
--- partway through its durable steps is only superseded after a failure that no step retries, and not before its undos.
+-- partway through its durable steps is only superseded after an error outside them, and not before its undos.
 --@use read_fields
 --@use read_wait
 local function find_predecessor(base, job)
@@ -9,11 +9,13 @@ local function find_predecessor(base, job)
   if reason ~= 'follow' then
     return nil
   end
-  local other = read_fields(base .. 'job:' .. id, 'attempts', 'state', 'wait', 'last_error', 'steps', 'undo', 'cancel')
+  local other = read_fields(base .. 'job:' .. id, 'attempts', 'state', 'wait', 'last_error', 'steps', 'undo', 'cancel',
+    'crashes')
   if other.state == 'awaiting_children' or type(redis.pcall('ZSCORE', base .. 'active', id)) == 'string' then
     return id, 500
   end
   local wait = read_wait(other)
-  local is_partway = wait == 'sleep' or wait == 'signal' or (other.steps and (other.cancel or other.undo or wait ~= 'retry'))
+  local is_replaceable = wait == 'retry' and not (other.crashes or other.cancel or other.undo)
+  local is_partway = wait == 'sleep' or wait == 'signal' or (other.steps and not is_replaceable)
   return id, is_partway and (other.state == 'scheduled' or other.state == 'pending') and 5000 or nil
 end
