@@ -1,9 +1,12 @@
 """The simulated application. Its tasks behave as the plan says, and record what they see."""
 
 import asyncio
+import inspect
+import traceback
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from math import inf
 from typing import Any, cast
 
 from echomq import (
@@ -23,17 +26,19 @@ from echomq import (
     Task,
     Unique,
 )
+from echomq._utils.errors import OutOfMemoryError
 from echomq.errors import (
     ConnectionFailedError,
     JobTimeoutError,
     OutcomeUnknownError,
+    StepFailedError,
     ValidationError,
     WorkflowFailedError,
     WorkflowNotFoundError,
 )
 from echomq.protocol import Claimed
 from tests.simulator.copies import Copies
-from tests.simulator.history import History, Hook, Listed, Run, Step
+from tests.simulator.history import ChildEnqueue, ChildRun, History, Hook, Interrupt, Listed, Run, Step
 from tests.simulator.output import Emitter
 from tests.simulator.plan import (
     CHECKPOINTED,
@@ -45,6 +50,7 @@ from tests.simulator.plan import (
     SIGNAL_TIMEOUT,
     SYNC,
     TASK,
+    UNSERVED,
     Call,
     Event,
     Options,
@@ -53,7 +59,7 @@ from tests.simulator.plan import (
 )
 from tests.simulator.programs import Interpreter
 from tests.simulator.threads import blocking_context, is_in_thread, run_blocking, sleep
-from tests.simulator.world.kernel import Kernel, current_thread
+from tests.simulator.world.kernel import Kernel, Thread, current_thread
 
 _CONNECTION = ConnectionOptions(spin_us=0)  # Virtual time does not pass during a busy wait.
 
@@ -129,7 +135,7 @@ class Release:
                 self.app.limits(MAIN, **limits)
         if plan.hooks:
             self.app.add_middleware(_Hooks(behavior))
-        child = self.app.task(name="child")(_child)
+        child = self.app.task(name="child")(_create_child(behavior))
         for name, options in declared.items():
             with suppress(ValidationError):
                 self.tasks[name] = self._define(behavior, name, options, child)
@@ -171,6 +177,16 @@ async def _child(serial: int) -> int:
     return serial
 
 
+def _create_child(behavior: "Behavior") -> Callable[[int], Awaitable[int]]:
+    async def child(serial: int) -> int:
+        record = behavior.history.add(ChildRun(start=behavior.kernel.now))
+        await _child(serial)
+        record.end = behavior.kernel.now
+        return serial
+
+    return child
+
+
 class Behavior:
     """The code of the tasks, and the outside world that they share."""
 
@@ -185,6 +201,8 @@ class Behavior:
         self.copies = Copies(history)
         self._calls = self.copies.calls
         self._finished_runs = Counter[tuple[str, int]]()
+        self._in_threads: dict[Thread, list[Run]] = {}
+        kernel.on_async_exception = self._record_interrupt
 
     async def run(self, ctx: Context, number: int, declared: Options, child: Task[..., int]) -> int:
         run = self._start(ctx, number, declared)
@@ -203,9 +221,12 @@ class Behavior:
                 )
                 await self._take_step(ctx, step, child, output)
                 step.end = self.kernel.now
+            if call.enqueues:
+                await self._enqueue(run, child)
             await output.emit(TASK, "before the work")
             await self._work(ctx, [run])
-            await output.emit(TASK, "after the work")
+            if run.interrupted_at == inf:
+                await output.emit(TASK, "after the work")
         if (error := self._choose_outcome(run)) is not None:
             raise error
         return mark(run.serial)
@@ -271,13 +292,16 @@ class Behavior:
 
     @contextmanager
     def _recording_end(self, runs: list[Run]) -> Iterator[None]:
-        outcome = "success"
+        thread = current_thread()
+        self._in_threads[thread] = runs if is_in_thread() else []
         try:
             yield
+            outcome = "success" if runs[0].interrupted_at == inf else "interrupted"
         except BaseException as error:
             outcome = _name_outcome(error)
             raise
         finally:
+            self._in_threads[thread] = []
             self._on_end()
             for run in runs if not self.kernel.is_closed else ():
                 run.end, run.outcome = self.kernel.now, outcome
@@ -292,13 +316,31 @@ class Behavior:
         calls = [self._calls[run.number] for run in runs]
         try:
             await sleep(max(0.001, *(call.work for call in calls)), blocks=calls[0].blocks, until=obey_stop)
-        except asyncio.CancelledError:
+        except (asyncio.CancelledError, JobTimeoutError):
             for run in runs:
                 run.interrupted_at = self.kernel.now
+            is_ignored = calls[0].ignores_timeout and ctx.time_left == 0
             await sleep(max(call.cleanup for call in calls))
-            raise
+            if not is_ignored:
+                raise
+
+    async def _enqueue(self, run: Run, child: Task[..., int]) -> None:
+        record = self.history.add(ChildEnqueue(start=self.kernel.now, serial=run.serial))
+        task, value = child.options(queue=UNSERVED), mark(run.serial)
+        with suppress(ConnectionFailedError, OutcomeUnknownError, OutOfMemoryError):
+            handle = task.enqueue(value) if is_in_thread() else await task.aenqueue(value)
+            record.job_id, record.end = str(handle.job_id), self.kernel.now
+
+    def _record_interrupt(self) -> None:
+        """Called in a thread just before an asynchronous exception is raised in it."""
+        modules = [frame.f_globals["__name__"] for frame, _ in traceback.walk_stack(inspect.currentframe())][1:]
+        callers = [name for name in modules if name.startswith(("echomq.", "tests.")) and ".world." not in name]
+        serials = [run.serial for run in self._in_threads.get(current_thread(), [])]
+        self.history.add(Interrupt(start=self.kernel.now, serials=serials, is_in_echomq="echomq." in callers[0]))
 
     def _choose_outcome(self, run: Run) -> BaseException | None:
+        if run.outcome == "interrupted":  # It ignores its timeout.
+            return None
         remaining = self._calls[run.number].outcomes[self._finished_runs[run.job_id, run.number] :]
         self._finished_runs[run.job_id, run.number] += 1
         if not remaining:
@@ -342,7 +384,7 @@ class Behavior:
 
 
 def _name_outcome(error: BaseException) -> str:
-    if isinstance(error, asyncio.CancelledError | ConnectionFailedError | OutcomeUnknownError):
+    if isinstance(error, asyncio.CancelledError | JobTimeoutError | ConnectionFailedError | OutcomeUnknownError):
         return "interrupted"
     if isinstance(error, BaseExceptionGroup):
         return _name_outcome(error.exceptions[0])
@@ -350,7 +392,7 @@ def _name_outcome(error: BaseException) -> str:
         return "suspended"
     if isinstance(error, ConnectionError):
         return "error"
-    if isinstance(error, WorkflowFailedError | WorkflowNotFoundError | JobTimeoutError):
+    if isinstance(error, WorkflowFailedError | WorkflowNotFoundError | StepFailedError):
         return "step_failed"
     return f"unplanned {error!r}"
 

@@ -172,8 +172,8 @@ def generate(seed: int, *, only_programs: bool = False) -> Plan:
 
 
 def _add_threads(plan: Plan, random: Random) -> None:
-    """Make half of the tasks `def` functions. A deploy may change that."""
-    if any(call.program for call in plan.calls.values()) or "timeout" in str(plan):
+    """Make half of the tasks `def` functions, which a deploy may change, and vary what can interrupt a call."""
+    if any(call.program for call in plan.calls.values()):
         return
     for name in plan.tasks:
         is_sync = random.random() < 0.5
@@ -181,9 +181,22 @@ def _add_threads(plan: Plan, random: Random) -> None:
         for event in plan.events:
             if event.do == "deploy" and event.task == name and is_sync != (random.random() < 0.2):
                 event.options = event.options | {SYNC: True}
-    share = random.choice((0, 0.3, 0.7))
-    for call in plan.calls.values():
-        call.blocks = call.work > 0 and random.random() < share
+    blocking, enqueuing, timed = (random.choice(shares) for shares in ((0, 0.3, 0.7), (0, 0, 0.5), (0, 0, 0.5)))
+    for event in plan.events:
+        for call in event.calls:
+            call.blocks = call.work > 0 and random.random() < blocking
+            is_single = "max_size" not in plan.tasks[call.task]
+            call.enqueues = is_single and random.random() < enqueuing
+            if SYNC in plan.tasks[call.task] and "declared" not in event.options and random.random() < timed:
+                _aim_timeout(plan, call, random)
+            call.ignores_timeout = is_single and "timeout" in f"{plan.tasks}{call.options}" and random.random() < 0.3
+
+
+def _aim_timeout(plan: Plan, call: Call, random: Random) -> None:
+    """Let a timeout fall into a round trip at the start of a run, or at the end of its first step."""
+    if (call.steps or call.enqueues) and "checkpoint" not in call.steps and "hard_timeout" not in call.options:
+        start = random.choice((0, 0.4, 0.4)) if call.steps[:1] == ["step"] else 0
+        call.options = call.options | {"timeout": round(start + 0.001 + 5 * plan.latency * random.random(), 3)}
 
 
 def _add_output(plan: Plan, random: Random) -> None:

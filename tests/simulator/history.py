@@ -57,6 +57,30 @@ class Run(Record, kw_only=True):
     interrupted_at: float = inf
 
 
+class Interrupt(Record, kw_only=True):
+    """An exception was raised asynchronously in a thread. `serials` has the runs that were in it."""
+
+    serials: list[int]
+    is_in_echomq: bool
+
+
+class ChildEnqueue(Record, kw_only=True):
+    """A run has enqueued a job on `plan.UNSERVED`. It has an id if the call has returned."""
+
+    serial: int
+    job_id: str | None = None
+
+
+class ChildListing(Record, kw_only=True):
+    """The jobs on `plan.UNSERVED` once all work is done."""
+
+    job_ids: list[str]
+
+
+class ChildRun(Record, kw_only=True):
+    """An execution of the job that a `wait_for` has created. It has an end if it has succeeded."""
+
+
 class Step(Record, kw_only=True):
     """A run has reached a durable step, which returned `value` at `end`, if at all."""
 
@@ -221,8 +245,11 @@ class Action(Record, kw_only=True):
 
 
 class Fault(Record, kw_only=True):
+    """A disturbance of a process. A "shutdown" includes the wait for its signal, which comes at `stops_at`."""
+
     kind: str
     process: str
+    stops_at: float = inf
 
 
 class Problem(Record, kw_only=True):

@@ -10,11 +10,14 @@ Options = dict[str, Any]
 
 MAIN, OTHER = "main", "other"
 """The queues."""
+UNSERVED = "unserved"
+"""The queue of the jobs that tasks enqueue. It has no worker, so they do not disturb the others."""
 
 # The settings that all plans share, in seconds. They are short so that little virtual time has to pass.
 LEASE = 3.0
 BACKOFF = 0.5
 SHUTDOWN_TIMEOUT = 1.0
+CANCEL_TIMEOUT = 2.0
 MAX_ATTEMPTS = 4
 PAUSE = 1.0
 """The length of a task's snooze, sleep, explicit retry delay or `RateLimited`."""
@@ -78,6 +81,8 @@ class Call(Struct, omit_defaults=True, repr_omit_defaults=True):
         outcomes: How its first runs end, from `application.OUTCOMES`. Later ones succeed.
         cleanup: How long it takes to stop when it is interrupted.
         blocks: Whether a `def` task does that work in one blocking call, instead of polling `ctx.cancelled`.
+        ignores_timeout: Whether it catches the error of a timeout during that work, and returns a result.
+        enqueues: Whether it enqueues a job before that work.
         padding: The size of an additional argument.
         waits: Whether the caller waits for the result.
         emits: Whether the task has output, in and around each of its steps. It may then have only one checkpoint.
@@ -94,6 +99,8 @@ class Call(Struct, omit_defaults=True, repr_omit_defaults=True):
     outcomes: list[str] = []
     cleanup: float = 0
     blocks: bool = False
+    ignores_timeout: bool = False
+    enqueues: bool = False
     padding: int = 0
     waits: bool = False
     emits: bool = False

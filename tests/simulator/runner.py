@@ -11,7 +11,7 @@ from math import inf
 from random import Random
 from typing import Any, TypeVar
 
-from echomq import Backoff, ConnectionFailedError, OutcomeUnknownError, Worker, WorkerOptions
+from echomq import Backoff, ConnectionFailedError, JobFilter, OutcomeUnknownError, Worker, WorkerOptions
 from echomq._utils.aio import run_in_thread, wait_event
 from echomq._utils.errors import OutOfMemoryError
 from echomq.contrib.sqlalchemy import install
@@ -22,6 +22,8 @@ from tests.simulator import actions
 from tests.simulator.application import Behavior, Release
 from tests.simulator.history import (
     Action,
+    ChildEnqueue,
+    ChildListing,
     Emit,
     Enqueue,
     Exposure,
@@ -36,7 +38,18 @@ from tests.simulator.history import (
 )
 from tests.simulator.observer import Observer
 from tests.simulator.output import follow
-from tests.simulator.plan import BACKOFF, LEASE, MAIN, MARKER, MAX_ATTEMPTS, SHUTDOWN_TIMEOUT, Event, Plan
+from tests.simulator.plan import (
+    BACKOFF,
+    CANCEL_TIMEOUT,
+    LEASE,
+    MAIN,
+    MARKER,
+    MAX_ATTEMPTS,
+    SHUTDOWN_TIMEOUT,
+    UNSERVED,
+    Event,
+    Plan,
+)
 from tests.simulator.producer import ROUTES, Database, Producer
 from tests.simulator.world.kernel import Kernel, Process, current_thread
 from tests.simulator.world.network import Network
@@ -56,6 +69,7 @@ _WORKER_OPTIONS = WorkerOptions(
     backoff=Backoff.fixed(BACKOFF),
     max_attempts=MAX_ATTEMPTS,
     shutdown_timeout=SHUTDOWN_TIMEOUT,
+    cancel_timeout=CANCEL_TIMEOUT,
     dead_ttl=_DAY,
     cleanup_interval=5,
     report_interval=10,
@@ -136,10 +150,11 @@ class _Simulation:
         await asyncio.sleep(0.5)
         if await self._settle():
             await self._read_all_output()
+            await self._list_children()
             self._record_leftovers(is_after_retention=False)
             for process in (self._producer_process, *self._workers):
                 self._end_process(process)
-            await (self._obliterate() if self._plan.obliterates else self._outlast_retention())
+            await (self._obliterate(self._plan.queues) if self._plan.obliterates else self._outlast_retention())
             self._record_leftovers(is_after_retention=True)
 
     async def _dispatch(self, event: Event) -> None:
@@ -264,7 +279,7 @@ class _Simulation:
 
     def _add_worker_without_key(self, seconds: float) -> None:
         process = Process(f"worker{next(self._worker_numbers)}")
-        self._record_fault("missing_key", process, inf)
+        self._record_fault("missing_key", process, inf, stops_at=self._kernel.now + seconds)
         self._faults_end = max(self._faults_end, self._kernel.now + seconds)
         self._run_worker(process, self._create_release("old"), slot=-1)
         self._loop.call_later(seconds, self._workers[process].stop)
@@ -313,7 +328,7 @@ class _Simulation:
             self._stage = min(self._stage + 1, len(self._plan.keys) - 1)
         self._producer.release = self._release_for(self._producer_process)
         for slot, process in list(self._slots.items()):
-            self._record_fault("shutdown", process, inf)
+            self._record_fault("shutdown", process, inf, stops_at=self._kernel.now + event.seconds)
             self._loop.call_later(event.seconds, self._workers[process].stop)
             self._start_worker(slot)
 
@@ -330,8 +345,8 @@ class _Simulation:
             self._schedules.append(event)
             self._deploy(Event(0, "deploy", seconds=0.1))
 
-    def _record_fault(self, kind: str, process: Process, end: float) -> None:
-        self._history.add(Fault(start=self._kernel.now, end=end, kind=kind, process=process.name))
+    def _record_fault(self, kind: str, process: Process, end: float, stops_at: float = inf) -> None:
+        self._history.add(Fault(start=self._kernel.now, end=end, kind=kind, process=process.name, stops_at=stops_at))
 
     # Operator actions
 
@@ -342,7 +357,8 @@ class _Simulation:
             return
         action = self._history.add(Action(start=self._kernel.now, event=event, target=target, before=before))
         if event.do in ("workers.stop", "workers.drain"):
-            self._record_fault("shutdown", Process(target), inf)
+            stops_at = self._kernel.now if event.do == "workers.stop" else inf
+            self._record_fault("shutdown", Process(target), inf, stops_at=stops_at)
         if "transaction" in event.options:
             await self._in_producer(run_in_thread(partial(self._producer.change_in_transaction, event, target)))
         elif event.remote:
@@ -436,6 +452,13 @@ class _Simulation:
             await follow(task.handle(job_id, queue=run.queue), read, self._kernel)
         await release.app.aclose()
 
+    async def _list_children(self) -> None:
+        if self._history.all(ChildEnqueue):
+            found = await self._app.ainspector().jobs(JobFilter(queues=[UNSERVED], states=["pending"]), limit=1000)
+            job_ids = [str(job.record.job_id) for job in found.jobs]
+            self._history.add(ChildListing(start=self._kernel.now, job_ids=job_ids))
+            await self._obliterate([UNSERVED])
+
     async def _outlast_retention(self) -> None:
         """Wait for over a week, and then let one worker clean up."""
         current_thread().block(8 * _DAY)
@@ -445,9 +468,9 @@ class _Simulation:
             self._slots[0].frozen_until = self._kernel.now + 12 * _DAY  # The receipt of a move is kept for 30.
             current_thread().block(12 * _DAY)
 
-    async def _obliterate(self) -> None:
+    async def _obliterate(self, queues: list[str]) -> None:
         await asyncio.sleep(0.1)  # The last commands of the workers are still under way.
-        for queue in self._plan.queues:
+        for queue in queues:
             jobs = self._app.ajobs(queue)
             await jobs.pause()
             verdict = await jobs.obliterate(budget=10)

@@ -10,7 +10,20 @@ import pytest
 
 from tests.simulator.checker import CHECKS, check
 from tests.simulator.checks.facts import Facts
-from tests.simulator.history import Details, Effect, Exposure, History, Hook, Leftovers, Read, Run, Seen, Step, Wait
+from tests.simulator.history import (
+    Details,
+    Effect,
+    Exposure,
+    History,
+    Hook,
+    Interrupt,
+    Leftovers,
+    Read,
+    Run,
+    Seen,
+    Step,
+    Wait,
+)
 from tests.simulator.plan import MAIN, Call, Event, Plan, Statement
 from tests.simulator.runner import simulate
 
@@ -100,6 +113,9 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
     "jobs_do_not_start_early": lambda f: change(run(f, 1, 1), start=1.5),
     "expired_jobs_do_not_start": lambda f: change(f.enqueues[4].call, options={"expires_in": 0.3}),
     "only_timeouts_and_requests_interrupt": lambda f: change(f.enqueues[3].call, options={"timeout": 0.3}),
+    "timeouts_fail_only_their_own_attempt": lambda f: f.history.add(
+        Interrupt(start=0.55, serials=[run(f, 1).serial], is_in_echomq=False)
+    ),
     "jobs_keep_their_options": lambda f: change(run(f, 1, 1), lane="red"),
     "concurrency_limits_hold": lambda f: change(run(f, 4), start=1.4),
     "rate_limits_hold": lambda f: change(run(f, 6), start=0.8),
@@ -188,6 +204,15 @@ def test_the_checker_shares_no_code_with_the_product() -> None:
     for path in (*here.glob("checks/*.py"), here / "checker.py", here / "history.py", here / "plan.py"):
         imported = re.findall(r"^(?:from|import) (echomq|tests\.\w+\.\w+)", path.read_text(), re.MULTILINE)
         assert set(imported) <= {f"tests.simulator.{name}" for name in ("checks", "history", "plan")}, path
+
+
+def test_the_checks_cite_exactly_the_limits_of_the_guarantees_page() -> None:
+    page = (Path(__file__).parents[2] / "docs/concepts/guarantees.md").read_text()
+    stated = re.findall(
+        r"^- \*\*([\w ]+)\.\*\*", page.partition("\n## Limits\n")[2].partition("\n## ")[0], re.MULTILINE
+    )
+    code = "".join(path.read_text() for path in Path(__file__).parent.glob("checks/*.py"))
+    assert set(re.findall(r"(?<!`)Limit: ([\w ]+)\.", code)) == {name.lower() for name in stated}
 
 
 def test_guarantees_page_names_every_check() -> None:

@@ -59,7 +59,7 @@ def _from_calls(facts: Facts, job: Job, listed: Listed, time: float) -> Options:
 
 def _from_last_run(facts: Facts, job: Job, listed: Listed, time: float) -> Options:
     run = job.last_run(time)
-    if listed.state in ("active", "dead") or facts.is_disturbed(0, time) or facts.restarts(job):
+    if listed.state in ("active", "dead") or facts.worker_faults(job.origin.start, time) or facts.restarts(job):
         return {}
     if job.underwent((*DELETIONS, *RESCHEDULES), 0, time):
         return {}
@@ -73,7 +73,10 @@ def _check_last_change(facts: Facts, job: Job, listed: Listed, details: Details,
     if (details.died_at is not None) != (listed.state == "dead"):
         yield f"has the time of death {details.died_at}"
     run = job.last_run(time)
-    if run is None or facts.is_disturbed(0, time) or job.underwent(DELETIONS, 0, time) or facts.restarts(job):
+    is_disturbed = facts.worker_faults(job.origin.start, time) or (
+        run and not facts.verdict(run) and facts.fault_kinds(run)
+    )
+    if run is None or is_disturbed or job.underwent(DELETIONS, 0, time) or facts.restarts(job):
         return
     changed_at = max(run.end, job.revived_at(time))
     if details.died_at is not None and not changed_at - TICK <= details.died_at <= time + TICK:
@@ -120,7 +123,7 @@ def _check_signal_verdicts(facts: Facts, job: Job) -> Iterator[str]:
         if action.event.remote or listed is None or job.underwent(MOVES):
             return
         if action.verdict == "refused" and facts.is_disturbed(action.start, action.end, "server"):
-            continue  # A full server stores no signal.
+            continue  # Limit: full server.
         name, value = action.event.options.get("name", SIGNAL), action.event.options.get("value", 1)
         if action.verdict != ("Duplicate" if (name, value) in sent else "SignalSent"):
             yield f"a signal for {job} at {action.start:.3f} was answered with {action.verdict}"
@@ -157,7 +160,8 @@ def _is_true(facts: Facts, snapshot: Snapshot, job: Job, blocker: Blocker) -> bo
     head = snapshot.jobs.get(blocker.head or "")
     if head is listed or blocker.is_head_dead != (head is not None and head.state == "dead"):
         return False
-    if not blocker.is_declared or facts.faults or any(action.event.do in MOVES for action in facts.actions):
+    has_moves = any(action.event.do in MOVES and action.start <= time for action in facts.actions)
+    if not blocker.is_declared or facts.is_disturbed(0, time) or has_moves:  # Limit: changed rules.
         return True
     limit, gate = job.origin.declared.get("limit", {}), facts.gate(listed.number or 0, listed.lane)
     if len({call.call.key for call in job.enqueues}) > 1:  # It is still at the gate of its former arguments.

@@ -1,4 +1,7 @@
-"""Arranges a history by job, and derives what the documentation says should follow from each observation."""
+"""Arranges a history by job, and derives what the documentation says should follow from each observation.
+
+A check may only excuse what the guarantees page lists under "Limits". `Limit: name.` in a comment cites one.
+"""
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator
@@ -9,11 +12,13 @@ from typing import Any, Literal, NamedTuple
 from tests.simulator.history import Action, Details, Enqueue, Fault, History, Listed, Record, Run, Snapshot, Step
 from tests.simulator.plan import (
     BACKOFF,
+    CANCEL_TIMEOUT,
     LEASE,
     MAIN,
     MAX_ATTEMPTS,
     PAUSE,
     RERUN,
+    SHUTDOWN_TIMEOUT,
     SIGNAL,
     SIGNAL_TIMEOUT,
     SYNC,
@@ -26,6 +31,8 @@ TICK = 0.012
 TRANSIT = 0.15
 """How long a claim, a notification or a delayed acknowledgement can be under way."""
 RECONNECT = 2.0
+RECOVERY = LEASE + 10
+"""After a fault, a lease has to expire and be reaped, and a gate has to be checked."""
 OUTBOX_PAUSE = 5.0
 """How long a producer with an outbox leaves the server alone after a failure."""
 IDLE_PUMP = 17.0
@@ -42,6 +49,7 @@ MOVES = ("bulk.move", "lanes.reassign")
 
 UNRECORDED_STEPS = ("checkpoint", "progress", "log", "emit")
 
+_LEASE_FAULTS = {"freeze", "partition", "outage", "lost_reply"}
 _NO_EFFECT = ("refused", "NotDead", "NotScheduled", "AlreadyDead", "Locked", "Gone", "NotInLane")
 
 Verdict = Literal["completed", "dead", "retry", "wait"]
@@ -236,8 +244,13 @@ class Facts:
             process in (None, fault.process) and overlaps(fault, start - RECONNECT, end) for fault in self.faults
         )
 
+    def worker_faults(self, start: float, end: float) -> list[Fault]:
+        """Return the faults of workers in a period or just before. A graceful stop is none. Limit: worker faults."""
+        faults = [fault for fault in self.faults if fault.process.startswith("worker") and fault.kind != "shutdown"]
+        return [fault for fault in faults if overlaps(fault, start - RECONNECT, end)]
+
     def may_have_dropped_records(self, by: float) -> bool:
-        """Return whether results and other records of finished work may have given way on a full server."""
+        """Return whether results and other records of finished work may have given way. Limit: full server."""
         return any(fault.kind in ("full", "evict") and fault.start <= by for fault in self.faults)
 
     def fault_kinds(self, run: Run) -> list[str]:
@@ -245,18 +258,33 @@ class Facts:
         return [fault.kind for fault in self.faults if fault.process == run.worker and overlaps(fault, start, end)]
 
     def kept_lease(self, run: Run) -> bool:
-        """Return whether the worker was healthy for as long as the code ran. One lost reply is no excuse."""
-        kinds = self.fault_kinds(run)
-        if "lost_reply" in kinds:
-            period = run.start - LEASE, run.end + LEASE
-            return sum(fault.process == run.worker and overlaps(fault, *period) for fault in self.faults) == 1
-        return not {"freeze", "partition", "outage"}.intersection(kinds)
+        """Return whether the worker was healthy for as long as the code ran. Limit: worker faults.
+
+        A single fault that lasts no longer than the interval between two renewals is no excuse.
+        """
+        if not _LEASE_FAULTS.intersection(self.fault_kinds(run)):
+            return True
+        period = run.start - batch_wait(run.declared) - LEASE, run.end + LEASE
+        faults = [fault for fault in self.worker_faults(*period) if fault.process == run.worker]
+        return len(faults) == 1 and faults[0].end - faults[0].start < LEASE / 3 + TICK
+
+    def is_undisturbed(self, run: Run) -> bool:
+        """Return whether the worker had no fault that could delay a message of the run. Limit: worker faults."""
+        return not _LEASE_FAULTS.intersection(self.fault_kinds(run))
+
+    def shutdown_deadline(self, run: Run) -> float:
+        """Return the earliest time at which a shutdown may interrupt a run."""
+        stops = [fault.stops_at for fault in self.faults if fault.process == run.worker]
+        return min(stops, default=inf) + SHUTDOWN_TIMEOUT - TICK
 
     def is_acknowledged(self, run: Run) -> bool:
         return self.kept_lease(run) and run.outcome != "killed" and "kill" not in self.fault_kinds(run)
 
     def is_certain(self, enqueue: Enqueue) -> bool:
-        """Return whether the call reached the server once, before it returned, and reported what happened there."""
+        """Return whether the call reached the server once, before it returned, and reported what happened there.
+
+        Limit: lost replies. Limit: outbox.
+        """
         if enqueue.route == "outbox":
             is_bounded = any(setting.name == "max_backlog" for setting in self.settings)
             is_bounded |= any(fault.kind == "full" and fault.start <= enqueue.end for fault in self.faults)
@@ -281,14 +309,21 @@ class Facts:
         return keeps_order and not all(map(self.is_certain, earlier))
 
     def may_be_resent(self, job: Job) -> bool:
-        """Return whether a resend after a lost reply may have created the job again after its end."""
-        return any(
-            enqueue.route not in ("outbox", "schedule", *WORKFLOWS) and not self.is_certain(enqueue)
-            for enqueue in job.enqueues
+        """Return whether a resend may have created the job again, as it had left no trace. Limit: lost replies."""
+        call = job.origin
+        if call.route in ("outbox", "schedule", *WORKFLOWS) or not self.is_disturbed(call.start, call.end, "producer"):
+            return False
+        until = inf if self.plan.has_outbox else call.end  # A relay may send the second request.
+        is_superseded = any(other.start < until for other in self.successors(job))
+        return (
+            is_superseded or bool(job.underwent((*DELETIONS, *MOVES), 0, until)) or self.may_have_dropped_records(until)
         )
 
     def restarts(self, job: Job) -> list[Action]:
-        """Return the retries that may have created the job of a workflow's node again, such as that of a clean-up."""
+        """Return the retries that may have created the job of a workflow's node again, such as that of a clean-up.
+
+        Limit: manual retries.
+        """
         call = job.origin.call
         if job.origin.route == "always" and call is self.events[call.number].calls[-1]:
             return [action for action in self.actions if action.event.do in REVIVALS and action.end > job.origin.start]
@@ -297,7 +332,7 @@ class Facts:
     # Runs
 
     def is_blocking(self, run: Run) -> bool:
-        """Return whether a run does its work in one blocking call, which nothing can interrupt."""
+        """Return whether a run does its work in one blocking call, which nothing can interrupt. Limit: threads."""
         first = self.runs[run.batch[0] - 1] if run.batch else run
         return SYNC in run.declared and self.enqueues[first.number].call.blocks
 
@@ -307,7 +342,7 @@ class Facts:
                 return float(seconds)
         return inf
 
-    def _has_outlasted_timeout(self, run: Run) -> bool:
+    def has_outlasted_timeout(self, run: Run) -> bool:
         return run.end >= run.start + self.timeout(run) - TICK
 
     def has_timed_out(self, run: Run) -> bool:
@@ -317,7 +352,10 @@ class Facts:
         return int(option(self.enqueues[run.number], "max_attempts", run.declared.get("max_attempts", MAX_ATTEMPTS)))
 
     def verdict(self, run: Run) -> Verdict | None:
-        """Return what must become of the job after a run, or None if a fault or an operator may have interfered."""
+        """Return what must become of the job after a run, or None if a fault or an operator may have interfered.
+
+        Limit: worker faults. Limit: races. Limit: shared attempts.
+        """
         return self._verdicts[run]
 
     def _find_verdict(self, run: Run) -> Verdict | None:
@@ -327,14 +365,16 @@ class Facts:
             period = 0, run.end + RECONNECT
         if not self.is_acknowledged(run) or job.underwent(DELETIONS, *period) or self.may_be_resent(job):
             return None
-        has_cut_step = self._has_outlasted_timeout(run) and any(step.end == inf for step in self.steps[run.serial])
+        has_cut_step = self.has_outlasted_timeout(run) and any(step.end == inf for step in self.steps[run.serial])
         if has_cut_step or self.may_clean_up(job, run.start):  # Such a timeout may count against the step instead.
+            return None
+        if run.end > self.shutdown_deadline(run) + CANCEL_TIMEOUT:  # The worker has given up on it. Limit: threads.
             return None
         if run.outcome == "success":
             return "completed"
         if run.outcome in ("snooze", "rate_limited", "suspended"):
             return "wait"
-        is_shutdown = "shutdown" in self.fault_kinds(run)
+        is_shutdown = run.end >= self.shutdown_deadline(run)
         if run.outcome == "interrupted" and (len(run.batch) > 1 or is_shutdown or not self.has_timed_out(run)):
             return "wait" if is_shutdown and not self.has_timed_out(run) else None
         is_final = run.outcome == "lookup_error" and {"retry_on", "never_retry", "retry_strategy"} & run.declared.keys()
@@ -362,11 +402,11 @@ class Facts:
             steps
             and run.retries
             and any(
-                self._has_outlasted_timeout(each) or each.outcome == "interrupted" or self.fault_kinds(each)
+                self.has_outlasted_timeout(each) or each.outcome == "interrupted" or self.fault_kinds(each)
                 for each in earlier
             )
         ):
-            return None  # Such a run may have stored a step that it has not returned from.
+            return None  # Such a run may have stored a step that it has not returned from. Limit: races.
         seen = {(step.name, step.end < inf) for each in earlier for step in self.steps[each.serial]}
         is_new = any(step.kind == "checkpoint" or (step.name, step.end < inf) not in seen for step in steps)
         return 0 if is_new else run.retries
@@ -433,7 +473,10 @@ class Facts:
         return self.gate(job.origin.call.number, option(job.origin, "lane"))
 
     def changed_at(self, task: str, name: str) -> float:
-        """Return when a deploy first changed an option of a task, or of one that shares its limit."""
+        """Return when a deploy first changed an option of a task, or of one that shares its limit.
+
+        Limit: changed rules.
+        """
         is_shared = "name" in self.plan.tasks[task].get("limit", {})
         for event in self.plan.events:
             is_relevant = event.do == "deploy" and (event.task == task or is_shared)
@@ -442,7 +485,10 @@ class Facts:
         return inf
 
     def was_refused(self, job: Job) -> bool:
-        """Return whether a worker refused a job that was sent by name, which the producer could not check."""
+        """Return whether a worker refused a job that was sent by name, which the producer could not check.
+
+        Limit: calls by name.
+        """
         return job.origin.route in BY_NAME and any(seen.error.startswith("refused") for _, seen in job.sightings)
 
     def may_expire(self, job: Job, by: float) -> bool:
@@ -461,7 +507,7 @@ class Facts:
             self.settings or {"limit", "max_size"} & job.origin.declared.keys() or self.plan.concurrency < 4
         )
         is_new = not (job.runs or may_be_claimed or job.origin.route == "schedule" or self.may_expire(job, inf))
-        if (is_sleeping or is_new) and not (job.actions or self.faults):
+        if (is_sleeping or is_new) and not (job.actions or self.faults):  # Limit: claimed jobs.
             return []
         return [
             other

@@ -8,7 +8,6 @@ from tests.simulator.checks.facts import (
     CANCELS,
     DELETIONS,
     MOVES,
-    REMOVALS,
     RESCHEDULES,
     REVIVALS,
     TICK,
@@ -22,8 +21,8 @@ from tests.simulator.checks.facts import (
     unique_key,
     uniqueness,
 )
-from tests.simulator.history import Problem, Run
-from tests.simulator.plan import LEASE, MAIN
+from tests.simulator.history import ChildEnqueue, ChildListing, Hook, Interrupt, Problem, Run, Wait
+from tests.simulator.plan import CANCEL_TIMEOUT, LEASE, MAIN, SYNC
 
 
 def nothing_crashes(facts: Facts) -> Iterator[str]:
@@ -41,12 +40,18 @@ def accepted_jobs_end(facts: Facts) -> Iterator[str]:
             continue
         last_seen = max([0, *(time for time, _ in job.sightings)])
         is_deleted = any(
-            action.end >= last_seen or action.event.do.startswith("workflows.") or action.event.do in REMOVALS
+            action.end >= last_seen or action.event.do.startswith("workflows.")
             for action in job.underwent((*DELETIONS, "workflows.retry"))
         )
         may_be_duplicate = unique_key(job.origin) and not facts.is_certain(job.origin) and not last_seen
         if not (is_deleted or may_be_duplicate or facts.successors(job)):
             yield f"{job} has vanished"
+    calls = facts.history.all(ChildEnqueue)
+    for listing in facts.history.all(ChildListing):
+        if missing := [call.serial for call in calls if call.job_id and call.job_id not in listing.job_ids]:
+            yield f"the job that run {missing[0]} has enqueued has vanished"
+        if len(listing.job_ids) > len(calls):
+            yield f"{len(calls)} calls by tasks have created {len(listing.job_ids)} jobs"
 
 
 def refused_jobs_never_run(facts: Facts) -> Iterator[str]:
@@ -71,7 +76,7 @@ def dead_jobs_have_a_reason(facts: Facts) -> Iterator[str]:
                 (run and run.end >= revived_at and facts.verdict(run) in ("dead", None))
                 or (listed.error.startswith("cancelled") and job.underwent(CANCELS, revived_at, time))
                 or (listed.error.startswith("expired") and facts.may_expire(job, time) and not has_started)
-                or ("lease" in listed.error and facts.is_disturbed(0, time))
+                or ("lease" in listed.error and facts.worker_faults(job.origin.start, time))
                 or job.underwent(["workflows.delete"], 0, time)
                 or facts.was_refused(job)
             )
@@ -117,15 +122,16 @@ def only_failures_use_attempts(facts: Facts) -> Iterator[str]:
     for job in facts.jobs.values():
         for previous, run in zip([None, *job.runs], job.runs, strict=False):
             since = previous.start if previous else job.origin.start
-            expected = _expected_retries(facts, job, previous, run)
             # A worker may have been lost between reporting a start and calling the task.
-            lost = sum(fault.kind != "shutdown" and overlaps(fault, since - LEASE, run.start) for fault in facts.faults)
-            if expected is not None and not expected <= run.retries <= expected + lost:
-                yield f"{job} has used {run.retries} attempts instead of {expected} at {run.start:.3f}"
-            if (
-                not (facts.faults or job.actions or facts.restarts(job))
-                and run.attempt != (previous.attempt if previous else 0) + 1
-            ):
+            lost = len(facts.worker_faults(since - LEASE, run.start))
+            revivals = job.underwent(REVIVALS, since, run.start)
+            expected = _expected_retries(facts, job, previous, run)
+            bound = len(revivals) + (previous.retries + 1 if previous else 0)
+            fewest, most = (0, bound) if expected is None else (expected, expected)
+            if not fewest <= run.retries <= most + lost and not (previous and previous.token > run.token):
+                yield f"{job} has used {run.retries} attempts instead of {most} at {run.start:.3f}"
+            is_skipped = lost or revivals or facts.restarts(job) or facts.may_be_resent(job)
+            if not is_skipped and run.attempt != (previous.attempt if previous else 0) + 1:
                 yield f"{job} is in attempt {run.attempt} at {run.start:.3f}"
 
 
@@ -153,8 +159,9 @@ def jobs_do_not_start_early(facts: Facts) -> Iterator[str]:
         for previous, run in zip([None, *job.runs], job.runs, strict=False):
             due = _earliest_start(facts, job) if previous is None else facts.due_after(previous)
             if previous and previous.outcome == "rate_limited":
-                resumes = [action for action in facts.actions if action.event.do in ("jobs.resume", "lanes.resume")]
-                due = None if resumes or job.underwent(MOVES) else due
+                actions = [action for action in facts.actions if overlaps(action, previous.end, run.start)]
+                resumes = [action for action in actions if action.event.do in ("jobs.resume", "lanes.resume")]
+                due = None if resumes or job.underwent(MOVES, previous.start, run.start) else due
             if changes := job.underwent(RESCHEDULES, previous.start if previous else 0, run.start):
                 is_exact = not any(change.event.remote for change in changes) and not facts.signals(job)
                 is_exact = is_exact and not facts.may_clean_up(job, run.start)
@@ -165,7 +172,8 @@ def jobs_do_not_start_early(facts: Facts) -> Iterator[str]:
 
 def _earliest_start(facts: Facts, job: Job) -> float | None:
     key = unique_key(job.origin)
-    if key and any(unique_key(other) == key and not facts.is_certain(other) for other in facts.enqueues.values()):
+    earlier = [other for other in facts.enqueues.values() if other.start < job.runs[0].start]
+    if key and any(unique_key(other) == key and not facts.is_certain(other) for other in earlier):
         return None
     limit = min(job.origin.start + (uniqueness(enqueue) or {}).get("max_delay", inf) for enqueue in job.enqueues)
     due = job.origin.start + delay(job.origin)
@@ -183,7 +191,8 @@ def expired_jobs_do_not_start(facts: Facts) -> Iterator[str]:
         for run in job.runs[:1]:
             enqueue = facts.enqueues[run.number]
             expiry = enqueue.end + delay(enqueue) + option(enqueue, "expires_in", inf)
-            is_exempt = job.underwent(REVIVALS) or facts.is_disturbed(enqueue.start, run.start)
+            # Limit: manual retries. A lost worker may also have reported a start that it never made.
+            is_exempt = job.underwent(REVIVALS, 0, run.start) or facts.worker_faults(enqueue.start, run.start)
             if run.start > expiry + TRANSIT and facts.is_certain(enqueue) and not is_exempt:
                 yield f"{job} started at {run.start:.3f}, but had expired at {expiry:.3f}"
 
@@ -192,22 +201,58 @@ def only_timeouts_and_requests_interrupt(facts: Facts) -> Iterator[str]:
     """A run is interrupted at its timeout or cancellation, and otherwise only by a shutdown or a fault."""
     for job in facts.jobs.values():
         for run in job.runs:
-            if facts.fault_kinds(run):
-                continue
-            cancels = [action for action in job.underwent(["jobs.cancel"], run.start) if len(run.batch) <= 1]
-            # A step in progress is left to finish, and a run that cleans up is not cancelled again.
-            cancels = [] if facts.may_clean_up(job, run.start) else cancels
-            ends = [action.end for action in cancels if action.verdict == "CancelRequested"]
-            ends = [end for end in ends if not any(overlaps(step, end, end + TICK) for step in facts.steps[run.serial])]
-            deadline = inf if facts.is_blocking(run) else min([run.start + facts.timeout(run), *ends])
+            deadline = _interruption_deadline(facts, job, run)
             if min(run.interrupted_at, run.end) > deadline + TRANSIT:
                 yield f"{job} was not interrupted at {deadline:.3f}"
             if (
                 run.outcome == "interrupted"
+                and facts.kept_lease(run)
+                and run.interrupted_at < facts.shutdown_deadline(run)
                 and not facts.has_timed_out(run)
                 and not job.underwent(DELETIONS, job.revived_at(run.start), run.end)
             ):
                 yield f"{job} was interrupted at {run.interrupted_at:.3f} for no reason"
+
+
+def _interruption_deadline(facts: Facts, job: Job, run: Run) -> float:
+    if facts.is_blocking(run) or "freeze" in facts.fault_kinds(run):
+        return inf
+    is_undisturbed = facts.is_undisturbed(run)
+    if SYNC in run.declared and (not is_undisturbed or facts.is_disturbed(run.start, run.end, "server")):
+        return inf  # It may be waiting in a call to echomq. Limit: threads.
+    deadlines = [run.start + facts.timeout(run)]
+    # The other jobs of a batch keep it running. Limit: shared attempts.
+    for cancel in job.underwent(["jobs.cancel"], run.start) if is_undisturbed and len(run.batch) <= 1 else ():
+        if cancel.verdict == "CancelRequested":
+            steps = [step for step in facts.steps[run.serial] if overlaps(step, cancel.start, cancel.end + TICK)]
+            deadlines.append(max([cancel.end, *(step.end + CANCEL_TIMEOUT + 1 for step in steps)]))
+    return min(deadlines)
+
+
+def timeouts_fail_only_their_own_attempt(facts: Facts) -> Iterator[str]:
+    """A timeout is raised once, in the task's own code. That attempt fails, whatever it returns."""
+    interrupts = facts.history.all(Interrupt)
+    for interrupt in interrupts:
+        if interrupt.is_in_echomq or not interrupt.serials:
+            yield f"a timeout was raised outside the code of a task at {interrupt.start:.3f}"
+        for run in (facts.runs[serial - 1] for serial in interrupt.serials):
+            if interrupt.start < run.start + facts.timeout(run) - 0.001:
+                yield f"job #{run.number} got a timeout that was not its own at {interrupt.start:.3f}"
+            if sum(run.serial in other.serials for other in interrupts) > 1:
+                yield f"job #{run.number} got two timeouts in one attempt"
+    results = {str(wait.value) for wait in facts.history.all(Wait) if wait.job_id and wait.answer == "result"}
+    results |= {hook.reason for hook in facts.history.all(Hook) if hook.name == "success"}
+    for job in facts.jobs.values():
+        for index, run in enumerate(job.runs):
+            if run.end > run.start + facts.timeout(run) + TICK and str(run.serial) in results:
+                yield f"{job} completed with the result of an attempt that had timed out"
+            may_fail = "wait_for" in facts.enqueues[run.number].call.steps or facts.enqueues[run.number].call.program
+            if (
+                run.outcome == "step_failed"
+                and not may_fail
+                and not any(map(facts.has_outlasted_timeout, job.runs[:index]))
+            ):
+                yield f"{job} got a timeout that was not its own at {run.end:.3f}"
 
 
 def jobs_keep_their_options(facts: Facts) -> Iterator[str]:
@@ -220,8 +265,11 @@ def jobs_keep_their_options(facts: Facts) -> Iterator[str]:
         for run in job.runs:
             if run.headers != option(facts.enqueues[run.number], "headers", {}):
                 yield f"{job} has the headers {run.headers}"
+        key = unique_key(job.origin)  # A job takes the higher priority of a duplicate.
+        calls = [job.origin, *(call for call in facts.enqueues.values() if key and unique_key(call) == key)]
+        priorities = {option(call, "priority", 0) for call in calls}
         for time, seen in job.sightings:
             if not set(option(facts.enqueues[seen.number or 0], "tags", [])) <= set(seen.tags):
                 yield f"{job} has the tags {seen.tags}"
-            if not unique_key(job.origin) and seen.priority != option(job.origin, "priority", 0):
+            if seen.priority not in priorities:
                 yield f"{job} has the priority {seen.priority} at {time:.3f}"

@@ -22,7 +22,7 @@ from tests.simulator.checks.facts import (
     overlaps,
     unique_key,
 )
-from tests.simulator.history import Enqueue, Run, Snapshot
+from tests.simulator.history import Enqueue, Run, Snapshot, Step
 from tests.simulator.plan import MAIN
 
 _RESERVATION = 5
@@ -41,14 +41,18 @@ def rate_limits_hold(facts: Facts) -> Iterator[str]:
     """Jobs start no more often than a key, task, lane or queue allows. Two releases stay within the higher rate."""
     for subject, rate, runs in (*_limited_runs(facts, "rate"), *_runs_of_all_releases(facts)):
         is_gate = subject.startswith("the limit")
-        for (i, first), (j, last) in combinations(enumerate(run for run in runs if not run.batch), 2):
-            # An old worker fills the bucket at its own rate, and a token takes at most a second.
+        for (i, first), (j, last) in combinations(enumerate(filter(facts.is_undisturbed, runs)), 2):
+            # An old worker fills the bucket at its own rate, and a token takes at most a second. Limit: changed rules.
             is_mixed = any(
                 fault.kind == "shutdown" and overlaps(fault, first.start - 1, last.start) for fault in facts.faults
             )
             per_second, burst = _parse_rate(_highest_rate(facts, first) if is_gate and is_mixed else rate)
-            burst += 0 if is_gate else facts.plan.shards - 1  # Each shard has at least one token.
-            if j - i + 1 > burst + (last.start - first.start + 0.07) * per_second and not facts.fault_kinds(first):
+            burst += 0 if is_gate else facts.plan.shards - 1  # Limit: shards.
+            # A job counts when it joins its batch. Limit: claimed jobs.
+            slack = max(
+                0.07, *(batch_wait(run.declared) + 0.5 + _longest_hold(facts, run) for run in runs if run.batch), 0
+            )
+            if j - i + 1 > burst + (last.start - first.start + slack) * per_second:
                 yield f"{j - i + 1} starts from {first.start:.3f} to {last.start:.3f}, but {subject} allows {rate}"
 
 
@@ -94,7 +98,7 @@ def _limited_runs(facts: Facts, name: str) -> Iterator[tuple[str, Any, list[Run]
 
 
 def _settings_during(facts: Facts, name: str, run: Run) -> Iterator[Setting]:
-    """Yield the settings that were in effect from the claim of a job to its start."""
+    """Yield the settings that were in effect from the claim of a job to its start. Limit: claimed jobs."""
     claimed_at = run.start - batch_wait(run.declared) - 0.5 - _longest_hold(facts, run)
     settings = [setting for setting in facts.settings if setting.name == name]
     for setting in settings:
@@ -106,7 +110,7 @@ def _settings_during(facts: Facts, name: str, run: Run) -> Iterator[Setting]:
 
 def _longest_hold(facts: Facts, run: Run) -> float:
     """A job that is suspected of a crash waits in its worker until it can run alone."""
-    return 10 if facts.is_disturbed(facts.enqueues[run.number].start, run.start) else 0
+    return 10 if facts.worker_faults(facts.enqueues[run.number].start, run.start) else 0
 
 
 def paused_jobs_do_not_start(facts: Facts) -> Iterator[str]:
@@ -135,7 +139,7 @@ def ordered_jobs_run_in_order(facts: Facts) -> Iterator[str]:
 
 def _is_ordered(facts: Facts, job: Job) -> bool:
     limit = job.origin.declared.get("limit", {})
-    has_left = "per_lane" in limit and job.underwent(["lanes.reassign"])
+    has_left = "per_lane" in limit and job.underwent(["lanes.reassign"])  # Limit: changed rules.
     return "ordered" in limit and not (has_left or facts.was_refused(job) or facts.may_be_resent(job))
 
 
@@ -153,7 +157,11 @@ def _arrived_before(facts: Facts, first: Job, second: Job) -> bool:
     if facts.restarts(first):
         return False
     if a is b:
-        return first.id < second.id and not facts.faults and not facts.plan.workers > 1
+        # The ids of a schedule's jobs only show their order if one worker has minted them.
+        if facts.plan.workers == 1 and not facts.faults:
+            return first.id < second.id
+        listings = [each.jobs for each in facts.snapshots if second.runs and each.start < second.runs[0].start]
+        return not second.actions and any(first.id in jobs and second.id not in jobs for jobs in listings)
     if facts.is_certain(a) or a.route == b.route == "outbox":
         is_same_call = facts.events[a.call.number] is facts.events[b.call.number]
         return a.call.number < b.call.number if is_same_call else a.end < b.start
@@ -189,12 +197,14 @@ def backlog_limits_hold(facts: Facts) -> Iterator[str]:
             if is_admitted and is_current and len(waiting) >= limit.value:
                 yield f"job #{enqueue.call.number} was accepted while {len(waiting)} were waiting, despite {limit}"
         is_rejected = enqueue.outcome == "full" and not _follows_rejected_call(facts, enqueue)
-        if is_rejected and not any("wait_for" in call.steps for call in facts.plan.calls.values()):
-            unfinished = sum(
+        if is_rejected:
+            steps = [step for step in facts.history.all(Step) if step.kind == "wait_for" and step.start <= enqueue.end]
+            children = {(facts.runs[step.serial - 1].job_id, step.name) for step in steps}
+            unfinished = len(children) + sum(
                 job.origin.start <= enqueue.end and facts.ended_by(job, or_dead=True) >= enqueue.start
                 for job in facts.jobs.values()
             )
-            if all(unfinished < limit.value // facts.plan.shards for limit in limits):
+            if all(unfinished < limit.value // facts.plan.shards for limit in limits):  # Limit: shards.
                 yield f"job #{enqueue.call.number} was rejected while only {unfinished} were unfinished"
 
 
@@ -216,20 +226,23 @@ def _waits_during(facts: Facts, job: Job, enqueue: Enqueue, limit: Setting) -> b
     if option(origin, "queue", MAIN) != limit.queue or (limit.lane and lane != option(enqueue, "lane")):
         return False
     is_rated = "rate" in origin.declared.get("limit", {}) or any(other.name == "rate" for other in facts.settings)
-    if is_rated or job.actions or delay(origin) or unique_key(origin) or not facts.is_certain(origin) or facts.faults:
+    is_changed = any(action.start <= enqueue.end for action in job.actions) or facts.is_disturbed(0, enqueue.end)
+    if is_rated or is_changed or delay(origin) or unique_key(origin) or not facts.is_certain(origin):
         return False
-    # When a slot becomes free or a pause ends, workers claim jobs that they then have to block.
+    # When a slot becomes free or a pause ends, workers claim jobs that they then have to block. Limit: claimed jobs.
     changes = [run.end for run in facts.runs] + [setting.end for setting in facts.settings]
     if any(enqueue.start - margin < time < enqueue.end for time in changes):
         return False
     if facts.may_be_diverted(origin):
         return False
-    return bool(job.runs) and origin.end + margin < enqueue.start and enqueue.end + margin < job.runs[0].start
+    if not job.runs or facts.worker_faults(0, job.runs[0].start):
+        return False
+    return origin.end + margin < enqueue.start and enqueue.end + margin < job.runs[0].start
 
 
 def higher_priorities_go_first(facts: Facts) -> Iterator[str]:
     """Within a lane, and at a limit, the oldest job of the highest priority is next."""
-    for snapshot in facts.snapshots if facts.plan.shards == 1 else ():
+    for snapshot in facts.snapshots if facts.plan.shards == 1 else ():  # Limit: shards.
         for first, second in combinations([job for job in snapshot.jobs.values() if job.state == "pending"], 2):
             if (first.queue, first.lane) == (second.queue, second.lane) and first.priority < second.priority:
                 yield f"job #{first.number} is ahead of #{second.number} at {snapshot.start:.3f}"
@@ -247,15 +260,14 @@ def _rank(job: Job, snapshot: Snapshot) -> tuple[int, str]:
 
 def unblocked_jobs_keep_their_turn(facts: Facts) -> Iterator[str]:
     """The only slot of a limit is reserved for the job that was unblocked for it, for five seconds."""
-    if facts.faults or any(setting.task or setting.lane for setting in facts.settings):
-        return
     for time, job, listed, details in facts.inspections():
         is_single = job.origin.declared.get("limit", {}).get("concurrency") == 1
         if details.wait != "unblocked" or not is_single or job.actions or len(job.enqueues) > 1 or listed.lane:
             continue
         start = min((run.start for run in job.runs if run.start > time), default=0)
         until = min(start, (details.ready_at or 0) + _RESERVATION - 1)
-        for run in facts.runs:
+        has_other_rule = any((each.task or each.lane) and each.start < until for each in facts.settings)
+        for run in facts.runs if not (has_other_rule or facts.is_disturbed(0, until)) else ():
             if time < run.start < until and facts.gate(run.number, run.lane) == facts.gate_of(job):
                 yield f"job #{run.number} took the slot of {job} at {run.start:.3f}"
 
@@ -272,10 +284,12 @@ def _check_unblocking(facts: Facts, time: float, first: Job, second: Job) -> Ite
         or len(facts.plan.tasks) > 1
         or "max_size" in first.origin.declared
     )
-    if is_shared and not (is_busy or is_changed or facts.faults or facts.settings):
-        a, b = (min((run.start for run in job.runs if run.start > time), default=inf) for job in (first, second))
-        if b + 0.05 < a < inf and option(first.origin, "lane") == option(second.origin, "lane"):
-            yield f"{second} was unblocked at {b:.3f}, before {first}"
+    a, b = (min((run.start for run in job.runs if run.start > time), default=inf) for job in (first, second))
+    # Starts only show the order of unblocking if nothing else holds a job up.
+    is_held_up = is_busy or facts.is_disturbed(0, a) or any(each.start < a for each in facts.settings)
+    is_same_lane = option(first.origin, "lane") == option(second.origin, "lane")
+    if is_shared and is_same_lane and not (is_held_up or is_changed) and b + 0.05 < a < inf:
+        yield f"{second} was unblocked at {b:.3f}, before {first}"
 
 
 def batches_fill_within_their_bounds(facts: Facts) -> Iterator[str]:

@@ -10,7 +10,7 @@ from tests.simulator.history import Emit, Exposure, Read, Run
 from tests.simulator.plan import CHECKPOINTED, TASK
 
 _POLL = 5.0
-"""How long a reader can take to notice an end that is not announced."""
+"""How long a reader can take to notice an end that is not announced. Limit: periodic checks."""
 
 
 def _reads(facts: Facts) -> Iterator[tuple[Job, Read]]:
@@ -41,7 +41,10 @@ def _shown(read: Read) -> list[str]:
 
 
 def _was_removed_before(job: Job, time: float) -> bool:
-    """A worker that has claimed the job only learns of this from its next request, and may start it until then."""
+    """A worker that has claimed the job only learns of this from its next request, and may start it until then.
+
+    Limit: claimed jobs.
+    """
     return any(action.verdict == "Removed" for action in job.underwent(DELETIONS, 0, time))
 
 

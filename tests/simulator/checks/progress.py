@@ -7,6 +7,7 @@ from tests.simulator.checks.facts import (
     DELETIONS,
     IDLE_PUMP,
     MOVES,
+    RECOVERY,
     RESCHEDULES,
     REVIVALS,
     TICK,
@@ -21,16 +22,14 @@ from tests.simulator.checks.facts import (
     uniqueness,
 )
 from tests.simulator.history import Run
-from tests.simulator.plan import LEASE, MAIN, PAUSE
+from tests.simulator.plan import MAIN, PAUSE
 
 Period = tuple[float, float]
 
 _MAX_IDLE = 0.7
-"""A busy worker looks for due jobs twice per second, with jitter."""
+"""A busy worker looks for due jobs twice per second, with jitter. Limit: periodic checks."""
 _SWEEP = 1.0
 """How often workers look for gates and workflows that an operator has changed."""
-_RECOVERY = LEASE + 10
-"""After a fault, a lease has to expire and be reaped, and a gate has to be checked."""
 _SLOWEST_RATE = 0.5
 _RECHECK = 5
 """How often a debounced job checks on a predecessor that is suspended."""
@@ -40,8 +39,11 @@ def ready_jobs_start_promptly(facts: Facts) -> Iterator[str]:
     """A job that is due starts within a second, unless a pause, a limit, a fault or busy workers hold it up."""
     general = list(_general_delays(facts))
     for job in facts.jobs.values():
-        if job.underwent(MOVES) or facts.may_be_resent(job):
+        if facts.may_be_resent(job):
             continue
+        # The model does not follow a job to the limit or the unique key of another lane.
+        is_keyed = facts.gate_of(job) or unique_key(job.origin)
+        moved_at = min((move.start for move in job.underwent(MOVES) if is_keyed or move.event.remote), default=inf)
         yield from _check_due_time(facts, job)
         # A batch that finds no free slot is released, and fills again in another worker.
         longest = _MAX_IDLE + 2 * max(map(batch_wait, facts.plan.tasks.values()))
@@ -49,7 +51,7 @@ def ready_jobs_start_promptly(facts: Facts) -> Iterator[str]:
             is_first = not any(run.start < until for run in job.runs)
             if until - due > longest and not (is_first and facts.may_be_diverted(job.origin)):
                 reasons = [*general, *_settings(facts, job), *_limit(facts, job, until), *_predecessors(facts, job)]
-                for start, end in _gaps(due, until, reasons):
+                for start, end in _gaps(due, min(until, moved_at), reasons):
                     if end - start > longest:
                         yield f"{job} waited from {start:.3f} to {end:.3f} for no reason"
     yield from _check_first_claims(facts, general)
@@ -67,7 +69,10 @@ def _check_first_claims(facts: Facts, general: list[Period]) -> Iterator[str]:
 
 
 def _may_waste_tokens(facts: Facts) -> bool:
-    """Return whether a claim may use a token without starting a run at once, as that of an expired job does."""
+    """Return whether a claim may use a token without starting a run at once, as that of an expired job does.
+
+    Limit: claimed jobs.
+    """
     return bool(facts.faults or facts.actions) or any(
         option(call, "expires_in")
         or batch_wait(call.declared)
@@ -79,9 +84,11 @@ def _may_waste_tokens(facts: Facts) -> bool:
 
 def _check_due_time(facts: Facts, job: Job) -> Iterator[str]:
     """Check the time for which a new job is scheduled, unless a rate limit or a predecessor may have postponed it."""
-    if facts.settings or facts.faults or job.actions or "limit" in job.origin.declared or job.origin.route in WORKFLOWS:
+    if "limit" in job.origin.declared or job.origin.route in WORKFLOWS:
         return
     for time, listed in job.sightings:
+        if facts.is_disturbed(0, time) or any(each.start <= time for each in (*facts.settings, *job.actions)):
+            return
         is_settled = not job.last_run(time) and all(enqueue.end < time for enqueue in job.enqueues)
         is_first = all(end < job.origin.start for _, end in _predecessors(facts, job))
         if is_settled and is_first and (listed.due or 0) > (due := _first_due(facts, job)) + TICK:
@@ -143,10 +150,15 @@ def _general_delays(facts: Facts) -> Iterator[Period]:
     # Idle workers learn of the last retries that a stopping worker has scheduled when they next poll.
     poll_interval = 2 * len(facts.plan.queues) * facts.plan.shards
     for fault in facts.faults:
-        yield fault.start, fault.end + (poll_interval if fault.kind == "shutdown" else _RECOVERY)
+        yield fault.start, fault.end + (poll_interval if fault.kind == "shutdown" else RECOVERY)
+    for fault in facts.worker_faults(0, inf):
         yield from ((run.start, run.end) for run in facts.runs if run.end > fault.start)  # A suspect runs alone.
-    # A worker that exits while a task still runs leaves that job, and its place in any limit, to the reaper.
-    yield from ((run.end, run.end + LEASE) for run in facts.runs if run.outcome == "killed")
+    for run in facts.runs:
+        if run.end > facts.shutdown_deadline(run) and facts.has_timed_out(run):
+            yield (
+                run.end,
+                run.end + RECOVERY,
+            )  # Its lease is left to expire, so that the attempt counts. Limit: threads.
     for action in facts.actions:
         if action.event.do in (*DELETIONS, *MOVES, "jobs.reschedule") and action.before != action.after:
             yield action.start, action.end + _SWEEP
@@ -160,7 +172,7 @@ def _general_delays(facts: Facts) -> Iterator[Period]:
 def _settings(facts: Facts, job: Job) -> Iterator[Period]:
     place = option(job.origin, "queue", MAIN), option(job.origin, "lane"), job.origin.call.task
     # The job that has reserved a slot of this one's limit may be held up in another lane.
-    is_limited = facts.gate_of(job) or any(setting.task for setting in facts.settings)
+    is_limited = facts.gate_of(job) or any(setting.task for setting in facts.settings) or job.underwent(MOVES)
     for setting in facts.settings:
         if not is_limited and not setting.covers(*place):
             continue

@@ -9,7 +9,9 @@ from math import inf
 from tests.simulator.checks.facts import (
     CANCELS,
     DELETIONS,
+    IDLE_PUMP,
     MOVES,
+    RECOVERY,
     REMOVALS,
     RESCHEDULES,
     REVIVALS,
@@ -22,8 +24,8 @@ from tests.simulator.checks.facts import (
     selects,
     unique_key,
 )
-from tests.simulator.history import Action, Hook, Leftovers, Listed, Wait
-from tests.simulator.plan import TAG
+from tests.simulator.history import Action, ChildRun, Hook, Leftovers, Listed, Wait
+from tests.simulator.plan import CANCEL_TIMEOUT, TAG
 
 _RULE_LIFETIME = 50
 """How soon a rule that a deploy has removed can be deleted. Its jobs stay blocked until their gate is checked."""
@@ -41,7 +43,10 @@ _SWEPT_LATER = re.compile(
 _SUBSCRIPTIONS = re.compile(r"emq:\{.*\}:(subscribed:.*|expiries)")
 """With hooks, the worker that cleans up renews these."""
 _UNSERVED_MARKERS = re.compile(r"emq:\{default\}:(relayed:.*|expiries)")
-"""A change to a workflow whose queue is unknown has its marker here. With no worker, only the next one deletes it."""
+"""A change to a workflow whose queue is unknown has its marker here. With no worker, only the next one deletes it.
+
+Limit: unserved queues.
+"""
 
 
 def waiters_get_an_answer(facts: Facts) -> Iterator[str]:
@@ -55,9 +60,10 @@ def waiters_get_an_answer(facts: Facts) -> Iterator[str]:
                 yield f"the caller of {job} never got an answer"
         elif not _is_true(facts, job, wait):
             yield f"the caller of {job} got the answer {wait.answer} {wait.value} at {wait.end:.3f}"
-        elif facts.is_certain(job.origin) and not facts.is_disturbed(wait.start, wait.end):
+        elif facts.is_certain(job.origin):
             ended = max(facts.ended_by(job, or_dead=True), wait.start)
-            if wait.end > ended + 2 * TRANSIT:
+            is_disturbed = facts.is_disturbed(wait.start, wait.end, "producer") or facts.is_disturbed(ended, wait.end)
+            if wait.end > ended + 2 * TRANSIT and not is_disturbed:
                 yield f"the caller of {job} learned at {wait.end:.3f} that it had ended by {ended:.3f}"
 
 
@@ -88,13 +94,17 @@ def _is_true(facts: Facts, job: Job, wait: Wait) -> bool:
 
 
 def hooks_report_each_end(facts: Facts) -> Iterator[str]:
-    """Unless a process has a fault, every job ends in `on_success`, `on_failure` or `on_discard`."""
-    has_fault = any(fault.process != "server" for fault in facts.faults)
-    if not facts.plan.hooks or has_fault or not facts.history.all(Leftovers):
+    """Unless a worker has a fault at that time, every job ends in `on_success`, `on_failure` or `on_discard`."""
+    if not facts.plan.hooks or not facts.history.all(Leftovers):
         return
     hooks = Counter((hook.job_id, hook.name) for hook in facts.history.all(Hook))
     for job in facts.jobs.values():
         verdicts = Counter(map(facts.verdict, job.runs))
+        ended = job.runs[-1].end + 2 * TRANSIT if verdicts["completed"] else inf
+        if facts.worker_faults(job.origin.start - RECOVERY, ended) or facts.may_be_resent(job):
+            continue
+        if unique_key(job.origin) and not (facts.is_certain(job.origin) or job.runs or job.sightings):
+            continue  # The call may have been a duplicate.
         for name, count in (("success", verdicts["completed"]), ("failure", verdicts["dead"])):
             if not count <= hooks[job.id, name] <= count + verdicts[None] and not facts.was_refused(job):
                 yield f"on_{name} ran {hooks[job.id, name]} times for {job}"
@@ -115,9 +125,10 @@ def counts_equal_listings(facts: Facts) -> Iterator[str]:
             if any(facts.changed_at(task, "limit") + _RULE_LIFETIME < snapshot.start for task in facts.plan.tasks):
                 listed["blocked_by_limits"] = min(listed["blocked"], counts["blocked_by_limits"])
             listed["active_in_lanes"] = sum(job.state == "active" and job.lane is not None for job in jobs)
-            is_moving = any(other["moving"] for other in snapshot.counts.values())  # Such a job can be in two queues.
+            # Such a job can be in two queues. Limit: moves.
+            moving = sum(other["moving"] for other in snapshot.counts.values())
             for name, count in counts.items():
-                if name not in ("completed", "dead_lettered") and count != listed[name] and not is_moving:
+                if name not in ("completed", "dead_lettered") and abs(count - listed[name]) > moving:
                     yield f"{queue} counts {count} {name} at {snapshot.start:.3f}, but lists {listed[name]}"
         for job_id, details in snapshot.details.items():
             state, stored = snapshot.jobs[job_id].state, details.state
@@ -129,17 +140,26 @@ def counts_equal_listings(facts: Facts) -> Iterator[str]:
 
 def totals_match_the_outcomes(facts: Facts) -> Iterator[str]:
     """The lifetime counters count each completion and each dead-lettering once."""
-    if any("wait_for" in call.steps for call in facts.plan.calls.values()) or not facts.history.all(Leftovers):
+    if not facts.history.all(Leftovers):
         return
     last, verdicts = facts.snapshots[-1], Counter(map(facts.verdict, facts.runs))
     completed, dead = (sum(counts[name] for counts in last.counts.values()) for name in ("completed", "dead_lettered"))
-    if not verdicts["completed"] <= completed <= sum(run.outcome == "success" for run in facts.runs):
+    successes = sum(run.outcome == "success" for run in facts.runs)
+    successes += sum(child.end < inf for child in facts.history.all(ChildRun))
+    if not verdicts["completed"] <= completed <= successes:
         yield f"{completed} completions are counted, and {verdicts['completed']} were observed"
-    seen = sum(any(listed.state == "dead" for _, listed in job.sightings) for job in facts.jobs.values())
-    is_exact = not any(action.event.remote or action.event.do in REVIVALS for action in facts.actions)
-    if dead < max(seen, verdicts["dead"]) or (
-        is_exact and dead > seen and not any(map(facts.may_be_resent, facts.jobs.values()))
-    ):
+    listings = [*(action.before for action in facts.actions), *(snapshot.jobs for snapshot in facts.snapshots)]
+    seen = len({job_id for listing in listings for job_id, listed in listing.items() if listed.state == "dead"})
+    # A job may die again after each retry, and no listing shows one that dies just before a remote action deletes it.
+    unseen = sum(
+        facts.may_be_resent(job)
+        + len(job.underwent(REVIVALS) + facts.restarts(job))
+        + any(action.event.remote for action in job.underwent(DELETIONS))
+        for job in facts.jobs.values()
+    )
+    changes = [each for each in facts.actions if each.event.do in REVIVALS or each.event.remote]
+    unseen += len(changes) * sum(call.steps.count("wait_for") for call in facts.plan.calls.values())
+    if not max(seen, verdicts["dead"]) <= dead <= seen + unseen:
         yield f"{dead} dead jobs are counted, and {seen} were observed"
 
 
@@ -162,7 +182,9 @@ def waiting_jobs_are_listed_truthfully(facts: Facts) -> Iterator[str]:
 
 def operator_actions_take_effect(facts: Facts) -> Iterator[str]:
     """An action changes the jobs that it selects, and a job that it has cancelled or deleted does not run again."""
-    for action in facts.actions:
+    for job in facts.jobs.values():
+        yield from _check_cancellations(facts, job)
+    for action in facts.actions:  # The listings around a remote action also show what the workers did meanwhile.
         if action.event.remote or action.verdict in ("refused", "Locked") or action.event.do.startswith("workflows."):
             continue
         for job_id, before in action.before.items():
@@ -171,7 +193,7 @@ def operator_actions_take_effect(facts: Facts) -> Iterator[str]:
             job, after = facts.jobs[job_id], action.after.get(job_id)
             if not _has_effect(facts, action, job, before, after):
                 yield f"{action.event.do} at {action.start:.3f} left the {before.state} {job} {after and after.state}"
-            # Unlike a cancellation, a removal does not reach a worker that has already claimed the job.
+            # Unlike a cancellation, a removal does not reach a worker that has the job. Limit: claimed jobs.
             if (
                 action.event.do in (CANCELS if before.state == "active" else DELETIONS)
                 and not job.underwent(REVIVALS, action.start)
@@ -179,8 +201,30 @@ def operator_actions_take_effect(facts: Facts) -> Iterator[str]:
                 and not (action.event.do in CANCELS and facts.may_clean_up(job, action.end))
             ):
                 for run in job.runs:
-                    if run.start > action.end + TRANSIT and not facts.fault_kinds(run):
+                    if run.start > action.end + TRANSIT and facts.is_undisturbed(run):
                         yield f"{job} started at {run.start:.3f}, after {action.event.do} at {action.end:.3f}"
+
+
+def _check_cancellations(facts: Facts, job: Job) -> Iterator[str]:
+    """Check what follows the cancellation of a running job, of a workflow, or from a remote client."""
+    if job.underwent(REVIVALS) or facts.restarts(job) or facts.may_be_resent(job) or job.origin.route == "always":
+        return
+    for cancel in job.underwent(["jobs.cancel", "workflows.cancel"]):
+        spread = {"Cancelled": TRANSIT, "CancelRequested": TRANSIT, "True": IDLE_PUMP}.get(cancel.verdict, inf)
+        for run in filter(facts.is_undisturbed, job.runs):
+            if run.start > cancel.end + spread:
+                yield f"{job} started at {run.start:.3f}, after {cancel.event.do} at {cancel.end:.3f}"
+    cancels = job.underwent(DELETIONS)
+    if len(cancels) != 1 or cancels[0].verdict != "CancelRequested" or not job.runs:
+        return
+    cancel, run = cancels[0], job.runs[-1]
+    if not (run.start < cancel.start and cancel.end + TRANSIT < run.end) or facts.fault_kinds(run):
+        return
+    is_dead = any(listed.state == "dead" for _, listed in job.sightings)
+    is_in_time = run.outcome == "success" and run.end < cancel.start + CANCEL_TIMEOUT
+    is_late = run.outcome != "success" or run.end > cancel.end + CANCEL_TIMEOUT + TRANSIT
+    if (is_in_time if is_dead else is_late) and not facts.steps[run.serial] and not facts.successors(job):
+        yield f"{job} is {'' if is_dead else 'not '}dead, although its cancelled run ended with {run.outcome}"
 
 
 def _has_effect(facts: Facts, action: Action, job: Job, before: Listed, after: Listed | None) -> bool:

@@ -42,10 +42,14 @@ def _blocks_until(facts: Facts, job: Job, call: Enqueue) -> float:
     )
     if not _ends_at_start(job.origin):
         return float(max(last.end, period_end - TICK))
-    # A claim counts as a start until the worker has blocked or released the job.
+    # A claim counts as a start until the worker has blocked or released the job. Limit: claimed jobs.
     changes = [run.end for run in facts.runs] + [enqueue.end + delay(enqueue) for enqueue in job.enqueues]
     is_irregular = (
-        facts.faults or facts.settings or job.actions or first.batch or "rate" in first.declared.get("limit", {})
+        facts.is_disturbed(0, call.end)
+        or any(each.start <= call.end for each in facts.settings)
+        or any(action.start <= call.end for action in job.actions)
+        or first.batch
+        or "rate" in first.declared.get("limit", {})
     )
     if (
         first.token > 1
@@ -62,7 +66,7 @@ def _stayed_blocked(facts: Facts, job: Job, call: Enqueue) -> bool:
     is_rated = "rate" in job.origin.declared.get("limit", {}) or any(
         setting.name == "rate" for setting in facts.settings
     )
-    if since is None or is_rated or facts.faults or job.actions:
+    if since is None or is_rated or facts.is_disturbed(0, call.end) or job.actions:
         return False
     changes = [run.end for run in facts.runs] + [setting.end for setting in facts.settings]
     return not any(since - TRANSIT < time < call.end for time in changes)
@@ -80,7 +84,7 @@ def only_duplicates_are_dropped(facts: Facts) -> Iterator[str]:
                 continue
             if unique_key(call) is None or unique_key(call) != unique_key(job.origin):
                 yield f"call #{call.call.number} was dropped for {job}, which is not equivalent"
-            elif call.start > _releases_by(facts, job) + TRANSIT:
+            elif call.start > _releases_by(facts, job, call) + TRANSIT:
                 yield f"call #{call.call.number} was dropped at {call.start:.3f} for {job}, which no longer blocked it"
             for time, seen in job.sightings:
                 is_waiting = call.end < time and not job.last_run(time) and seen.state in ("pending", "delayed")
@@ -92,8 +96,9 @@ def only_duplicates_are_dropped(facts: Facts) -> Iterator[str]:
                     yield f"{job} did not take the priority of call #{call.call.number}"
 
 
-def _releases_by(facts: Facts, job: Job) -> float:
-    if job.underwent(REVIVALS) or facts.faults or not facts.is_certain(job.origin) or job.origin.outcome != "accepted":
+def _releases_by(facts: Facts, job: Job, call: Enqueue) -> float:
+    is_uncertain = not facts.is_certain(job.origin) or job.origin.outcome != "accepted"
+    if is_uncertain or job.underwent(REVIVALS, 0, call.end) or facts.worker_faults(0, call.end):
         return inf
     ended = facts.ended_by(job, or_dead=True)
     cancels = [action.end for action in job.underwent(["jobs.cancel"])]
@@ -111,7 +116,7 @@ def unique_jobs_run_alone(facts: Facts) -> Iterator[str]:
     for first, second in _equivalent_pairs(facts):
         if _ends_at_start(first.origin) and not is_debounced(first.origin):
             continue
-        may_run_later = first.underwent(REVIVALS) and not is_debounced(first.origin)
+        may_run_later = first.underwent(REVIVALS) and not is_debounced(first.origin)  # Limit: manual retries.
         for a, b in product(filter(facts.kept_lease, first.runs), filter(facts.kept_lease, second.runs)):
             if b.start < a.end and not (may_run_later and b.end <= a.start):
                 yield f"{second} started at {b.start:.3f}, before the last run of {first} had ended"
@@ -142,7 +147,8 @@ def _equivalent_pairs(facts: Facts) -> Iterator[tuple[Job, Job]]:
     groups = defaultdict[object, list[Job]](list)
     for job in facts.jobs.values():
         origin = job.origin
-        is_stable = facts.changed_at(origin.call.task, "unique") == inf and not job.underwent(["lanes.reassign"])
+        is_stable = facts.changed_at(origin.call.task, "unique") >= facts.ended_by(job, or_dead=False)
+        is_stable = is_stable and not job.underwent(["lanes.reassign"])
         if (key := unique_key(origin)) and is_stable and origin.outcome == "accepted" and not facts.was_refused(job):
             groups[key, str(uniqueness(origin))].append(job)
     for jobs in groups.values():

@@ -42,6 +42,7 @@ class Kernel:
         self.scheduler = getcurrent()
         self._events: list[tuple[float, int, Callable[..., object], tuple[object, ...]]] = []
         self._serials = count()
+        self.on_async_exception: Callable[[], None] = lambda: None
 
     def call_at(self, time: float, callback: Callable[..., object], *args: object) -> None:
         heapq.heappush(self._events, (max(time, self.now), next(self._serials), callback, args))
@@ -79,12 +80,16 @@ class Thread(greenlet):  # type: ignore[misc]
         self.process = process
         self.ident = 0
         self.is_daemon = False
+        self.async_exception: type[BaseException] | None = None
         self.exited = WaitQueue()
         self._function = function
         self._turn = 0  # Invalidates the timer and the wake-ups of an earlier wait.
 
     def block(self, timeout: float | None) -> None:
-        """Let other threads run until `wake` or the timeout."""
+        """Let other threads run until `wake` or the timeout.
+
+        As in Python, an `async_exception` does not end the wait. It is raised afterwards, whatever the caller is.
+        """
         kernel = self.kernel
         if kernel.is_closed:
             raise GreenletExit
@@ -102,6 +107,10 @@ class Thread(greenlet):  # type: ignore[misc]
             asyncio._set_running_loop(loop)
             if task:
                 asyncio._enter_task(task.get_loop(), task)
+        if (error := self.async_exception) is not None:
+            self.async_exception = None
+            kernel.on_async_exception()
+            raise error()  # noqa: RSE102 - the class may return an instance of another one
 
     def wake(self) -> None:
         self.kernel.call_at(self.kernel.now, self._resume, self._turn)

@@ -23,6 +23,7 @@ from unittest.mock import patch
 from greenlet import getcurrent
 
 import echomq
+from echomq._utils import interrupts
 from echomq._utils.clock import use_sources
 from echomq.connector.aio.connection import AsyncConnection
 from echomq.connector.sync import connection as sync_connection
@@ -210,6 +211,9 @@ def _replacements(network: Network) -> list[tuple[object, str, Callable[..., obj
     def join(thread: threading.Thread, timeout: float | None = None) -> None:
         threads[thread].exited.wait_for(lambda: threads[thread].dead, timeout)
 
+    def set_async_exception(thread_id: int, exception_type: type[BaseException]) -> None:
+        network.kernel.threads[thread_id - 1].async_exception = exception_type
+
     def run(coroutine: Any) -> object:
         return EventLoop(network).run_until_complete(coroutine)
 
@@ -223,6 +227,7 @@ def _replacements(network: Network) -> list[tuple[object, str, Callable[..., obj
         (threading, "current_thread", lambda: objects.get(current_thread(), threading.main_thread())),
         (queue, "SimpleQueue", _SimpleQueue),
         (asyncio, "run", run),
+        (interrupts, "set_async_exception", set_async_exception),
         (secrets, "token_bytes", Random(0).randbytes),  # The nonces of encrypted values.
         (os, "getpid", lambda: 1),
         (socket, "gethostname", lambda: current_thread().process.name),
