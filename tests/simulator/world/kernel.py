@@ -110,7 +110,7 @@ class Thread(greenlet):  # type: ignore[misc]
         if (error := self.async_exception) is not None:
             self.async_exception = None
             kernel.on_async_exception()
-            raise error()  # noqa: RSE102 - the class may return an instance of another one
+            raise error()  # The class may return an instance of another one
 
     def wake(self) -> None:
         self.kernel.call_at(self.kernel.now, self._resume, self._turn)
