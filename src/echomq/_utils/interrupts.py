@@ -69,8 +69,8 @@ class Interrupt:
             self.has_raised = True
             if self._thread_id == threading.get_ident():
                 raise error
-            # The interpreter only takes a class, which it calls in the thread.
-            set_async_exception(self._thread_id, type("Interrupted", (BaseException,), {"__new__": lambda _: error}))
+            # The interpreter only takes a class, which it calls in the thread. Under a debugger it does so twice.
+            set_async_exception(self._thread_id, type("Interrupted", (BaseException,), {"__new__": lambda *_: error}))
 
     def call(self, is_interruptible: bool, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:  # noqa: FBT001
         """Call a function in the interrupt's thread, and then allow what the caller had allowed."""

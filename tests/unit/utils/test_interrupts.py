@@ -2,10 +2,12 @@
 
 import logging
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
 
@@ -29,7 +31,8 @@ def request_from_another_thread(interrupt: Interrupt) -> None:
     done.acquire()
 
 
-def test_busy_loop_gets_the_very_exception() -> None:
+@pytest.mark.parametrize("is_traced", [False, True])
+def test_busy_loop_gets_the_very_exception(is_traced: bool) -> None:
     error, started = Requested(), threading.Event()
     interrupt = Interrupt(0)
 
@@ -38,7 +41,12 @@ def test_busy_loop_gets_the_very_exception() -> None:
         while True:
             pass
 
+    def trace(*_: object) -> Any:
+        return trace
+
     def run() -> None:
+        if is_traced:  # As by a debugger.
+            sys.settrace(trace)
         with interrupt:
             interruptible(spin)()
 
