@@ -313,7 +313,7 @@ class Facts:
         call = job.origin
         if call.route in ("outbox", "schedule", *WORKFLOWS) or not self.is_disturbed(call.start, call.end, "producer"):
             return False
-        until = inf if self.plan.has_outbox else call.end  # A relay may send the second request.
+        until = inf if call.route == RERUN else call.end  # The record of a copy ends when it is first seen.
         is_superseded = any(other.start < until for other in self.successors(job))
         return (
             is_superseded or bool(job.underwent((*DELETIONS, *MOVES), 0, until)) or self.may_have_dropped_records(until)
