@@ -45,6 +45,7 @@ COMPILE_TESTS := $(BIN)/pytest --collect-only -o python_functions= -o python_cla
 # Named after the interpreter, so that the environment is recreated when PYTHON changes.
 CREATED := $(VENV)/created-by-$(subst /,-,$(PYTHON))
 DEV := $(VENV)/installed $(VENV)/group-dev
+SLOW := $(DEV) $(VENV)/group-models
 # Without cached bytecode, every test process compiles the test modules again.
 unexport PYTHONDONTWRITEBYTECODE
 # The order of a set can decide which example a test draws.
@@ -67,7 +68,7 @@ test:
 		status=$$?; wait $$types || status=1; wait; exit $$status
 	$(BIN)/python $(PYTEST) --maxprocesses $$(( $(CORES) * 3 / 2 )) --ignore tests/browser -m "not slow or smoke" $(ARGS)
 
-test-slow: $(DEV)
+test-slow: $(SLOW)
 	$(BIN)/python $(PYTEST) -m "slow and not smoke" $(ARGS)
 
 lint: $(DEV)
@@ -79,7 +80,7 @@ lint: $(DEV)
 types: $(DEV)
 	$(BIN)/mypy src tests tools
 
-pytest: $(DEV)
+pytest: $(SLOW)
 	$(BIN)/python $(PYTEST) $(ARGS)
 
 test-servers: $(DEV)
@@ -153,7 +154,7 @@ fuzz: $(DEV)
 	PYTHONPATH=. $(BIN)/python -m tests.fuzz.guided -seed=$(FUZZ_SEED) --seconds $$(( $(SECONDS) / 8 ))
 	PYTHONPATH=. $(BIN)/python -m tests.fuzz.differential --seed $(FUZZ_SEED) --seconds $$(( $(SECONDS) / 4 )) --fail-alloc
 
-coverage: $(DEV)
+coverage: $(SLOW)
 	$(BIN)/coverage erase
 	$(BIN)/coverage run $(PYTEST) $(ARGS)
 	$(BIN)/coverage combine --quiet

@@ -92,11 +92,6 @@ class NodeIdLease:
         """The current node id, if any."""
         return self._state.node_id
 
-    @property
-    def is_fixed(self) -> bool:
-        """Whether the node id was configured, so that a fork cannot mint."""
-        return self._fixed
-
     def try_mint(self) -> JobId | None:
         """Fast path: return a new id, or None if `prepare` must be called first."""
         state = self._by_pid.get(os.getpid())

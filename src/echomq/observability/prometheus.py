@@ -291,7 +291,9 @@ def worker_families(report: MetricsReport) -> Iterator[Metric]:
     yield GaugeMetricFamily("echomq_worker_running_jobs", "Jobs that are running.", report.running)
     yield GaugeMetricFamily("echomq_worker_slots", "Jobs that can run at a time.", report.slots)
     yield GaugeMetricFamily("echomq_worker_processes", "Running worker processes.", report.processes)
-    yield GaugeMetricFamily("echomq_worker_memory_bytes", "Resident memory of the worker processes.", report.rss_bytes)
+    yield GaugeMetricFamily(
+        "echomq_worker_memory_bytes", "Resident memory of the worker and task processes.", report.rss_bytes
+    )
 
 
 def _add_histogram(family: HistogramMetricFamily, labels: list[str], histogram: Histogram) -> None:

@@ -28,7 +28,6 @@ _RELEASE: Final = re.compile(r"[ -~]{0,64}")
 _MIN_OPTIONAL_NUMBERS: Final = {
     "process_pool_size": 1,
     "max_jobs_per_child": 1,
-    "max_process_memory_bytes": 1,
     "retention_bytes": 1024 * 1024,
 }
 _MIN_OPTIONAL_DURATIONS_MS: Final = {
@@ -47,10 +46,9 @@ class WorkerOptions:
         concurrency: Maximum number of jobs that run at the same time, from 1 to 10,000. A batch counts as one.
         max_prefetch: Maximum number of jobs to claim ahead of the free slots, up to 1,000. Jobs are only prefetched
             from a backlog, and only while they take less than 20 ms on average. 0 disables prefetching.
-        process_pool_size: Maximum number of subprocesses for process tasks. None uses one per CPU core.
+        process_pool_size: Maximum number of subprocesses for process tasks. None uses one per CPU that the process may
+            use, given its affinity and the CPU limit of its container.
         max_jobs_per_child: Replace a task process after it has run this many jobs. None sets no limit.
-        max_process_memory_bytes: Replace a task process if it uses more memory than this after a job.
-            None sets no limit.
         lease: How long a job stays reserved without a heartbeat, from 0.3 seconds to one week. If the worker is
             killed, its jobs run again after this time. Leases are renewed, so this does not limit a job's run time.
         failover_grace: How long a job keeps running after its lease has expired if the server is unavailable, so that
@@ -94,7 +92,6 @@ class WorkerOptions:
     max_prefetch: int = 500
     process_pool_size: int | None = None
     max_jobs_per_child: int | None = None
-    max_process_memory_bytes: int | None = None
     lease: Duration = 30
     failover_grace: Duration | None = None
     poll_interval: Duration = 2

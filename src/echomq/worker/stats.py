@@ -1,7 +1,9 @@
 """Worker counters, health snapshots and memory usage."""
 
+import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import Final
 
 import psutil
 
@@ -131,9 +133,25 @@ def merge_health(shards: Sequence[ConsumerHealth]) -> ConsumerHealth:
     )
 
 
+TASK_PROCESS_BYTES: Final[dict[int, int]] = {}
+"""The latest `private_bytes` of this process's task processes, by pid. Their pools keep it up to date."""
+
+
 def rss_bytes() -> int:
-    """Return the resident set size of this process, or 0 if it cannot be read."""
+    """Return the resident memory of this process and its task processes, or 0 if it cannot be read."""
     try:
-        return psutil.Process().memory_info().rss
+        return psutil.Process().memory_info().rss + sum(TASK_PROCESS_BYTES.copy().values())
     except (OSError, psutil.Error):  # for example, a job has used up all file descriptors
         return 0
+
+
+def private_bytes(pids: Sequence[int]) -> dict[int, int]:
+    """Return the resident memory that each process does not share, so that a preloaded model is counted once. Slow."""
+    sizes = {}
+    for pid in pids:
+        with contextlib.suppress(OSError, psutil.Error):  # It has exited.
+            try:
+                sizes[pid] = psutil.Process(pid).memory_full_info().uss
+            except psutil.AccessDenied:  # On macOS, only root may ask.
+                sizes[pid] = psutil.Process(pid).memory_info().rss
+    return sizes

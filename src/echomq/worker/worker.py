@@ -13,6 +13,7 @@ from typing import Any, Final, Self
 
 from echomq._utils.aio import run_coroutine
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
+from echomq._utils.cpus import available_cpus
 from echomq._utils.errors import ShardCountError, already_running_error
 from echomq._utils.redaction import Redactor
 from echomq._utils.signals import STOP_SIGNALS, InterruptCounter, respect_nohup
@@ -25,8 +26,9 @@ from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
 from echomq.protocol.records import Token
-from echomq.tasks.definition import TaskDefinition
+from echomq.tasks.definition import TaskDefinition, TaskKind
 from echomq.tasks.middleware import MiddlewareStack
+from echomq.worker.attempt.outcome import RetryDefaults
 from echomq.worker.consumer import QueueConsumer
 from echomq.worker.consumer_set import ConsumerSet
 from echomq.worker.execution.deadlock import DeadlockDetector
@@ -35,10 +37,10 @@ from echomq.worker.execution.executor import WorkerResources
 from echomq.worker.execution.fork_server import ForkServer
 from echomq.worker.execution.hooks import ProcessHooks
 from echomq.worker.execution.invoke import RawHandler, RawInvoker, TaskResolver
-from echomq.worker.execution.ipc import TASK_PROCESS_HOOKS
+from echomq.worker.execution.ipc import TASK_PROCESS_HOOKS, LoadRequest
 from echomq.worker.execution.isolation import Isolation, Replacement
 from echomq.worker.execution.process_main import is_task_process
-from echomq.worker.execution.process_pool import ProcessPool, available_cpus, check_process_tasks, locate_app
+from echomq.worker.execution.process_pool import ProcessPool, check_process_tasks, locate_app
 from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.fetch.prefetch import PrefetchLimit
 from echomq.worker.fetch.slots import JobLimit, SlotAllocation, check_weights
@@ -76,9 +78,9 @@ class Supervision:
     Attributes:
         table: Shows the worker's jobs to the supervisor.
         app_target: The application's `module:attribute`, which task processes import.
-        fork_server: Starts the task processes. If None, they are fresh interpreters.
+        fork_server: Starts the task processes with `--preload`. If None, they are fresh interpreters.
         import_s: How long the import took.
-        on_started: Awaited when the lifespans have been entered, before the first fetch.
+        on_started: Awaited when the lifespans and task processes are ready, before the first fetch.
         on_stuck: Called when a handler is still running in this process after its hard timeout.
         replacement: Used when a job has to run alone for long. If None, the other jobs wait for it.
         control: The control id that this process shares with those that it replaces, and their desired state.
@@ -176,6 +178,7 @@ class Worker:
         self._declarations: Declarations | None = None
         self._leadership: Leadership | None = None
         self._stacks: StackReader | None = None
+        self._starting_pool: ProcessPool | None = None
         self._background: _BackgroundRun | None = None
         self._thread: _BackgroundThread | None = None
         self._error: KeyboardInterrupt | ShardCountError | None = None
@@ -332,6 +335,7 @@ class Worker:
             weights = self._weights or _queue_weights(sorted(self._app.registry.queues))
             async with contextlib.AsyncExitStack() as stack:
                 resources = await self._open_resources(stack, ctrl_c_raises=ctrl_c_raises)
+                await self._start_task_processes(resources, weights)
                 outage = OutageLogger(self._clock)
                 self._leadership = self._create_leadership(weights)
                 self._declarations = self._create_declarations(weights, outage, self._leadership)
@@ -450,7 +454,6 @@ class Worker:
             fork_server=None if self._supervision is None else self._supervision.fork_server,
             setup_s=setup_s,
             max_jobs=options.max_jobs_per_child,
-            max_memory_bytes=options.max_process_memory_bytes,
         )
         stack.callback(processes.close)
         stack.push_async_callback(processes.stop_idle)
@@ -473,6 +476,22 @@ class Worker:
             on_stuck=None if self._supervision is None else self._supervision.on_stuck,
             on_interrupt=self._handle_interrupt if ctrl_c_raises and is_main_thread else None,
         )
+
+    async def _start_task_processes(self, resources: WorkerResources, weights: Mapping[str, int]) -> None:
+        """Under `echomq worker`, have them import the application, so that a ready worker can run every job at once."""
+        if self._supervision is None or resources.processes is None or self.is_stopping:
+            return
+        options, middleware = self._options, resources.middleware.origins(*TASK_PROCESS_HOOKS)
+        defaults = RetryDefaults(options.max_attempts, options.backoff)
+        tasks = [task.definition for task in self._app.registry if task.definition.queue in weights]
+        if loads := [
+            LoadRequest.for_task(task, defaults, middleware) for task in tasks if task.kind is TaskKind.PROCESS
+        ]:
+            self._starting_pool = resources.processes
+            try:
+                await resources.processes.start(options.concurrency, loads)
+            finally:
+                self._starting_pool = None
 
     def _create_leadership(self, weights: Mapping[str, int]) -> Leadership:
         app, options = self._app, self._options
@@ -639,6 +658,8 @@ class Worker:
         self._forward_stop()
 
     def _forward_stop(self) -> None:
+        if self._starting_pool is not None:
+            self._starting_pool.announce_shutdown()
         if self._consumers is None or self._declarations is None or self._leadership is None or self._phase is None:
             return
         self._declarations.stop()

@@ -31,7 +31,7 @@ from tests.chaos.deploy.events import (
     open_history,
 )
 
-MAX_MEMORY_BYTES = 160 << 20
+MAX_MEMORY_BYTES = 200 << 20
 
 _SHORT_S = 0.02
 _POLL_S = 0.1

@@ -84,7 +84,7 @@ async def start_worker(
         app,
         *arguments,
         cwd=cwd,
-        env={**inherited, "ECHOMQ_URL": url, **environ},
+        env={**inherited, "ECHOMQ_URL": url, "ECHOMQ_PROCESS_POOL_SIZE": "1", **environ},  # Each takes time to start.
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,

@@ -77,18 +77,6 @@ def _sleep_forever() -> None:
         time.sleep(0.01)
 
 
-@app.task(name="compute", queue="bills", executor="process")
-def compute() -> int:
-    LOG.info("computing")
-    return os.getpid()
-
-
-@app.task(queue="bills", executor="process")
-def compute_and_leak(mib: int) -> int:
-    LEAKED.append(bytearray(os.urandom(1024**2)) * mib)
-    return os.getpid()
-
-
 @app.task(queue="bills")
 async def chain(remaining: int) -> None:
     if remaining:

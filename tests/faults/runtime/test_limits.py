@@ -1,7 +1,6 @@
-"""`--max-jobs`, `--max-memory` and the subprocesses of process tasks."""
+"""`--max-jobs`, `--max-memory` and draining."""
 
 import asyncio
-import json
 import signal
 from pathlib import Path
 from types import ModuleType
@@ -107,28 +106,7 @@ async def test_sigusr2_replaces_the_process_without_interrupting_its_job(
         assert await job.aresult(timeout=WAIT_TIMEOUT_S) == 1
 
 
-@pytest.mark.smoke
-async def test_max_memory_replaces_task_process_without_stopping_worker(server: RealServer, shop: ModuleType) -> None:
-    async with start_worker(server.url, *JSON_LOGS, "--max-memory", "400M", "--concurrency", "1") as worker:
-        first_pid = await (await shop.compute_and_leak.aenqueue(500)).aresult(timeout=WAIT_TIMEOUT_S)
-        await worker.wait_for_log(f"process {first_pid} ")
-        assert await (await shop.compute.aenqueue()).aresult(timeout=WAIT_TIMEOUT_S) != first_pid
-        worker.signal(signal.SIGTERM)
-        assert await worker.exit_code() == 0
-
-
 async def test_rejects_max_memory_below_startup_usage(server: RealServer) -> None:
     async with start_worker(server.url, "--max-memory", "1M") as worker:
         assert await worker.exit_code() == 2
     assert "used at startup" in worker.log[-1]
-
-
-async def test_task_process_inherits_logging_configuration(server: RealServer, shop: ModuleType) -> None:
-    handle = await shop.compute.aenqueue()
-    async with start_worker(server.url, *JSON_LOGS, "--burst") as worker:
-        assert await worker.exit_code() == 0
-    pid = await handle.aresult(timeout=10)
-    assert pid != worker.pid
-    (record,) = [json.loads(line) for line in worker.log if '"computing"' in line]
-    expected = {"job_id": str(handle.job_id), "task": "compute", "queue": "bills", "attempt": 1, "process": pid}
-    assert expected.items() <= record.items()

@@ -25,7 +25,6 @@ from echomq.worker import WorkerOptions
         {"maintenance_batch_size": 1_001},
         {"shutdown_timeout": -1},
         {"result_ttl": 0},
-        {"max_process_memory_bytes": 0},
         {"backoff": 5},
     ],
 )

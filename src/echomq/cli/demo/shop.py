@@ -19,7 +19,7 @@ app: Final = EchoMQ()
 
 _TAX_RATES: Final = {"US": "0.07", "DE": "0.19", "GB": "0.20", "JP": "0.10"}
 
-_rng: Final = random.SystemRandom()  # Forked task processes would repeat the numbers of a `Random`.
+_rng: Final = random.SystemRandom()
 
 
 class GatewayError(Exception):

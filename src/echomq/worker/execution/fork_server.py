@@ -1,17 +1,14 @@
-"""The fork server: a copy of a worker process that has just imported the application, and forks its task processes.
+"""The fork server of `--preload`: a copy of a worker process that has just imported the application.
 
-The worker cannot fork them itself, because its threads may hold locks and its connections would be shared. A request
-is one byte with the new process's file descriptors. The last is a socket for its status: the process reports there
-that it is running, and the server, as its parent, how it has ended. Task processes do not otherwise need the server,
-so their jobs survive it.
+It forks the task processes. The worker cannot do that itself, because its threads may hold locks and its connections
+would be shared. A request is one byte with the new process's file descriptors. The last is a socket for its status: the
+process reports there that it is running, and the server, as its parent, how it has ended. Task processes do not
+otherwise need the server, so their jobs survive it.
 """
 
 import asyncio
-import atexit
 import contextlib
 import gc
-import io
-import logging
 import os
 import selectors
 import signal
@@ -19,16 +16,14 @@ import socket
 import struct
 import subprocess
 import sys
-import threading
 import traceback
+import weakref
 from collections.abc import Iterator, Sequence
-from typing import IO, Any, Final, NamedTuple
+from typing import IO, Final, NamedTuple
 
-import msgspec
 import psutil
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.framing import FrameBuffer, encode_frame
 from echomq._utils.signals import block_signals
 from echomq.worker.execution import process_main
 from echomq.worker.subprocesses import kill_session, open_child_channels
@@ -40,6 +35,10 @@ _STATUS: Final = struct.Struct("ii")  # The pid and the return code.
 _FDS_PER_REQUEST: Final = 4
 _FORK_TIMEOUT_S: Final = 60.0
 _POLL_INTERVAL_S: Final = 0.005
+
+
+class TaskProcessExit(SystemExit):
+    """Ends a forked task process. It must reach the interpreter, which then exits like any other."""
 
 
 class _ForkedProcess:
@@ -91,17 +90,15 @@ class ForkServer:
         app_target: The `module:attribute` of the application, which must have been imported.
         close_fds: File descriptors that must stay private to this process.
 
-    Attributes:
-        thread_names: The server's threads: the main one, and those that the application restarts after a fork.
-
     Raises:
         OSError: The system is out of resources.
-        EOFError: The server died at once.
+        TaskProcessExit: This is a task process, which has run its jobs.
     """
 
     def __init__(self, app_target: str, close_fds: Sequence[int]) -> None:
-        files = _buffered_files()
-        _flush(files)  # Otherwise every process would write the buffered data again.
+        for stream in (sys.stdout, sys.stderr):  # Otherwise every process would write the buffered data again.
+            with contextlib.suppress(Exception):  # It is closed, or the application has replaced it.
+                stream.flush()
         gc.freeze()  # A collection writes to every object, which would copy the shared memory.
         self._socket, requests = socket.socketpair()
         with requests, block_signals():  # The server never unblocks them. It exits when the worker does.
@@ -110,14 +107,12 @@ class ForkServer:
                 with _exit_afterwards():
                     for fd in (self._socket.detach(), *close_fds):
                         os.close(fd)
-                    _Server(requests, app_target, files).serve()
+                    _Server(requests, app_target).serve()
         self._has_exited = False
-        self._socket.settimeout(_FORK_TIMEOUT_S)
-        self.thread_names = msgspec.msgpack.decode(FrameBuffer().recv(self._socket), type=list[str])
         self._socket.settimeout(0)
         self._lock = asyncio.Lock()  # The system limits the descriptors in transit.
 
-    async def fork(self, flags_fd: int, *, reports_memory: bool) -> ForkedChild | None:
+    async def fork(self, flags_fd: int) -> ForkedChild | None:
         """Start a task process. Return None if the server is gone or cannot fork, or raise `OSError`."""
         async with self._lock:
             with contextlib.ExitStack() as on_failure, contextlib.suppress(ConnectionError):
@@ -126,7 +121,7 @@ class ForkServer:
                     status, child_status = socket.socketpair()
                     on_failure.enter_context(status).settimeout(0)
                     status_fd = child_ends.enter_context(child_status).fileno()
-                    socket.send_fds(self._socket, [bytes([reports_memory])], [*fds.values(), flags_fd, status_fd])
+                    socket.send_fds(self._socket, [b"\0"], [*fds.values(), flags_fd, status_fd])
                 async with asyncio.timeout(_FORK_TIMEOUT_S):
                     data = await asyncio.get_running_loop().sock_recv(status, _STATUS.size)
                 pid, returncode = _STATUS.unpack(data) if data else (0, 0)
@@ -157,10 +152,9 @@ class ForkServer:
 class _Server:
     """The state of the server's process."""
 
-    def __init__(self, requests: socket.socket, app_target: str, files: list[IO[Any]]) -> None:
+    def __init__(self, requests: socket.socket, app_target: str) -> None:
         self._requests = requests
         self._app_target = app_target
-        self._files = files
         self._status_fds: dict[int, int] = {}
         self._wakeup_fds = os.pipe()
         os.set_blocking(self._wakeup_fds[1], False)
@@ -168,12 +162,11 @@ class _Server:
         self._app_handlers = {
             signum: signal.signal(signum, lambda *_: None) for signum in (signal.SIGCHLD, signal.SIGPIPE)
         }
-        # These belong to the worker process. They may delete what it still uses, such as a temporary directory.
-        atexit._clear()  # noqa: SLF001 - as in multiprocessing
+        # What the import has created belongs to the worker process, which still needs its temporary directories.
+        weakref.finalize._registry.clear()  # type: ignore[attr-defined]  # noqa: SLF001 - there is no public way
 
     def serve(self) -> None:
         """Fork and reap task processes until the worker exits."""
-        self._requests.sendall(encode_frame([thread.name for thread in threading.enumerate()]))
         selector = selectors.PollSelector()  # It has no descriptor for the forks to inherit.
         for fd in (self._requests.fileno(), self._wakeup_fds[0]):
             selector.register(fd, selectors.EVENT_READ)
@@ -186,13 +179,13 @@ class _Server:
                 data, fds, *_ = socket.recv_fds(self._requests, 1, _FDS_PER_REQUEST)
                 if not data:
                     return
-                self._fork(fds, reports_memory=bool(data[0]))
+                self._fork(fds)
 
-    def _fork(self, fds: list[int], *, reports_memory: bool) -> None:
+    def _fork(self, fds: list[int]) -> None:
         with contextlib.suppress(OSError):  # The worker finds the status socket closed.
             if not (pid := os.fork()):
                 with _exit_afterwards():
-                    self._run_task_process(fds, reports_memory=reports_memory)
+                    self._run_task_process(fds)
             self._status_fds[pid] = fds.pop()
         for fd in fds:
             os.close(fd)
@@ -204,7 +197,7 @@ class _Server:
                 kill_session(pid)  # By the time the worker notices, the id may belong to another process.
                 _report(self._status_fds.pop(pid), pid, os.waitstatus_to_exitcode(status))
 
-    def _run_task_process(self, fds: list[int], *, reports_memory: bool) -> None:
+    def _run_task_process(self, fds: list[int]) -> None:
         socket_fd, liveness_fd, flags_fd, status_fd = fds
         os.setsid()
         _report(status_fd, os.getpid(), UNKNOWN_RETURNCODE)
@@ -216,14 +209,9 @@ class _Server:
         if (numpy_random := sys.modules.get("numpy.random")) is not None:
             numpy_random.seed()  # Unlike `random`, it would repeat its numbers in every process.
         os.environ.pop(process_main.SETUP_HOOK_VARIABLE, None)  # It would undo the application's logging setup.
-        process_main.main(
-            socket_fd, liveness_fd, flags_fd=flags_fd, app_target=self._app_target, reports_memory=reports_memory
-        )
-        _flush(self._files)  # The process is killed if a thread keeps it from exiting.
-        threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001 - as in multiprocessing
-        atexit._run_exitfuncs()  # noqa: SLF001
-        logging.shutdown()
-        _flush([*self._files, *_buffered_files()])
+        process_main.main(socket_fd, liveness_fd, flags_fd=flags_fd, app_target=self._app_target)
+        gc.unfreeze()  # Frozen objects, such as a file with buffered data, would not be finalized.
+        raise TaskProcessExit
 
 
 @contextlib.contextmanager
@@ -232,10 +220,13 @@ def _exit_afterwards() -> Iterator[None]:
     try:
         yield
         os._exit(0)
+    except TaskProcessExit:
+        raise
     except BaseException:
-        traceback.print_exc()
-    finally:
-        os._exit(1)
+        try:
+            traceback.print_exc()
+        finally:
+            os._exit(1)
 
 
 def _report(status_fd: int, pid: int, returncode: int) -> None:
@@ -249,15 +240,3 @@ def _is_running(pid: int) -> bool:
         return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return False
-
-
-def _buffered_files() -> list[IO[Any]]:
-    """Return the files that an interpreter would flush at its exit, without those that `gc.freeze` hides."""
-    types = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
-    return [item for item in gc.get_objects() if type(item) in types]
-
-
-def _flush(files: Sequence[IO[Any]]) -> None:
-    for file in (*files, sys.stdout, sys.stderr):
-        with contextlib.suppress(Exception):  # It is closed, or the application has replaced it.
-            file.flush()

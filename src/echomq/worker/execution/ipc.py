@@ -1,7 +1,7 @@
 """Messages between a worker and its task processes.
 
     worker                      task process
-    RunRequest  ------------->                  with `preload`, before the process's first job of each task
+    LoadRequest ------------->                  before the process's first job of each task
                 <-------------  RunResult       the task is imported
     RunRequest  ------------->                  the attempt and its timeout start
                 <-------------  UpdateRequest   progress, output or step; any number of times
@@ -24,26 +24,35 @@ from echomq._utils.remote_errors import ExceptionInfo
 from echomq.client.records.tasks.output import OutputChange
 from echomq.client.records.tasks.replay import JournalReply
 from echomq.protocol.steps.records import NewRecord
+from echomq.tasks.definition import TaskDefinition
 from echomq.worker.attempt.outcome import BuryAction, DeferAction, RetryAction, RetryDefaults
 from echomq.worker.job import ActiveJob, EarlierAttempts
 
 TASK_PROCESS_HOOKS: Final = ("on_enqueue", "around_send", "around", "on_process_start", "on_process_stop")
 
 
-class Preload(msgspec.Struct, frozen=True):
-    """What a task process needs to know once per task. `module` and `qualname` locate the task."""
+class LoadRequest(msgspec.Struct, frozen=True, array_like=True, tag=0):
+    """Asks a task process to import the application and a task, which `module` and `qualname` locate."""
 
+    task_name: str
     module: str
     qualname: str
     retry_defaults: RetryDefaults
     middleware: dict[str, str] = {}
     """The worker's middleware that has hooks for task processes: class name to the module that adds it."""
+    run_id: int = 0
+
+    @classmethod
+    def for_task(cls, task: TaskDefinition, retry_defaults: RetryDefaults, middleware: dict[str, str]) -> Self:
+        """Build the request. `middleware` comes from `MiddlewareStack.origins`."""
+        return cls(task.name, task.function.__module__, task.function.__qualname__, retry_defaults, middleware)
 
 
-class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """Asks a task process to run one attempt, or only to import its task if `preload` is set."""
+class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True, tag=1):
+    """Asks a task process to run one attempt."""
 
-    preload: Preload | None
+    load: LoadRequest | None
+    """What to send first to a process that has not imported the task. It is not sent as a part of this request."""
     task_name: str
     queue: str
     job_id: str
@@ -71,9 +80,8 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     ) -> Self:
         """Build the request for a prepared job. `middleware` comes from `MiddlewareStack.origins`."""
         assert job.request is not None
-        function = job.request.definition.function
         return cls(
-            preload=Preload(function.__module__, function.__qualname__, retry_defaults, middleware),
+            load=LoadRequest.for_task(job.request.definition, retry_defaults, middleware),
             task_name=job.task_name,
             queue=job.queue,
             job_id=str(job.job_id),
@@ -129,8 +137,6 @@ class RunResult(msgspec.Struct, tag=True, omit_defaults=True):
     """The task's exception."""
     recorded_retry: tuple[ExceptionInfo, int] | None = None
     """The error and the delay in milliseconds that the task passed to `Context.record_retry` before it returned."""
-    rss_bytes: int = 0
-    """0 unless the pool has a memory limit."""
     has_standard_streams: bool = True
     has_ended_program: bool = False
     """Whether a program of the task process ended during a failed attempt."""

@@ -1,7 +1,7 @@
 """The entry point of a task process, which runs process tasks one at a time for its worker.
 
-It comes from the fork server, or is a fresh interpreter that imports the application and each task's module on first
-use. It encodes results and applies the retry policy, so arbitrary objects never cross the process boundary.
+It is a fresh interpreter that imports the application, or with `--preload` comes from the fork server. It encodes
+results and applies the retry policy, so arbitrary objects never cross the process boundary.
 
 When the worker dies, the process kills its own process group, so programs started by a task do not outlive it.
 """
@@ -36,7 +36,7 @@ from echomq.protocol.records import Token
 from echomq.tasks.context import Context
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.registry import TaskRegistry
-from echomq.tasks.retry import Backoff, RetryPolicy, unwrap_step_error
+from echomq.tasks.retry import Backoff, unwrap_step_error
 from echomq.tasks.task import Task
 from echomq.worker.attempt.outcome import BuryAction, RetryDefaults, action_for_error, describe_timeout
 from echomq.worker.attempt.state import Event
@@ -46,7 +46,7 @@ from echomq.worker.execution.invoke import MiddlewareChain, TaskResolver
 from echomq.worker.execution.ipc import (
     SHARED_STACK,
     TASK_PROCESS_HOOKS,
-    Preload,
+    LoadRequest,
     RunRequest,
     RunResult,
     SharedFlag,
@@ -58,7 +58,6 @@ from echomq.worker.execution.ipc import (
 from echomq.worker.job import CURRENT_JOB, ActiveJob
 from echomq.worker.log import finish_logging_setup, log_stack
 from echomq.worker.programs import has_zombie, reaped_usage
-from echomq.worker.stats import rss_bytes
 from echomq.worker.subprocesses import default_signals_in_forks, exit_with_parent, kill_own_group
 from echomq.worker.tracebacks import format_thread_stack, user_traceback
 
@@ -76,10 +75,9 @@ TIMEOUT_SIGNAL: Final = signal.SIGURG
 
 _CPU_TIMERS: Final = {signal.SIGVTALRM: signal.ITIMER_VIRTUAL, signal.SIGPROF: signal.ITIMER_PROF}
 _RESTORED_SIGNALS: Final = (*_CPU_TIMERS, TIMEOUT_SIGNAL, *CONTROL_SIGNALS, signal.SIGALRM, signal.SIGCHLD)
-_DEFAULT_POLICY: Final = RetryPolicy()
 _HAS_ENTERED_MAIN: Final = threading.Event()
 
-_decode_request: Final = msgspec.msgpack.Decoder(RunRequest).decode
+_decode_request: Final = msgspec.msgpack.Decoder(LoadRequest | RunRequest).decode
 # `signal.getsignal` tries to convert each handler to an enum, which is too slow to do for every job.
 _get_signal_handler: Final[Any] = getattr(sys.modules.get("_signal"), "getsignal", signal.getsignal)
 
@@ -92,7 +90,6 @@ def main(
     app_target: str | None,
     main_file: str | None = None,
     main_package: str | None = None,
-    reports_memory: bool,
 ) -> None:
     """Serve run requests until the worker closes the socket.
 
@@ -103,7 +100,6 @@ def main(
         app_target: The application to import before any task, as `module:attribute`.
         main_file: The path of the worker's main script.
         main_package: The package of the worker's main script.
-        reports_memory: Whether to measure the memory usage after each job.
     """
     _HAS_ENTERED_MAIN.set()
     os.set_inheritable(socket_fd, False)  # noqa: FBT003 - positional-only
@@ -118,11 +114,11 @@ def main(
     keep_sessions_open()  # A task that uses `with app:` must not close the app for the next task.
     with socket.socket(fileno=socket_fd) as sock, default_signals_in_forks():
         sock.settimeout(None)  # The application may have set a default.
-        channel = _WorkerChannel(sock, flags, reports_memory=reports_memory)
+        channel = _WorkerChannel(sock, flags)
         DEADLOCK_CHECK.set(channel)
         tasks = _TaskCache(ModuleLoader(main_file, main_package, app_target))
         while (request := channel.receive_request()) is not None:
-            result = _run(request, channel, tasks)
+            result = _load(request, tasks) if isinstance(request, LoadRequest) else _run(request, channel, tasks)
             if channel.is_fork:  # The task forked and both sides returned. Only the parent reports.
                 os._exit(0)
             try:
@@ -167,7 +163,7 @@ class _TaskCache:
     Attributes:
         loaded: The tasks, by name.
         hooks: The process hooks that have been started.
-        retry_defaults: The worker's retry settings. Set by the first `load`, even if it fails.
+        retry_defaults: The worker's retry settings. Set by `load`.
     """
 
     retry_defaults: RetryDefaults
@@ -177,17 +173,17 @@ class _TaskCache:
         self.hooks: dict[MiddlewareStack, ProcessHooks] = {}
         self._loader = loader
 
-    def load(self, name: str, preload: Preload) -> None:
-        self.retry_defaults = preload.retry_defaults
-        task = self._loader.load_task(name, preload)
-        _load_middleware(task, preload.middleware, self._loader)
+    def load(self, request: LoadRequest) -> None:
+        self.retry_defaults = request.retry_defaults
+        task = self._loader.load_task(request)
+        _load_middleware(task, request.middleware, self._loader)
         if task.middleware not in self.hooks:
             self.hooks[task.middleware] = ProcessHooks(task.middleware)
             self.hooks[task.middleware].start()
             finish_logging_setup()
         registry = TaskRegistry()
         registry.add(task)
-        self.loaded[name] = _LoadedTask(task, TaskResolver(registry, {}), MiddlewareChain(task.middleware))
+        self.loaded[request.task_name] = _LoadedTask(task, TaskResolver(registry, {}), MiddlewareChain(task.middleware))
 
 
 def _report_stack(flags: mmap.mmap) -> None:
@@ -200,15 +196,19 @@ def _report_stack(flags: mmap.mmap) -> None:
         log_stack(job, stack)
 
 
+def _load(request: LoadRequest, tasks: _TaskCache) -> RunResult:
+    try:
+        tasks.load(request)
+    except BaseException as error:
+        return RunResult(request.run_id, error=_capture(error))
+    return RunResult(request.run_id)
+
+
 def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> RunResult:
     # Later jobs see the context variables that the imports have set, but not those of this job.
-    policy, variables, usage = _DEFAULT_POLICY, copy_context(), reaped_usage()
+    variables, usage, loaded = copy_context(), reaped_usage(), tasks.loaded[request.task_name]
+    policy = loaded.task.definition.policy
     try:
-        if request.preload is not None:
-            tasks.load(request.task_name, request.preload)
-            return RunResult(request.run_id)
-        loaded = tasks.loaded[request.task_name]
-        policy = loaded.task.definition.policy
         return variables.run(_call_task, loaded, request, channel, tasks.retry_defaults.backoff)
     except BaseException as error:
         attempt = request.token - (variables.get(CURRENT_JOB) or request).earlier.uncounted  # Steps can reset it.
@@ -299,7 +299,7 @@ class ModuleLoader:
         self._main_package = main_package
         self._main_module: ModuleType | None = None
 
-    def load_task(self, name: str, preload: Preload) -> Task[..., object]:
+    def load_task(self, request: LoadRequest) -> Task[..., object]:
         """Import the application, which may set up what the task's module needs, and return the task."""
         if self._app_target is not None:
             module, _, attribute = self._app_target.partition(":")
@@ -307,9 +307,10 @@ class ModuleLoader:
             # A script may create its application, or import the task, under `if __name__ == "__main__":`.
             with contextlib.suppress(AttributeError, UnknownTaskError):
                 app = operator.attrgetter(attribute)(app_module)
-                task: Task[..., object] = app.registry.get(name)
+                app.registry.load()
+                task: Task[..., object] = app.registry.get(request.task_name)
                 return task
-        return find_task(self.load(preload.module), preload.qualname, name)
+        return find_task(self.load(request.module), request.qualname, request.task_name)
 
     def load(self, name: str) -> ModuleType:
         """Import and return a module."""
@@ -343,14 +344,13 @@ class ModuleLoader:
 class _WorkerChannel:
     """The task process's end of the socket. A task's threads may use it, but its forks must not."""
 
-    def __init__(self, sock: socket.socket, flags: mmap.mmap, *, reports_memory: bool) -> None:
+    def __init__(self, sock: socket.socket, flags: mmap.mmap) -> None:
         self.flags = flags
         self._socket = sock
         self._frames = FrameBuffer()
         self._standard_streams = select.poll()
         for fd in range(3):
             self._standard_streams.register(fd, 0)
-        self._reports_memory = reports_memory
         self._pid = os.getpid()
         self._run_id: int | None = None
         self._lock = threading.Lock()
@@ -360,10 +360,10 @@ class _WorkerChannel:
         # Comparing pids also detects forks made by C code, which bypass `os.register_at_fork`.
         return os.getpid() != self._pid
 
-    def receive_request(self) -> RunRequest | None:
+    def receive_request(self) -> LoadRequest | RunRequest | None:
         """Wait for the next request. Returns None when the worker closes the socket."""
         try:
-            request = _decode_request(self._frames.recv(self._socket))
+            request: LoadRequest | RunRequest = _decode_request(self._frames.recv(self._socket))
         except EOFError:
             return None
         self._run_id = request.run_id
@@ -395,7 +395,6 @@ class _WorkerChannel:
 
     def send_result(self, result: RunResult) -> None:
         """Send the result after any update in progress. Raises `ValueError` if it is too large."""
-        result.rss_bytes = rss_bytes() if self._reports_memory else 0
         # If a standard stream is closed, the next file to be opened would receive the printed output.
         result.has_standard_streams = all(not event & select.POLLNVAL for _, event in self._standard_streams.poll(0))
         frame = encode_frame(result)

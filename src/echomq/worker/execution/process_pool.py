@@ -14,19 +14,22 @@ import signal
 import subprocess
 import sys
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import Context
+from functools import partial
 from typing import Any, Final, Self, cast
 
 import msgspec
 
+from echomq._utils.aio import run_in_thread
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.cpus import available_cpus
 from echomq._utils.errors import DeadlockError
 from echomq._utils.framing import FrameBuffer, encode_frame
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.remote_errors import rebuild_exception
 from echomq.client.results.diagnostics import DEADLOCK_CHECK
-from echomq.errors import EXPIRED, TaskProcessExitedError
+from echomq.errors import EXPIRED, EchoMQError, TaskProcessExitedError
 from echomq.protocol.ids import JobId
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.registry import TaskRegistry
@@ -34,7 +37,7 @@ from echomq.worker.attempt.outcome import BuryAction, DeferAction, EndAttempt, R
 from echomq.worker.execution.fork_server import UNKNOWN_RETURNCODE, ForkedChild, ForkServer
 from echomq.worker.execution.ipc import (
     SHARED_STACK,
-    Preload,
+    LoadRequest,
     ProcessMessage,
     RunRequest,
     RunResult,
@@ -48,6 +51,7 @@ from echomq.worker.execution.process_main import PROCESS_MARKER, TIMEOUT_SIGNAL,
 from echomq.worker.job_table import create_anonymous_file
 from echomq.worker.log import LOG
 from echomq.worker.programs import PROGRAMS
+from echomq.worker.stats import TASK_PROCESS_BYTES, private_bytes
 from echomq.worker.subprocesses import ChildInterpreter, describe_exit, kill_session
 
 _StartHandler = Callable[["TaskProcess"], Awaitable[None]]
@@ -56,10 +60,10 @@ _UpdateHandler = Callable[[UpdateRequest], Awaitable[UpdateReply]]
 _STARTUP_TIMEOUT_S: Final = 60.0
 """Time allowed for starting a process and importing the task. It does not count toward the task's timeout."""
 _SETUP_FACTOR: Final = 4
-"""A process also gets this multiple of the worker's own set-up time, because several may start at once."""
+"""A process also gets this multiple of the worker's own set-up time, and more if it has to share a CPU."""
 _EXIT_TIMEOUT_S: Final = 2.0
-_GRACEFUL_EXIT_TIMEOUT_S: Final = 3.0
-"""Time that an idle process gets for its `on_process_stop` and atexit hooks."""
+_GRACEFUL_EXIT_TIMEOUT_S: Final = 5.0
+"""Time that an idle process gets for `on_process_stop`, its non-daemon threads and its atexit hooks."""
 _EXIT_POLL_INTERVAL_S: Final = 0.005
 """Exits are polled, because no thread may be available to wait for them."""
 _LIVENESS_INTERVAL_S: Final = 0.5
@@ -67,17 +71,16 @@ _SPAWN_RETRY_DELAY_S: Final = 1.0
 """How long a job keeps its slot after a failed spawn, so that the worker does not defer a whole queue at once."""
 _NO_PROCESS_DEFER_MS: Final = 5_000
 _STACK_TIMEOUT_S: Final = 1.0
+_MIN_MEMORY_PAUSE_S: Final = 1.0
+_MAX_MEMORY_PAUSE_S: Final = 10.0
+_MEMORY_PAUSE_FACTOR: Final = 20
+"""Measuring takes time in proportion to the memory, so the pause after it is this many times as long."""
 _FETCH_PAUSE_S: Final = 1.0
 """How long a worker with a full pool leaves a mixed queue to other workers after releasing a process job."""
 _SHORT_JOB_S: Final = 0.02
 """Process jobs are only prefetched while the latest one took less than this."""
 
 _decode_message: Final = msgspec.msgpack.Decoder(ProcessMessage).decode
-
-
-def available_cpus() -> int:
-    """Return the number of CPUs that this process may run on."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 def locate_app(app: object) -> str | None:
@@ -97,11 +100,11 @@ def check_process_tasks(registry: TaskRegistry) -> None:
 
 
 class ProcessPool:
-    """Runs jobs in up to `size` subprocesses, which are started on demand and reused.
+    """Runs jobs in up to `size` subprocesses, which are reused. Without `start`, they are started on demand.
 
-    A process is replaced after `max_jobs` jobs, and if a job times out, leaves it above `max_memory_bytes` or closes
-    one of its standard streams. It is forked by `fork_server` or, failing that, is a fresh interpreter that imports
-    `app_target`, a `module:attribute`. `setup_s` is how long the import and the start hooks took in the worker.
+    A process is replaced after `max_jobs` jobs, and if a job times out or closes one of its standard streams. It is a
+    fresh interpreter that imports `app_target`, a `module:attribute`, unless `fork_server` can fork it. `setup_s` is
+    how long the import and the start hooks took in the worker.
 
     Attributes:
         has_short_jobs: Whether the latest job was short enough for others to be prefetched.
@@ -115,15 +118,19 @@ class ProcessPool:
         fork_server: ForkServer | None = None,
         setup_s: float = 0.0,
         max_jobs: int | None = None,
-        max_memory_bytes: int | None = None,
     ) -> None:
         self.size = size
         self.has_short_jobs = False
         self._app_target = app_target
         self._fork_server = fork_server
-        self._setup_s = setup_s
+        self._setup_s = setup_s * max(1, size / available_cpus())
         self._max_jobs = max_jobs
-        self._max_memory_bytes = max_memory_bytes
+        self._min_size = 0
+        self._loads: Sequence[LoadRequest] = ()
+        self._starting: set[asyncio.Task[Exception | None]] = set()  # Processes that no job has asked for.
+        self._waiting = 0  # The jobs that are waiting for one of those.
+        self._changed = asyncio.Event()
+        self._measuring: asyncio.Task[None] | None = None
         self._demand = 0  # The jobs that are running or waiting for a process.
         self._loop = asyncio.get_running_loop()
         self._fetch_pause: asyncio.TimerHandle | None = None
@@ -139,6 +146,24 @@ class ProcessPool:
     def pids(self) -> list[int]:
         """The ids of the pool's processes."""
         return [process.pid for process in self._processes]
+
+    async def start(self, count: int, loads: Sequence[LoadRequest]) -> None:
+        """Keep `count` processes ready to run these tasks. Returns when they are, or when a shutdown begins.
+
+        Raises:
+            EchoMQError: A process failed to start or to import the application.
+        """
+        self._min_size, self._loads = min(count, self.size), loads
+        self._replenish()
+        starting = list(self._starting)
+        while self._starting and not self._is_stopping:
+            await self._wait_for_change()
+            if error := next(filter(None, (task.result() for task in starting if task.done())), None):
+                raise EchoMQError(
+                    f"{error}. Each task process imports the application again, so move what can only be done once,"
+                    " such as listening on a port, to a lifespan."
+                )
+        await self._measure_memory()
 
     async def read_stacks(self) -> dict[str, str]:
         """Return the stacks of the running jobs by job id. Can be awaited in any thread."""
@@ -184,6 +209,7 @@ class ProcessPool:
         Raises:
             EndAttempt: The task raised an exception, the job expired, or no process could run it.
             TaskProcessExitedError: The process died or corrupted its socket.
+            EchoMQError: The process could not import the task.
         """
         turn = process = None
         self._demand += 1
@@ -193,23 +219,26 @@ class ProcessPool:
                 await (turn if start_deadline is None else _wait_or_expire(turn, start_deadline))
             if on_acquired is not None:
                 on_acquired()
-            idle = self._pop_idle()
+            idle = self._pop_idle() or await self._wait_for_idle()
             if idle is None or request.task_name not in idle.loaded_tasks:
-                idle = await self._load(request, idle, on_update)
+                assert request.load is not None
+                idle = await self._load(request.load, idle)
             process = idle
             process.flags[SharedFlag.IS_STOPPING] = self._is_stopping
             await on_started(process)
             process.job_count += 1
             sent_at = SYSTEM_CLOCK.monotonic()
-            result = await process.exchange(request, None, on_update)
+            result = await process.exchange(msgspec.structs.replace(request, load=None), on_update)
             self.has_short_jobs = SYSTEM_CLOCK.monotonic() - sent_at < _SHORT_JOB_S
         except BaseException:
             if process is not None:
                 self._discard(process)
             raise
+        else:
+            self._put_back(process, request, result)
         finally:
             self._leave(turn)
-        self._put_back(process, request, result)
+            self._replenish()
         return result
 
     def _leave(self, turn: asyncio.Future[None] | None) -> None:
@@ -234,20 +263,29 @@ class ProcessPool:
     def announce_shutdown(self) -> None:
         """Set `Context.stopping` in the task processes."""
         self._is_stopping = True
+        self._changed.set()
         for process in self._processes:
             process.flags[SharedFlag.IS_STOPPING] = True
 
     async def stop_idle(self) -> None:
         """Let the idle processes exit gracefully, and wait a bounded time for them."""
+        self._min_size = 0
+        for task in self._starting:
+            task.cancel()
+        await asyncio.gather(*self._starting, return_exceptions=True)
         while self._idle:
             self._retire(self._idle.pop())
         if self._exiting:
-            await asyncio.wait(self._exiting, timeout=_GRACEFUL_EXIT_TIMEOUT_S)
+            await asyncio.wait(self._exiting, timeout=_GRACEFUL_EXIT_TIMEOUT_S + _LIVENESS_INTERVAL_S)
 
     def close(self) -> None:
         """Kill and reap all processes. Idempotent."""
         self._is_closed = True
+        self._min_size = 0
         self._listeners.clear()
+        for task in filter(None, (self._measuring, *self._starting)):
+            with contextlib.suppress(RuntimeError):  # The event loop is already closed.
+                task.cancel()
         for process in (*self._processes, *self._exiting.values()):
             process.close()
         for process in (*self._processes, *self._exiting.values()):
@@ -256,20 +294,62 @@ class ProcessPool:
         self._processes.clear()
         self._idle.clear()
 
-    async def _load(self, request: RunRequest, idle: "TaskProcess | None", on_update: _UpdateHandler) -> "TaskProcess":
+    def _replenish(self) -> None:
+        """Start the processes that are missing. After a failure, the next attempt follows the next job."""
+        if not self._is_stopping:
+            busy = self._demand - self._waiting
+            for _ in range(self._min_size - busy - len(self._idle) - len(self._starting)):
+                task = asyncio.create_task(self._add_idle(), context=Context())
+                self._starting.add(task)
+                task.add_done_callback(self._starting.discard)
+                task.add_done_callback(lambda _: self._changed.set())
+
+    async def _add_idle(self) -> Exception | None:
+        """Start a process and have it import the tasks. Returns the error if that fails."""
+        process = None
+        try:
+            for load in self._loads:
+                process = await self._load(load, process)
+        except EndAttempt:  # `_spawn` has logged it.
+            return OSError("The system refused to start a task process")
+        except EchoMQError as error:
+            LOG.error("Failed to start a task process: %s", error, exc_info=error.__cause__)
+            return error
+        assert process is not None
+        self._idle.insert(0, process)  # Those that have run jobs have warmer caches.
+        return None
+
+    async def _wait_for_idle(self) -> "TaskProcess | None":
+        """Return the first process that is ready, or None if the caller has to start one."""
+        self._waiting += 1
+        try:
+            while (process := self._pop_idle()) is None and self._waiting <= len(self._starting):
+                await self._wait_for_change()
+        finally:
+            self._waiting -= 1
+        return process
+
+    async def _wait_for_change(self) -> None:
+        """Wait until a process has become idle or failed to start, or a shutdown begins."""
+        self._changed.clear()
+        await self._changed.wait()
+
+    async def _load(self, request: LoadRequest, idle: "TaskProcess | None") -> "TaskProcess":
         """Have an idle process import the task, or else a new one, and return it."""
         process = idle or await self._spawn() or self._pop_idle()
         if process is None:  # Another worker may have the resources to run the job.
             raise EndAttempt(DeferAction(_NO_PROCESS_DEFER_MS))
         try:
-            result = await process.exchange(request, request.preload, on_update)
+            result = await process.exchange(request, _refuse_update)
         except BaseException as error:
             self._discard(process)
-            if idle is None or not isinstance(error, TaskProcessExitedError):
+            if not (process.has_been_idle and isinstance(error, TaskProcessExitedError)):
                 raise
-            return await self._load(request, None, on_update)  # An earlier job may have broken it.
-        if result.failure is not None:
-            self._put_back(process, request, result)
+            return await self._load(request, None)  # An earlier job may have broken it.
+        if result.error is not None:
+            self._retire(process)  # A second import would find half of the modules loaded.
+            cause = rebuild_exception(result.error)
+            raise EchoMQError(f"The import failed in a task process: {type(cause).__name__}: {cause!s:.500}") from cause
         process.loaded_tasks.add(request.task_name)
         return process
 
@@ -279,42 +359,36 @@ class ProcessPool:
             self._discard(process)
         elif process.job_count == self._max_jobs:
             self._retire(process)
-        elif (problem := self._reason_to_replace(result)) is None:
+        elif result.has_standard_streams:
             self._idle.append(process)
+            self._changed.set()
         else:
-            LOG.warning("Replacing task process %d after job %s: %s", process.pid, request.job_id, problem)
+            LOG.warning(
+                "Replacing task process %d after job %s: the task closed a standard stream", process.pid, request.job_id
+            )
             self._retire(process)
         if result.failure is not None:
             if result.has_ended_program:
                 PROGRAMS.record_end()
             raise EndAttempt(result.failure, None if result.error is None else rebuild_exception(result.error))
 
-    def _reason_to_replace(self, result: RunResult) -> str | None:
-        if not result.has_standard_streams:
-            return "the task closed a standard stream"
-        if self._max_memory_bytes is not None and result.rss_bytes > self._max_memory_bytes:
-            return f"memory usage of {result.rss_bytes} bytes exceeds the limit of {self._max_memory_bytes}"
-        return None
-
     def _pop_idle(self) -> "TaskProcess | None":
         while self._idle:
             process = self._idle.pop()
             if process.is_connected:
+                process.has_been_idle = True
                 return process
             self._discard(process)
         return None
 
     async def _spawn(self) -> "TaskProcess | None":
         """Start a process. If the system refuses, return None after a delay."""
+        while len(self._exiting) > self.size:  # Slow exits must not let processes accumulate.
+            await asyncio.wait(self._exiting, return_when=asyncio.FIRST_COMPLETED)
         if self._is_closed:
             raise asyncio.CancelledError("the worker has stopped")
         try:
-            process = await TaskProcess.start(
-                self._app_target,
-                fork_server=self._fork_server,
-                setup_s=self._setup_s,
-                reports_memory=self._max_memory_bytes is not None,
-            )
+            process = await TaskProcess.start(self._app_target, fork_server=self._fork_server, setup_s=self._setup_s)
         except OSError as error:
             if self._log_throttle.should_log(str(error)):
                 LOG.error(
@@ -326,7 +400,19 @@ class ProcessPool:
             return None
         self._log_throttle.reset()
         self._processes.add(process)
+        self._measuring = self._measuring or asyncio.create_task(self._keep_measuring(), context=Context())
         return process
+
+    async def _keep_measuring(self) -> None:
+        while True:
+            started_at = SYSTEM_CLOCK.monotonic()
+            await self._measure_memory()
+            pause_s = (SYSTEM_CLOCK.monotonic() - started_at) * _MEMORY_PAUSE_FACTOR
+            await asyncio.sleep(min(max(_MIN_MEMORY_PAUSE_S, pause_s), _MAX_MEMORY_PAUSE_S))
+
+    async def _measure_memory(self) -> None:
+        sizes = await run_in_thread(partial(private_bytes, self.pids))
+        TASK_PROCESS_BYTES.update((pid, sizes[pid]) for pid in self.pids if pid in sizes)
 
     def _discard(self, process: "TaskProcess") -> None:
         """Kill a process and reap it in the background."""
@@ -351,12 +437,14 @@ class TaskProcess(asyncio.Protocol):
         flags: The memory that holds each `SharedFlag`.
         loaded_tasks: The names of the tasks that it has imported.
         job_count: The number of jobs that it has been given.
+        has_been_idle: Whether it is older than its current job, which then need not be the cause of its death.
     """
 
     def __init__(self, child: ChildInterpreter | ForkedChild, flags: mmap.mmap, setup_s: float) -> None:
         self.flags = flags
         self.loaded_tasks: set[str] = set()
         self.job_count = 0
+        self.has_been_idle = False
         self._popen = child.popen
         self._liveness_pipe = child.liveness_pipe
         self._loop = asyncio.get_running_loop()
@@ -369,14 +457,11 @@ class TaskProcess(asyncio.Protocol):
         self._is_importing = False
 
     @classmethod
-    async def start(
-        cls, app_target: str | None, *, fork_server: ForkServer | None, setup_s: float, reports_memory: bool
-    ) -> Self:
+    async def start(cls, app_target: str | None, *, fork_server: ForkServer | None, setup_s: float) -> Self:
         """Start a process. Raises `OSError` if the system is out of resources."""
         main_module = sys.modules["__main__"]
         kwargs = {
             "app_target": app_target,
-            "reports_memory": reports_memory,
             "main_file": getattr(main_module, "__file__", None),
             "main_package": getattr(main_module, "__package__", None),
         }
@@ -385,7 +470,7 @@ class TaskProcess(asyncio.Protocol):
             stack.callback(os.close, flags_fd)
             os.ftruncate(flags_fd, SHARED_STACK.stop)
             flags = mmap.mmap(flags_fd, 0)
-            forked = None if fork_server is None else await fork_server.fork(flags_fd, reports_memory=reports_memory)
+            forked = None if fork_server is None else await fork_server.fork(flags_fd)
             child = forked or ChildInterpreter(
                 main, PROCESS_MARKER, {**kwargs, "flags_fd": flags_fd}, pass_fds=[flags_fd]
             )
@@ -433,14 +518,14 @@ class TaskProcess(asyncio.Protocol):
                 return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
         return self._popen.poll() is None
 
-    async def exchange(self, request: RunRequest, preload: Preload | None, on_update: _UpdateHandler) -> RunResult:
+    async def exchange(self, request: LoadRequest | RunRequest, on_update: _UpdateHandler) -> RunResult:
         """Send a request, and answer messages until the result arrives. If this raises, discard the process."""
         self._run_id += 1
-        self._is_importing = preload is not None
+        self._is_importing = isinstance(request, LoadRequest)
         self.flags[SharedFlag.HAS_READ_REQUEST] = False
         self._startup_deadline = SYSTEM_CLOCK.monotonic() + _STARTUP_TIMEOUT_S + self._extra_startup_s
         try:
-            self._send(msgspec.structs.replace(request, preload=preload, run_id=self._run_id))
+            self._send(msgspec.structs.replace(request, run_id=self._run_id))
             while True:
                 while (message := self._pop_message()) is None:
                     self._waiter = self._loop.create_future()
@@ -451,12 +536,13 @@ class TaskProcess(asyncio.Protocol):
                 self._send(await (_check_deadlock(message) if isinstance(message, WaitReport) else on_update(message)))
         except (OSError, EOFError, ValueError, msgspec.DecodeError) as error:
             problem = await self._explain(error)
-            if preload is None and self.job_count > 1 and not self.flags[SharedFlag.HAS_READ_REQUEST]:
+            if not self._is_importing and self.has_been_idle and not self.flags[SharedFlag.HAS_READ_REQUEST]:
                 raise EndAttempt(ReleaseAction()) from None  # It broke while idle, which is not this job's fault.
             raise TaskProcessExitedError(problem) from error
 
     def close(self) -> None:
         """Kill the session and close the socket."""
+        TASK_PROCESS_BYTES.pop(self.pid, None)
         self._monitor.cancel()
         self._kill()
         self._liveness_pipe.close()
@@ -468,7 +554,12 @@ class TaskProcess(asyncio.Protocol):
         try:
             with contextlib.suppress(OSError, RuntimeError):  # The socket is already closed.
                 self._transport.write_eof()
-            await self._exits_within(_GRACEFUL_EXIT_TIMEOUT_S)
+            if not await self._exits_within(_GRACEFUL_EXIT_TIMEOUT_S):
+                LOG.warning(
+                    "Killing task process %d: a non-daemon thread or an exit hook is still running after %gs",
+                    self.pid,
+                    _GRACEFUL_EXIT_TIMEOUT_S,
+                )
         finally:
             self.close()
         await self.await_finished()
@@ -516,7 +607,7 @@ class TaskProcess(asyncio.Protocol):
         if self._popen.returncode is None:  # Once it is reaped, its id may belong to another process.
             kill_session(self.pid)
 
-    def _send(self, message: RunRequest | UpdateReply) -> None:
+    def _send(self, message: LoadRequest | RunRequest | UpdateReply) -> None:
         if not self._transport.is_closing():
             self._transport.write(encode_frame(message))  # Needs no flow control, because the two sides take turns.
 
@@ -569,6 +660,10 @@ async def _wait_or_expire(turn: asyncio.Future[None], expires_at: float) -> None
             await turn
     except TimeoutError:
         raise EndAttempt(BuryAction(f"{EXPIRED}: no task process became available in time")) from None
+
+
+async def _refuse_update(_request: UpdateRequest) -> UpdateReply:
+    return UpdateReply(error="Cannot update a job after its task has returned.")
 
 
 async def _check_deadlock(report: WaitReport) -> UpdateReply:

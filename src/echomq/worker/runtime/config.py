@@ -3,7 +3,6 @@
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from enum import StrEnum
 from typing import Final
 
 from echomq._utils.validation import check_number, to_ms
@@ -23,13 +22,6 @@ _RELEASE_MARGIN_S: Final = 1.5  # For the supervisor to release the jobs of a ki
 _SIZE: Final = re.compile(r"(\d{1,12})\s*([KMGT]?)(?:i?B)?", re.IGNORECASE)
 
 
-class StartMethod(StrEnum):
-    """How task processes are started."""
-
-    FORK = "fork"
-    SPAWN = "spawn"
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RuntimeConfig:
     """The settings of `echomq worker`. Each field corresponds to a flag in docs/reference/cli.md.
@@ -44,7 +36,7 @@ class RuntimeConfig:
     options: WorkerOptions = field(default_factory=WorkerOptions)
     processes: int = 1
     single_process: bool = False
-    start_method: StartMethod | None = None
+    preload: bool = False
     burst: bool = False
     reload: bool = False
     max_jobs: int | None = None
@@ -75,6 +67,7 @@ class RuntimeConfig:
                 check_number(flag, limit, minimum=1)
         supervised = {
             "--processes": self.processes > 1,
+            "--preload": self.preload,
             "--reload": self.reload,
             "--max-memory": self.max_memory_bytes is not None,
             "--health-port": self.health_port is not None,

@@ -41,8 +41,9 @@ async def run_monitors(reason: ExitReason, monitors: Sequence[Monitor]) -> Async
             monitor.close()  # Avoids a "never awaited" warning if the block exited before the monitor started.
 
 
-async def enforce_memory_limit(max_bytes: int, reason: ExitReason) -> None:
-    """Drain the worker once the process's resident memory exceeds the limit."""
+async def enforce_memory_limit(max_bytes: int, reason: ExitReason, started: asyncio.Event) -> None:
+    """Drain the worker once it exceeds the limit together with its task processes."""
+    await started.wait()  # An excess at startup is an error, because the replacement would have it too.
     while (used := rss_bytes()) <= max_bytes:  # noqa: ASYNC110 - there is no event to wait for
         await asyncio.sleep(_MEMORY_CHECK_INTERVAL_S)
     LOG.warning("Replacing this process: using %.0f MiB of memory, limit is %.0f MiB", used / 2**20, max_bytes / 2**20)

@@ -6,16 +6,18 @@ import gc
 import os
 import signal
 import threading
-from collections.abc import Coroutine, Iterator, Mapping
+from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
 import msgspec
+import psutil
 
 from echomq._utils.aio import new_event_loop, run_in_thread
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.cpus import available_cpus
 from echomq._utils.errors import CredentialsError
 from echomq._utils.signals import (
     CONTROL_SIGNALS,
@@ -32,7 +34,8 @@ from echomq.connector.options import ConnectionOptions
 from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
-from echomq.worker.execution.fork_server import ForkServer
+from echomq.worker.execution.fork_server import ForkServer, TaskProcessExit
+from echomq.worker.execution.hooks import ProcessHooks
 from echomq.worker.execution.isolation import Replacement
 from echomq.worker.job_table import NO_POSITION, JobTable, TableField
 from echomq.worker.programs import PROGRAMS
@@ -49,11 +52,10 @@ from echomq.worker.runtime.control import (
 )
 from echomq.worker.runtime.exit import REASON_STUCK, ExitReason, ForceExitTimer, WorkerExitCode, report_fatal_error
 from echomq.worker.runtime.health import HealthMonitor
-from echomq.worker.runtime.loader import select_queues, wrap_lifespan
+from echomq.worker.runtime.loader import load_app, select_queues, wrap_lifespan
 from echomq.worker.runtime.log_config import LOG, configure_logging
 from echomq.worker.runtime.metrics_report import MetricsReport
 from echomq.worker.runtime.monitors import Monitor, enforce_memory_limit, run_monitors, stop_when_idle
-from echomq.worker.runtime.preload import preload
 from echomq.worker.runtime.watchdog import is_suspended
 from echomq.worker.shards import list_shards, poll_scale
 from echomq.worker.shutdown import ShutdownPhase
@@ -80,23 +82,30 @@ def main(socket_fd: int, liveness_fd: int, table_fd: int, lock_fd: int, config_j
         control_json: The `ReportedControl` to start with.
     """
     kill_on_hangup(liveness_fd)
-    for fd in (table_fd, lock_fd):
+    for fd in (socket_fd, table_fd, lock_fd):
         os.set_inheritable(fd, False)  # noqa: FBT003 - positional-only
     handle_signals(CONTROL_SIGNALS, ignore_signal)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # There is nothing to finish while the application is loading.
     unblock_signals()
     config = msgspec.json.decode(config_json, type=RuntimeConfig)
     configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
-    timer = ForceExitTimer()
-    channel = ControlChannel(socket_fd)
-    code: int = WorkerExitCode.FAILED
     fork_server, started_at = None, SYSTEM_CLOCK.monotonic()
+    app: EchoMQ | BaseException
     try:
-        try:
-            app, fork_server = preload(config, [socket_fd, liveness_fd, table_fd, lock_fd])
-        finally:  # These start threads, so they have to follow the fork.
-            exit_with_parent(liveness_fd)
-            timer.start()
+        app = load_app(config.app)
+        if config.preload:
+            fork_server = _start_fork_server(app, config.app, [socket_fd, liveness_fd, table_fd, lock_fd])
+    except TaskProcessExit:
+        raise
+    except BaseException as error:
+        app = error
+    timer, channel = ForceExitTimer(), ControlChannel(socket_fd)
+    exit_with_parent(liveness_fd)  # This and the timer start threads, so they have to follow the fork.
+    timer.start()
+    code: int = WorkerExitCode.FAILED
+    try:
+        if isinstance(app, BaseException):
+            raise app  # noqa: TRY301 - it is reported like any later error
         control = msgspec.json.decode(control_json, type=ReportedControl)
         code = _WorkerProcess(
             config,
@@ -121,6 +130,20 @@ def main(socket_fd: int, liveness_fd: int, table_fd: int, lock_fd: int, config_j
         if fork_server is not None:
             fork_server.close()
     return code
+
+
+def _start_fork_server(app: EchoMQ, target: str, private_fds: Sequence[int]) -> ForkServer:
+    ProcessHooks(app.middleware).close_connections()
+    server = ForkServer(target, private_fds)
+    # Counted afterwards, because libraries that are prepared for a fork, such as OpenBLAS, stop their threads for it.
+    if count := psutil.Process().num_threads() - 1:
+        names = [thread.name for thread in threading.enumerate() if thread is not threading.current_thread()]
+        LOG.warning(
+            "The import has started threads that the task processes of --preload will lack: %s."
+            " A task that needs one, or a lock that it holds, can hang. Start them on first use, or remove --preload.",
+            ", ".join([*names, f"{count - len(names)} in native code"] if count > len(names) else names),
+        )
+    return server
 
 
 class _WorkerProcess:
@@ -194,7 +217,7 @@ class _WorkerProcess:
     def _create_monitors(self) -> list[Monitor]:
         monitors = [self._health.run(self._retire), self._tick(), self._crash_if_cancelled()]
         if self._config.max_memory_bytes is not None:
-            monitors.append(enforce_memory_limit(self._config.max_memory_bytes, self._reason))
+            monitors.append(enforce_memory_limit(self._config.max_memory_bytes, self._reason, self._handed_over))
         if self._app.session.sync.credentials is not None:
             monitors.append(self._share_credentials())
         if self._config.metrics_port is not None:
@@ -212,6 +235,9 @@ class _WorkerProcess:
         self._retire("the fork server has died")
 
     async def _report_ready(self) -> None:
+        if (limit := self._config.max_memory_bytes) is not None and (used := rss_bytes()) > limit:
+            expected = f"more than the {used} bytes that a worker process and its task processes have used at startup"
+            raise InvalidOptionError("--max-memory", limit, expected)
         options = self._app.session.sync.resolve_options()
         await self._send_credentials(options)  # Before the first job, which may never release the GIL.
         connection, has_callback = replace(options, credentials=None), options.credentials is not None
@@ -330,11 +356,9 @@ def create_worker(
     app: EchoMQ, queues: Mapping[str, int], config: RuntimeConfig, supervision: Supervision | None
 ) -> Worker:
     """Create the worker that the command line describes."""
-    if config.max_memory_bytes is not None and (used := rss_bytes()) > config.max_memory_bytes:
-        raise InvalidOptionError("--max-memory", config.max_memory_bytes, f"more than the {used} bytes used at startup")
     options = config.options
-    if config.max_memory_bytes is not None:
-        options = replace(options, max_process_memory_bytes=config.max_memory_bytes)
+    if options.process_pool_size is None:
+        options = replace(options, process_pool_size=max(1, available_cpus() // config.processes))
     if config.burst:
         options = replace(options, poll_interval=_BURST_POLL_INTERVAL_S / poll_scale(app, queues))
     return Worker(

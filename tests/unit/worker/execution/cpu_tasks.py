@@ -195,6 +195,12 @@ def report_from_fork(ctx: Context) -> str:
 
 
 @app.task(executor="process")
+def leak_thread() -> int:
+    threading.Thread(target=time.sleep, args=(1000,)).start()
+    return os.getpid()
+
+
+@app.task(executor="process")
 def leak_timers() -> None:
     for timer in TIMERS:
         signal.setitimer(timer, 1_000)

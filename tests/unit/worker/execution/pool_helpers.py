@@ -14,7 +14,7 @@ from echomq.worker.attempt.outcome import (
     EndAttempt,
     RetryDefaults,
 )
-from echomq.worker.execution.ipc import Preload, RunRequest, UpdateReply, UpdateRequest
+from echomq.worker.execution.ipc import LoadRequest, RunRequest, UpdateReply, UpdateRequest
 from echomq.worker.execution.process_pool import ProcessPool
 from echomq.worker.job import EarlierAttempts
 from tests.support.subprocesses import is_running
@@ -25,8 +25,8 @@ _TIMEOUT_S = 120
 
 
 @contextlib.asynccontextmanager
-async def open_pool(size: int = 1, *, max_memory_bytes: int | None = None) -> AsyncIterator[ProcessPool]:
-    with contextlib.closing(ProcessPool(size, max_memory_bytes=max_memory_bytes)) as pool:
+async def open_pool(size: int = 1, *, max_jobs: int | None = None) -> AsyncIterator[ProcessPool]:
+    with contextlib.closing(ProcessPool(size, max_jobs=max_jobs)) as pool:
         async with asyncio.timeout(_TIMEOUT_S):
             yield pool
 
@@ -35,7 +35,7 @@ def request_for(task: Task[..., Any], *args: object, **overrides: Any) -> RunReq
     function = task.definition.function
     module, qualname = overrides.pop("module", function.__module__), overrides.pop("qualname", function.__qualname__)
     request = RunRequest(
-        preload=Preload(module, qualname, RetryDefaults(9, Backoff.fixed(7))),
+        load=LoadRequest(overrides.get("task_name", task.name), module, qualname, RetryDefaults(9, Backoff.fixed(7))),
         task_name=task.name,
         queue="q",
         job_id=JOB_ID,
@@ -74,15 +74,15 @@ async def get_pid(pool: ProcessPool) -> int:
 
 async def wait_for_pids(path: Path) -> list[int]:
     """Wait for a task to call `cpu_tasks.write_pids`."""
-    await _poll(path.exists)
+    await eventually(path.exists)
     return [int(pid) for pid in path.read_text().split()]  # noqa: ASYNC240 - a tiny local file
 
 
 async def wait_for_exit(*pids: int) -> None:
-    await _poll(lambda: not any(map(is_running, pids)))
+    await eventually(lambda: not any(map(is_running, pids)))
 
 
-async def _poll(condition: Callable[[], bool]) -> None:
+async def eventually(condition: Callable[[], bool]) -> None:
     async with asyncio.timeout(_TIMEOUT_S):
         while not condition():  # noqa: ASYNC110 - other processes offer no event to wait for
             await asyncio.sleep(0.01)

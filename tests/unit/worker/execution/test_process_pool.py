@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from echomq.client import AsyncConsumerClient
-from echomq.errors import JobTimeoutError, ServerError, TaskProcessExitedError
+from echomq.errors import EchoMQError, JobTimeoutError, ServerError, TaskProcessExitedError
 from echomq.worker.attempt.outcome import (
     BuryAction,
     DeferAction,
@@ -25,6 +25,7 @@ from echomq.worker.execution import process_pool
 from echomq.worker.execution.context import LocalContextBackend
 from echomq.worker.execution.ipc import UpdateReply, UpdateRequest
 from echomq.worker.execution.process_pool import ProcessPool, TaskProcess
+from echomq.worker.stats import TASK_PROCESS_BYTES
 from tests.support.executor import saturated_executor
 from tests.unit.worker.execution import cpu_tasks
 from tests.unit.worker.execution.harness import (
@@ -32,6 +33,7 @@ from tests.unit.worker.execution.harness import (
 )
 from tests.unit.worker.execution.pool_helpers import (
     JOB_ID,
+    eventually,
     get_pid,
     open_pool,
     request_for,
@@ -63,13 +65,11 @@ class TestReuse:
             assert len(pool.pids) <= 2
 
     @pytest.mark.slow
-    async def test_process_over_memory_limit_is_replaced(self, caplog: pytest.LogCaptureFixture) -> None:
-        async with open_pool(max_memory_bytes=200 * 1024**2) as pool:
-            pid = await run(pool, request_for(cpu_tasks.leak, 1))
-            assert await run(pool, request_for(cpu_tasks.leak, 200)) == pid
-            assert f"process {pid} after job {JOB_ID}: memory usage" in caplog.text
-            assert await get_pid(pool) != pid
-            assert len(pool.pids) == 1
+    async def test_memory_counts_until_the_process_is_gone(self) -> None:
+        async with open_pool() as pool:
+            pid = await run(pool, request_for(cpu_tasks.leak, 100))
+            await eventually(lambda: TASK_PROCESS_BYTES.get(pid, 0) > 100 * 2**20)
+        assert pid not in TASK_PROCESS_BYTES
 
     @pytest.mark.slow
     async def test_timers_and_signal_handlers_are_reset_between_jobs(self) -> None:
@@ -89,6 +89,37 @@ class TestReuse:
             pid = await run(pool, request_for(cpu_tasks.close_fd, fd))
             assert f"process {pid} after job {JOB_ID}: the task closed a standard stream" in caplog.text
             assert await get_pid(pool) != pid
+
+
+@pytest.mark.slow
+class TestStartingAhead:
+    async def test_replacement_starts_without_a_job_and_is_not_duplicated_by_one(self) -> None:
+        request = request_for(cpu_tasks.pid)
+        assert request.load is not None
+        async with open_pool(max_jobs=1) as pool:
+            await pool.start(10, [request.load])
+            (first,) = pool.pids
+            assert await get_pid(pool) == first
+            await eventually(lambda: bool(pool.pids))
+            assert pool.pids == [await get_pid(pool)] != [first]  # The job came during the import.
+
+    async def test_death_before_the_first_job_does_not_fail_it(self) -> None:
+        request = request_for(cpu_tasks.pid)
+        assert request.load is not None
+        async with open_pool() as pool:
+            await pool.start(1, [request.load])
+            os.kill(pool.pids[0], signal.SIGKILL)
+            assert await run(pool, request) == ReleaseAction()
+
+    async def test_processes_that_are_slow_to_exit_do_not_accumulate(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(process_pool, "_GRACEFUL_EXIT_TIMEOUT_S", 600)
+        async with open_pool(max_jobs=1) as pool:
+            pids = [await run(pool, request_for(cpu_tasks.leak_thread)) for _ in range(2)]
+            third = asyncio.create_task(get_pid(pool))
+            await asyncio.wait([third], timeout=0.1)
+            assert (pool.pids, third.done()) == ([], False)
+            os.kill(pids[0], signal.SIGKILL)
+            assert await third not in pids
 
 
 class TestOutcomes:
@@ -114,12 +145,11 @@ class TestOutcomes:
     @pytest.mark.slow
     async def test_missing_task_or_module_fails_attempt(self) -> None:
         async with open_pool() as pool:
-            action = await run(pool, request_for(cpu_tasks.pid, task_name="missing", qualname="does.not_exist"))
-            assert isinstance(action, RetryAction)
-            assert "module level" in action.error
-            action = await run(pool, request_for(cpu_tasks.pid, module="tests.no_such_module"))
-            assert isinstance(action, RetryAction)
-            assert "ModuleNotFoundError" in action.error
+            with pytest.raises(EchoMQError, match="module level"):
+                await run(pool, request_for(cpu_tasks.pid, task_name="missing", qualname="does.not_exist"))
+            with pytest.raises(EchoMQError, match="ModuleNotFoundError"):
+                await run(pool, request_for(cpu_tasks.pid, module="tests.no_such_module"))
+            assert not pool.pids
 
     @pytest.mark.slow
     async def test_snooze_defers_job(self) -> None:
@@ -400,7 +430,7 @@ class TestMainScript:
         path = tmp_path / "script.py"
         path.write_text(SCRIPT + entry_point)
         env = {**os.environ, "PYTHONPATH": str(ROOT)}
-        return subprocess.check_output([sys.executable, path], env=env, text=True, timeout=120)
+        return subprocess.check_output([sys.executable, path], env=env, text=True, stderr=subprocess.PIPE, timeout=120)
 
     @pytest.mark.slow
     def test_task_is_imported_from_main_script_without_rerunning_it(self, tmp_path: Path) -> None:
@@ -409,10 +439,9 @@ class TestMainScript:
 
     @pytest.mark.slow
     def test_starting_worker_at_import_time_explains_main_guard(self, tmp_path: Path) -> None:
-        output = self.run_script(
-            tmp_path, 'asyncio.run(main(answer) if __name__ == "__main__" else Worker(app).arun())'
-        )
-        assert 'under `if __name__ == "__main__":`' in output
+        with pytest.raises(subprocess.CalledProcessError) as raised:
+            self.run_script(tmp_path, 'asyncio.run(main(answer) if __name__ == "__main__" else Worker(app).arun())')
+        assert 'under `if __name__ == "__main__":`' in raised.value.stderr.splitlines()[-1]
 
 
 @pytest.mark.slow
@@ -465,13 +494,14 @@ async def test_fetch_limit_leaves_process_jobs_to_other_workers(monkeypatch: pyt
     pool.add_listener(changes)
     monkeypatch.setattr(pool, "_load", mock.AsyncMock(return_value=mock.MagicMock(exchange=exchange, job_count=0)))
     monkeypatch.setattr(pool, "_put_back", mock.Mock())
+    request = request_for(cpu_tasks.pid)
 
     def limits(unidentified: int = 0) -> list[int]:
         return [pool.fetch_limit(unidentified, only_processes=only) for only in (True, False)]
 
     assert (limits(), limits(1), limits(2)) == ([2, 2], [1, 1], [0, 0])
-    runs = asyncio.gather(*(pool.run(mock.Mock(), on_started=start_at_once, on_update=mock.Mock()) for _ in range(2)))
-    released = asyncio.create_task(pool.run(mock.Mock(), on_started=start_at_once, on_update=mock.Mock()))
+    runs = asyncio.gather(*(pool.run(request, on_started=start_at_once, on_update=mock.Mock()) for _ in range(2)))
+    released = asyncio.create_task(pool.run(request, on_started=start_at_once, on_update=mock.Mock()))
     await clock.advance(0)
     assert limits() == [0, 1]
     released.cancel()

@@ -85,7 +85,15 @@ def test_default_shutdown_ends_before_the_usual_sigkill() -> None:
 
 
 @pytest.mark.parametrize(
-    "setting", [{"processes": 2}, {"reload": True}, {"max_memory_bytes": 1}, {"health_port": 0}, {"metrics_port": 0}]
+    "setting",
+    [
+        {"processes": 2},
+        {"reload": True},
+        {"preload": True},
+        {"max_memory_bytes": 1},
+        {"health_port": 0},
+        {"metrics_port": 0},
+    ],
 )
 def test_single_process_rejects_settings_that_need_a_supervisor(setting: dict[str, Any]) -> None:
     RuntimeConfig(app="shop:app", **setting)

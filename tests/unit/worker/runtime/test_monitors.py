@@ -43,7 +43,9 @@ async def test_memory_limit_does_not_escalate_ongoing_shutdown() -> None:
     worker = mock.Mock(is_stopping=True)
     reason = ExitReason(worker)
 
-    await enforce_memory_limit(1, reason)
+    started = asyncio.Event()
+    started.set()
+    await enforce_memory_limit(1, reason, started)
 
     worker.shut_down.assert_not_called()
     assert (reason.message, reason.code) == (REASON_SIGNAL, WorkerExitCode.OK)

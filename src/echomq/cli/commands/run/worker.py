@@ -8,7 +8,7 @@ from echomq.cli.base import require_extra, run_command
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.output import notice
 from echomq.worker.options import DEFAULT_DEAD_TTL, WorkerOptions
-from echomq.worker.runtime.config import RuntimeConfig, StartMethod, parse_queues, parse_size
+from echomq.worker.runtime.config import RuntimeConfig, parse_queues, parse_size
 from echomq.worker.runtime.log_config import LEVELS, LogFormat
 from echomq.worker.runtime.main import run_single_process, run_supervisor
 
@@ -93,7 +93,7 @@ def worker(
         typer.Option(
             envvar="ECHOMQ_MAX_MEMORY",
             metavar="SIZE",
-            help="Replace a worker or task process when its resident memory exceeds this size, such as 512M.",
+            help="Replace a worker process when it and its task processes use more memory than this, such as 512M.",
         ),
     ] = None,
     max_draining: Annotated[
@@ -205,7 +205,8 @@ def worker(
         int | None,
         typer.Option(
             envvar="ECHOMQ_PROCESS_POOL_SIZE",
-            help="Maximum subprocesses for process tasks, per worker process. Defaults to the number of CPUs.",
+            help="Maximum subprocesses for process tasks, per worker process."
+            " Defaults to the CPUs that the container may use, divided by --processes.",
         ),
     ] = None,
     max_jobs_per_child: Annotated[
@@ -214,14 +215,15 @@ def worker(
             envvar="ECHOMQ_MAX_JOBS_PER_CHILD", help="Replace a task process after it has run this many jobs."
         ),
     ] = None,
-    start_method: Annotated[
-        StartMethod | None,
+    preload: Annotated[
+        bool,
         typer.Option(
-            envvar="ECHOMQ_START_METHOD",
-            help="How to start task processes. Defaults to `fork`, or to `spawn` on macOS"
-            " and for an application whose import leaves threads or connections.",
+            "--preload",
+            envvar="ECHOMQ_PRELOAD",
+            help="Fork task processes after importing the application, instead of importing it in each."
+            " They then share its memory, but lack its threads.",
         ),
-    ] = None,
+    ] = False,
     dead_ttl: Annotated[
         float,
         typer.Option(
@@ -282,7 +284,7 @@ def worker(
         ),
         processes=processes,
         single_process=single_process,
-        start_method=start_method,
+        preload=preload,
         burst=burst,
         reload=reload,
         max_jobs=max_jobs,

@@ -75,7 +75,7 @@ class WorkerInfo(Struct, frozen=True, kw_only=True):
             `unresponsive` while its event loop does not respond.
         started_at: When the worker started, on its own clock.
         last_seen_at: When the server received this report.
-        rss_bytes: The resident memory of the process, without its task processes.
+        rss_bytes: The resident memory of the process and its task processes.
         completed: Jobs that it has completed.
         failed: Its attempts that have failed.
         active: The number of running jobs.
