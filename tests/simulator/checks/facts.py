@@ -484,6 +484,9 @@ class Facts:
                 return event.at
         return inf
 
+    def has_changed_rule(self, task: str, by: float) -> bool:
+        return min(self.changed_at(task, "limit"), self.changed_at(task, "unique")) <= by
+
     def was_refused(self, job: Job) -> bool:
         """Return whether a worker refused a job that was sent by name, which the producer could not check.
 

@@ -149,7 +149,11 @@ def _first_due(facts: Facts, job: Job) -> float:
 def _general_delays(facts: Facts) -> Iterator[Period]:
     # Idle workers learn of the last retries that a stopping worker has scheduled when they next poll.
     poll_interval = 2 * len(facts.plan.queues) * facts.plan.shards
-    for fault in facts.faults:
+    # A producer can only hold up jobs that it has left in the outbox, or in the middle of an action or a submission.
+    needs_producer = facts.plan.has_outbox or any(each.remote or each.do in WORKFLOWS for each in facts.plan.events)
+    for fault in (
+        each for each in facts.faults if needs_producer or each.process != "producer"
+    ):  # Limit: worker faults.
         yield fault.start, fault.end + (poll_interval if fault.kind == "shutdown" else RECOVERY)
     for fault in facts.worker_faults(0, inf):
         yield from ((run.start, run.end) for run in facts.runs if run.end > fault.start)  # A suspect runs alone.

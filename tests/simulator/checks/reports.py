@@ -109,7 +109,7 @@ def hooks_report_each_end(facts: Facts) -> Iterator[str]:
             if not count <= hooks[job.id, name] <= count + verdicts[None] and not facts.was_refused(job):
                 yield f"on_{name} ran {hooks[job.id, name]} times for {job}"
         ends = sum(hooks[job.id, name] for name in ("success", "failure", "discard"))
-        if not ends or (ends > 1 + len(job.underwent(REVIVALS)) and job.origin.route not in WORKFLOWS):
+        if not ends or ends > 1 + len(job.underwent(REVIVALS) + facts.restarts(job)):
             yield f"hooks reported {ends} ends of {job}"
 
 

@@ -53,7 +53,9 @@ def _must_be_copied(facts: Facts, action: Action, job: Job) -> bool:
         return False
     is_kept = plan.history and not plan.max_history and "history" not in run.declared
     is_plain = job.origin.route not in (*WORKFLOWS, RERUN) and not _needs_task(facts, run)
-    return is_kept and is_plain and _selects(facts, action, run) and not facts.is_disturbed(0, action.end)
+    is_plain = is_plain and not facts.has_changed_rule(job.origin.call.task, action.end)
+    is_disturbed = facts.is_disturbed(run.start, action.end) or facts.may_have_dropped_records(action.end)
+    return is_kept and is_plain and _selects(facts, action, run) and not is_disturbed
 
 
 def _stands(facts: Facts, action: Action, copy: Job) -> bool:

@@ -7,6 +7,7 @@ from math import inf
 from tests.simulator.checks.facts import (
     DELETIONS,
     IDLE_PUMP,
+    RECOVERY,
     RESCHEDULES,
     REVIVALS,
     TICK,
@@ -17,7 +18,7 @@ from tests.simulator.checks.facts import (
     overlaps,
     unique_key,
 )
-from tests.simulator.history import Run, Step, Wait
+from tests.simulator.history import Action, Run, Step, Wait
 from tests.simulator.plan import ITEMS, PAUSE, SIGNAL_TIMEOUT, Event
 
 
@@ -107,12 +108,14 @@ def workflows_end(facts: Facts) -> Iterator[str]:
     """Every workflow ends with the outcome of its nodes, and none waits for a dead job of its own."""
     for event, wait, nodes in _workflows(facts):
         required = {"optional": nodes[-1:], "on_error": nodes[:-1] or nodes}.get(event.do, nodes)
-        is_touched = any(action.event.do in DELETIONS and action.start <= wait.end for action in facts.actions)
+        deletions = [action for action in facts.actions if action.event.do in DELETIONS and action.start <= wait.end]
+        is_touched = any(_concerns(facts, action, event) for action in deletions)
+        may_be_refused = any(facts.has_changed_rule(call.task, wait.end) for call in event.calls)
         if wait.answer in (None, "error") or (wait.answer == "gone" and not is_touched):
             yield f"the workflow of #{wait.number} gave its caller no answer: {wait.answer} {wait.value}"
         elif wait.answer == "result" and not all(_has_succeeded(runs, wait.end) for runs in required):
             yield f"the workflow of #{wait.number} completed without all of its nodes"
-        elif wait.answer == "failed" and not is_touched and not facts.faults:
+        elif wait.answer == "failed" and not (is_touched or may_be_refused or facts.worker_faults(0, wait.end)):
             if all(
                 runs and {facts.verdict(run) for run in runs} <= {"completed", "wait", "retry"} for runs in required
             ):
@@ -122,9 +125,20 @@ def workflows_end(facts: Facts) -> Iterator[str]:
         last_change = max(
             [wait.start, *(run.end for runs in nodes for run in runs), *(action.end for action in facts.actions)]
         )
-        if last_change + IDLE_PUMP < wait.end < inf and not facts.faults:
+        last_change = max([last_change, *(fault.end + RECOVERY for fault in facts.faults if fault.start < wait.end)])
+        if last_change + IDLE_PUMP < wait.end < inf:
             yield f"the workflow of #{wait.number} ended at {wait.end:.3f}, long after its nodes"
         yield from _find_deadlocks(facts, event)
+
+
+def _concerns(facts: Facts, action: Action, event: Event) -> bool:
+    """Return whether an action may have affected a workflow, one of its nodes or a child of one."""
+    return (
+        any("wait_for" in call.steps for call in event.calls)
+        or action.event.remote
+        or facts.events.get(action.event.job or 0) is event
+        or any(action in job.actions for job in facts.jobs.values() if job.origin.call in event.calls)
+    )
 
 
 def _find_deadlocks(facts: Facts, event: Event) -> Iterator[str]:
@@ -132,7 +146,7 @@ def _find_deadlocks(facts: Facts, event: Event) -> Iterator[str]:
     if any(
         job.underwent(("jobs.reprocess", "bulk.retry")) for job in facts.jobs.values() if job.origin.call.number in own
     ):
-        return  # An operator has put a node in line behind its own handler.
+        return  # An operator has put a node in line behind its own handler. Limit: manual retries.
     for snapshot in facts.snapshots:
         jobs = [(job, facts.gate(job.number, job.lane)) for job in snapshot.jobs.values() if job.number is not None]
         for job, gate in jobs if snapshot.is_settled else ():
@@ -149,7 +163,6 @@ def _find_deadlocks(facts: Facts, event: Event) -> Iterator[str]:
 
 def workflow_nodes_follow_their_dependencies(facts: Facts) -> Iterator[str]:
     """A node becomes one job, which starts after its dependencies have succeeded or, for a handler, ended."""
-    is_retried = any(action.event.do in REVIVALS for action in facts.actions)
     for event, _, nodes in _workflows(facts):
         for index, runs in enumerate(nodes):
             is_last = index == len(nodes) - 1
@@ -158,6 +171,8 @@ def workflow_nodes_follow_their_dependencies(facts: Facts) -> Iterator[str]:
             if not runs or not index or event.do == "group" or (event.do == "chord" and not is_last):
                 continue
             start, earlier = runs[0].start, [run for node in nodes[:index] for run in node]
+            # Limit: manual retries.
+            is_retried = any(action.event.do in REVIVALS for action in facts.actions if _concerns(facts, action, event))
             if not is_last or event.do in ("chain", "chord"):
                 if not all(_has_succeeded(node, start) for node in nodes[:index]):
                     yield f"node #{runs[0].number} started before its dependencies had succeeded"
@@ -179,9 +194,10 @@ def schedules_fire_once_per_tick(facts: Facts) -> Iterator[str]:
         period, manual = options.get("every", 60), sum(action.event.do == "schedules.run_now" for action in actions)
         if len(jobs) > (removed_at - enqueue.start) / period + 1 + manual:
             yield f"schedule #{number} created {len(jobs)} jobs"
-        is_disturbed = facts.faults and "declared" not in options  # The deploy of a declaration loses no tick.
+        # A tick is missed while no worker can fire it, but not during a declaration's deploy. Limit: worker faults.
+        is_disturbed = "declared" not in options and any(fault.process != "producer" for fault in facts.faults)
         may_skip = is_disturbed or "overlaps" in options or unique_key(enqueue) or len(actions) > 1
-        may_skip = may_skip or any(action.event.remote for action in facts.actions)
+        may_skip = may_skip or any(each.event.remote and each.event.do in DELETIONS for each in facts.actions)
         last_tick = facts.faults[-1].start if "declared" in options else removed_at
         if not may_skip and len(jobs) < (last_tick - enqueue.end - 1) // period:
             yield f"schedule #{number} created only {len(jobs)} jobs"

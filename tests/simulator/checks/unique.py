@@ -98,7 +98,7 @@ def only_duplicates_are_dropped(facts: Facts) -> Iterator[str]:
 
 def _releases_by(facts: Facts, job: Job, call: Enqueue) -> float:
     is_uncertain = not facts.is_certain(job.origin) or job.origin.outcome != "accepted"
-    if is_uncertain or job.underwent(REVIVALS, 0, call.end) or facts.worker_faults(0, call.end):
+    if is_uncertain or job.underwent(REVIVALS, 0, call.end) or facts.is_disturbed(0, call.end):
         return inf
     ended = facts.ended_by(job, or_dead=True)
     cancels = [action.end for action in job.underwent(["jobs.cancel"])]
