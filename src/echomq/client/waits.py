@@ -3,7 +3,7 @@
 import asyncio
 import inspect
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, TypeVar
@@ -35,6 +35,11 @@ class SyncWaits:
         """Like `call_step`, but run an async function on a temporary event loop."""
         result = function()
         return run_coroutine(asyncio.wait_for(result, None), "step") if inspect.isawaitable(result) else result
+
+    @staticmethod
+    def shield(function: Callable[[], T], _is_shielded: Callable[[], bool]) -> T:
+        """Return the result of a function. Nothing cancels a thread."""
+        return function()
 
     @staticmethod
     def timeout(_seconds: float) -> AbstractContextManager[None]:
@@ -76,6 +81,18 @@ class AsyncWaits:
         return await result if inspect.isawaitable(result) else result
 
     call_any = call_step
+
+    @staticmethod
+    async def shield(function: Callable[[], Coroutine[Any, Any, T]], is_shielded: Callable[[], bool]) -> T:
+        """Return the result of a function, and ignore a cancellation of the caller for as long as `is_shielded`."""
+        task = asyncio.create_task(function())
+        while not task.done():
+            try:
+                await asyncio.wait([task])
+            except asyncio.CancelledError as error:
+                if not is_shielded():
+                    task.cancel(*error.args)
+        return task.result()
 
     @staticmethod
     def timeout(seconds: float) -> asyncio.Timeout:

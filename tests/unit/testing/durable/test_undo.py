@@ -331,6 +331,33 @@ def test_interrupted_step_is_settled_before_the_undos(jobs: MemoryApp, option: s
     assert (service.done[1:], error_of(job).startswith("compensated")) == (done, option == "undo")
 
 
+def test_error_in_another_branch_does_not_interrupt_an_undo(jobs: MemoryApp) -> None:
+    calls = []
+
+    async def program(ctx: Context) -> None:
+        reached = asyncio.Event()
+
+        async def refund(_: object) -> None:
+            calls.append("began")
+            reached.set()
+            for _ in range(10):
+                await asyncio.sleep(0)
+            calls.append("ended")
+
+        async def charge() -> None:
+            await ctx.options(undo=refund).astep("charge", int)
+            reached.set()
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(charge())
+            await reached.wait()
+            raise Fail("no")
+
+    job = enqueue(jobs, program)
+    jobs.drain(raise_errors=False)
+    assert (calls, error_of(job).partition(":")[0]) == (["began", "ended"], "compensated")
+
+
 def test_branch_that_never_arrives_is_reported(jobs: MemoryApp, monkeypatch: pytest.MonkeyPatch) -> None:
     service, names = Service(), ["a", "b"]
 

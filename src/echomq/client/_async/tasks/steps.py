@@ -400,7 +400,8 @@ class AsyncStepRunner:
         while True:
             replay.check_waiting()
             if not replay.missing_undos and may_run and undos.lock.acquire(blocking=False):
-                await self._run_undos()
+                # The caller may be in an `asyncio.timeout`, or in a `TaskGroup` whose other branch is about to raise.
+                await AsyncWaits.shield(self._run_undos, lambda: replay.may_finish_calls)
             # A coroutine that raised could have its `TaskGroup` cancel the undos.
             if not ((undos.lock.locked() and branches.is_coroutine) or replay.expects_undos(before)):
                 break
