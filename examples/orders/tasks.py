@@ -3,8 +3,9 @@
 import os
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 
-from echomq import Context, EchoMQ
+from echomq import Context, EchoMQ, Fail
 from services import call
 
 COOLING_OFF_S = float(os.environ.get("COOLING_OFF_S", "20"))
@@ -19,21 +20,14 @@ class Review:
 
 @app.task(name="fulfil")
 def fulfil(ctx: Context, order_id: int) -> str:
-    def step(action: str, subject: int | str) -> str:
-        return ctx.step(action, call, action, subject, ctx.idempotency_key(action))
+    def request(action: str, subject: int | str) -> str:
+        return call(action, subject, ctx.idempotency_key(action))
 
-    reservation, payment, parcel = step("reserve", order_id), None, None
-    try:
-        payment = step("charge", order_id)
-        review = ctx.wait_for_signal("review", ["approved", "rejected"], timeout=timedelta(days=2), value_type=Review)
-        if review is None or review.name == "rejected":
-            return "refunded"
-        ctx.sleep("cooling off", COOLING_OFF_S)
-        parcel = step("ship", reservation)
-        return f"{parcel}, approved by {review.value.by}"
-    finally:
-        # The order was rejected or cancelled, or a step has no attempts left. A wait or a retry runs no step here.
-        if parcel is None:
-            if payment is not None:
-                step("refund", payment)
-            step("release", reservation)
+    reservation = ctx.options(undo=partial(request, "release")).step("reserve", request, "reserve", order_id)
+    ctx.options(undo=partial(request, "refund")).step("charge", request, "charge", order_id)
+    review = ctx.wait_for_signal("review", ["approved", "rejected"], timeout=timedelta(days=2), value_type=Review)
+    if review is None or review.name == "rejected":
+        raise Fail("The order was not approved")
+    ctx.sleep("cooling off", COOLING_OFF_S)
+    parcel = ctx.options(irreversible=True).step("ship", request, "ship", reservation)
+    return f"{parcel}, approved by {review.value.by}"

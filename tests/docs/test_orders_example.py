@@ -45,7 +45,7 @@ def call(action, *arguments, call=services.call):
     return call(action, *arguments)
 
 def save_step(self, job_id, token, record, save=ConsumerClient.save_step):
-    if record.kind == "stage":
+    if record.kind in ("stage", "declared"):
         return save(self, job_id, token, record)
     reach("storing", record)
     verdict = save(self, job_id, token, record)
@@ -58,7 +58,8 @@ services.call, ConsumerClient.save_step = call, save_step
 from tasks import app
 """
 WORKER = "echomq worker harness:app --single-process --burst --max-crashes 100 --lease 600"
-NEW_STEP = '        ctx.step("screen", call, "screen", order_id, ctx.idempotency_key("screen"))\n'
+CHARGE = '    ctx.options(undo=partial(request, "refund"))'
+NEW_STEP = '    ctx.step("screen", request, "screen", order_id)\n'
 WRITES = ["reserve result", "charge result", "screen result", "review wait", "review received", "cooling off sleep"]
 
 
@@ -69,7 +70,7 @@ def test_order_survives_kills_and_a_deploy_that_adds_a_step(moments: str, tmp_pa
     (project / "harness.py").write_text(HARNESS)
     (project / "events").touch()
     source = (project / "tasks.py").read_text()
-    deployed = source.replace("        payment = ", f"{NEW_STEP}        payment = ")
+    deployed = source.replace(CHARGE, NEW_STEP + CHARGE)
     with valkey_server() as server, EchoMQ(server.url) as app:
         settings = {"ECHOMQ_URL": server.url, "KILL_AT": moments, "COOLING_OFF_S": "0.2", "PYTHONPATH": os.curdir}
         jobs = app.jobs("default")
