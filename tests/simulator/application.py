@@ -388,6 +388,8 @@ def _name_outcome(error: BaseException) -> str:
         return "interrupted"
     if isinstance(error, BaseExceptionGroup):
         return _name_outcome(error.exceptions[0])
+    if isinstance(error, Fail):
+        return "fail"
     if isinstance(error, Snooze):
         return "suspended"
     if isinstance(error, ConnectionError):

@@ -18,6 +18,9 @@ CHECKS: dict[str, Callable[[Facts], Iterator[str]]] = {
 _FOR_PROGRAMS = (
     programs.programs_have_the_same_effects_under_faults,
     programs.programs_react_in_time,
+    programs.undos_run_exactly_when_due,
+    programs.undos_run_last_and_newest_first,
+    programs.cancelled_programs_start_no_new_work,
     jobs.accepted_jobs_end,
     jobs.attempts_do_not_overlap,
     limits.concurrency_limits_hold,

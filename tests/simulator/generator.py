@@ -173,8 +173,6 @@ def generate(seed: int, *, only_programs: bool = False) -> Plan:
 
 def _add_threads(plan: Plan, random: Random) -> None:
     """Make half of the tasks `def` functions, which a deploy may change, and vary what can interrupt a call."""
-    if any(call.program for call in plan.calls.values()):
-        return
     for name in plan.tasks:
         is_sync = random.random() < 0.5
         plan.tasks[name] = plan.tasks[name] | ({SYNC: True} if is_sync else {})
@@ -225,7 +223,7 @@ def _add_encryption(plan: Plan, random: Random) -> None:
 
 
 def _plan_programs(seed: int) -> Plan:
-    """Return a plan in which durable programs meet faults, signals and cancellations."""
+    """Return a plan in which durable programs meet faults, timeouts, signals and cancellations."""
     random = Random(seed)
     calls = [Call(number, "a", program=generate_program(random)) for number in range(1, random.choice((2, 2, 3)))]
     events, has_database = [Event(0.5, "enqueue_many", calls)], random.random() < 0.25
@@ -240,9 +238,10 @@ def _plan_programs(seed: int) -> Plan:
             event.options |= {"transaction": random.choice(("commit", "rollback"))} if has_database else {}
         events.append(event)
     options: list[Options] = [{}, {}, {"lane": "red"}, {"limit": {"ordered": True}}, {"limit": {"concurrency": 1}}]
+    failures: list[Options] = [{}, {}, {}, {"max_attempts": 1}, {"max_attempts": 2}, {"timeout": 0.7}, {"timeout": 2.5}]
     return Plan(
         seed,
-        {"a": random.choice(options)},
+        {"a": random.choice(options) | random.choice(failures)},
         sorted(events, key=lambda event: event.at),
         workers=random.choice((1, 1, 2)),
         failover_grace=random.choice((0, 10)),

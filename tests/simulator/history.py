@@ -92,11 +92,22 @@ class Step(Record, kw_only=True):
 
 
 class Effect(Record, kw_only=True):
-    """A run has called the function of a program's step."""
+    """A program has made a call, which has an end unless it was interrupted.
+
+    Attributes:
+        kind: "step" or "undo" for those functions of the step with this name, or "plain" for the call after it.
+        interrupted_at: When an exception was raised in it. A call whose process was killed has neither time.
+        argument: The result that an undo was given.
+        branch: The concurrent branches that it is in, from the outermost.
+    """
 
     serial: int
+    kind: str
     name: str
     succeeds: bool
+    interrupted_at: float = inf
+    argument: int | None = None
+    branch: str = ""
 
 
 class Emit(Record, kw_only=True):

@@ -19,6 +19,7 @@ BACKOFF = 0.5
 SHUTDOWN_TIMEOUT = 1.0
 CANCEL_TIMEOUT = 2.0
 MAX_ATTEMPTS = 4
+MAX_CRASHES = 3
 PAUSE = 1.0
 """The length of a task's snooze, sleep, explicit retry delay or `RateLimited`."""
 SIGNAL_TIMEOUT = 4.0
@@ -37,6 +38,8 @@ RERUN, RERUN_TAG, RERUN_HEADER = "bulk.rerun", "rerun", "rerun-of"
 ITEMS = 3
 """The length of an iteration."""
 LOOP_ITEMS = "xy"
+ALWAYS = 99
+"""The number of failures of a call that never succeeds."""
 TASK, CHECKPOINTED = "the task", "the task before its checkpoint"
 """The owners of the chunks that are emitted outside steps and items."""
 MARKER = "731908264557"
@@ -49,13 +52,15 @@ class Statement(Struct, omit_defaults=True, repr_omit_defaults=True):
     """A part of a durable program.
 
     Attributes:
-        do: A method of `Context`, or a block: "if" and each item of a "loop" begin with a step. "gather" and
-            "task_group" have two branches. "catch", "compensate" and "finally" have a clean-up. So has "flaky", a step
-            that is followed by an error outside any step.
+        do: A method of `Context`, "fail", which raises `Fail`, or "call", a step that is followed by a plain call.
+            The others are blocks. "if" and each item of a "loop" begin with a step. "gather" and "task_group" have
+            two branches, which are threads in a `def` task. "catch", "compensate" and "finally" have a handler.
         body: The statements of the block.
-        other: Its second branch or its clean-up.
+        other: Its second branch or its handler.
         failures: How often the function of a step raises before it succeeds.
-        options: The retry options of a step, from `programs.STEP_OPTIONS`.
+        undo_failures: The same for its undo.
+        plain_failures: The same for the plain call.
+        options: The names of the step's options. At most one of them limits its attempts.
         is_slow: Whether a step takes longer than the worker's `cancel_timeout`.
     """
 
@@ -64,6 +69,8 @@ class Statement(Struct, omit_defaults=True, repr_omit_defaults=True):
     body: list["Statement"] = []
     other: list["Statement"] = []
     failures: int = 0
+    undo_failures: int = 0
+    plain_failures: int = 0
     options: list[str] = []
     is_slow: bool = False
 

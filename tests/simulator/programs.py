@@ -1,21 +1,24 @@
-"""Generates durable programs with branches, loops and clean-ups, and runs them as the code of a task."""
+"""Generates durable programs with branches, loops and undos, and runs them as the code of a task."""
 
 import asyncio
-import sys
-from contextvars import ContextVar
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import copy_context
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
+from math import inf
 from random import Random
 from typing import Any
 
-from echomq import Context, Task
-from echomq.tasks.retry import Suspend, find_control_flow
+from echomq import Context, Fail, Task
 from tests.simulator.history import Effect, History, Run, Step
 from tests.simulator.output import Emitter
 from tests.simulator.plan import (
+    ALWAYS,
     LOOP_ITEMS,
     MARKER,
-    MAX_ATTEMPTS,
     PAUSE,
     SIGNAL,
     SIGNAL_TIMEOUT,
@@ -24,164 +27,239 @@ from tests.simulator.plan import (
     mark,
     unmark,
 )
+from tests.simulator.threads import is_in_thread, run_blocking, sleep
 from tests.simulator.world.kernel import Kernel
 
-STEP_OPTIONS: dict[str, Any] = {"max_attempts": 2, "backoff": 1.5, "retry_on": KeyError, "never_retry": ConnectionError}
-"""The value of each option that a step can have."""
-
+_RETRY_OPTIONS: dict[str, Any] = {
+    "max_attempts": 2,
+    "backoff": 1.5,
+    "retry_on": KeyError,
+    "never_retry": ConnectionError,
+}
 _WAITS = ("sleep", "sleep", "wait_for_signal", "wait_for")
-_BLOCKS = ("if", "loop", "gather", "task_group", "catch", "compensate", "compensate", "finally", "finally", "flaky")
-_BRANCH = ContextVar("branch", default="")
+_GUARDS = ("catch", "compensate", "finally")
+_FORKS = ("gather", "task_group")
 
 
 class PlannedError(ConnectionError):
-    pass
+    """The error of a step or an undo."""
+
+
+class PlainError(ConnectionError):
+    """The error of a call outside steps. Programs do not catch it, because a replay would not raise it again."""
 
 
 def generate_program(random: Random) -> list[Statement]:
-    names = map("s{}".format, count())
+    generator = _Generator(random)
+    return [generator.step("step", _Scope(), may_fail=False), *generator.block(_Scope()), *generator.block(_Scope(1))]
 
-    def step(*, may_fail: bool) -> Statement:
-        failures = random.choice((0, 0, 0, 0, 1, 2, MAX_ATTEMPTS if may_fail else 1))
-        options = random.sample(sorted(STEP_OPTIONS), may_fail and random.random() < 0.4)
-        return Statement("step", next(names), failures=failures, options=options, is_slow=random.random() < 0.1)
 
-    def cleanup() -> list[Statement]:
-        waits = [Statement(random.choice(("sleep", "wait_for")), next(names))] * (random.random() < 0.3)
-        return [*waits, *(step(may_fail=False) for _ in range(random.randint(1, 2)))]
+@dataclass(frozen=True)
+class _Scope:
+    """Where a statement is.
 
-    def block(depth: int) -> list[Statement]:
-        return [statement(depth) for _ in range(random.randint(1, 2))]
+    Attributes:
+        is_guarded: Whether an enclosing block reacts to errors.
+        is_racing: Whether an error would leave a branch, and so stop the other at any point.
+    """
 
-    def statement(depth: int) -> Statement:
-        kind = random.choice(_BLOCKS if random.random() < 0.4 * depth else ("step",) * 5 + _WAITS)
+    depth: int = 2
+    is_guarded: bool = False
+    is_racing: bool = False
+    is_branch: bool = False
+    is_item: bool = False
+
+
+class _Generator:
+    def __init__(self, random: Random) -> None:
+        self._random = random
+        self._names = map("s{}".format, count())
+        self._undo_rate = random.choice((0, 0.3, 0.7, 0.7))
+        self._is_refused = random.random() < 0.08
+
+    def block(self, scope: _Scope) -> list[Statement]:
+        return [self._statement(scope) for _ in range(self._random.randint(1, 2))]
+
+    def step(self, kind: str, scope: _Scope, *, may_fail: bool) -> Statement:
+        random = self._random
+        step = Statement(kind, next(self._names), is_slow=random.random() < 0.1)
+        step.failures = random.choice((0, 0, 0, 0, 0, 1, 2, ALWAYS) if may_fail else (0, 0, 0, 1))
+        step.options = random.sample(sorted(_RETRY_OPTIONS), may_fail and random.random() < 0.3)
+        if random.random() < self._undo_rate and (not scope.is_item or self._may_be_refused(scope)):
+            step.options.append(random.choice(("undo", "undo", "undo", "undo", "irreversible")))
+            step.undo_failures = random.choice((0, 0, 0, 0, 0, 1, 1, ALWAYS)) * ("undo" in step.options)
+        return step
+
+    def _may_be_refused(self, scope: _Scope) -> bool:
+        return self._is_refused and not scope.is_guarded
+
+    def _statement(self, scope: _Scope) -> Statement:
+        kinds = ["step"] * 5
+        if not scope.is_branch or self._may_be_refused(scope):
+            kinds += _WAITS
+        if scope.is_racing or not scope.is_branch:
+            kinds += ["call", "call", "fail"]
+        if self._random.random() < 0.4 * scope.depth:
+            kinds = ["if", "loop", *_FORKS, *(() if scope.is_racing else _GUARDS)]
+        kind, inner = self._random.choice(kinds), replace(scope, depth=scope.depth - 1)
         match kind:
             case "step":
-                return step(may_fail=True)
+                return self.step(kind, scope, may_fail=True)
+            case "call":
+                step = self.step(kind, scope, may_fail=False)
+                step.plain_failures = self._random.choice((0, 1, 1, 2, ALWAYS))
+                return step
             case "if":
-                return Statement(kind, next(names), block(depth - 1), block(depth - 1))
+                step = self.step(kind, scope, may_fail=False)
+                step.body, step.other = self.block(inner), self.block(inner)
+                return step
             case "loop":
-                return Statement(kind, next(names), [statement(depth - 1)])
-            case "gather" | "task_group":  # An error that left one branch would stop the other at any point.
-                first, second = ([Statement("catch", next(names), block(depth - 1))] for _ in range(2))
-                return Statement(kind, next(names), first, second)
+                return Statement(kind, next(self._names), [self._statement(replace(inner, is_item=True))])
+            case "gather" | "task_group":
+                inner = replace(inner, is_branch=True, is_racing=not scope.is_guarded and self._random.random() < 0.7)
+                inner = replace(inner, is_racing=inner.is_racing or scope.is_racing)
+                return Statement(kind, next(self._names), self._branch(inner), self._branch(inner))
             case "catch" | "compensate" | "finally":
-                return Statement(kind, next(names), block(depth - 1), cleanup())
-        return Statement(kind, next(names), other=cleanup() if kind == "flaky" else [])
+                return Statement(
+                    kind, next(self._names), self.block(replace(inner, is_guarded=True)), self._handler(scope)
+                )
+        return Statement(kind, next(self._names))
 
-    return [Statement("step", next(names)), *block(2)]
+    def _branch(self, scope: _Scope) -> list[Statement]:
+        if scope.is_racing:
+            return self.block(scope)
+        return [Statement("catch", next(self._names), self.block(replace(scope, is_guarded=True)))]
+
+    def _handler(self, scope: _Scope) -> list[Statement]:
+        has_wait = not scope.is_branch and self._random.random() < 0.3
+        waits = [Statement(self._random.choice(("sleep", "wait_for")), next(self._names))] * has_wait
+        return [*waits, Statement("step", next(self._names), failures=self._random.choice((0, 0, 1)))]
 
 
+@dataclass
 class Interpreter:
-    """Runs a program for one attempt. `suffix` has the items of the enclosing loops, which make names unique."""
+    """Runs a program, or one `branch` of it, for one attempt. A `suffix` has the items of the enclosing loops."""
 
-    def __init__(
-        self, ctx: Context, run: Run, child: Task[..., int], history: History, kernel: Kernel, output: Emitter
-    ) -> None:
-        self._output = output
-        self._ctx = ctx
-        self._run = run
-        self._child = child
-        self._history = history
-        self._kernel = kernel
+    ctx: Context
+    attempt: Run
+    child: Task[..., int]
+    history: History
+    kernel: Kernel
+    output: Emitter
+    branch: str = ""
+    emits_outside_steps: bool = True
+    """False in a handler, which has no fixed place, and in a thread whose chunks would belong to a running step."""
 
     async def run(self, block: list[Statement], suffix: str = "") -> None:
         for statement in block:
-            if statement.do in ("catch", "compensate", "finally"):
+            if statement.do in _GUARDS:
                 await self._guard(statement, suffix)
             else:
                 await self._execute(statement, suffix)
 
-    async def _branch(self, block: list[Statement], suffix: str) -> None:
-        _BRANCH.set(_BRANCH.get() + "".join(f"{statement.name}{suffix}/" for statement in block))
-        await self.run(block, suffix)
-
     async def _emit(self, owner: str, place: str) -> None:
-        await self._output.emit(owner, place, _BRANCH.get())
+        await self.output.emit(owner, place, self.branch)
 
     async def _execute(self, statement: Statement, suffix: str) -> None:
         name = statement.name + suffix
-        if not suffix and sys.exception() is None:
+        if not suffix and self.emits_outside_steps:
             await self._emit(TASK, f"before {name}")
         match statement.do:
             case "if":
-                await self.run(statement.body if await self._call(statement, name) % 2 else statement.other, suffix)
+                await self.run(statement.body if await self._visit(statement, name) % 2 else statement.other, suffix)
             case "loop":
-                async for item in self._ctx.aiterate(name, LOOP_ITEMS, key=str.upper):
+                async for item in self.ctx.aiterate(name, LOOP_ITEMS, key=str.upper):
                     await self._emit(f"item {name}{item}", f"start of item {name}{item}")
-                    await self._call(statement, name + item)
+                    await self._visit(statement, name + item)
                     await self.run(statement.body, suffix + item)
                     await self._emit(f"item {name}{item}", f"end of item {name}{item}")
-            case "flaky":
-                await self._call(statement, name)
-                await self._fail_outside_steps(statement, suffix)
-            case "gather":
-                await asyncio.gather(self._branch(statement.body, suffix), self._branch(statement.other, suffix))
-            case "task_group":
-                async with asyncio.TaskGroup() as group:
-                    for branch in (statement.body, statement.other):
-                        group.create_task(self._branch(branch, suffix))
+            case "call":
+                await self._visit(statement, name)
+                self._call_outside_steps(statement, name)
+            case "fail":
+                raise Fail(f"{name} {MARKER}")
+            case "gather" | "task_group":
+                await self._fork(statement, suffix)
             case _:
-                await self._call(statement, name)
+                await self._visit(statement, name)
 
-    async def _fail_outside_steps(self, statement: Statement, suffix: str) -> None:
-        """Raise an error that goes away as soon as the clean-up has had an effect."""
-        serials = {run.serial for run in self._history.all(Run) if run.number == self._run.number}
-        begun = {effect.name for effect in self._history.all(Effect) if effect.serial in serials}
-        try:
-            if begun.isdisjoint(each.name + suffix for each in statement.other):
-                raise PlannedError(statement.name)  # noqa: TRY301
-            await self._request(statement, f"{statement.name}{suffix} after its clean-up")
-        except PlannedError:
-            await self.run(statement.other, suffix)
-            raise
+    async def _fork(self, statement: Statement, suffix: str) -> None:
+        has_context = statement.do == "task_group" or not is_in_thread()
+        inner = replace(self, emits_outside_steps=self.emits_outside_steps and has_context)
+        branches = [
+            partial(replace(inner, branch=f"{self.branch}{statement.name}{suffix}.{index}/").run, block, suffix)
+            for index, block in enumerate((statement.body, statement.other))
+        ]
+        if is_in_thread():
+            _run_in_threads(branches, copies_context=statement.do == "task_group")
+        elif statement.do == "gather":
+            await asyncio.gather(*(branch() for branch in branches))
+        else:
+            async with asyncio.TaskGroup() as group:
+                for branch in branches:
+                    group.create_task(branch())
 
     async def _guard(self, statement: Statement, suffix: str) -> None:
-        run, clean_up = (partial(self.run, block, suffix) for block in (statement.body, statement.other))
+        run = partial(self.run, statement.body, suffix)
+        handle = partial(replace(self, emits_outside_steps=False).run, statement.other, suffix)
         if statement.do == "catch":
             try:
                 await run()
             except PlannedError:
-                await clean_up()
+                await handle()
         elif statement.do == "compensate":
             try:
                 await run()
-            except (Exception, asyncio.CancelledError):
-                await clean_up()
+            except (PlannedError, asyncio.CancelledError):
+                await handle()
                 raise
         else:
             try:
                 await run()
             finally:
-                await clean_up()
+                await handle()
 
-    async def _call(self, statement: Statement, name: str) -> Any:
-        if self._kernel.is_closed:  # The threads of killed processes are being unwound.
+    def _record(self, kind: str, name: str, *, succeeds: bool) -> Effect:
+        effect = Effect(start=self.kernel.now, serial=self.attempt.serial, kind=kind, name=name, succeeds=succeeds)
+        effect.branch = self.branch
+        return effect if self.kernel.is_closed else self.history.add(effect)
+
+    def _call_outside_steps(self, statement: Statement, name: str) -> None:
+        serials = {run.serial for run in self.history.all(Run) if run.job_id == self.attempt.job_id}
+        calls = [each for each in self.history.all(Effect) if each.kind == "plain" and each.serial in serials]
+        effect = self._record(
+            "plain", name, succeeds=sum(each.name == name for each in calls) >= statement.plain_failures
+        )
+        effect.end = effect.start
+        if not effect.succeeds:
+            raise PlainError(f"{name} {MARKER}")
+
+    async def _visit(self, statement: Statement, name: str) -> Any:
+        if self.kernel.is_closed:  # The threads of killed processes are being unwound.
             return None
-        # A `finally` block is on its way out, so no wait begins here.
-        if (error := sys.exception()) and isinstance(find_control_flow(error), Suspend):
-            return await self._request(statement, name)
-        visit = self._history.add(Step(start=self._kernel.now, serial=self._run.serial, name=name, kind=statement.do))
+        visit = self.history.add(Step(start=self.kernel.now, serial=self.attempt.serial, name=name, kind=statement.do))
         try:
             visit.value = unmark(await self._request(statement, name))
         except PlannedError:
-            visit.value, visit.end = "failed", self._kernel.now
+            visit.value, visit.end = "failed", self.kernel.now
             raise
-        visit.end = self._kernel.now
+        visit.end = self.kernel.now
         return visit.value
 
     async def _request(self, statement: Statement, name: str) -> object:
-        ctx = self._ctx
+        ctx = self.ctx
 
         async def act() -> int:
-            succeeds = ctx.retries >= statement.failures
-            self._history.add(Effect(start=self._kernel.now, serial=self._run.serial, name=name, succeeds=succeeds))
-            await self._emit(name, f"start of {name}")
-            await asyncio.sleep(3 if statement.is_slow else 0.2)
-            await self._emit(name, f"end of {name}")
-            if not succeeds:
-                raise PlannedError(f"{name} {MARKER}")
-            return mark(self._run.serial)
+            with self._calling("step", name, statement.failures):
+                await self._emit(name, f"start of {name}")
+                await sleep(3 if statement.is_slow else 0.2)
+                await self._emit(name, f"end of {name}")
+            return mark(self.attempt.serial)
+
+        async def undo(result: int) -> None:
+            with self._calling("undo", name, statement.undo_failures) as effect:
+                effect.argument = unmark(result)
+                await sleep(0.2)
 
         match statement.do:
             case "sleep":
@@ -191,5 +269,41 @@ class Interpreter:
                 signal = await ctx.await_for_signal(name, [SIGNAL], timeout=SIGNAL_TIMEOUT, value_type=int)
                 return signal and signal.value
             case "wait_for":
-                return await ctx.await_for(name, self._child.node(mark(self._run.serial)))
-        return await ctx.options(**{option: STEP_OPTIONS[option] for option in statement.options}).astep(name, act)
+                return await ctx.await_for(name, self.child.node(mark(self.attempt.serial)))
+        values = _RETRY_OPTIONS | {"undo": undo, "irreversible": True}
+        return await ctx.options(**{option: values[option] for option in statement.options}).astep(name, act)
+
+    @contextmanager
+    def _calling(self, kind: str, name: str, failures: int) -> Iterator[Effect]:
+        effect = self._record(kind, name, succeeds=self.ctx.retries >= failures)
+        try:
+            yield effect
+        except BaseException:
+            effect.interrupted_at = inf if self.kernel.is_closed else self.kernel.now
+            raise
+        effect.end = self.kernel.now
+        if not effect.succeeds:
+            raise PlannedError(f"{effect.name} {MARKER}")
+
+
+def _run_in_threads(branches: list[partial[Any]], *, copies_context: bool) -> None:
+    """Behave like `map` in the `with` block of a thread pool: wait for all, and raise the error of the first."""
+    errors: dict[int, BaseException] = {}
+
+    def run(index: int) -> None:
+        try:
+            run_blocking(branches[index]())
+        except BaseException as error:
+            errors[index] = error
+
+    targets = [partial(copy_context().run, run) if copies_context else run for _ in branches]
+    threads = [threading.Thread(target=target, args=[index]) for index, target in enumerate(targets)]
+    for thread in threads:
+        thread.start()
+    try:
+        threads[0].join()
+    finally:
+        for thread in threads:
+            thread.join()
+    if errors:
+        raise errors[min(errors)]

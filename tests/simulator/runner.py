@@ -461,6 +461,9 @@ class _Simulation:
 
     async def _outlast_retention(self) -> None:
         """Wait for over a week, and then let one worker clean up."""
+        for job_id, job in (await self._observer.list_jobs()).items():
+            if job.error.startswith("undo incomplete"):  # It is kept until an operator has dealt with it.
+                await self._app.ajobs(job.queue).remove(job_id)
         current_thread().block(8 * _DAY)
         self._start_worker(0)
         for _ in range(3):  # Each round of sweeps can leave work for the next, such as the tags of purged jobs.

@@ -66,13 +66,32 @@ PLAN = Plan(
 )
 
 
-PROGRAM = [Statement("finally", "a", [Statement("sleep", "b")], [Statement("step", "c")])]
+PROGRAM = [
+    Statement("step", "a", options=["undo"]),
+    Statement("step", "b", options=["irreversible"]),
+    Statement("call", "c", options=["undo"]),
+    Statement("sleep", "d"),
+    Statement("call", "e", options=["undo"]),
+    Statement("compensate", "f", [Statement("wait_for_signal", "g")], [Statement("step", "h")]),
+]
+PROGRAM_PLAN = Plan(
+    1, {"a": {}}, [Event(0.5, "enqueue", [Call(1, "a", program=PROGRAM)]), Event(4, "jobs.cancel", job=1)]
+)
 
 
 @cache
 def real_history(*, of_program: bool = False) -> History:
-    return simulate(
-        Plan(1, {"a": {}}, [Event(0.5, "enqueue", [Call(1, "a", program=PROGRAM)])]) if of_program else PLAN
+    return simulate(PROGRAM_PLAN if of_program else PLAN)
+
+
+def effect(facts: Facts, kind: str, name: str) -> Effect:
+    return [each for each in facts.history.all(Effect) if (each.kind, each.name) == (kind, name)][-1]
+
+
+def add_to_last_run(facts: Facts, kind: str, name: str) -> Effect:
+    last = facts.runs[-1]
+    return facts.history.add(
+        Effect(start=last.end, end=last.end, serial=last.serial, kind=kind, name=name, succeeds=True, argument=2)
     )
 
 
@@ -158,7 +177,10 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
         change(details(f, 13), wait="unblocked"),
     ),
     "programs_have_the_same_effects_under_faults": lambda f: f.history.add(f.history.all(Effect)[0]),
-    "programs_react_in_time": lambda f: change(last_step(f, "sleep"), end=9),
+    "programs_react_in_time": lambda f: [change(step, end=9) for step in f.history.all(Step) if step.name == "d"],
+    "undos_run_exactly_when_due": lambda f: f.history.records.remove(effect(f, "undo", "c")),
+    "undos_run_last_and_newest_first": lambda f: change(effect(f, "undo", "c"), start=effect(f, "undo", "e").start),
+    "cancelled_programs_start_no_new_work": lambda f: add_to_last_run(f, "step", "h"),
     "reruns_copy_completed_jobs": lambda f: change(f.actions[2].event, task=None),
     "reruns_copy_a_job_once": lambda f: change(f.enqueues[1002].call, options=f.enqueues[1001].call.options),
     "reruns_bypass_no_limit": lambda f: change(run(f, 1001), declared={"limit": {"ordered": True}}),
@@ -180,9 +202,26 @@ def test_the_real_history_passes() -> None:
 
 @pytest.mark.parametrize("name", sorted({*CHECKS, *BREAKS}))
 def test_a_check_fails_when_its_promise_is_broken(name: str) -> None:
-    history = deepcopy(real_history(of_program=name.startswith("programs")))
+    history = deepcopy(real_history(of_program="programs" in name or "undos" in name))
     BREAKS[name](Facts(history))
     assert name in check(history)
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "broken"),
+    [
+        pytest.param("undo", "e", "undos_run_exactly_when_due", id="undone twice"),
+        pytest.param("undo", "a", "undos_run_exactly_when_due", id="undone after an irreversible step"),
+        pytest.param("step", "h", "undos_run_last_and_newest_first", id="step after an undo"),
+        pytest.param("plain", "e", "cancelled_programs_start_no_new_work", id="plain call after the last step"),
+    ],
+)
+def test_a_cancelled_program_may_make_no_other_call(kind: str, name: str, broken: str) -> None:
+    history = deepcopy(real_history(of_program=True))
+    facts = Facts(history)
+    change(facts.steps[facts.runs[-1].serial][-1], end=facts.runs[-1].end, value=facts.runs[-2].serial)
+    add_to_last_run(facts, kind, name)
+    assert broken in check(history)
 
 
 @pytest.mark.parametrize(("verdict", "is_lost"), [("SignalSent", True), ("Duplicate", True), ("unknown", False)])

@@ -114,7 +114,7 @@ def test_every_bulk_action_is_generated_without_exception() -> None:
 def test_every_method_of_the_context_is_generated() -> None:
     public = [name for name in methods(Context) if name[1:] not in methods(Context)]
     generated = [name for call in calls() for name in (*call.steps, *call.outcomes)]
-    step_options = [name for call in calls() for block in call.program for each in block.body for name in each.options]
+    step_options = [name for call in calls() for statement in call.program for name in statement.options]
     assert_covered(list(inspect.signature(Context.options).parameters)[1:], step_options, {})
     generated.append("options")
     assert_covered(public, generated, {READS: "get idempotency_key", "For the Celery integration": "record_retry"})

@@ -34,9 +34,7 @@ def details_match_the_history(facts: Facts) -> Iterator[str]:
         expected = _from_calls(facts, job, listed, time) | _from_last_run(facts, job, listed, time)
         # A retry at this instant has happened unless the job is still dead.
         revived_at = job.revived_at(time if listed.state == "dead" else nextafter(time, inf))
-        errors = [seen.error for at, seen in job.sightings if seen.state == "dead" and at <= revived_at]
-        owes_clean_up = facts.may_clean_up(job, revived_at) and not (errors and errors[-1].startswith("cancelled"))
-        if not (owes_clean_up or job.underwent(CANCELS, revived_at, time)) and job.origin.route not in WORKFLOWS:
+        if not job.underwent(CANCELS, revived_at, time) and job.origin.route not in WORKFLOWS:
             expected["is_cancelled"] = False
         for name, value in expected.items():
             if getattr(details, name) != value:

@@ -366,7 +366,7 @@ class Facts:
         if not self.is_acknowledged(run) or job.underwent(DELETIONS, *period) or self.may_be_resent(job):
             return None
         has_cut_step = self.has_outlasted_timeout(run) and any(step.end == inf for step in self.steps[run.serial])
-        if has_cut_step or self.may_clean_up(job, run.start):  # Such a timeout may count against the step instead.
+        if has_cut_step:  # Such a timeout may count against the step instead.
             return None
         if run.end > self.shutdown_deadline(run) + CANCEL_TIMEOUT:  # The worker has given up on it. Limit: threads.
             return None
@@ -383,11 +383,6 @@ class Facts:
         if (retries := self.retries_after(run)) is None:
             return None
         return "dead" if retries + 1 >= self.max_attempts(run) else "retry"
-
-    def may_clean_up(self, job: Job, time: float) -> bool:
-        """Return whether a job that has begun a recorded step was cancelled by this time, and so may run again."""
-        steps = [step for run in job.runs for step in self.steps[run.serial] if step.kind not in UNRECORDED_STEPS]
-        return bool(steps and job.underwent(CANCELS, steps[0].start - TRANSIT, time + TRANSIT))
 
     def retries_after(self, run: Run) -> int | None:
         """Return the job's earlier attempts that still count at the end of a run. Progress makes that 0."""
@@ -422,9 +417,6 @@ class Facts:
     def due_after(self, run: Run) -> float | None:
         """Return when the next run is due, if that is known."""
         verdict, job = self.verdict(run), self.jobs[run.job_id]
-        next_start = min((later.start for later in job.runs if later.start > run.start), default=inf)
-        if self.may_clean_up(job, next_start):
-            return None
         if verdict == "retry":
             return float(run.end + (PAUSE if run.outcome == "retry" else run.declared.get("backoff", BACKOFF)))
         if verdict != "wait":

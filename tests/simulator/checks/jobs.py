@@ -164,7 +164,6 @@ def jobs_do_not_start_early(facts: Facts) -> Iterator[str]:
                 due = None if resumes or job.underwent(MOVES, previous.start, run.start) else due
             if changes := job.underwent(RESCHEDULES, previous.start if previous else 0, run.start):
                 is_exact = not any(change.event.remote for change in changes) and not facts.signals(job)
-                is_exact = is_exact and not facts.may_clean_up(job, run.start)
                 due = changes[-1].start + changes[-1].event.seconds if is_exact and not unique_key(job.origin) else None
             if due is not None and run.start < due - TICK and facts.kept_lease(run):
                 yield f"{job} started at {run.start:.3f}, but was due at {due:.3f}"

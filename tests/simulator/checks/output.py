@@ -64,6 +64,12 @@ def _counted_run(facts: Facts, job: Job, owner: str, latest: Run) -> Run | None:
     return latest if facts.is_acknowledged(latest) else None
 
 
+def _was_cut_off(facts: Facts, job: Job, owner: str, *, after: int) -> bool:
+    """Return whether a later run may have begun a step again without emitting anything. Limit: interrupted steps."""
+    visits = facts.steps_of(job, owner)
+    return bool(visits) and visits[-1].serial > after and all(step.end == inf for step in visits)
+
+
 def _misplaced(shown: list[Emit], places: list[str]) -> Iterator[tuple[Emit, Emit]]:
     """Yield the pairs that are out of order. What a branch emits outside steps has no fixed place among theirs."""
     for first, second in combinations(shown, 2):
@@ -95,6 +101,7 @@ def output_shows_the_work_that_counted(facts: Facts) -> Iterator[str]:
                 allowed = [last_by_serial.get(run.serial, [])]
             else:
                 allowed = [emitted[: len(values)] for emitted in by_call.values()]
+            allowed = [[]] * _was_cut_off(facts, job, owner, after=max(last_by_serial)) + allowed
             if any(emit.branch for emit in shown if emit.owner == owner):
                 values, allowed = sorted(values), [sorted(each) for each in allowed]
             if values not in allowed:

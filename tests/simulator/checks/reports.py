@@ -17,6 +17,7 @@ from tests.simulator.checks.facts import (
     REVIVALS,
     TICK,
     TRANSIT,
+    UNRECORDED_STEPS,
     WORKFLOWS,
     Facts,
     Job,
@@ -168,7 +169,8 @@ def waiting_jobs_are_listed_truthfully(facts: Facts) -> Iterator[str]:
     for job in facts.jobs.values():
         for time, listed in job.sightings:
             run = job.last_run(time)
-            if run is None or run.outcome == "rate_limited" or job.underwent((*RESCHEDULES, *MOVES), run.start, time):
+            changes = (*RESCHEDULES, *MOVES, *CANCELS)
+            if run is None or run.outcome == "rate_limited" or job.underwent(changes, run.start, time):
                 continue
             due = facts.due_after(run)
             if due is None or not run.end + TRANSIT < time < due - TICK or facts.is_disturbed(run.start, time):
@@ -198,7 +200,6 @@ def operator_actions_take_effect(facts: Facts) -> Iterator[str]:
                 action.event.do in (CANCELS if before.state == "active" else DELETIONS)
                 and not job.underwent(REVIVALS, action.start)
                 and not facts.may_be_resent(job)
-                and not (action.event.do in CANCELS and facts.may_clean_up(job, action.end))
             ):
                 for run in job.runs:
                     if run.start > action.end + TRANSIT and facts.is_undisturbed(run):
@@ -229,9 +230,9 @@ def _check_cancellations(facts: Facts, job: Job) -> Iterator[str]:
 
 def _has_effect(facts: Facts, action: Action, job: Job, before: Listed, after: Listed | None) -> bool:
     name = action.event.do
-    if name in CANCELS and facts.may_clean_up(job, action.end):
-        has_step = any(step.end < action.start and step.kind == "step" for step in facts.steps[job.runs[0].serial])
-        return after is not None or not has_step
+    steps = [step for run in job.runs for step in facts.steps[run.serial] if step.kind not in UNRECORDED_STEPS]
+    if name in CANCELS and any(step.start <= action.end for step in steps):  # A worker dead-letters it with its steps.
+        return after is not None or not any(step.end < action.start for step in steps)
     if name in DELETIONS:
         is_needed = job.origin.declared.get("limit", {}).get("ordered") or job.origin.route in WORKFLOWS
         may_stay = before.state == "active" or (name == "jobs.free_memory" and is_needed)

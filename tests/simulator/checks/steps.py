@@ -12,7 +12,6 @@ from tests.simulator.checks.facts import (
     REVIVALS,
     TICK,
     TRANSIT,
-    WORKFLOWS,
     Facts,
     Job,
     overlaps,
@@ -25,7 +24,7 @@ from tests.simulator.plan import ITEMS, PAUSE, SIGNAL_TIMEOUT, Event
 def _journals(facts: Facts) -> Iterator[tuple[Job, list[Step]]]:
     """Yield each job's visits to each of its steps."""
     for job in facts.jobs.values():
-        # A job that is created again starts from the beginning.
+        # A job that is created again starts from the beginning. Limit: lost replies. Limit: manual retries.
         if not facts.may_be_resent(job) and not facts.restarts(job):
             for name in sorted({step.name for run in job.runs for step in facts.steps[run.serial]}):
                 yield job, facts.steps_of(job, name)
@@ -53,15 +52,17 @@ def durable_waits_end_on_time(facts: Facts) -> Iterator[str]:
     for job, visits in _journals(facts):
         first = visits[0]
         duration = {"sleep": PAUSE, "wait_for_signal": SIGNAL_TIMEOUT}.get(first.kind)
-        if duration is None or job.underwent(RESCHEDULES):
+        if duration is None:
             continue
         if any(step.value is None and step.end < first.start + duration - TICK for step in visits):
             yield f"{first.name} of {job} ended early"
         runs = [facts.runs[step.serial - 1] for step in visits if step.end == inf]
         suspensions = [run for run in runs if run.outcome == "suspended" and facts.verdict(run)]
-        if len(suspensions) > 1 and not any(
-            overlaps(signal, runs[0].start - TRANSIT, runs[0].end + TRANSIT) for signal in job.actions
-        ):
+        # Limit: races. A job that an operator wakes suspends again, since that does not shorten its wait.
+        wakes = job.underwent((*RESCHEDULES, "jobs.signal"), runs[0].start - TRANSIT, runs[-1].end) if runs else []
+        signals = [each for each in wakes if each.event.do == "jobs.signal"]
+        idle = [each for each in signals if not any(overlaps(each, r.start - TRANSIT, r.end + TRANSIT) for r in runs)]
+        if len(suspensions) > 1 + len(wakes) - len(idle):
             yield f"{first.name} suspended {job} {len(suspensions)} times"
 
 
@@ -69,7 +70,7 @@ def signals_are_received_once(facts: Facts) -> Iterator[str]:
     """Each signal is received by one wait, oldest first, and no wait times out while one is stored."""
     for job in facts.jobs.values():
         sent = [action.event.options.get("value", 1) for action in facts.signals(job) if action.verdict == "SignalSent"]
-        if len(set(sent)) < len(sent) and not facts.may_be_resent(job) and job.origin.route not in WORKFLOWS:
+        if len(set(sent)) < len(sent) and not facts.may_be_resent(job) and not facts.restarts(job):
             yield f"{job} stored a signal twice"
     received: dict[str, list[int]] = {}
     for job, visits in _journals(facts):
@@ -82,7 +83,6 @@ def signals_are_received_once(facts: Facts) -> Iterator[str]:
         confirmed = [(value, action) for value, action in stored if action.verdict in ("SignalSent", "Duplicate")]
         if step.value is None:
             sent_at = min(visits[0].start + SIGNAL_TIMEOUT, step.start) - TRANSIT
-            sent_at = min([sent_at, *(action.start for action in job.underwent(RESCHEDULES))])
         else:
             earlier.append(step.value)
             sent_at = min((action.start for value, action in stored if value == step.value), default=inf)
