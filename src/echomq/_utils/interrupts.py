@@ -12,6 +12,7 @@ Outside an `Interrupt` block, none of these has any effect.
 
 import functools
 import logging
+import sys
 import threading
 from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
@@ -35,12 +36,13 @@ class Interrupt:
         deadline: When `request` is expected, on the monotonic clock.
     """
 
-    __slots__ = ("_due", "_is_allowed", "_lock", "_thread_id", "deadline", "has_raised")
+    __slots__ = ("_due", "_error", "_is_allowed", "_lock", "_thread_id", "deadline", "has_raised")
 
     def __init__(self, deadline: float) -> None:
         self.deadline = deadline
         self.has_raised = False
         self._due: BaseException | None = None
+        self._error: BaseException | None = None
         self._is_allowed = False
         self._thread_id = 0
         self._lock = threading.RLock()  # A signal handler may call `request`.
@@ -52,6 +54,7 @@ class Interrupt:
 
     def __exit__(self, *_exc_info: object) -> None:
         _BY_THREAD.pop(self._thread_id, None)
+        self._set_allowed(is_allowed=False)
         if self.has_raised:
             _release_logging_locks()
 
@@ -63,14 +66,26 @@ class Interrupt:
         with self._lock:
             if self.has_raised or self._due is not None:
                 return
+            self._error = error
             if not self._is_allowed:
                 self._due = error
                 return
+            if not isinstance(sys.unraisablehook, _UnraisableHook):
+                sys.unraisablehook = _UnraisableHook(sys.unraisablehook)
             self.has_raised = True
             if self._thread_id == threading.get_ident():
                 raise error
             # The interpreter only takes a class, which it calls in the thread. Under a debugger it does so twice.
             set_async_exception(self._thread_id, type("Interrupted", (BaseException,), {"__new__": lambda *_: error}))
+
+    def repeat(self, error: BaseException | None) -> bool:
+        """Request an exception again that the interpreter has discarded. Return False if it is not this one's."""
+        if error is None or error is not self._error:
+            return False
+        with self._lock:  # Sent from this thread, it would land in the hook.
+            threading.Timer(_OVERDUE_WAIT_S, self.request, [error]).start()
+            self.has_raised = False
+        return True
 
     def call(self, is_interruptible: bool, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:  # noqa: FBT001
         """Call a function in the interrupt's thread, and then allow what the caller had allowed."""
@@ -97,6 +112,18 @@ class Interrupt:
             self._is_allowed = is_allowed
         # An exception that is on its way arrives at the start of the next function, and so cannot pass this point.
         (self.raise_if_due if is_allowed else _do_nothing)()
+
+
+class _UnraisableHook:
+    """Recovers a timeout that has landed in a `__del__` method or a weak reference's callback, which cannot raise."""
+
+    def __init__(self, previous: "Callable[[sys.UnraisableHookArgs], object]") -> None:
+        self._previous = previous
+
+    def __call__(self, unraisable: "sys.UnraisableHookArgs") -> None:
+        interrupt = _BY_THREAD.get(threading.get_ident())
+        if interrupt is None or not interrupt.repeat(unraisable.exc_value):
+            self._previous(unraisable)
 
 
 def interruptible(function: F) -> F:

@@ -113,6 +113,20 @@ def test_iterator_is_shielded_and_closed() -> None:
     assert events == [1, "produced", "closed"]
 
 
+def test_exception_that_a_finalizer_has_swallowed_is_raised_again() -> None:
+    class Finalized:
+        def __del__(self) -> None:
+            request_from_another_thread(interrupt)
+
+    def task() -> None:
+        Finalized()
+        while True:
+            time.sleep(0.001)
+
+    with Interrupt(0) as interrupt, pytest.raises(Requested):
+        interruptible(task)()
+
+
 def test_wait_is_limited_until_the_exception_has_been_raised() -> None:
     assert limit_wait(3600) == 3600
     with Interrupt(time.monotonic() + 60) as interrupt:
