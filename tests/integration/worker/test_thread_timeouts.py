@@ -4,9 +4,13 @@ import itertools
 import logging
 import os
 import random
+import sys
+import threading
+import time
 import traceback
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -54,6 +58,25 @@ async def test_timeout_ends_a_wait_inside_echomq(app: EchoMQ, queue: str, wait: 
             await job.aresult(timeout=WAIT_TIMEOUT_S)
 
 
+async def test_next_job_does_not_get_the_thread_local_state_of_an_interrupted_one(app: EchoMQ, queue: str) -> None:
+    local = threading.local()
+
+    @app.task(queue=queue, timeout=0.05, hard_timeout=3600, max_attempts=1)
+    def leave_open() -> None:
+        local.is_in_transaction = True
+        while True:
+            time.sleep(0.001)
+
+    @app.task(queue=queue)
+    def is_in_transaction() -> bool:
+        return hasattr(local, "is_in_transaction")
+
+    await leave_open.aenqueue()
+    job = await is_in_transaction.aenqueue()
+    async with running_worker(Worker(app, queue, options=fast_options(concurrency=1))):
+        assert await job.aresult(timeout=WAIT_TIMEOUT_S) is False
+
+
 @pytest.mark.slow
 async def test_batch_keeps_the_items_that_it_completed_before_its_timeout(app: EchoMQ, queue: str) -> None:
     @app.batch_task(queue=queue, max_size=2, max_wait=0.5, timeout=1, hard_timeout=3600, max_attempts=1)
@@ -76,7 +99,13 @@ async def test_batch_keeps_the_items_that_it_completed_before_its_timeout(app: E
     [(0, 400), *(pytest.param(start, 10_000, marks=pytest.mark.extended) for start in range(0, 100_000, 10_000))],
 )
 async def test_timeouts_at_random_moments_harm_nothing_else(  # noqa: C901 - the task and its hooks
-    app: EchoMQ, probe: ServerProbe, queue: str, first_seed: int, count: int, request: pytest.FixtureRequest
+    app: EchoMQ,
+    probe: ServerProbe,
+    queue: str,
+    first_seed: int,
+    count: int,
+    request: pytest.FixtureRequest,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Every fourth job has no timeout. The others run until theirs, in and around every kind of call."""
     rng, problems, ended = random.Random(first_seed), list[str](), Counter[str]()
@@ -84,6 +113,9 @@ async def test_timeouts_at_random_moments_harm_nothing_else(  # noqa: C901 - the
     log = logging.Logger("task")
     log.addHandler(handler := logging.FileHandler(os.devnull))
     request.addfinalizer(handler.close)
+    request.addfinalizer(partial(sys.setswitchinterval, sys.getswitchinterval()))
+    sys.setswitchinterval(0.0002)  # The exception arrives where the thread has lost the GIL.
+    caplog.set_level(logging.CRITICAL, "echomq")
     child = app.task(name="child", queue=f"{queue}-unserved")(do_nothing)
 
     def enqueue() -> None:
@@ -126,13 +158,13 @@ async def test_timeouts_at_random_moments_harm_nothing_else(  # noqa: C901 - the
             ended["timed out" if ctx.timeout and "timed out" in str(error) else repr(error)] += 1
 
     app.add_middleware(Outcomes())
-    options = fast_options(concurrency=8, cancel_timeout=WAIT_TIMEOUT_S, lease=3600)
+    options = fast_options(concurrency=4, cancel_timeout=WAIT_TIMEOUT_S, lease=3600)
     worker = Worker(app, queue, options=options)
     async with running_worker(worker):
         connections: set[str] = set()
         for start in range(first_seed, first_seed + count, 200):
             await work.aenqueue_many(
-                work.options(timeout=rng.randint(1, 20) / 1000).message(seed, is_timed=True)
+                work.options(timeout=rng.randint(1, 10) / 1000).message(seed, is_timed=True)
                 if seed % 4
                 else work.message(seed, is_timed=False)
                 for seed in range(start, start + 200)

@@ -21,6 +21,7 @@ from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction, Session
 from sqlalchemy.util import await_only
 
 from echomq._utils.aio import run_in_thread, running_task
+from echomq._utils.interrupts import shielded
 from echomq.app import EchoMQ
 from echomq.contrib.sqlalchemy.outbox import execute
 from echomq.tasks.transactions import is_write
@@ -359,6 +360,7 @@ def follow(engine: Engine) -> None:
                 event.listen(target, name, listener)
 
 
+@shielded
 def _on_session_transaction(session: Session, created: SessionTransaction) -> None:
     if created.parent is None:
         session.info[_KEY] = _OfSession(created)
@@ -370,6 +372,7 @@ def _on_session_transaction(session: Session, created: SessionTransaction) -> No
             tracked.begin_savepoint()
 
 
+@shielded
 def _on_session_connect(session: Session, _: SessionTransaction, connection: Connection) -> None:
     if tracked := session.info.get(_KEY):
         tracked.connections[connection] = own = _by_connection.get(connection)
@@ -382,11 +385,13 @@ def _on_session_execute(state: ORMExecuteState) -> None:
         state.session.info.pop(_JUST_COMMITTED, None)
 
 
+@shielded
 def _on_session_event(method: Callable[..., None], session: Session, *arguments: object) -> None:
     if tracked := session.info.get(_KEY):
         method(tracked, *arguments)
 
 
+@shielded
 def _on_begin(connection: Connection) -> None:
     _by_connection[connection] = None
     if not getattr(connection, "_is_autocommit_isolation", bool)():
@@ -406,17 +411,20 @@ def _on_execute(connection: Connection, _cursor: object, statement: str, *_: obj
                 tracked.has_locked |= locks
 
 
+@shielded
 def _on_savepoint_event(method: Callable[[Tracked], None], connection: Connection, *_: object) -> None:
     if own := _by_connection.get(connection):
         method(own)
 
 
+@shielded
 def _on_commit(connection: Connection) -> None:
     if own := _by_connection.get(connection):
         _by_connection[connection] = None
         own.commit(connection)
 
 
+@shielded
 def _on_rollback(connection: Connection) -> None:
     if own := _by_connection.get(connection):
         _by_connection[connection] = None

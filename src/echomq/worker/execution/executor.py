@@ -403,6 +403,8 @@ class Executor:
             action = self.actions.for_exception(job, self._backend.conclude(job, error))
         finally:
             job.thread_id = 0
+            if job.interrupt is not None and job.interrupt.has_raised:  # It may have left a transaction half open.
+                self._resources.threads.replace_current_thread()
             if job.timeout_ms is not None and job not in self.stuck:
                 job.set_hard_deadline(0)  # Another job may block the event loop before this one is cleaned up.
         job.record_exit(action)

@@ -48,6 +48,7 @@ class ThreadPool:
         self._lock = threading.Lock()  # Guards waking, starting and parking threads.
         self._idle: list[threading.Lock] = []  # Each idle thread is blocked on its own lock.
         self._thread_count = 0
+        self._retiring: set[int] = set()
         self._is_waking = False  # Whether a thread is about to check the queue.
         self._is_retry_scheduled = False
         self._handover: SimpleQueue[None] | None = None  # The event loop is waiting on it for a thread to wake up.
@@ -149,12 +150,15 @@ class ThreadPool:
 
     # The methods below run in the pool's threads.
 
+    def replace_current_thread(self) -> None:
+        """Have the calling thread exit after its current call, so that later calls get new thread-local state."""
+        self._retiring.add(threading.get_ident())
+
     def _serve(self) -> None:
         wakeup = threading.Lock()
         wakeup.acquire()
         self._finish_waking()
-        while True:
-            self._run_queued_calls()
+        while self._run_queued_calls():
             with self._lock:
                 if self._is_closed:
                     return
@@ -163,19 +167,25 @@ class ThreadPool:
                 self._idle.append(wakeup)
             wakeup.acquire()
             self._finish_waking()
+        with self._lock:
+            self._retiring.remove(threading.get_ident())
+            self._thread_count -= 1
+        if self._calls:
+            self._wake_thread()
 
     def _finish_waking(self) -> None:
         self._is_waking = False
         if (handover := self._handover) is not None:
             handover.put(None)
 
-    def _run_queued_calls(self) -> None:
+    def _run_queued_calls(self) -> bool:
+        """Empty the queue, or return False as soon as the thread is to be replaced."""
         calls, results = self._calls, self._results
         while calls:
             try:
                 context_vars, function, argument, on_done = calls.popleft()
             except IndexError:  # Another thread took the last one.
-                return
+                break
             if calls and not self._is_waking:
                 self._wake_thread()
             try:
@@ -184,6 +194,9 @@ class ThreadPool:
                 results.append((on_done, argument, error))
             if not self._is_delivery_scheduled:
                 self._schedule_delivery()
+            if self._retiring and threading.get_ident() in self._retiring:
+                return False
+        return True
 
 
 def _set_result(future: "asyncio.Future[Any]", result: object) -> None:
