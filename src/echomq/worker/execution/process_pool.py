@@ -29,7 +29,7 @@ from echomq._utils.framing import FrameBuffer, encode_frame
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.remote_errors import rebuild_exception
 from echomq.client.results.diagnostics import DEADLOCK_CHECK
-from echomq.errors import EXPIRED, EchoMQError, TaskProcessExitedError
+from echomq.errors import EXPIRED, EchoMQError, InvalidTaskError, TaskProcessExitedError
 from echomq.protocol.ids import JobId
 from echomq.tasks.definition import TaskKind
 from echomq.tasks.registry import TaskRegistry
@@ -348,7 +348,8 @@ class ProcessPool:
             return await self._load(request, None)  # An earlier job may have broken it.
         if result.error is not None:
             self._retire(process)  # A second import would find half of the modules loaded.
-            cause = rebuild_exception(result.error)
+            if isinstance(cause := rebuild_exception(result.error), InvalidTaskError):
+                raise cause
             raise EchoMQError(f"The import failed in a task process: {type(cause).__name__}: {cause!s:.500}") from cause
         process.loaded_tasks.add(request.task_name)
         return process
