@@ -109,6 +109,13 @@ def killed(ctx: Context, directory: str) -> None:
     act(directory, "c")
 
 
+@tasks.task(name="timed", max_attempts=1, timeout=0.5)
+def timed(ctx: Context, directory: str) -> None:
+    ctx.options(undo=lambda _: act(directory, "A")).step("first", act, directory, "a")
+    ctx.options(undo=lambda _: act(directory, "h")).step("second", act, directory, "b")
+    act(directory, "h")
+
+
 def is_retrying(caplog: pytest.LogCaptureFixture) -> bool:
     return any(record.funcName == "_wait_to_repeat" for record in caplog.records)
 
@@ -217,6 +224,14 @@ async def test_undos_survive_a_kill_in_the_step_and_in_its_undo(scenario: Scenar
     async with running_worker(scenario.worker()):
         await wait_for_counts(scenario.jobs, dead=1)
     assert scenario.effects() == "abbBBA"
+
+
+@pytest.mark.slow
+async def test_undo_that_times_out_in_a_thread_is_followed_by_the_others(scenario: Scenario) -> None:
+    await scenario.start("timed", held_at="h")
+    async with running_worker(scenario.worker()):
+        await wait_for_counts(scenario.jobs, dead=1)
+    assert scenario.effects() == "abhhA"
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -122,7 +122,7 @@ def _decode_attempt_entry(job_id: JobId, entry: Reply) -> _AttemptInfoVerdict:
         case b"broken":
             return Corrupt(job_id)
         case [uncounted, checkpoint, cancel, unknown, started, unstarted_claims, crashes, failures, *optional]:
-            limit, unbatched, steps, output, ending, known_crashes, *_ = *optional, *[None] * 6
+            limit, unbatched, steps, output, ending, known_crashes = [*optional, *[None] * 6][:6]
             reason = None if cancel is None else decode_bytes(cancel).decode("utf-8", "replace")
             checkpoint_data = None if checkpoint is None else decode_bytes(checkpoint)
             return AttemptInfo(
