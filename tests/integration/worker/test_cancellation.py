@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from typing import Any
 
 import pytest
@@ -58,9 +59,13 @@ async def test_cancelling_timed_out_job_buries_it(app: EchoMQ, queue: str) -> No
 
     @app.task(queue=queue, timeout=0.05, backoff=0, max_attempts=1_000)  # Retries if it times out before starting.
     def slow(ctx: Context) -> None:
-        while ctx.cancelled != "cancelled: enough" and not proceed.wait(0.005):
-            if ctx.cancelled:
-                timed_out.set()
+        try:
+            while not proceed.is_set():
+                time.sleep(0.005)
+        except JobTimeoutError:
+            timed_out.set()
+            while ctx.cancelled != "cancelled: enough" and not proceed.is_set():
+                time.sleep(0.005)
 
     worker = Worker(app, queue, options=fast_options(lease=3600, cancel_timeout=3600))
     async with running_worker(worker):
