@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from echomq import Context, EchoMQ, JobFailedError, Snooze
+from echomq.errors import JobTimeoutError
 from echomq.protocol import CancelRequested, Claimed, Failed
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
