@@ -3,11 +3,14 @@
 import pytest
 
 from echomq.protocol import Taken
+from echomq.protocol.ack.calls import delay
 from echomq.protocol.attempt.calls import mark_started
 from echomq.protocol.claim.calls import take
 from echomq.protocol.maintenance.calls import greap_group, reap
 from echomq.protocol.maintenance.records import Reaped
 from echomq.protocol.records import Token
+from echomq.protocol.steps.calls import suspend
+from echomq.protocol.steps.records import Suspension
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, RED
 from tests.support.state import HOUR
@@ -31,6 +34,19 @@ def test_expiry_is_neither_an_attempt_nor_a_crash(case: Case) -> None:
     case.given(seed.active(J2, 3, expires=-1, unspent=1, crashes=1, prefetched=3))
     assert case.body.run(reap(case.keys, max_crashes=2)) == Reaped((J1, J2), (), (), more=False)
     case.assert_state(seed.copy().pending(J1, unspent=1).pending(J2, unspent=2).wake_tokens(2))
+
+
+@pytest.mark.parametrize("is_suspended", [False, True])
+def test_attempt_that_waits_after_its_expiry_is_uncounted_once(case: Case, is_suspended: bool) -> None:
+    case.given(case.seed().active(J1, 1, expires=-1, prefetched=1))
+    case.body.run(reap(case.keys))
+    if is_suspended:
+        case.body.run(suspend(case.keys, J1, Token(1), Suspension("nap", 0)))
+    else:
+        case.body.run(delay(case.keys, J1, Token(1), delay_ms=HOUR, uncounted=True))
+    row = case.body.dump()[case.keys.job(J1)].value
+    assert isinstance(row, dict)
+    assert (row[b"attempts"], row[b"unspent"]) == (b"1", b"1")
 
 
 def test_mark_of_earlier_attempt_is_ignored(case: Case) -> None:

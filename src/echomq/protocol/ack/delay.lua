@@ -60,7 +60,8 @@ if not end_lease(active_key, base, id, group, lane) then
   return stale_error()
 end
 if unspent == '1' then
-  redis.call('HSET', job_key, 'unspent', uncounted + 1)
+  -- If the lease has been reaped, the attempt may be uncounted already.
+  redis.call('HSET', job_key, 'unspent', math.min(uncounted + 1, tonumber(job.attempts)))
   if unstarted == '1' then
     redis.call('HSET', job_key, 'unstarted_claims', format_int((parse_counter(job.unstarted_claims or '0') or 0) + 1))
   end

@@ -75,7 +75,8 @@ if failure ~= '' then
 elseif reason ~= 'backoff' then
   call('HDEL', job_key, 'last_error')
 end
-call('HSET', job_key, 'unspent', uncounted + 1, 'steps', job.steps or '0 0')
+-- If the lease has been reaped, the attempt may be uncounted already.
+call('HSET', job_key, 'unspent', math.min(uncounted + 1, tonumber(job.attempts)), 'steps', job.steps or '0 0')
 if has_news or due_ms <= now then
   set_wait(job_key, token, reason, detail)
   make_ready(base, id, job_key, group, lane, now)
