@@ -7,10 +7,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from echomq._utils import interrupts
 from tests.simulator.checker import check
 from tests.simulator.generator import generate
-from tests.simulator.history import Enqueue, Run
-from tests.simulator.plan import Call, Event, Plan
+from tests.simulator.history import Enqueue, Interrupt, Run, Wait
+from tests.simulator.plan import POLL, SYNC, Call, Event, Plan
 from tests.simulator.runner import simulate
 from tests.simulator.shrinker import shrink
 
@@ -49,6 +50,26 @@ def test_a_fault_makes_a_running_job_start_again(fault: str) -> None:
     history = simulate(Plan(1, {"a": {}}, events if fault == "freeze" else events[:2]))
     assert [run.outcome == "success" for run in history.all(Run)] == [False, True]
     assert check(history) == {}
+
+
+@pytest.mark.parametrize(("blocks", "seconds"), [(False, 0.25), (True, 2)])
+def test_a_timeout_reaches_a_thread_when_it_resumes(blocks: bool, seconds: float) -> None:
+    call = Call(1, "a", work=2, blocks=blocks, ignores_timeout=True, waits=True)
+    history = simulate(
+        Plan(1, {"a": {SYNC: True, "timeout": 0.25, "max_attempts": 1}}, [Event(0.5, "enqueue", [call])])
+    )
+    [run], [interrupt], [wait] = history.all(Run), history.all(Interrupt), history.all(Wait)
+    assert seconds <= interrupt.start - run.start <= seconds + POLL
+    assert (wait.answer, check(history)) == ("failed", {})
+
+
+def test_a_timeout_that_lands_in_echomq_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    call = Call(1, "a", steps=["progress"])
+    plan = Plan(1, {"a": {SYNC: True, "timeout": 0.002}}, [Event(0.5, "enqueue", [call])], latency=0.02)
+    assert check(simulate(plan)) == {}
+    enter = interrupts.Interrupt.call
+    monkeypatch.setattr(interrupts.Interrupt, "call", lambda self, _, *args, **kw: enter(self, True, *args, **kw))
+    assert "timeouts_fail_only_their_own_attempt" in check(simulate(plan))
 
 
 @pytest.mark.slow

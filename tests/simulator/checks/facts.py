@@ -358,17 +358,21 @@ class Facts:
         """
         return self._verdicts[run]
 
-    def _find_verdict(self, run: Run) -> Verdict | None:
+    def _is_outcome_in_doubt(self, run: Run) -> bool:
         job = self.jobs[run.job_id]
         period = run.start - batch_wait(run.declared) - TRANSIT, run.end + TRANSIT
         if self.is_disturbed(0, run.end):  # A request to stop stays with a job whose worker was lost.
             period = 0, run.end + RECONNECT
         if not self.is_acknowledged(run) or job.underwent(DELETIONS, *period) or self.may_be_resent(job):
-            return None
-        has_cut_step = self.has_outlasted_timeout(run) and any(step.end == inf for step in self.steps[run.serial])
-        if has_cut_step:  # Such a timeout may count against the step instead.
-            return None
-        if run.end > self.shutdown_deadline(run) + CANCEL_TIMEOUT:  # The worker has given up on it. Limit: threads.
+            return True
+        if self.has_outlasted_timeout(run) and any(step.end == inf for step in self.steps[run.serial]):
+            return True  # The timeout may count against the step. Limit: shared attempts.
+        if run.end >= run.start + self.timeout(run) - 0.001 and run.outcome != "interrupted":
+            return True  # It has ended as its timeout fell due. Limit: races.
+        return run.end > self.shutdown_deadline(run) + CANCEL_TIMEOUT  # The worker has given up on it. Limit: threads.
+
+    def _find_verdict(self, run: Run) -> Verdict | None:
+        if self._is_outcome_in_doubt(run):
             return None
         if run.outcome == "success":
             return "completed"

@@ -243,7 +243,9 @@ def timeouts_fail_only_their_own_attempt(facts: Facts) -> Iterator[str]:
     results |= {hook.reason for hook in facts.history.all(Hook) if hook.name == "success"}
     for job in facts.jobs.values():
         for index, run in enumerate(job.runs):
-            if run.end > run.start + facts.timeout(run) + TICK and str(run.serial) in results:
+            # After a freeze, the timer and the end of the work are due together. Limit: races.
+            is_late = run.end > run.start + facts.timeout(run) + TICK and "freeze" not in facts.fault_kinds(run)
+            if is_late and str(run.serial) in results:
                 yield f"{job} completed with the result of an attempt that had timed out"
             may_fail = "wait_for" in facts.enqueues[run.number].call.steps or facts.enqueues[run.number].call.program
             if (

@@ -157,7 +157,9 @@ def _find_deadlocks(facts: Facts, event: Event) -> Iterator[str]:
             if facts.changed_at(task, "limit") < snapshot.start:  # A worker may have given the node another key.
                 same_task = {number for number, enqueue in facts.enqueues.items() if enqueue.call.task == task}
                 dead |= {other.number for other, _ in jobs if other.state == "dead"} & same_task
-            if dead <= own:
+            # Parallel nodes are only accepted with `on_dead="skip"`, which a deploy may remove. Limit: changed rules.
+            has_skipped = "on_dead" in facts.enqueues[job.number].declared.get("limit", {})
+            if dead <= own and not (has_skipped and facts.has_changed_rule(task, snapshot.start)):
                 yield f"node #{job.number} is blocked by a dead node of its own workflow"
 
 
