@@ -6,6 +6,7 @@ from enum import StrEnum
 from typing import Final, Self
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from echomq.protocol.ids import JobId
 from echomq.protocol.waits import Wait, WaitKind
@@ -232,16 +233,9 @@ class Suspension(Struct, frozen=True):
 
     @classmethod
     def merge(cls, waits: Sequence[Self]) -> Self:
-        """Return the wait that ends with the first of several. It is named after a step of the kind that it has."""
-        shown = max(waits, key=lambda wait: (bool(wait.signals), bool(wait.workflows), wait.is_backoff, -wait.due_ms))
-        return cls(
-            shown.step,
-            min(wait.due_ms for wait in waits),
-            tuple(dict.fromkeys(name for wait in waits for name in wait.signals)),
-            min((wait.seen_signals for wait in waits if wait.signals), default=0),
-            tuple(workflow for wait in waits for workflow in wait.workflows),
-            shown.is_backoff,
-        )
+        """Return the wait that ends with the first of several. All but one of them are the backoffs of steps."""
+        shown = max(waits, key=lambda wait: (bool(wait.signals or wait.workflows), wait.is_backoff, -wait.due_ms))
+        return replace(shown, due_ms=min(wait.due_ms for wait in waits))
 
     @classmethod
     def from_wait(cls, wait: Wait) -> Self:

@@ -154,7 +154,7 @@ class Replay:
         self.interruption: BaseException | None = None
         self.has_saved_call = False
         self._transactions = transactions
-        self._consumers: dict[str, str] = {}
+        self._taken: set[str] = set()  # The signals that a wait has received.
         # The order in which steps were called, and in which they raised their final errors.
         self._order = itertools.count(1)
         self._claims: dict[str, int] = {}
@@ -201,7 +201,7 @@ class Replay:
         for record in reply.steps:
             self.steps[record.name] = record
             if record.kind is RecordKind.RECEIVED:
-                self._consumers[record.value.decode(errors="replace")] = record.name
+                self._taken.add(record.value.decode(errors="replace"))
         self.signals.update({record.name: record for record in reply.signals})
         return reply
 
@@ -463,7 +463,7 @@ class Replay:
         Of the invalid signals that it passes, the last of each name is added to `rejections`.
         """
         for signal in list(self.signals.values()):
-            if signal.signal_name not in names or signal.saved_at_ms > wait.due_ms or signal.name in self._consumers:
+            if signal.signal_name not in names or signal.saved_at_ms > wait.due_ms or signal.name in self._taken:
                 continue
             try:
                 codec.decode(signal.value)
@@ -472,8 +472,8 @@ class Replay:
                 value = f"{signal_id} {error.describe()}".encode(errors="replace")[:SMALL_VALUE_BYTES]
                 rejections[name] = NewRecord(f"{name}\t", RecordKind.REJECTED, value, is_progress=False)
                 continue
-            if self._consumers.setdefault(signal.name, wait.name) == wait.name:
-                return signal
+            self._taken.add(signal.name)
+            return signal
         return None
 
 
