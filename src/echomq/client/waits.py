@@ -31,13 +31,13 @@ class SyncWaits:
         return interruptible(function)()
 
     @staticmethod
-    def call_any(function: Callable[[], Any]) -> Any:
+    def call_and_await(function: Callable[[], Any]) -> Any:
         """Like `call_step`, but run an async function on a temporary event loop."""
         result = function()
         return run_coroutine(asyncio.wait_for(result, None), "step") if inspect.isawaitable(result) else result
 
     @staticmethod
-    def shield(function: Callable[[], T], _is_shielded: Callable[[], bool]) -> T:
+    def ignore_cancellation(function: Callable[[], T], _is_ignored: Callable[[], bool]) -> T:
         """Return the result of a function. Nothing cancels a thread."""
         return function()
 
@@ -80,17 +80,17 @@ class AsyncWaits:
         result = function()
         return await result if inspect.isawaitable(result) else result
 
-    call_any = call_step
+    call_and_await = call_step
 
     @staticmethod
-    async def shield(function: Callable[[], Coroutine[Any, Any, T]], is_shielded: Callable[[], bool]) -> T:
-        """Return the result of a function, and ignore a cancellation of the caller for as long as `is_shielded`."""
+    async def ignore_cancellation(function: Callable[[], Coroutine[Any, Any, T]], is_ignored: Callable[[], bool]) -> T:
+        """Return the result of a function, which a cancellation of the caller does not stop while `is_ignored()`."""
         task = asyncio.create_task(function())
         while not task.done():
             try:
                 await asyncio.wait([task])
             except asyncio.CancelledError as error:
-                if not is_shielded():
+                if not is_ignored():
                     task.cancel(*error.args)
         return task.result()
 

@@ -495,8 +495,8 @@ class Context:
             raise InvalidOptionError("irreversible", irreversible, "False for a step that has an undo")
         return Context(self._job, self._backend, merged)
 
-    def _waits(self, runner: Callable[[Any], StepRunner]) -> StepRunner:
-        """Return the runner for a call that has no function, and would ignore a declared clean-up."""
+    def _runner_without_undo(self, runner: Callable[[Any], StepRunner]) -> StepRunner:
+        """Return the runner for a sleep, wait or iteration, or raise if it would ignore `undo` or `irreversible`."""
         if "undo" in self._step_options or self._step_options.get("irreversible"):
             raise Fail("`undo` and `irreversible` only apply to `step` and `astep`. Call this method on `ctx` itself.")
         return runner(self._job)
@@ -556,11 +556,11 @@ class Context:
             duration: Seconds or a timedelta from the first call, or a timezone-aware datetime to sleep until. If
                 that time has passed, the call returns at once.
         """
-        self._waits(self._backend.steps).sleep(name, *_to_due("duration", duration))
+        self._runner_without_undo(self._backend.steps).sleep(name, *_to_due("duration", duration))
 
     async def asleep(self, name: str, duration: Duration | datetime) -> None:
         """Asynchronous version of `sleep`."""
-        await self._waits(self._backend.asteps).sleep(name, *_to_due("duration", duration))
+        await self._runner_without_undo(self._backend.asteps).sleep(name, *_to_due("duration", duration))
 
     @blocking_wait
     def wait_for_signal(
@@ -587,7 +587,8 @@ class Context:
         """
         names, due = _signal_names(name, signals), _to_due("timeout", timeout)
         return cast(
-            "Signal[V] | None", self._waits(self._backend.steps).wait_for_signal(name, names, value_type or Any, *due)
+            "Signal[V] | None",
+            self._runner_without_undo(self._backend.steps).wait_for_signal(name, names, value_type or Any, *due),
         )
 
     async def await_for_signal(
@@ -602,7 +603,7 @@ class Context:
         names, due = _signal_names(name, signals), _to_due("timeout", timeout)
         return cast(
             "Signal[V] | None",
-            await self._waits(self._backend.asteps).wait_for_signal(name, names, value_type or Any, *due),
+            await self._runner_without_undo(self._backend.asteps).wait_for_signal(name, names, value_type or Any, *due),
         )
 
     @blocking_wait
@@ -622,11 +623,11 @@ class Context:
             WorkflowNotFoundError: The workflow was deleted.
             ValidationError: The workflow is invalid.
         """
-        return cast("T", self._waits(self._backend.steps).wait_for(name, workflow))
+        return cast("T", self._runner_without_undo(self._backend.steps).wait_for(name, workflow))
 
     async def await_for(self, name: str, workflow: WorkflowLike[T]) -> T:
         """Asynchronous version of `wait_for`."""
-        return cast("T", await self._waits(self._backend.asteps).wait_for(name, workflow))
+        return cast("T", await self._runner_without_undo(self._backend.asteps).wait_for(name, workflow))
 
     @shielded_iterator
     def iterate(self, name: str, items: Iterable[T], *, key: Callable[[T], object] | None = None) -> Iterator[T]:
@@ -645,11 +646,11 @@ class Context:
             InvalidOptionError: `items` is something else, is a sliced QuerySet or has an item without a key. Or it has
                 over 100,000 items, and is neither a range nor a QuerySet in the order of its primary key.
         """
-        return cast("Iterator[T]", self._waits(self._backend.steps).iterate(name, items, key))
+        return cast("Iterator[T]", self._runner_without_undo(self._backend.steps).iterate(name, items, key))
 
     def aiterate(self, name: str, items: Iterable[T], *, key: Callable[[T], object] | None = None) -> AsyncIterator[T]:
         """Asynchronous version of `iterate`, for `async for`."""
-        return cast("AsyncIterator[T]", self._waits(self._backend.asteps).iterate(name, items, key))
+        return cast("AsyncIterator[T]", self._runner_without_undo(self._backend.asteps).iterate(name, items, key))
 
     def record_retry(self, error: BaseException, delay: Duration = 0) -> None:
         """Report that this attempt has failed and that the task has enqueued its own retry, as Celery tasks do.

@@ -45,7 +45,7 @@ _NO_TYPES: Final = TypeRegistry()
 class _StepBackend(ABC):
     """Creates the step runners. Subclasses decide how their requests reach the server."""
 
-    _always_loads = False
+    _always_loads_journal = False
 
     def __init__(self, workflow_backend: WorkflowBackend, shard: int, backoff: Backoff) -> None:
         self._backoff = backoff
@@ -87,8 +87,8 @@ class _StepBackend(ABC):
                 policy = replace(policy, max_attempts=job.max_attempts, backoff=policy.backoff or self._backoff)
                 backend, change_output = self._workflow_backend, partial(self._change_output, job)
                 job.replay = Replay(job, backend.with_handles(types), policy, backend.transactions, change_output)
-                if job.token == 1 and not self._always_loads:
-                    job.replay.journal = Journal()
+                if job.token == 1 and not self._always_loads_journal:
+                    job.replay.journal = Journal()  # A first attempt has no stored steps.
             return job.replay
 
     def _chunk(self, job: ActiveJob, type_name: str, value: object) -> OutputChange:
@@ -259,7 +259,7 @@ class IpcContextBackend(_StepBackend):
     Only child workflows use this process's own connection.
     """
 
-    _always_loads = True  # The request tells the worker to let the first step finish if the job is cancelled.
+    _always_loads_journal = True  # That is how the worker learns that a cancellation has to wait for a step.
 
     def __init__(
         self,

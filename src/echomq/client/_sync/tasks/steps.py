@@ -124,7 +124,7 @@ class SyncStepRunner:
             stored = self._find(name, RecordKind.RESULT)
             record = None if stored is None or replay.is_reopened(stored) else stored
             if record is None or record.kind is RecordKind.RETRYING:
-                self._begin(name)
+                self._check_may_start(name)
                 if record is None or replay.is_due(record):
                     record = self._call(call, record)
             while record.kind is RecordKind.RETRYING:
@@ -141,11 +141,10 @@ class SyncStepRunner:
         failure = FailedCalls.parse(previous.value) if previous else FailedCalls(earlier_steps=len(replay.steps))
         is_last, outer = failure.calls + 1 >= (call.policy.max_attempts or 1), replay.check_committed(name)
         step = enclosing or RunningStep(replay.attempt, name, failure.calls, is_last, outer)
-        is_ending = replay.attempt.ending is not None
         outer_owner = replay.output.enter(name, is_step=True)
         replay.branches.calling.add(name)
         try:
-            if call.is_declared and not is_ending:
+            if call.affects_undos and not replay.is_undoing:
                 where = b"" if replay.branches.is_main else IN_BRANCH
                 declared = NewRecord(undo_name(name), RecordKind.DECLARED, where, is_progress=False)
                 self._save(replace(declared, undo=UndoChange.BEGIN))
@@ -163,7 +162,7 @@ class SyncStepRunner:
                 replay.check_committed(name)
                 value = b"" if call.codec is None else replay.encode(name, call.codec, result)
                 outcome = NewRecord(name, RecordKind.RESULT, value)
-            change = call.change_for(outcome.kind, is_ending=is_ending)
+            change = call.change_for(outcome.kind, is_undoing=replay.is_undoing)
             duration_ms = SYSTEM_CLOCK.monotonic_ms() - started_at_ms
             record = self._save(replace(outcome, duration_ms=duration_ms, undo=change))
         finally:
@@ -178,8 +177,8 @@ class SyncStepRunner:
         replay = self._replay
         if replay.attempt.stop_message is not None:  # Let an attempt handle it that has time to.
             return replay.interrupt(Snooze(0))
-        if replay.attempt.ending is not None:
-            self._approach_undos(before=record.number)  # A `TaskGroup` is about to cancel the other branches.
+        if replay.is_undoing:
+            self._run_undos_once_reached(before=record.number)  # A `TaskGroup` is about to cancel the other branches.
         elif record.revival:  # It has not ended the job after all.
             self._save(replay.mark(record, ends_job=False))
         return replay.final_error(record, error)
@@ -190,7 +189,7 @@ class SyncStepRunner:
             stored = self._find(name, RecordKind.SLEEP)
             if stored is not None and stored.kind is RecordKind.SLEPT:
                 return
-            self._begin(name)
+            self._check_may_start(name)
             sleep = stored or self._save(NewRecord(name, RecordKind.SLEEP, b"", delay_ms, due_ms))
             if sleep.due_ms > self._replay.now_ms:
                 self._park(Suspension(name, sleep.due_ms))
@@ -204,7 +203,7 @@ class SyncStepRunner:
         with self._enter(name, RecordKind.WAIT):
             codec, wait = replay.codec(name, hint), self._find(name, RecordKind.WAIT)
             if wait is None or wait.kind is RecordKind.WAIT:
-                self._begin(name)
+                self._check_may_start(name)
                 shape = describe_shape(hint).encode()[:SMALL_VALUE_BYTES]
                 wait = wait or self._save(NewRecord(name, RecordKind.WAIT, shape, delay_ms, due_ms))
                 signal = self._take_signal(wait, signals, codec) or self._await_signal(wait, signals, codec)
@@ -240,7 +239,7 @@ class SyncStepRunner:
     def _await_workflow(self, name: str, workflow: Any) -> Any:
         replay, workflows = self._replay, self._get_workflows()
         if (record := replay.steps.get(name)) is None:
-            self._begin(name)
+            self._check_may_start(name)
             replay.check_committed(name)
             draft_id, submission = workflows.draft(workflow)
             record = self._save(NewRecord(name, RecordKind.WORKFLOW, draft_id.encode(), submission=submission))
@@ -264,7 +263,7 @@ class SyncStepRunner:
             stored = self._find(name, RecordKind.CURSOR)
             if stored is not None and not stored.value:
                 return
-            self._begin(name)
+            self._check_may_start(name)
             iteration.resume(stored or self._save(iteration.start()))
         is_first = True
         while (query := iteration.next_query()) is not None:
@@ -299,15 +298,15 @@ class SyncStepRunner:
     def conclude(self, error: BaseException) -> BaseException:
         """Let the other branches finish after the task has raised, and return the exception to act on."""
         replay = self._replay
-        if replay.attempt.ending is not None and replay.interruption is None and replay.attempt.stop_message is None:
+        if replay.is_undoing and replay.interruption is None and replay.attempt.stop_message is None:
             try:
-                self._conclude_undos(error)
+                self._run_undos_after_task(error)
             except BaseException as outcome:
                 error = outcome
         interruption = replay.interruption
         replay.interrupt(asyncio.CancelledError("the task has ended"))
         self._let_finish(replay.branches.running)  # They could not store their results later.
-        if interruption is not None or replay.attempt.ending is not None:
+        if interruption is not None or replay.is_undoing:
             return interruption if isinstance(interruption, ControlFlow) else error
         error, marks = replay.conclude(error)
         with suppress(EchoMQError):  # Then the acknowledgement fails too, and the next attempt comes here again.
@@ -358,16 +357,16 @@ class SyncStepRunner:
             else:
                 replay.loader = name
                 self._load(name)
-        if replay.attempt.ending is not None and not replay.enclosing_step:
-            self._approach_undos(before=0)
+        if replay.is_undoing and not replay.enclosing_step:
+            self._run_undos_once_reached(before=0)
         return replay.find(name, kind)
 
-    def _begin(self, name: str) -> None:
+    def _check_may_start(self, name: str) -> None:
         """Raise unless a step that has not finished may run."""
         replay = self._replay
         replay.check_stop()
-        if replay.attempt.ending is not None and not replay.enclosing_step:
-            self._approach_undos(before=math.inf)
+        if replay.is_undoing and not replay.enclosing_step:
+            self._run_undos_once_reached(before=math.inf)
             raise asyncio.CancelledError(replay.attempt.ending)
         replay.check_room(name)
 
@@ -390,10 +389,11 @@ class SyncStepRunner:
 
     # An attempt that only runs undos
 
-    def _approach_undos(self, *, before: float) -> None:
-        """Run the undos and raise, once the task has reached them all. They then run within its middleware.
+    def _run_undos_once_reached(self, *, before: float) -> None:
+        """If the replay has reached every step with an outstanding undo, run the undos and raise. Otherwise return.
 
-        Returns if that is up to the caller, after waiting for the branches whose undos precede a record number.
+        Running them from a step's call keeps them within the task's middleware. Before returning, this waits for other
+        branches to reach the missing steps whose record numbers are less than `before`.
         """
         replay, undos, branches = self._replay, self._replay.undos, self._replay.branches
         # An async task's undos may need its event loop.
@@ -402,7 +402,7 @@ class SyncStepRunner:
             replay.check_waiting()
             if not replay.missing_undos and may_run and undos.lock.acquire(blocking=False):
                 # The caller may be in an `asyncio.timeout`, or in a `TaskGroup` whose other branch is about to raise.
-                SyncWaits.shield(self._run_undos, lambda: replay.may_finish_calls)
+                SyncWaits.ignore_cancellation(self._run_undos, lambda: replay.may_finish_calls)
             # A coroutine that raised could have its `TaskGroup` cancel the undos.
             if not ((undos.lock.locked() and branches.is_coroutine) or replay.expects_undos(before)):
                 break
@@ -410,8 +410,8 @@ class SyncStepRunner:
         if not replay.missing_undos:
             raise asyncio.CancelledError(replay.attempt.ending)
 
-    def _conclude_undos(self, error: BaseException) -> NoReturn:
-        """Run the undos that the task has reached, after it has ended without that."""
+    def _run_undos_after_task(self, error: BaseException) -> NoReturn:
+        """Run the undos that the replay has reached, if the task has ended before a step could run them."""
         replay = self._replay
         if replay.journal is None:
             self._load("undo")
@@ -429,7 +429,7 @@ class SyncStepRunner:
             replay.check_stop()
             assert replay.journal is not None
             for name in filter(reached.__contains__, replay.journal.unsettled):
-                self._finish(reached[name])
+                self._call_until_final(reached[name])
             journal = self._load("undo") if replay.journal.unsettled else replay.journal
             failed, missing = [], replay.missing_undos
             # A step without an outcome may be irreversible.
@@ -439,19 +439,19 @@ class SyncStepRunner:
                 step, record = reached[name], replay.steps[undo_name(name)]
                 if record.kind is not RecordKind.FAILED or replay.is_reopened(record):
                     undo = partial(step.call_undo, replay.steps[name].value)
-                    record = self._finish(StepCall(record.name, undo, None, step.policy))
+                    record = self._call_until_final(StepCall(record.name, undo, None, step.policy))
                 if record.kind is RecordKind.FAILED:
                     failed.append(self._save(replay.mark(record, ends_job=True)))
             raise replay.end_undos(failed, missing)
         finally:
             replay.undos.lock.release()
 
-    def _finish(self, call: StepCall) -> Record:
+    def _call_until_final(self, call: StepCall) -> Record:
         """Return the final outcome of an undo or an interrupted step, or suspend the job until its retry."""
         replay, previous = self._replay, self._replay.steps.get(call.name)
         if replay.attempt.stop_message is not None:  # An attempt that has the time continues.
             raise replay.interrupt(Snooze(0))
-        call = call._replace(function=partial(SyncWaits.call_any, call.function))
+        call = call._replace(function=partial(SyncWaits.call_and_await, call.function))
         record = self._call(call, previous if previous and previous.kind is RecordKind.RETRYING else None)
         if record.kind is RecordKind.RETRYING:
             raise replay.suspend(Suspension(record.subject, record.due_ms, is_backoff=True, is_cleanup=True), call.name)

@@ -174,6 +174,11 @@ class Replay:
         return RunningStep.of(self.attempt)
 
     @property
+    def is_undoing(self) -> bool:
+        """Whether the job has failed for good or was cancelled, so that this attempt only runs its undos."""
+        return self.attempt.ending is not None
+
+    @property
     def may_finish_calls(self) -> bool:
         """Whether the steps in progress are given the time to finish."""
         message = self.attempt.stop_message
@@ -224,12 +229,12 @@ class Replay:
             self._claims[name] = 0  # It follows whatever its enclosing step follows.
 
     def declare(self, call: StepCall, *, has_options: bool) -> None:
-        """Check the options of a step that has been claimed, and keep its undo if the job is ending."""
-        if call.is_declared and (self.enclosing_step or self.output.is_in_item):
+        """Check the options of a step that has been claimed, and keep its undo if this attempt has to run it."""
+        if call.affects_undos and (self.enclosing_step or self.output.is_in_item):
             raise self.fail(call.name, _SKIPPED_UNDO)
         if has_options and self.enclosing_step:
             raise self.fail(call.name, "is retried with the step that encloses it. Give the options to that one")
-        if self.attempt.ending is not None:
+        if self.is_undoing:
             self.undos.reach(call)
 
     def find(self, name: str, kind: RecordKind) -> Record | None:
@@ -305,7 +310,7 @@ class Replay:
 
     def is_reopened(self, record: Record) -> bool:
         """Return whether a step has ended the job, which someone has since retried."""
-        is_open = self.attempt.ending is None or record.is_undo
+        is_open = not self.is_undoing or record.is_undo
         return is_open and self.journal is not None and 0 < record.revival <= self.journal.revivals
 
     def mark(self, record: Record, *, ends_job: bool) -> NewRecord:
@@ -358,17 +363,17 @@ class Replay:
         """Return the exception that decides the outcome of an attempt that has raised, and the writes to make."""
         failed = [] if isinstance(find_control_flow(error), Snooze) else self._find_failed(error, follows_context=True)
         causes = self._find_failed(error, follows_context=False)
-        sequels = [sequel for step in failed for sequel in self._find_sequels(step)]
-        if not failed or (sequels and not (causes or isinstance(error, Fail) or self.attempt.is_last_attempt)):
+        later = [name for step in failed for name in self._find_later_steps(step)]
+        if not failed or (later and not (causes or isinstance(error, Fail) or self.attempt.is_last_attempt)):
             return error, []  # The failure stays final, and leads a retry to the same steps.
         for name, original in list(self._originals.items()):  # Reports show where the function has raised.
             if error is (copy := self._failures.get(name)):
                 error = original
             elif copy is not None:
                 copy.__traceback__, copy.__cause__ = original.__traceback__, original.__cause__
-        marks = [self.mark(step, ends_job=True) for step in self._to_reopen(failed, has_cleaned_up=bool(sequels))]
-        if sequels:
-            reason = f"step {sequels[0]!r} began after this failure, and may have cleaned up"
+        marks = [self.mark(step, ends_job=True) for step in self._to_reopen(failed, has_cleaned_up=bool(later))]
+        if later:
+            reason = f"step {later[0]!r} began after this failure, and may have cleaned up"
             return DeadLetter(reason, error, is_compensated=True), [_COMPENSATED, *marks]
         return DeadLetter(_describe_failure(causes[0]), error) if causes else error, marks
 
@@ -406,7 +411,7 @@ class Replay:
                 unvisited += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
         return [self.steps[name] for key, name in names.items() if key in seen]
 
-    def _find_sequels(self, failed: Record) -> list[str]:
+    def _find_later_steps(self, failed: Record) -> list[str]:
         """Return the steps that began after a step had raised its final error, and that may therefore handle it."""
         raised_at = self._raised.get(failed.name)
         return [
@@ -423,7 +428,7 @@ class Replay:
             step
             for step in list(self.steps.values())
             if step.kind is RecordKind.FAILED and step not in failed and step.number > min(starts, default=MAX_RECORDS)
-            if not step.is_undo and (has_cleaned_up or not self._find_sequels(step))
+            if not step.is_undo and (has_cleaned_up or not self._find_later_steps(step))
         ]
         return [step for step in failed if step.kind is RecordKind.FAILED or not has_cleaned_up] + alongside
 

@@ -28,8 +28,8 @@ class StepCall(NamedTuple):
     is_irreversible: bool = False
 
     @property
-    def is_declared(self) -> bool:
-        """Whether the job's undos depend on the outcome."""
+    def affects_undos(self) -> bool:
+        """Whether the step has an undo or is irreversible."""
         return self.undo is not None or self.is_irreversible
 
     def call_undo(self, stored: bytes) -> object:
@@ -42,11 +42,11 @@ class StepCall(NamedTuple):
             raise Fail(f"its stored result cannot be read: {error.describe()}") from None
         return self.undo(result)
 
-    def change_for(self, outcome: RecordKind, *, is_ending: bool) -> UndoChange:
-        """Return what an outcome does to the outstanding undos. A job that is ending has to see its retries through."""
+    def change_for(self, outcome: RecordKind, *, is_undoing: bool) -> UndoChange:
+        """Return what an outcome does to the outstanding undos. While undoing, a step stays unsettled until final."""
         if self.codec is None:
             return UndoChange.UNDONE if outcome is RecordKind.RESULT else UndoChange.NONE
-        if not self.is_declared or (is_ending and outcome is RecordKind.RETRYING):
+        if not self.affects_undos or (is_undoing and outcome is RecordKind.RETRYING):
             return UndoChange.NONE
         if outcome is not RecordKind.RESULT:
             return UndoChange.FAILED
@@ -54,7 +54,7 @@ class StepCall(NamedTuple):
 
 
 class Undos:
-    """Collects the declared steps of a replay.
+    """Collects the steps of a replay that have an undo or are irreversible.
 
     Attributes:
         reached: Those steps by name.
@@ -69,7 +69,7 @@ class Undos:
     def reach(self, call: StepCall) -> None:
         """Take note of a step that the task has called."""
         self._reached_at = SYSTEM_CLOCK.monotonic()
-        if call.is_declared:
+        if call.affects_undos:
             self.reached[call.name] = call
 
     def find_missing(self, journal: Journal) -> list[str]:
@@ -83,6 +83,6 @@ class Undos:
         if SYSTEM_CLOCK.monotonic() - self._reached_at >= _REACH_TIMEOUT_S:
             return False
         records = [record for name in self.find_missing(journal) if (record := steps[undo_name(name)]).number < before]
-        if is_main:  # It does not wait for a step of its own. Only the first record of an undo tells.
+        if is_main:  # It must not wait for its own steps. A record shows the branch until the undo has run.
             return any(record.kind is not RecordKind.DECLARED or record.value == IN_BRANCH for record in records)
         return bool(records)
