@@ -15,7 +15,7 @@ from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq._utils.errors import MissingKeyError
 from echomq._utils.lazy import LazyModule
 from echomq._utils.validation import Duration, to_ms
-from echomq.errors import DecodeError, InvalidOptionError, InvalidResultError
+from echomq.errors import DecodeError, InvalidOptionError, InvalidResultError, JobTimeoutError
 from echomq.protocol.limits.calls import MAX_PAUSE_MS
 from echomq.protocol.validation import check_max_attempts
 
@@ -334,12 +334,17 @@ def _call_strategy(
 def _first_match(error: BaseException, types: tuple[type[BaseException], ...]) -> type[BaseException] | None:
     if not types:
         return None
-    return next((cls for member in _walk_group(error) for cls in types if isinstance(member, cls)), None)
+    return next((cls for member in _walk_group(error) for cls in types if _matches(member, cls)), None)
 
 
 def _all_match(error: BaseException, types: tuple[type[BaseException], ...]) -> bool:
     leaves = (member for member in _walk_group(error) if not isinstance(member, BaseExceptionGroup))
-    return isinstance(error, types) or all(isinstance(leaf, types) for leaf in leaves)
+    return isinstance(error, types) or all(any(_matches(leaf, cls) for cls in types) for leaf in leaves)
+
+
+def _matches(error: BaseException, cls: type[BaseException]) -> bool:
+    """A job's timeout counts as a `TimeoutError`, although `except` clauses do not catch it as one."""
+    return isinstance(error, cls) or (isinstance(error, JobTimeoutError) and issubclass(TimeoutError, cls))
 
 
 def _walk_group(error: BaseException) -> Iterator[BaseException]:

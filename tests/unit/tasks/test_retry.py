@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq.errors import DecodeError, InvalidOptionError
+from echomq.errors import DecodeError, InvalidOptionError, JobTimeoutError
 from echomq.tasks import Fail, Retry, Snooze
 from echomq.tasks.retry import ControlFlow, RetryDecision, RetryPolicy, RetryStrategy, decide_retry, find_control_flow
 
@@ -51,6 +51,14 @@ def faulty_strategy(error: BaseException, attempt: int) -> Retry:
             Fail("not retried: DnsError is in never_retry"),
         ),
         (RetryPolicy(never_retry=(DnsError,), retry_on=(NetworkError,)), NetworkError(), Retry()),
+        (RetryPolicy(retry_on=(TimeoutError,)), JobTimeoutError(), Retry()),
+        (RetryPolicy(retry_on=(Exception,)), JobTimeoutError(), Retry()),
+        (RetryPolicy(retry_on=(DnsError,)), JobTimeoutError(), Fail("not retried: retry_on allows only DnsError")),
+        (
+            RetryPolicy(never_retry=(TimeoutError,)),
+            JobTimeoutError(),
+            Fail("not retried: TimeoutError is in never_retry"),
+        ),
         # Exception groups
         (
             RetryPolicy(retry_on=(NetworkError,)),
