@@ -24,6 +24,7 @@ _MAX_MESSAGE_LENGTH: Final = 2_000
 _MAX_TYPE_NAME_LENGTH: Final = 300
 _MAX_NOTES: Final = 10
 _MAX_NOTE_LENGTH: Final = 500
+_MAX_GROUP_DEPTH: Final = 5
 _MAX_GROUP_MEMBERS: Final = 10
 _MAX_DETAILED_MEMBERS: Final = 3
 _MAX_MEMBER_PREVIEW_LENGTH: Final = 200
@@ -86,8 +87,17 @@ def _is_internal(filename: str) -> bool:
     return filename.startswith(_EXECUTION_DIR) or filename in (contextlib.__file__, interrupts.__file__)
 
 
+def _list_members(error: BaseException) -> tuple[BaseException, ...]:
+    """Return the first members of a group. Those of nested groups, as nested `TaskGroup`s raise, take their place."""
+    members: tuple[BaseException, ...] = (error,) if isinstance(error, BaseExceptionGroup) else ()
+    for _ in range(_MAX_GROUP_DEPTH):
+        groups = [each.exceptions if isinstance(each, BaseExceptionGroup) else (each,) for each in members]
+        members = tuple(each for group in groups for each in group[:_MAX_GROUP_MEMBERS])[:_MAX_GROUP_MEMBERS]
+    return members
+
+
 def _format_error(error: BaseException) -> str:
-    members = error.exceptions[:_MAX_GROUP_MEMBERS] if isinstance(error, BaseExceptionGroup) else ()
+    members = _list_members(error)
     cause = error.__cause__ or (None if error.__suppress_context__ else error.__context__)
     summary = _summary(error) + _preview_members(members)
     if cause is not None and type(error) is Retry and error.reason is None:  # Logs and listings show only this line.

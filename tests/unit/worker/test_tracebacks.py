@@ -97,6 +97,11 @@ def test_first_group_members_and_cause_have_tracebacks() -> None:
     assert all(lines[index].endswith("in with_traceback") for index in frame_indexes)
 
 
+def test_first_line_names_the_members_of_nested_groups() -> None:
+    group = ExceptionGroup("outer", [ExceptionGroup("inner", [ValueError("boom")])])
+    assert "ValueError: boom" in format_error(group).splitlines()[0]
+
+
 def test_includes_notes_up_to_a_limit() -> None:
     error = ValueError("boom")
     error.add_note("while reading order 7")
