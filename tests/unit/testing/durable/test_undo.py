@@ -358,6 +358,23 @@ def test_error_in_another_branch_does_not_interrupt_an_undo(jobs: MemoryApp) -> 
     assert (calls, error_of(job).partition(":")[0]) == (["began", "ended"], "compensated")
 
 
+@each_join
+def test_refused_wait_does_not_keep_another_branch_from_its_undo(jobs: MemoryApp, join: Callable[..., Any]) -> None:
+    service = Service()
+
+    async def program(ctx: Context) -> None:
+        async def wait() -> None:
+            await ctx.astep("slow", asyncio.sleep, 0.05)
+            await ctx.asleep("refused", 1)
+
+        await service.book(ctx, "flight")
+        await join(wait(), service.book(ctx, "hotel"))
+
+    job = enqueue(jobs, program)
+    jobs.drain(raise_errors=False)
+    assert (service.done[2:], error_of(job).partition(":")[0]) == (["-hotel", "-flight"], "compensated")
+
+
 def test_branch_that_never_arrives_is_reported(jobs: MemoryApp, monkeypatch: pytest.MonkeyPatch) -> None:
     service, names = Service(), ["a", "b"]
 

@@ -329,7 +329,10 @@ class Replay:
 
     def fail(self, name: str, problem: str) -> BaseException:
         """Dead-letter the job because of a mistake in its code, which a retry would repeat."""
-        return self.interrupt(Fail(f"Step {name!r} {problem}."))
+        error = Fail(f"Step {name!r} {problem}.")
+        if self.attempt.ending is not None and not self.undos.lock.locked():
+            return error  # The job has failed already, and the attempt must last until its undos have run.
+        return self.interrupt(error)
 
     def reject(self, error: DecodeError) -> BaseException:
         """End the attempt because of data that cannot be decrypted, which the task must not take for a failure."""
