@@ -202,7 +202,7 @@ def operator_actions_take_effect(facts: Facts) -> Iterator[str]:
                 and not facts.may_be_resent(job)
             ):
                 for run in job.runs:
-                    if run.start > action.end + TRANSIT and facts.is_undisturbed(run):
+                    if run.start > action.end + TRANSIT * (before.state == "active") and facts.is_undisturbed(run):
                         yield f"{job} started at {run.start:.3f}, after {action.event.do} at {action.end:.3f}"
 
 
