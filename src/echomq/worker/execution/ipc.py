@@ -14,7 +14,6 @@ Each message is one frame of `_utils/framing.py`. Nothing is pickled. Every mess
 `run_id` of its request, so a late message cannot be attributed to the next job.
 """
 
-import mmap
 from enum import IntEnum
 from typing import Final, Literal, Self
 
@@ -160,14 +159,3 @@ class SharedFlag(IntEnum):
 
 SHARED_STACK: Final = slice(len(SharedFlag), 8192)
 """The rest of that memory: the running job's id, a newline and its stack, padded with zeros."""
-
-
-def write_shared(memory: mmap.mmap, region: slice, text: str) -> None:
-    """Store a string in a region of the shared memory, truncating it if necessary."""
-    size = region.stop - region.start
-    memory[region] = text.encode(errors="replace")[:size].ljust(size, b"\0")
-
-
-def read_shared(memory: mmap.mmap, region: slice) -> str:
-    """Return what `write_shared` has stored."""
-    return memory[region].rstrip(b"\0").decode(errors="replace")

@@ -53,7 +53,6 @@ from echomq.worker.execution.ipc import (
     UpdateReply,
     UpdateRequest,
     WaitReport,
-    write_shared,
 )
 from echomq.worker.job import CURRENT_JOB, ActiveJob
 from echomq.worker.log import finish_logging_setup, log_stack
@@ -71,7 +70,7 @@ MAIN_MODULE_NAME: Final = "__mp_main__"
 """The name under which the worker's main script is imported, so that its `__main__` block does not run."""
 
 TIMEOUT_SIGNAL: Final = signal.SIGURG
-"""Sent by the worker after it has set a flag to stop the running task. Operators have no reason to send it."""
+"""Sent by the worker after it has set `SharedFlag.HAS_TIMED_OUT`. Operators have no reason to send it."""
 
 _CPU_TIMERS: Final = {signal.SIGVTALRM: signal.ITIMER_VIRTUAL, signal.SIGPROF: signal.ITIMER_PROF}
 _RESTORED_SIGNALS: Final = (*_CPU_TIMERS, TIMEOUT_SIGNAL, *CONTROL_SIGNALS, signal.SIGALRM, signal.SIGCHLD)
@@ -190,7 +189,8 @@ def _report_stack(flags: mmap.mmap) -> None:
     """Pass the running job's stack to the worker if that has asked for it, and otherwise log it."""
     job, stack = CURRENT_JOB.get(None), format_thread_stack(threading.get_ident())
     if flags[SharedFlag.WANTS_STACK]:
-        write_shared(flags, SHARED_STACK, "" if job is None else f"{job.job_id}\n{stack}")
+        text, size = "" if job is None else f"{job.job_id}\n{stack}", SHARED_STACK.stop - SHARED_STACK.start
+        flags[SHARED_STACK] = text.encode(errors="replace")[:size].ljust(size, b"\0")
         flags[SharedFlag.WANTS_STACK] = False
     elif job is not None:
         log_stack(job, stack)
@@ -293,7 +293,7 @@ def _receive_timeout(job: ActiveJob, flags: mmap.mmap) -> None:
 class ModuleLoader:
     """Imports task modules by name, and the worker's main script from its file."""
 
-    def __init__(self, main_file: str | None, main_package: str | None, app_target: str | None = None) -> None:
+    def __init__(self, main_file: str | None, main_package: str | None, app_target: str | None) -> None:
         self._app_target = app_target
         self._main_file = main_file
         self._main_package = main_package

@@ -45,7 +45,6 @@ from echomq.worker.execution.ipc import (
     UpdateReply,
     UpdateRequest,
     WaitReport,
-    read_shared,
 )
 from echomq.worker.execution.process_main import PROCESS_MARKER, TIMEOUT_SIGNAL, find_task, main
 from echomq.worker.job_table import create_anonymous_file
@@ -591,7 +590,7 @@ class TaskProcess(asyncio.Protocol):
             if SYSTEM_CLOCK.monotonic() > deadline:
                 return ""
             await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
-        return read_shared(self.flags, SHARED_STACK)
+        return self.flags[SHARED_STACK].rstrip(b"\0").decode(errors="replace")
 
     def _signal(self, signum: int) -> None:
         if self._popen.returncode is None:

@@ -73,4 +73,4 @@ class StackReader:
             return format_thread_stack(job.thread_id)
         if self._is_on_loop(job):
             return format_thread_stack(self._loop_thread_id)
-        return None if job.is_process_task or job.process is not None else format_task_stack(task)
+        return None if job.is_process_task else format_task_stack(task)
