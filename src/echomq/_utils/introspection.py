@@ -3,6 +3,7 @@
 Python 3.14 allows unquoted forward references, for which `inspect` raises `NameError` by default.
 """
 
+import builtins
 import inspect
 import sys
 from collections.abc import Callable
@@ -16,6 +17,14 @@ if sys.version_info >= (3, 14):
 else:
     get_annotations = inspect.get_annotations
     get_signature = inspect.signature
+
+
+def find_loaded_class(module: str, qualname: str) -> type | None:
+    """Return a class by name if this process has loaded it. Imports nothing, and runs no code of the module."""
+    target: object = sys.modules.get("__main__" if module == "__mp_main__" else module, builtins)
+    for name in qualname.split("."):  # `getattr` could run the lazy import of a module.
+        target = getattr(target, "__dict__", {}).get(name)
+    return target if isinstance(target, type) else None
 
 
 def is_async_callable(function: Callable[..., object]) -> bool:

@@ -4,9 +4,7 @@ Hooks, log handlers and error trackers run in the worker and expect a real excep
 message, simple attributes, notes, cause and stack, but no local variables.
 """
 
-import builtins
 import contextlib
-import sys
 import traceback
 from collections.abc import Callable, Iterator
 from functools import lru_cache
@@ -15,6 +13,7 @@ from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
+from echomq._utils.introspection import find_loaded_class
 from echomq._utils.text import truncate
 
 _MAX_DEPTH: Final = 4
@@ -130,7 +129,7 @@ def _instantiate(info: ExceptionInfo) -> BaseException:
     if info.members:
         args = (info.message.rpartition(" (")[0], [rebuild_exception(member) for member in info.members])
     for index, names in enumerate(info.classes):
-        if (base := _find_class(*names)) is None:
+        if (base := find_loaded_class(*names)) is None or not issubclass(base, BaseException):
             continue
         with contextlib.suppress(BaseException):  # `__new__`, `__str__` and `__init_subclass__` are user code.
             if index == 0 and str(error := _new(base, args, info)) == info.message:
@@ -147,13 +146,6 @@ def _new(cls: type[BaseException], args: tuple[object, ...], info: ExceptionInfo
     BaseException.__setattr__(error, "args", args)
     vars(error).update(info.attributes)
     return error
-
-
-def _find_class(module: str, qualname: str) -> type[BaseException] | None:
-    target: object = sys.modules.get("__main__" if module == "__mp_main__" else module, builtins)
-    for name in qualname.split("."):
-        target = getattr(target, "__dict__", {}).get(name)
-    return target if isinstance(target, type) and issubclass(target, BaseException) else None
 
 
 @lru_cache(maxsize=256)

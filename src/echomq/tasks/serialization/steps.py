@@ -4,7 +4,6 @@ Both are JSON with type tags, because the code that reads them can be days young
 """
 
 import json
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from enum import EnumType
@@ -14,6 +13,7 @@ from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple, Union, 
 
 import msgspec
 
+from echomq._utils.introspection import find_loaded_class
 from echomq.errors import InvalidOptionError
 from echomq.tasks.serialization.codecs import InvalidValueError, UnknownNameError, type_name
 from echomq.tasks.serialization.encryption import escape_marker
@@ -57,12 +57,12 @@ class _LoadedTypes(TypeRegistry):
         if (registered := super().find(cls)) is not None or not isinstance(cls, type):
             return registered
         name = f"{cls.__module__}:{cls.__qualname__}"
-        return RegisteredType(cls, name, None, None) if _find_loaded_class(name) is cls else None
+        return RegisteredType(cls, name, None, None) if _find_data_class(name) is cls else None
 
     def find_named(self, name: str) -> RegisteredType | None:
         if ":" not in name:
             return super().find_named(name)
-        if (cls := _find_loaded_class(name)) is None:
+        if (cls := _find_data_class(name)) is None:
             raise UnknownNameError(
                 f"the class {name!r:.200} is not loaded. Import its module at the top of the task's module."
                 " If the class has moved, import it in its old module too"
@@ -70,12 +70,10 @@ class _LoadedTypes(TypeRegistry):
         return RegisteredType(cls, name, None, None)
 
 
-def _find_loaded_class(name: str) -> type | None:
+def _find_data_class(name: str) -> type | None:
     module, _, qualname = name.partition(":")
-    target: object = sys.modules.get("__main__" if module == "__mp_main__" else module)
-    for part in qualname.split("."):  # `getattr` could run the lazy import of a module.
-        target = getattr(target, "__dict__", {}).get(part)
-    return target if isinstance(target, type) and _is_data_class(target) else None
+    cls = find_loaded_class(module, qualname)
+    return cls if cls is not None and _is_data_class(cls) else None
 
 
 @lru_cache(maxsize=1024)

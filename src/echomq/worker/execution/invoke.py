@@ -12,7 +12,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Protocol, Self, TypeVar
 
-from echomq._utils.aio import run_in_thread
+from echomq._utils.aio import run_coroutine, run_in_thread
 from echomq._utils.interrupts import interruptible
 from echomq._utils.introspection import is_async_callable, wraps_async_callable
 from echomq.errors import InvalidResultError, InvalidTaskError
@@ -340,10 +340,7 @@ async def _call_wrapper(wrapper: Callable[..., object], /, *args: object, **kwar
 def _call_wrapper_in_process(wrapper: Callable[..., object], /, *args: object, **kwargs: object) -> object:
     """Call a sync wrapper of an async function, and run the coroutine if it returns one."""
     value = wrapper(*args, **kwargs)
-    if not inspect.isawaitable(value):
-        return value
-    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # Preserves the thread's current loop.
-        return runner.run(asyncio.wait_for(value, None))
+    return run_coroutine(asyncio.wait_for(value, None), "task") if inspect.isawaitable(value) else value
 
 
 def _reject_awaitable(name: str, value: object) -> object:
