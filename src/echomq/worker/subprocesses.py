@@ -1,8 +1,9 @@
-"""Starting worker and task processes, and tying their lifetime and signal handling to their parent's."""
+"""Starting worker and task processes, counting their CPUs, and tying their lifetime and signals to their parent's."""
 
 import contextlib
 import fcntl
 import json
+import math
 import os
 import signal
 import socket
@@ -10,6 +11,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path, PurePosixPath
 from typing import IO, Any, Final, NamedTuple, NoReturn
 
 import psutil
@@ -230,3 +232,26 @@ def _after_fork_in_child() -> None:
 
 
 os.register_at_fork(before=_before_fork, after_in_parent=_restore_signal_mask, after_in_child=_after_fork_in_child)
+
+
+def available_cpus(root: Path = Path("/")) -> int:
+    """Return the number of CPUs that the affinity mask and the quotas allow, rounded up. Tests replace `root`."""
+    count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    for directory in _list_cgroups(root):
+        for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):  # Versions 2 and 1.
+            with contextlib.suppress(OSError, ValueError):  # Without a limit, the quota is "max" or -1.
+                quota, period = (int(word) for name in names for word in (directory / name).read_text().split())
+                if quota > 0:
+                    count = min(count, math.ceil(quota / period))
+    return count
+
+
+def _list_cgroups(root: Path) -> Iterator[Path]:
+    """Yield this process's control groups and their ancestors. A container may have its own group at the top."""
+    with contextlib.suppress(OSError):
+        for line in (root / "proc/self/cgroup").read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            if not controllers or "cpu" in controllers.split(","):
+                group = PurePosixPath(path.lstrip("/"))
+                for ancestor in (group, *group.parents):
+                    yield root / "sys/fs/cgroup" / ("cpu" if controllers else "") / ancestor

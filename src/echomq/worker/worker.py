@@ -13,7 +13,6 @@ from typing import Any, Final, Self
 
 from echomq._utils.aio import run_coroutine
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
-from echomq._utils.cpus import available_cpus
 from echomq._utils.errors import ShardCountError, already_running_error
 from echomq._utils.redaction import Redactor
 from echomq._utils.signals import STOP_SIGNALS, InterruptCounter, respect_nohup
@@ -65,7 +64,7 @@ from echomq.worker.services.stacks import StackReader
 from echomq.worker.shards import list_shards, poll_scale
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.worker.stats import ConsumerHealth, WorkerStats
-from echomq.worker.subprocesses import default_signals_in_forks
+from echomq.worker.subprocesses import available_cpus, default_signals_in_forks
 
 _DEFAULT_OPTIONS: Final = WorkerOptions()
 _MAX_LOGGED_TASKS: Final = 20

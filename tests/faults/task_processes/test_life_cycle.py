@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 from echomq import JobFailedError
-from echomq._utils.cpus import available_cpus
+from echomq.worker.subprocesses import available_cpus
 from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, children_of, parse_report, pid_in, start_worker
 from tests.support.servers import RealServer
 from tests.unit.worker.execution.pool_helpers import wait_for_exit

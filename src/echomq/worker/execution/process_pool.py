@@ -23,7 +23,6 @@ import msgspec
 
 from echomq._utils.aio import run_in_thread
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.cpus import available_cpus
 from echomq._utils.errors import DeadlockError
 from echomq._utils.framing import FrameBuffer, encode_frame
 from echomq._utils.log_throttle import LogThrottle
@@ -51,7 +50,7 @@ from echomq.worker.job_table import create_anonymous_file
 from echomq.worker.log import LOG
 from echomq.worker.programs import PROGRAMS
 from echomq.worker.stats import TASK_PROCESS_BYTES, private_bytes
-from echomq.worker.subprocesses import ChildInterpreter, describe_exit, kill_session
+from echomq.worker.subprocesses import ChildInterpreter, available_cpus, describe_exit, kill_session
 
 _StartHandler = Callable[["TaskProcess"], Awaitable[None]]
 _UpdateHandler = Callable[[UpdateRequest], Awaitable[UpdateReply]]

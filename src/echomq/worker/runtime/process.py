@@ -17,7 +17,6 @@ import psutil
 
 from echomq._utils.aio import new_event_loop, run_in_thread
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.cpus import available_cpus
 from echomq._utils.errors import CredentialsError
 from echomq._utils.signals import (
     CONTROL_SIGNALS,
@@ -60,7 +59,7 @@ from echomq.worker.runtime.watchdog import is_suspended
 from echomq.worker.shards import list_shards, poll_scale
 from echomq.worker.shutdown import ShutdownPhase
 from echomq.worker.stats import rss_bytes
-from echomq.worker.subprocesses import exit_with_parent, kill_on_hangup
+from echomq.worker.subprocesses import available_cpus, exit_with_parent, kill_on_hangup
 from echomq.worker.worker import Supervision, Worker
 
 _BURST_POLL_INTERVAL_S: Final = 0.2  # Short, because a burst only ends after one more empty fetch.

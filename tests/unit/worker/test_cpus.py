@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from echomq._utils.cpus import available_cpus
+from echomq.worker.subprocesses import available_cpus
 
 V1 = "5:cpuset:/other\n4:cpu,cpuacct:/docker/a\n0::/\n"
 
