@@ -35,6 +35,7 @@ MOVE_SOURCE = QueueKeys("retired")
 
 Snapshot = dict[str, Any]
 
+_ROOT = bytes(DIRECTORY.parents[2]) + b"/"
 _START = datetime(2026, 1, 1, tzinfo=UTC)
 _HEADER = "# Recorded by tests/upgrade/snapshot.py. Do not edit: see 'Change what is stored' in CONTRIBUTING.md.\n"
 _VARIABLE = re.compile(r"JOB[0-9A-Za-z]{8,11}|[0-9a-f]{16,}|\d+")
@@ -143,6 +144,8 @@ def _dump(value: Value) -> object:
             return bytes(value)
         case set():
             return sorted(value)
+        case dict():  # The traceback in a stored error must not depend on where the repository is.
+            return {name: content.replace(_ROOT, b"") for name, content in value.items()}
         case _:
             return value.copy()
 
