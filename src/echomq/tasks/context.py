@@ -1,6 +1,8 @@
 """The `Context` passed to a running task, and the `Depends` marker for dependency injection."""
 
+import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -474,7 +476,7 @@ class Context:
             never_retry: These exceptions are final at once.
             undo: Is called with the step's result if the step has finished, and the job then fails for good or is
                 cancelled. It may be async. Undos run newest first, each like a step with the same retry options, and
-                the job is dead afterwards.
+                the job is dead afterwards. Its first parameter must not have a default, and any others must.
             irreversible: Once the step has finished, those that finished before it are no longer undone.
 
         Raises:
@@ -489,8 +491,8 @@ class Context:
         RetryPolicy().with_options(options)
         options |= {"undo": undo, "irreversible": irreversible}
         merged = {**self._step_options, **{name: value for name, value in options.items() if value is not None}}
-        if not (undo is None or callable(undo)):
-            raise InvalidOptionError("undo", type(undo).__name__, "a function that takes the result of the step")
+        if undo is not None:
+            _check_undo(undo)
         if "undo" in merged and merged.get("irreversible"):
             raise InvalidOptionError("irreversible", irreversible, "False for a step that has an undo")
         return Context(self._job, self._backend, merged)
@@ -714,6 +716,24 @@ def _bind(function: object, args: Sequence[Any], kwargs: Mapping[str, Any]) -> C
         example = '`ctx.step("charge", charge, order_id)`, not `ctx.step("charge", charge(order_id))`'
         raise Fail(f"A step takes a name and a function, but got {type(function).__name__}. Write {example}.")
     return partial(function, *args, **kwargs)
+
+
+def _check_undo(undo: object) -> None:
+    """Refuse a wrong signature before the step runs. Otherwise it would only show once the undo is needed."""
+    expected = "a function that takes the result of the step"
+    if not callable(undo):
+        raise InvalidOptionError("undo", type(undo).__name__, expected)
+    try:
+        signature = inspect.signature(undo, follow_wrapped=False)  # A decorator may supply arguments.
+    except ValueError:  # Some built-in functions have none.
+        return
+    with suppress(TypeError):
+        (name,) = signature.bind(None).arguments
+        # In `lambda item=item: ...`, the result would silently replace the item.
+        if signature.parameters[name].default is inspect.Parameter.empty:
+            return
+    hint = "Its first parameter gets the result and has no default, as in `lambda result, item=item: release(item)`"
+    raise InvalidOptionError("undo", f"function({', '.join(signature.parameters)})", expected, hint=hint)
 
 
 def _to_due(option: str, value: Duration | datetime) -> tuple[int | None, int]:

@@ -5,7 +5,7 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from functools import partial, wraps
 from typing import Any
 
 import pytest
@@ -407,6 +407,35 @@ def test_undo_that_could_not_run_is_refused(jobs: MemoryApp, mistake: str) -> No
 def test_invalid_options_are_refused(options: dict[str, Any]) -> None:
     with pytest.raises(InvalidOptionError):
         FakeJob().context.options(**options)
+
+
+def refund(payment: str, amount: int) -> None: ...
+
+
+@pytest.mark.parametrize("function", [refund, partial(refund, "a", 1), lambda: None, lambda item="a": None])
+def test_undo_with_a_wrong_signature_is_refused_before_its_step(jobs: MemoryApp, function: Any) -> None:
+    service = Service()
+    job = enqueue(jobs, lambda ctx: ctx.options(undo=function).step("charge", service.call, "charge"))
+    jobs.drain(raise_errors=False)
+    assert "undo must be a function that takes the result of the step" in error_of(job)
+    assert service.done == []
+
+
+def test_undo_may_get_its_other_arguments_elsewhere(jobs: MemoryApp) -> None:
+    done: list[object] = []
+
+    def body(ctx: Context) -> None:
+        ctx.options(undo=partial(refund, amount=1)).step("partial", str)
+        ctx.options(undo=wraps(refund)(lambda payment: refund(payment, 1))).step("decorated", str)
+        ctx.options(undo=int).step("no signature", int)
+        for item in "ab":
+            ctx.options(undo=lambda _, item=item: done.append(item)).step(item, str)  # type: ignore[misc]
+        raise Fail("declined")
+
+    job = enqueue(jobs, body)
+    jobs.drain(raise_errors=False)
+    assert error_of(job).startswith("compensated: declined")
+    assert done == ["b", "a"]
 
 
 async def test_fake_job_lists_the_outstanding_undos() -> None:
