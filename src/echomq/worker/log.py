@@ -320,6 +320,8 @@ def log_ack(job: ActiveJob, action: AckAction, verdict: Completed | Scheduled | 
         log_job_event(logging.WARNING, "deferred", job, "Job's batch failed, so it runs once more on its own")
     elif isinstance(action, DeferAction):
         log_job_event(logging.INFO, "deferred", job, "Job deferred for %gs", action.delay_ms / 1000)
+    elif isinstance(verdict, Released) and job.stopped_by is Event.CANCEL:
+        log_job_event(logging.INFO, "released", job, "Job is cancelled, and ends at its next claim")
     elif isinstance(verdict, Released):
         # Hundreds of waiting jobs can be released at once, which the worker reports in one line.
         level = logging.DEBUG if not job.has_started else logging.INFO
@@ -335,6 +337,8 @@ def _log_retry(job: ActiveJob, action: RetryAction | BuryAction, verdict: Schedu
         log_job_event(logging.WARNING, "retrying", job, message, summary, error=job.error, details=details)
         return
     message, delay = "Job failed, retrying in %gs: %s", action.delay_ms / 1000
+    if action.wait is not None and action.wait.is_cleanup:
+        message = "Job failed while undoing its steps, retrying in %gs: %s"
     if type(job.error) is Retry:  # The task asked for it, so a traceback would be noise.
         log_job_event(logging.WARNING, "retrying", job, message, delay, summary)
     else:

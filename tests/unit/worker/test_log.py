@@ -14,6 +14,7 @@ from echomq import JobId, Retry
 from echomq.protocol import Completed, Completion, Dead, Scheduled
 from echomq.protocol.ack.records import Delayed, Released
 from echomq.protocol.records import Token
+from echomq.protocol.steps.records import Suspension
 from echomq.worker.attempt.outcome import AckAction, BuryAction, DeferAction, ReleaseAction, RetryAction
 from echomq.worker.attempt.state import Event
 from echomq.worker.job import ActiveJob
@@ -72,6 +73,23 @@ def test_release_of_prefetched_job_is_quiet_unless_it_ran(
         job.start()
     log_ack(job, ReleaseAction(), Released(JOB_ID))
     assert [record.levelname for record in caplog.records] == [level]
+
+
+@pytest.mark.parametrize("is_cleanup", [False, True])
+def test_retry_of_an_undo_says_so(is_cleanup: bool, caplog: pytest.LogCaptureFixture) -> None:
+    wait = Suspension("charge", is_backoff=True, is_cleanup=is_cleanup)
+    log_ack(make_active_job(), RetryAction(1_000, 3, "down", wait=wait), Scheduled(JOB_ID))
+    assert ("while undoing its steps" in caplog.text) is is_cleanup
+
+
+def test_release_of_a_cancelled_job_says_so(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "echomq.worker")
+    job = make_active_job()
+    job.apply(Event.ASSIGN_SLOT)
+    job.start()
+    job.apply(Event.CANCEL)
+    log_ack(job, ReleaseAction(), Released(JOB_ID))
+    assert "Job is cancelled" in caplog.text
 
 
 def test_unknown_details_are_omitted_from_text(caplog: pytest.LogCaptureFixture) -> None:

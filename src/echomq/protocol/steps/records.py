@@ -103,6 +103,12 @@ def undo_name(step: str) -> str:
     return f"{step}\tundo"
 
 
+def describe_step(name: str) -> str:
+    """Return the name of a step's or an undo's record for people to read."""
+    step = name.partition("\t")[0]
+    return f"undo {step}" if name == undo_name(step) else step
+
+
 class NewRecord(Struct, frozen=True):
     """A step to store. It is due after `delay_ms` if that is set, and otherwise at `due_ms`. Internal.
 

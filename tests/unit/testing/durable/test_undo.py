@@ -409,6 +409,19 @@ def test_invalid_options_are_refused(options: dict[str, Any]) -> None:
         FakeJob().context.options(**options)
 
 
+def test_error_of_an_undo_names_it(jobs: MemoryApp) -> None:
+    def fail(_: object) -> None:
+        raise Fail("too late")
+
+    def body(ctx: Context) -> None:
+        ctx.options(undo=fail).step("charge", str)
+        raise Fail("declined")
+
+    job = enqueue(jobs, body)
+    jobs.drain(raise_errors=False)
+    assert "Step 'undo charge' failed: too late" in error_of(job)
+
+
 def refund(payment: str, amount: int) -> None: ...
 
 

@@ -273,7 +273,10 @@ def _retry_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, reset_attempts: bool, 
     if isinstance(verdict, Gone) and not has_completed(jobs, job_id):
         raise job_not_found(app, jobs.queue, job_id)
     if isinstance(verdict, Compensated):
-        raise CommandError(f"job {job_id} has cleaned up, which a retry would not reverse; pass --force to go on")
+        raise CommandError(
+            f"job {job_id} has cleaned up, and a retry would not repeat the undone steps, such as a refunded charge;"
+            " enqueue the task again to start over, or pass --force to continue without them"
+        )
     if isinstance(verdict, Duplicate):
         raise CommandError(f"job {job_id} was replaced by another with the same unique key; enqueue the task instead")
     if not isinstance(verdict, Promoted | Reprocessed):

@@ -9,7 +9,7 @@ from msgspec import Struct
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.redaction import ENCRYPTED, Redactor
 from echomq.errors import DecodeError
-from echomq.protocol.steps.records import Record, RecordKind
+from echomq.protocol.steps.records import Record, RecordKind, describe_step
 from echomq.tasks import JobStatus
 from echomq.tasks.jobs.history import MAX_SHOWN_STEPS
 from echomq.tasks.serialization.encryption import is_encrypted
@@ -79,7 +79,7 @@ def describe_journal(status: JobStatus, redactor: Redactor | None) -> tuple[list
         has_ended = record.kind in _ENDED or (record.kind is RecordKind.CURSOR and not record.value)
         return TimelineEntry(
             "signal" if is_signal else "step",
-            hide(f"undo {name}" if record.is_undo else name),
+            hide(describe_step(record.name) if record.is_undo else name),
             hide(summary),
             from_unix_ms(record.saved_at_ms) or _LATEST,
             from_unix_ms(record.due_ms) if record.due_ms else None,
@@ -122,7 +122,7 @@ def _summarize(step: Record, status: JobStatus) -> str:
         case RecordKind.CURSOR:
             return "began to iterate" if step.value else "finished all items"
         case RecordKind.RESULT if step.name in status.journal.outstanding:
-            return "completed, and has an undo"
+            return "has an undo, and completed"
         case _:
             return _FAILURES.get(step.kind, "completed")
 

@@ -36,6 +36,7 @@ from echomq.protocol.steps.records import (
     Record,
     RecordKind,
     Suspension,
+    describe_step,
 )
 from echomq.protocol.validation import check_step_name
 from echomq.tasks.context import RunningStep
@@ -284,7 +285,7 @@ class Replay:
         decision = decide_retry(policy, error, calls)
         if isinstance(decision, Snooze):
             raise self.interrupt(decision)
-        visible = _as_exception(step.name, error)
+        visible = _as_exception(describe_step(step.name), error)
         value = FailedCalls.of(visible, self_describing_codec(self.types), calls, earlier_steps).encode()
         self._originals[step.name] = visible.with_traceback(error.__traceback__)
         if isinstance(decision, Fail) or step.is_last_attempt:
