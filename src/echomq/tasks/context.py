@@ -732,7 +732,7 @@ def _check_undo(undo: object) -> None:
         # In `lambda item=item: ...`, the result would silently replace the item.
         if signature.parameters[name].default is inspect.Parameter.empty:
             return
-    hint = "Its first parameter gets the result and has no default, as in `lambda result, item=item: release(item)`"
+    hint = "Give it one parameter without a default, and bind the others: `lambda result, item=item: release(item)`"
     raise InvalidOptionError("undo", f"function({', '.join(signature.parameters)})", expected, hint=hint)
 
 
