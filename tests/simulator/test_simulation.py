@@ -3,11 +3,13 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
 
 from echomq._utils import interrupts
+from echomq.client._async.retry import AsyncRetrier
 from tests.simulator.checker import check
 from tests.simulator.generator import generate
 from tests.simulator.history import Enqueue, Interrupt, Run, Wait
@@ -70,6 +72,17 @@ def test_a_timeout_that_lands_in_echomq_is_found(monkeypatch: pytest.MonkeyPatch
     enter = interrupts.Interrupt.call
     monkeypatch.setattr(interrupts.Interrupt, "call", lambda self, _, *args, **kw: enter(self, True, *args, **kw))
     assert "timeouts_fail_only_their_own_attempt" in check(simulate(plan))
+
+
+def test_a_job_that_a_resend_repeats_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def resend_blindly(self: AsyncRetrier, enqueues: Any) -> None:
+        await self._resend(enqueues)
+
+    calls = [Event(0.5 + number / 5, "enqueue", [Call(number, "a")]) for number in range(1, 13)]
+    plan = Plan(1, {"a": {}}, [Event(0.5, "lose_replies", seconds=3), *calls])
+    assert check(simulate(plan)) == {}
+    monkeypatch.setattr(AsyncRetrier, "_resend_unconfirmed", resend_blindly)
+    assert "finished_jobs_do_not_repeat" in check(simulate(plan))
 
 
 @pytest.mark.slow
