@@ -4,7 +4,7 @@ import asyncio
 import inspect
 import traceback
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from math import inf
 from typing import Any, cast
@@ -177,7 +177,7 @@ async def _child(serial: int) -> int:
     return serial
 
 
-def _create_child(behavior: "Behavior") -> Callable[[int], Awaitable[int]]:
+def _create_child(behavior: "Behavior") -> Callable[[int], Coroutine[Any, Any, int]]:
     async def child(serial: int) -> int:
         record = behavior.history.add(ChildRun(start=behavior.kernel.now))
         await _child(serial)

@@ -86,8 +86,9 @@ def _check_due_time(facts: Facts, job: Job) -> Iterator[str]:
     """Check the time for which a new job is scheduled, unless a rate limit or a predecessor may have postponed it."""
     if "limit" in job.origin.declared or job.origin.route in WORKFLOWS:
         return
+    changes = [setting.start for setting in facts.settings] + [action.start for action in job.actions]
     for time, listed in job.sightings:
-        if facts.is_disturbed(0, time) or any(each.start <= time for each in (*facts.settings, *job.actions)):
+        if facts.is_disturbed(0, time) or any(start <= time for start in changes):
             return
         is_settled = not job.last_run(time) and all(enqueue.end < time for enqueue in job.enqueues)
         is_first = all(end < job.origin.start for _, end in _predecessors(facts, job))
