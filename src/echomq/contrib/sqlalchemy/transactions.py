@@ -310,7 +310,7 @@ class _OfSession(Tracked):
 # The references are weak, because they must not keep an abandoned session from returning its connection.
 _used: Final = ContextVar[tuple[ref[Tracked], ...]]("echomq_transactions", default=())
 _by_task: Final = WeakKeyDictionary[asyncio.Task[Any], tuple[ref[Tracked], ...]]()
-_by_connection: Final = WeakKeyDictionary[Connection, _OfConnection | None]()
+_by_connection: Final = WeakKeyDictionary[Connection, _OfConnection]()
 
 
 def used_transactions() -> list[Tracked]:
@@ -393,7 +393,7 @@ def _on_session_event(method: Callable[..., None], session: Session, *arguments:
 
 @shielded
 def _on_begin(connection: Connection) -> None:
-    _by_connection[connection] = None
+    _by_connection.pop(connection, None)
     if not getattr(connection, "_is_autocommit_isolation", bool)():
         _by_connection[connection] = own = _OfConnection(connection)
         own.record_use()
@@ -419,15 +419,13 @@ def _on_savepoint_event(method: Callable[[Tracked], None], connection: Connectio
 
 @shielded
 def _on_commit(connection: Connection) -> None:
-    if own := _by_connection.get(connection):
-        _by_connection[connection] = None
+    if own := _by_connection.pop(connection, None):
         own.commit(connection)
 
 
 @shielded
 def _on_rollback(connection: Connection) -> None:
-    if own := _by_connection.get(connection):
-        _by_connection[connection] = None
+    if own := _by_connection.pop(connection, None):
         own.end(is_committed=False)
 
 
