@@ -300,12 +300,17 @@ class ActiveJob(AttemptState):
         """Whether a durable step is in progress. Of a task process, the worker only knows that it uses steps."""
         return self.records is not None if self.replay is None else bool(self.replay.branches.running)
 
-    def check_finished(self) -> None:
-        """Raise if the handler has returned, although a step has ended the attempt or its undos have yet to run."""
+    def completes_with(self, value: object) -> bool:
+        """Return whether the handler's return value completes the job.
+
+        No value does after a timeout, and neither does `if ctx.cancelled: return`. Raises if a step has ended the
+        attempt, or if its undos have yet to run.
+        """
         if self.replay is not None and self.replay.interruption is not None and self.is_leased:
             raise self.replay.interruption
         if self.earlier.ending is not None:
             raise asyncio.CancelledError(self.earlier.ending)
+        return not (self.has_timed_out or (value is None and self.has_seen_stop))
 
     def record_journal(self, written: NewRecord | None, reply: JournalReply) -> None:
         """Take in the reply to a read or write of the journal."""

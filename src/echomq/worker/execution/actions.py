@@ -105,11 +105,7 @@ class ActionChooser:
         """Return the action for a return value, or raise `InvalidResultError`."""
         if type(job) is ActiveBatch:  # Only marks the call as successful. Its jobs get their own actions.
             return Completion(job.job_id, job.token, None, None)
-        job.check_finished()
-        # No return value completes an attempt that has timed out, and neither does `if ctx.cancelled: return`.
-        if job.has_timed_out or (value is None and job.has_seen_stop):
-            return self.for_stop(job)
-        return _complete(job, invoker, value)
+        return _complete(job, invoker, value) if job.completes_with(value) else self.for_stop(job)
 
     def for_stop(self, job: ActiveJob) -> AckAction:
         """Dead-letter a cancelled job without steps, fail one that timed out, and release any other."""

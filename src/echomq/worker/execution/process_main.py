@@ -260,8 +260,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
     )
 
     def encode_result(value: object) -> bytes | None:
-        job.check_finished()
-        if job.has_timed_out or (value is None and job.has_seen_stop):  # As in `ActionChooser.for_result`.
+        if not job.completes_with(value):
             raise JobTimeoutError(job.stop_message)
         encoded = invoker.encode_result(job, value)
         if encoded is None and value is not None and request.needs_result:
