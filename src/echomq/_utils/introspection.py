@@ -20,7 +20,7 @@ else:
 
 
 def find_loaded_class(module: str, qualname: str) -> type | None:
-    """Return a class by name if this process has loaded it. Imports nothing, and runs no code of the module."""
+    """Return a class by name if this process has loaded it. Without its module, try the built-in classes."""
     target: object = sys.modules.get("__main__" if module == "__mp_main__" else module, builtins)
     for name in qualname.split("."):  # `getattr` could run the lazy import of a module.
         target = getattr(target, "__dict__", {}).get(name)

@@ -62,7 +62,7 @@ from echomq.worker.stats import ConsumerHealth
 SERVICE_STOP_TIMEOUT_MS: Final = 2_000
 """The minimum time that a service gets to finish its last server call during shutdown."""
 
-# How long an immediate shutdown waits for sync handlers, which cannot be interrupted.
+# How long an immediate shutdown waits for sync handlers, which it cannot interrupt.
 _THREAD_EXIT_TIMEOUT_S: Final = 0.1
 
 

@@ -39,7 +39,7 @@ class ShutdownReport:
         abandoned: Jobs that could not be acknowledged in time. They are recovered when their lease expires, which
             may use an attempt.
         lost: Jobs whose lease the worker had lost.
-        still_running: Jobs whose handler did not stop when cancelled. A sync task cannot be interrupted, and its
+        still_running: Jobs whose handler did not stop when cancelled. A shutdown cannot stop a sync task, and its
             thread keeps the process alive until it returns. The job stays active until then, and is released
             afterwards.
     """

@@ -89,7 +89,7 @@ def main(socket_fd: int, liveness_fd: int, table_fd: int, lock_fd: int, config_j
     config = msgspec.json.decode(config_json, type=RuntimeConfig)
     configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
     fork_server, started_at = None, SYSTEM_CLOCK.monotonic()
-    app: EchoMQ | BaseException
+    app: EchoMQ | BaseException  # An error waits for the control channel, which a fork must not inherit.
     try:
         app = load_app(config.app)
         if config.preload:

@@ -1,6 +1,6 @@
 """Keeps the leases of handlers that outlive a worker which has no supervisor.
 
-A thread cannot be interrupted, and releasing its job would let another worker run it at the same time. A supervisor
+A thread cannot be killed, and releasing its job would let another worker run it at the same time. A supervisor
 releases such jobs once it has seen the process exit. Without one, a thread of this process renews their leases, and
 releases each job when its handler has exited.
 """
