@@ -142,6 +142,26 @@ def test_undo_that_new_code_does_not_reach_is_reported(jobs: MemoryApp, start: S
     assert (sorted(service.done[2:]), error_of(job)) == (["-flight", "-hotel"], "cancelled: no need")
 
 
+def test_added_step_that_holds_up_an_undo_is_named_and_can_be_moved(jobs: MemoryApp, start: Start) -> None:
+    service, names = Service(), ["hotel"]
+
+    async def program(ctx: Context) -> None:
+        for name in names:
+            await service.book(ctx, name)
+        await ctx.asleep("trip", DAY)
+
+    job = start(program)
+    jobs.drain()
+    names.insert(0, "flight")
+    job.cancel("no need")
+    jobs.drain()
+    assert error_of(job).startswith("undo incomplete: ")
+    assert "'flight'" in error_of(job)
+    names.reverse()
+    retry(jobs, job)
+    assert (service.done, error_of(job)) == (["hotel", "-hotel"], "cancelled: no need")
+
+
 def test_result_that_cannot_be_stored_does_not_hold_up_the_other_undos(jobs: MemoryApp, start: Start) -> None:
     service = Service()
 

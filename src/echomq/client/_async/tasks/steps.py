@@ -367,6 +367,7 @@ class AsyncStepRunner:
         replay = self._replay
         replay.check_stop()
         if replay.is_undoing and not replay.enclosing_step:
+            replay.undos.refused = replay.undos.refused or name
             await self._run_undos_once_reached(before=math.inf)
             raise asyncio.CancelledError(replay.attempt.ending)
         replay.check_room(name)

@@ -398,7 +398,10 @@ class Replay:
         problems = [_describe_failure(step) + f": {FailedCalls.parse(step.value).describe()}" for step in failed]
         if missing:
             names = ", ".join(map(repr, missing))
-            problems.append(f"the task did not reach {names} with `undo` or `irreversible`; restore that code")
+            advice = "restore that code"
+            if (refused := self.undos.refused) is not None:
+                advice = f"{refused!r} came first and cannot run now. If it is new, move it later. Otherwise, {advice}"
+            problems.append(f"the task did not reach {names} with `undo` or `irreversible`; {advice}")
         error = self._originals.get(failed[0].name) if failed else None
         return self.interrupt(DeadLetter("; ".join(problems) or self.attempt.ending or "", error))
 

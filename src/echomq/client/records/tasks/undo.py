@@ -58,11 +58,13 @@ class Undos:
 
     Attributes:
         reached: Those steps by name.
+        refused: The first step or wait at which the replay could not go on, because it has not finished.
         lock: Held by the branch that runs the undos.
     """
 
     def __init__(self) -> None:
         self.reached: dict[str, StepCall] = {}
+        self.refused: str | None = None
         self.lock = threading.Lock()
         self._reached_at = SYSTEM_CLOCK.monotonic()
 
