@@ -94,3 +94,19 @@ def fail_once(ctx: Context) -> None:
 def fail_for_good(ctx: Context) -> None:
     start(ctx)
     raise Fail("no")
+
+
+@app.task(max_attempts=1)
+def trip(ctx: Context, hold_file: str) -> None:
+    def book(name: str) -> str:
+        os.write(1, f"book {name}\n".encode())
+        return name
+
+    def cancel(name: str) -> None:
+        os.write(1, f"cancel {name}\n".encode())
+        while name == "hotel" and Path(hold_file).exists():
+            time.sleep(0.01)
+
+    for name in ("flight", "hotel", "car"):
+        ctx.options(undo=cancel).step(name, book, name)
+    raise Fail("no visa")

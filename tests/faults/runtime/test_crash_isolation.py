@@ -110,3 +110,27 @@ async def test_kill_of_the_whole_tree_charges_only_started_jobs(
     row = await jobs.get_job(collected.job_id)
     assert isinstance(row, StoredJob)
     assert (row.state, row.attempts - row.uncounted) == ("pending", 0)
+
+
+async def test_kill_of_the_whole_tree_repeats_only_the_undo_in_progress(
+    server: RealServer, tasks: ModuleType, hold: Path
+) -> None:
+    jobs, job = tasks.app.ajobs("default"), await tasks.trip.aenqueue(str(hold))
+    async with run_worker(server, "--lease", "300") as killed:
+        await killed.wait_for_output("cancel hotel")
+        killed.signal_tree(signal.SIGKILL)
+    await asyncio.to_thread(hold.unlink)
+    await jobs.consumer.extend_many([(job.job_id, (await job.astatus()).attempts)], lease_ms=1)
+
+    async def has_reaped() -> bool:
+        await jobs.reap(max_attempts=20, max_crashes=3)
+        return bool((await jobs.counts(("active",)))["active"] == 0)
+
+    await eventually(has_reaped)
+    async with run_worker(server) as successor:
+        assert (await failure_of(job)).error.startswith("compensated: no visa")
+    effects = [[line for line in each.out if line.startswith(("book", "cancel"))] for each in (killed, successor)]
+    assert effects == [
+        ["book flight", "book hotel", "book car", "cancel car", "cancel hotel"],
+        ["cancel hotel", "cancel flight"],
+    ]
