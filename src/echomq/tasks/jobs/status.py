@@ -9,7 +9,7 @@ import msgspec
 from echomq._utils.clock import format_unix_ms
 from echomq._utils.redaction import ENCRYPTED, redact
 from echomq._utils.text import ellipsize, pluralize
-from echomq.errors import UNDO_INCOMPLETE, parse_dead_reason
+from echomq.errors import COMPENSATED, UNDO_INCOMPLETE, parse_dead_reason
 from echomq.protocol.gates.records import Blocker
 from echomq.protocol.ids import JobId
 from echomq.protocol.steps.records import Journal, Suspension
@@ -350,11 +350,15 @@ def _undelivered_signals(status: JobStatus) -> Iterator[WaitReason]:
 
 
 def _describe_dead(status: JobStatus) -> WaitReason:
-    if reason := parse_dead_reason(status.error or ""):
-        return WaitReason(reason.kind, f"{reason.kind} ({_first_line(reason.detail)})")
-    message = f"dead after {pluralize(status.attempts, 'attempt')} ({_first_line(status.error or '')})"
-    action = "run its remaining undos" if (status.error or "").startswith(UNDO_INCOMPLETE) else "run it again"
-    return WaitReason("dead", message, f"{action} with `echomq job retry {status.job_id}`")
+    error, hint = status.error or "", None
+    if error.startswith(UNDO_INCOMPLETE):
+        hint = f"run its remaining undos with `echomq job retry {status.job_id}`"
+    elif status.journal.stage == COMPENSATED:
+        hint = "it has cleaned up, which a retry would not reverse; enqueue a new job to start over"
+    if reason := parse_dead_reason(error):
+        return WaitReason(reason.kind, f"{reason.kind} ({_first_line(reason.detail)})", hint)
+    message = f"dead after {pluralize(status.attempts, 'attempt')} ({_first_line(error)})"
+    return WaitReason("dead", message, hint or f"run it again with `echomq job retry {status.job_id}`")
 
 
 def _cancellation(status: JobStatus) -> Iterator[WaitReason]:

@@ -117,6 +117,31 @@ def test_failed_undo_is_reported_kept_and_retried(jobs: MemoryApp, start: Start,
     assert error_of(job).startswith("compensated: ConnectionError: confirm")
 
 
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_hint_only_suggests_a_retry_while_undos_are_left(jobs: MemoryApp, is_cancelled: bool) -> None:
+    refusals = [Fail("declined")]
+
+    def refund(_: None) -> None:
+        if refusals:
+            raise refusals.pop()
+
+    def program(ctx: Context) -> None:
+        ctx.options(undo=refund).step("charge", lambda: None)
+        ctx.sleep("review", DAY)
+        raise Fail("no")
+
+    job = enqueue(jobs, program)
+    jobs.drain()
+    if is_cancelled:
+        job.cancel()
+    jobs.run_for(DAY, raise_errors=False)
+    assert "'undo charge'" in error_of(job)
+    assert "echomq job retry" in (job.status().reasons[0].hint or "")
+    retry(jobs, job)
+    assert (hint := job.status().reasons[0].hint)
+    assert "echomq job retry" not in hint
+
+
 @pytest.mark.parametrize("change", ["no steps", "step removed", "undo removed"])
 def test_undo_that_new_code_does_not_reach_is_reported(jobs: MemoryApp, start: Start, change: str) -> None:
     service, deployed = Service(), ""

@@ -135,7 +135,8 @@ def cancel(
 ) -> None:
     """Cancel jobs.
 
-    A waiting job is deleted. An active job is stopped by its worker and then marked dead.
+    A waiting job is deleted. An active job is stopped by its worker and then marked dead. A job with durable steps is
+    also marked dead, after a worker has run its undos.
     """
     with open_app(url, namespace) as app:
         if _is_one_job(jobs) and not dry_run:
