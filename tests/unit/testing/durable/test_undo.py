@@ -479,6 +479,29 @@ def test_undo_with_a_wrong_signature_is_refused_before_its_step(jobs: MemoryApp,
     assert service.done == []
 
 
+def test_undo_that_captures_a_loop_variable_is_refused_before_it_could_be_wrong(jobs: MemoryApp) -> None:
+    reserved: list[str] = []
+
+    def body(ctx: Context) -> None:
+        for item in "abc":
+            ctx.options(undo=lambda _: reserved.remove(item)).step(item, reserved.append, item)  # noqa: B023
+
+    job = enqueue(jobs, body)
+    jobs.drain(raise_errors=False)
+    assert (error_of(job).startswith("compensated: Step 'b'"), "`item`" in error_of(job), reserved) == (True, True, [])
+
+
+def test_undo_that_captures_the_result_of_its_own_step_is_refused(jobs: MemoryApp) -> None:
+    service = Service()
+
+    def body(ctx: Context) -> None:
+        payment: object = ctx.options(undo=lambda _: str(payment)).step("charge", service.call, "charge")
+
+    job = enqueue(jobs, body)
+    jobs.drain(raise_errors=False)
+    assert ("`payment`" in error_of(job), service.done) == (True, [])
+
+
 def test_undo_may_get_its_other_arguments_elsewhere(jobs: MemoryApp) -> None:
     done: list[object] = []
 

@@ -74,6 +74,10 @@ _CONCURRENT_WAIT: Final = (
     "waits in a concurrent branch, but a job can only wait as a whole. Wait in the task's own function, before or after"
     " the branches. `wait_for_signal` takes several signals and a timeout, and `wait_for` a group of jobs"
 )
+_UNBOUND_UNDO: Final = (
+    "cannot have an undo, because `{0}` would have another value, or none, by the time that the undos are called. Use"
+    " the step's result, which is the undo's argument, or bind the value: `undo=lambda result, {0}={0}: ...`"
+)
 _SKIPPED_UNDO: Final = (
     "has `undo` or `irreversible` inside another step or an item of `ctx.iterate`, which a replay skips."
     " Give the option to the enclosing step, or use a plain `for` loop"
@@ -237,6 +241,8 @@ class Replay:
             raise self.fail(call.name, "is retried with the step that encloses it. Give the options to that one")
         if self.is_undoing:
             self.undos.reach(call)
+        elif call.undo is not None and (variable := self.undos.find_unbound(call.undo)) is not None:
+            raise self.fail(call.name, _UNBOUND_UNDO.format(variable))
 
     def find(self, name: str, kind: RecordKind) -> Record | None:
         """Return the stored step, or None if it is new."""

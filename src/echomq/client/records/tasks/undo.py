@@ -5,6 +5,7 @@ Functions cannot be stored, so the attempt replays the task until it has reached
 
 import threading
 from collections.abc import Callable
+from types import CellType, FunctionType
 from typing import Any, Final, NamedTuple
 
 from echomq._utils.clock import SYSTEM_CLOCK
@@ -66,6 +67,7 @@ class Undos:
         self.reached: dict[str, StepCall] = {}
         self.refused: str | None = None
         self.lock = threading.Lock()
+        self._captured: dict[int, tuple[str, CellType, object]] = {}  # By the id of the cell.
         self._reached_at = SYSTEM_CLOCK.monotonic()
 
     def reach(self, call: StepCall) -> None:
@@ -73,6 +75,21 @@ class Undos:
         self._reached_at = SYSTEM_CLOCK.monotonic()
         if call.affects_undos:
             self.reached[call.name] = call
+
+    def find_unbound(self, undo: Callable[[Any], object]) -> str | None:
+        """Return a variable that this undo or an earlier one has captured, and that has changed or has no value yet.
+
+        All undos are called from within the last step that has one, where a loop variable has its last value.
+        """
+        if isinstance(undo, FunctionType):
+            for name, cell in zip(undo.__code__.co_freevars, undo.__closure__ or (), strict=True):
+                try:
+                    self._captured.setdefault(id(cell), (name, cell, cell.cell_contents))
+                except ValueError:
+                    return name
+        return next(
+            (name for name, cell, value in list(self._captured.values()) if cell.cell_contents is not value), None
+        )
 
     def find_missing(self, journal: Journal) -> list[str]:
         """Return the steps that the undos depend on, and that the task has not declared yet."""
