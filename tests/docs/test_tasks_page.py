@@ -56,7 +56,7 @@ def test_defaults_match_the_code() -> None:
         "result_ttl": (task.result_ttl_ms or 0) // 1000,
         "expires_in": task.expires_in_ms,
         "history": task.history,
-        "executor": task.executor,
+        "executor": task.kind.value,
         "on_commit": task.on_commit,
         "on_type_mismatch": "warn" if task.schema.is_lenient else "error",
         "outlive_lease": task.outlives_lease,

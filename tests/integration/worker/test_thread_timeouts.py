@@ -132,7 +132,7 @@ async def test_timeouts_at_random_moments_harm_nothing_else(  # noqa: C901 - the
             for turn in itertools.count() if is_timed else range(3):
                 actions: list[Callable[[], object]] = [
                     lambda: sum(number for number in range(3000)),
-                    lambda: [log.warning("line") for _ in range(10)],
+                    lambda: list(map(log.warning, "ten lines.")),
                     lambda: ctx.emit("chunk"),
                     lambda: ctx.progress(0.5),
                     lambda: ctx.checkpoint(seed),
