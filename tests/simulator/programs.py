@@ -270,7 +270,7 @@ class Interpreter:
                 return signal and signal.value
             case "wait_for":
                 return await ctx.await_for(name, self.child.node(mark(self.attempt.serial)))
-        values = _RETRY_OPTIONS | {"undo": undo, "irreversible": True}
+        values: dict[str, Any] = _RETRY_OPTIONS | {"undo": undo, "irreversible": True}
         return await ctx.options(**{option: values[option] for option in statement.options}).astep(name, act)
 
     @contextmanager
@@ -296,8 +296,10 @@ def _run_in_threads(branches: list[partial[Any]], *, copies_context: bool) -> No
         except BaseException as error:
             errors[index] = error
 
-    targets = [partial(copy_context().run, run) if copies_context else run for _ in branches]
-    threads = [threading.Thread(target=target, args=[index]) for index, target in enumerate(targets)]
+    targets = [partial(run, index) for index in range(len(branches))]
+    threads = [
+        threading.Thread(target=partial(copy_context().run, each) if copies_context else each) for each in targets
+    ]
     for thread in threads:
         thread.start()
     try:

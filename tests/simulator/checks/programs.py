@@ -3,7 +3,7 @@
 import re
 from collections import Counter
 from collections.abc import Iterator
-from itertools import permutations
+from itertools import pairwise, permutations
 from math import inf
 
 from tests.simulator.checks.facts import TICK, TRANSIT, Facts, Job
@@ -75,7 +75,8 @@ class _Model:
                     self._call(statement, suffix)
 
     def _fork(self, statement: Statement, suffix: str) -> None:
-        earlier, plain_errors, causes = set(self.calls), self._plain_errors, []
+        earlier, plain_errors = set(self.calls), self._plain_errors
+        causes: list[str] = []
         self._forks += 1
         for branch in (statement.body, statement.other):
             try:
@@ -189,6 +190,7 @@ class _Program:
         """Return whether the job's error is a timeout, a crash or a passing error, and was allowed to be final."""
         facts, plain_errors = self.facts, [each.name for each in self.calls("plain") if not each.succeeds]
         timeouts = sum(run.end >= run.start + facts.timeout(run) - TRANSIT for run in self.job.runs)
+        timeouts = timeouts or sum(map(self.has_timed_out, self.effects))  # A step can outlast the task's function.
         crashes = len(facts.worker_faults(0, inf))
         setbacks = crashes + len(plain_errors) + timeouts
         if "timed out" in self.cause:
@@ -247,6 +249,8 @@ def programs_have_the_same_effects_under_faults(facts: Facts) -> Iterator[str]:
             is_repeated = any(each.start > step.end for each in filter(program.is_healthy, calls) for step in ends)
             if len({step.value for step in ends}) > 1 or is_repeated:
                 yield f"{name} of {job} was repeated after it had finished"
+            if any(second.start < _end(first) for first, second in pairwise(filter(program.is_healthy, calls))):
+                yield f"{name} of {job} ran twice at once"
         if is_cancelled:
             is_expected = bool(program.requests("jobs.cancel"))
         else:

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final, NoReturn
@@ -141,7 +141,7 @@ class AsyncStepRunner:
         is_last, outer = failure.calls + 1 >= (call.policy.max_attempts or 1), replay.check_committed(name)
         step = enclosing or RunningStep(replay.attempt, name, failure.calls, is_last, outer)
         outer_owner = replay.output.enter(name, is_step=True)
-        replay.branches.calling.add(name)
+        replay.branches.begin_call(name)
         try:
             if call.affects_undos and not replay.is_undoing:
                 where = b"" if replay.branches.is_main else IN_BRANCH
@@ -165,7 +165,7 @@ class AsyncStepRunner:
             duration_ms = SYSTEM_CLOCK.monotonic_ms() - started_at_ms
             record = await self._save(replace(outcome, duration_ms=duration_ms, undo=change))
         finally:
-            replay.branches.calling.discard(name)
+            replay.branches.calling.pop(name, None)
             replay.output.leave(name, outer_owner)
         if record.kind is RecordKind.RESULT:
             replay.output.finish(name)
@@ -306,7 +306,10 @@ class AsyncStepRunner:
                 error = outcome
         interruption = replay.interruption
         replay.interrupt(asyncio.CancelledError("the task has ended"))
-        await self._let_finish(replay.branches.running)  # They could not store their results later.
+        try:
+            await self._let_finish(replay.branches.running)  # They could not store their results later.
+        finally:
+            replay.branches.cancel_calls()  # A timeout does not reach those that `asyncio.gather` has left behind.
         if interruption is not None or replay.is_undoing:
             return interruption if isinstance(interruption, ControlFlow) else error
         error, marks = replay.conclude(error)
@@ -315,7 +318,7 @@ class AsyncStepRunner:
                 await self._request(record)
         return error
 
-    async def _let_finish(self, steps: set[str]) -> None:
+    async def _let_finish(self, steps: Collection[str]) -> None:
         while steps and self._replay.may_finish_calls:
             await AsyncWaits.sleep(_MIN_POLL_S)
 

@@ -4,7 +4,7 @@
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final, NoReturn
@@ -142,7 +142,7 @@ class SyncStepRunner:
         is_last, outer = failure.calls + 1 >= (call.policy.max_attempts or 1), replay.check_committed(name)
         step = enclosing or RunningStep(replay.attempt, name, failure.calls, is_last, outer)
         outer_owner = replay.output.enter(name, is_step=True)
-        replay.branches.calling.add(name)
+        replay.branches.begin_call(name)
         try:
             if call.affects_undos and not replay.is_undoing:
                 where = b"" if replay.branches.is_main else IN_BRANCH
@@ -166,7 +166,7 @@ class SyncStepRunner:
             duration_ms = SYSTEM_CLOCK.monotonic_ms() - started_at_ms
             record = self._save(replace(outcome, duration_ms=duration_ms, undo=change))
         finally:
-            replay.branches.calling.discard(name)
+            replay.branches.calling.pop(name, None)
             replay.output.leave(name, outer_owner)
         if record.kind is RecordKind.RESULT:
             replay.output.finish(name)
@@ -305,7 +305,10 @@ class SyncStepRunner:
                 error = outcome
         interruption = replay.interruption
         replay.interrupt(asyncio.CancelledError("the task has ended"))
-        self._let_finish(replay.branches.running)  # They could not store their results later.
+        try:
+            self._let_finish(replay.branches.running)  # They could not store their results later.
+        finally:
+            replay.branches.cancel_calls()  # A timeout does not reach those that `asyncio.gather` has left behind.
         if interruption is not None or replay.is_undoing:
             return interruption if isinstance(interruption, ControlFlow) else error
         error, marks = replay.conclude(error)
@@ -314,7 +317,7 @@ class SyncStepRunner:
                 self._request(record)
         return error
 
-    def _let_finish(self, steps: set[str]) -> None:
+    def _let_finish(self, steps: Collection[str]) -> None:
         while steps and self._replay.may_finish_calls:
             SyncWaits.sleep(_MIN_POLL_S)
 

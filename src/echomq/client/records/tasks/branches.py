@@ -6,9 +6,9 @@ A job is suspended as a whole, so a step that has to wait is parked until no oth
 import asyncio
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import copy_context
-from typing import Protocol
+from typing import Any, Protocol
 
 from echomq._utils.aio import running_task
 from echomq.protocol.steps.records import Suspension
@@ -26,13 +26,14 @@ class Branches:
 
     Attributes:
         running: The names of the steps that are in progress and not parked.
-        calling: Those among them whose function has been called, and whose outcome has yet to be stored.
+        calling: Those among them whose function has been called, and whose outcome has yet to be stored, with
+            their asyncio tasks.
         parked: What each parked step waits for.
     """
 
     def __init__(self, handler: Handler) -> None:
         self.running: set[str] = set()
-        self.calling: set[str] = set()
+        self.calling: dict[str, asyncio.Task[Any] | None] = {}
         self.parked: dict[str, Suspension] = {}
         self._handler = handler
 
@@ -50,6 +51,17 @@ class Branches:
     def has_context(self) -> bool:
         """Whether the caller has inherited the context variables of the attempt."""
         return any(value is self._handler for value in copy_context().values())
+
+    def begin_call(self, name: str) -> None:
+        """Add the caller's step to `calling`."""
+        self.calling[name] = running_task()
+
+    def cancel_calls(self) -> None:
+        """Cancel the asyncio tasks that are still in a step's function, which would overlap with the next attempt."""
+        for task in list(self.calling.values()):
+            if task is not None and not task.cancelling():
+                with suppress(RuntimeError):  # Its event loop has been closed.
+                    task.get_loop().call_soon_threadsafe(task.cancel)
 
     @contextmanager
     def park(self, wait: Suspension) -> Iterator[None]:
