@@ -180,6 +180,7 @@ def _add_threads(plan: Plan, random: Random) -> None:
             if event.do == "deploy" and event.task == name and is_sync != (random.random() < 0.2):
                 event.options = event.options | {SYNC: True}
     blocking, enqueuing, timed = (random.choice(shares) for shares in ((0, 0.3, 0.7), (0, 0, 0.5), (0, 0, 0.5)))
+    timed *= all(event.do != "consume" for event in plan.events)  # A low-level consumer does not count failures.
     for event in plan.events:
         for call in event.calls:
             call.blocks = call.work > 0 and random.random() < blocking
