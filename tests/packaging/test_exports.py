@@ -53,8 +53,9 @@ def test_top_level_api() -> None:
 def test_exceptions_share_a_base_class_and_suffix() -> None:
     for name, cls in inspect.getmembers(errors, inspect.isclass):
         if issubclass(cls, BaseException):
-            assert issubclass(cls, errors.EchoMQError)
+            assert issubclass(cls, errors.EchoMQError) or cls is errors.JobTimeoutError
             assert name.endswith("Error")
+    assert not issubclass(errors.JobTimeoutError, Exception)  # Or a task's `except Exception` would swallow it.
 
 
 def test_every_name_in_all_exists() -> None:

@@ -5,6 +5,7 @@ from unittest import mock
 
 import pytest
 
+from echomq import EchoMQ
 from echomq.protocol.records import Token
 from echomq.worker.execution.process_pool import TaskProcess
 from echomq.worker.job import ActiveJob
@@ -12,11 +13,17 @@ from echomq.worker.services.stacks import StackReader
 from tests.support.jobs import J1
 
 
+def do_nothing() -> None: ...
+
+
 @pytest.mark.parametrize("is_in_process", [False, True])
 async def test_job_in_a_task_process_is_not_shown_with_the_stack_of_the_worker(
     caplog: pytest.LogCaptureFixture, is_in_process: bool
 ) -> None:
     job = ActiveJob(J1, Token(1), b"", None, queue="mail")
+    app = EchoMQ()
+    task = app.task(do_nothing, executor="process" if is_in_process else "thread")
+    job.set_request(app.registry.decode(task.message().payload()))
     job.asyncio_task, job.process = asyncio.current_task(), mock.Mock(TaskProcess) if is_in_process else None
     reader = StackReader(lambda: [job], None)
 
