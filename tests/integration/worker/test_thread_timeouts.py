@@ -94,9 +94,10 @@ async def test_batch_keeps_the_items_that_it_completed_before_its_timeout(app: E
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("with_module", ["scripts"], indirect=True, scope="session")
 @pytest.mark.parametrize(
     ("first_seed", "count"),
-    [(0, 400), *(pytest.param(start, 10_000, marks=pytest.mark.extended) for start in range(0, 100_000, 10_000))],
+    [(0, 400), *(pytest.param(start, 2_000, marks=pytest.mark.extended) for start in range(0, 100_000, 2_000))],
 )
 async def test_timeouts_at_random_moments_harm_nothing_else(  # noqa: C901 - the task and its hooks
     app: EchoMQ,
