@@ -22,7 +22,7 @@ async def test_job_in_a_task_process_is_not_shown_with_the_stack_of_the_worker(
 ) -> None:
     job = ActiveJob(J1, Token(1), b"", None, queue="mail")
     app = EchoMQ()
-    task = app.task(do_nothing, executor="process" if is_in_process else "thread")
+    task = app.task(executor="process" if is_in_process else "thread")(do_nothing)
     job.set_request(app.registry.decode(task.message().payload()))
     job.asyncio_task, job.process = asyncio.current_task(), mock.Mock(TaskProcess) if is_in_process else None
     reader = StackReader(lambda: [job], None)
