@@ -57,6 +57,32 @@ class Run(Record, kw_only=True):
     interrupted_at: float = inf
 
 
+class Stay(Record, kw_only=True):
+    """A period that a job has spent in one state on the server. An active one lasts from a claim to its end.
+
+    Attributes:
+        state: "scheduled", "pending", "blocked", "active" or "dead".
+        token: That of its latest claim.
+        due: The time for which it is scheduled.
+        process: Whose call has put it there.
+        ended_by: The transition that has taken it out.
+    """
+
+    job_id: str
+    state: str
+    shard: str = MAIN
+    lane: str | None = None
+    priority: int = 0
+    token: int = 0
+    due: float = 0
+    process: str
+    ended_by: str = ""
+
+    @property
+    def queue(self) -> str:
+        return MAIN if self.shard.startswith(MAIN) else self.shard
+
+
 class Interrupt(Record, kw_only=True):
     """An exception was raised asynchronously in a thread. `serials` has the runs that were in it."""
 

@@ -55,6 +55,7 @@ from tests.simulator.world.kernel import Kernel, Process, current_thread
 from tests.simulator.world.network import Network
 from tests.simulator.world.runtime import deferred_collection, virtual_runtime
 from tests.simulator.world.server import Server, name_command
+from tests.simulator.world.stays import RecordingStore
 
 T = TypeVar("T")
 
@@ -101,7 +102,9 @@ class _Simulation:
         self._verbose = verbose
         self._kernel = Kernel()
         self._random = Random(plan.seed)
-        self._server = Server(self._kernel, self._report, self._note if verbose else None)
+        store = RecordingStore(self._kernel, history)
+        self._server = Server(self._kernel, self._report, self._note if verbose else None, store)
+        self._server.after_script = store.record_changes
         self._network = Network(self._kernel, self._server, self._random, plan.latency)
         self._behavior = Behavior(self._kernel, history, self._on_run, self._on_run_end)
         self._database = Database() if plan.has_outbox else None

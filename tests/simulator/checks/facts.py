@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any, Literal, NamedTuple
 
-from tests.simulator.history import Action, Details, Enqueue, Fault, History, Listed, Record, Run, Snapshot, Step
+from tests.simulator.history import Action, Details, Enqueue, Fault, History, Listed, Record, Run, Snapshot, Stay, Step
 from tests.simulator.plan import (
     BACKOFF,
     CANCEL_TIMEOUT,
@@ -136,6 +136,7 @@ class Job:
     runs: list[Run] = field(default_factory=list)
     sightings: list[tuple[float, Listed]] = field(default_factory=list)
     actions: list[Action] = field(default_factory=list)
+    stays: list[Stay] = field(default_factory=list)
 
     @property
     def origin(self) -> Enqueue:
@@ -150,6 +151,9 @@ class Job:
         actions = [action for action in self.underwent(REVIVALS[:2], 0, before) if not action.event.remote]
         dead = [action for action in actions if self.id in action.before and action.before[self.id].state == "dead"]
         return max((action.end for action in dead if action.end < before), default=0)
+
+    def stay_at(self, time: float) -> Stay | None:
+        return next((stay for stay in self.stays if stay.start <= time < stay.end), None)
 
     def last_run(self, before: float) -> Run | None:
         return next((run for run in reversed(self.runs) if run.start <= before), None)
@@ -169,6 +173,7 @@ class Facts:
         self.actions = history.all(Action)
         self.faults = history.all(Fault)
         self.snapshots = history.all(Snapshot)
+        self.stays = history.all(Stay)
         self.settings = list(self._find_settings())
         self.steps = defaultdict[int, list[Step]](list)
         for step in history.all(Step):
@@ -192,6 +197,7 @@ class Facts:
         for job in self.jobs.values():
             job.enqueues.sort(key=lambda enqueue: (enqueue.outcome == "duplicate", enqueue.start))
             job.actions = [action for action in self.actions if self._may_affect(action, job)]
+            job.stays = [stay for stay in self.stays if stay.job_id == job.id]
 
     def _link(self, job_id: str, number: int) -> Job:
         job = self.jobs.setdefault(job_id, Job(job_id))

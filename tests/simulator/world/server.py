@@ -41,11 +41,18 @@ class Client:
 class Server:
     """Executes each command in no time. `on_error` receives the errors that no correct client or script causes."""
 
-    def __init__(self, kernel: Kernel, on_error: Callable[[str], None], trace: Callable[[str], None] | None) -> None:
+    def __init__(
+        self,
+        kernel: Kernel,
+        on_error: Callable[[str], None],
+        trace: Callable[[str], None] | None,
+        store: Store | None = None,
+    ) -> None:
         self._trace = trace
         self._kernel = kernel
         self._on_error = on_error
-        self._store = Store(0, self._publish)
+        self._store = store or Store(0)
+        self._store.publish = self._publish
         self._scripts: dict[bytes, Script] = {}
         self._clients: list[Client] = []
         self._fenced = defaultdict[bytes, list[tuple[int, list[bytes]]]](list)
@@ -54,6 +61,7 @@ class Server:
         self._runnable = deque[Client]()
         self.full_until = 0.0
         self.on_command: Callable[[list[bytes]], None] = lambda _: None
+        self.after_script: Callable[[str, str], None] = lambda _process, _transition: None
 
     def connect(self, name: str, send: Callable[[bytes], None]) -> Client:
         self._clients.append(client := Client(name, send))
@@ -140,6 +148,8 @@ class Server:
         reply = self._execute_while_full(command) if is_full else self._execute(command)
         if command[0] == b"EVALSHA":
             self._record(client, command, reply)
+        if command[0] in (b"EVAL", b"EVALSHA"):
+            self.after_script(client.name, name_command(command))
         if isinstance(reply, ErrorReply) and reply.code in ("ERR", "WRONGTYPE"):
             self._on_error(f"the server replied {reply.text}")
         return _encode(reply)
@@ -227,6 +237,8 @@ class Server:
 
 def name_command(command: list[bytes]) -> str:
     """Return the name of the transition, or else of the command."""
+    if command[0] == b"EVAL":
+        command = [b"EVALSHA", _to_script(command[1]).sha1]
     return _script_names().get(command[1], "script") if command[0] == b"EVALSHA" else command[0].decode()
 
 

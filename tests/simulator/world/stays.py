@@ -1,0 +1,54 @@
+"""Records when each job enters and leaves a state on the server, which listings only show at some instants."""
+
+import re
+from math import inf
+
+from echomq.testing.server.store import Entry, SortedSet, Store, Value
+from tests.simulator.history import History, Stay
+from tests.simulator.world.kernel import EPOCH, Kernel
+
+_JOB_SET = re.compile(rb"(emq:\{(.+)\}:)(?:g:.+:)?(pending|active|schedule|dead)")
+
+
+class RecordingStore(Store):
+    def __init__(self, kernel: Kernel, history: History) -> None:
+        super().__init__(0)
+        self._kernel = kernel
+        self._history = history
+        self._scores: dict[bytes, dict[bytes, float]] = {}
+        self._stays: dict[tuple[bytes, bytes], Stay] = {}
+
+    def put(self, key: bytes, value: Value, expires_at_ms: int | None = None) -> Entry:
+        if _JOB_SET.fullmatch(key):
+            self._scores.setdefault(key, {})
+        return super().put(key, value, expires_at_ms)
+
+    def record_changes(self, process: str, transition: str) -> None:
+        for key, before in self._scores.items():
+            after = self.get(key, SortedSet).scores
+            if key.endswith(b"active"):  # A renewed lease is the same claim.
+                after = dict.fromkeys(after, 0)
+            if after == before:
+                continue
+            self._scores[key] = dict(after)
+            for job_id, _ in before.items() - after.items():
+                stay = self._stays.pop((key, job_id))
+                stay.end, stay.ended_by = self._kernel.now, transition
+            for job_id, score in sorted(after.items() - before.items()):
+                self._stays[key, job_id] = self._history.add(self._create_stay(key, job_id, score, process))
+
+    def _create_stay(self, key: bytes, job_id: bytes, score: float, process: str) -> Stay:
+        [(prefix, shard, name)] = _JOB_SET.findall(key)
+        row = self.get(b"%bjob:%b" % (prefix, job_id), dict)
+        state = name.decode() if name != b"schedule" else "blocked" if score == inf else "scheduled"
+        return Stay(
+            start=self._kernel.now,
+            job_id=job_id.decode(),
+            state=state,
+            shard=shard.decode(),
+            lane=row.get(b"group", b"").decode() or None,
+            priority=int(row.get(b"priority", 0)),
+            token=int(row.get(b"attempts", 0)),
+            due=round(score / 1000 - EPOCH, 3) if state == "scheduled" else 0,
+            process=process,
+        )
