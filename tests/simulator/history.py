@@ -64,6 +64,8 @@ class Stay(Record, kw_only=True):
         state: "scheduled", "pending", "blocked", "active" or "dead".
         token: That of its latest claim.
         due: The time for which it is scheduled.
+        wait: Why it is scheduled, such as "follow", or "unblocked" if a limit has let it go.
+        gate: Where it is blocked or was unblocked. The name has a colon unless the rule is an operator's.
         process: Whose call has put it there.
         ended_by: The transition that has taken it out.
     """
@@ -75,6 +77,8 @@ class Stay(Record, kw_only=True):
     priority: int = 0
     token: int = 0
     due: float = 0
+    wait: str = ""
+    gate: str = ""
     process: str
     ended_by: str = ""
 
@@ -287,6 +291,12 @@ class Fault(Record, kw_only=True):
     kind: str
     process: str
     stops_at: float = inf
+
+
+class Deploy(Record, kw_only=True):
+    """The workers of a new release have started, whose tasks have these options."""
+
+    tasks: dict[str, Options]
 
 
 class Problem(Record, kw_only=True):

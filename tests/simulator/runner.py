@@ -24,6 +24,7 @@ from tests.simulator.history import (
     Action,
     ChildEnqueue,
     ChildListing,
+    Deploy,
     Emit,
     Enqueue,
     Exposure,
@@ -321,6 +322,7 @@ class _Simulation:
             if Release(self._behavior, declared).tasks.keys() != self._producer.release.tasks.keys():
                 return  # A release that cannot be imported is not deployed.
             self._declared = self._behavior.copies.declared = declared
+            self._history.add(Deploy(start=self._kernel.now, tasks=declared))
         elif event.options:
             change = Event(0, "jobs.set_limits", options=dict.fromkeys(self._limits) | event.options)
             self._history.add(Action(start=self._kernel.now, end=self._kernel.now, event=change, verdict="deployed"))

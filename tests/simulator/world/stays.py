@@ -41,6 +41,8 @@ class RecordingStore(Store):
         [(prefix, shard, name)] = _JOB_SET.findall(key)
         row = self.get(b"%bjob:%b" % (prefix, job_id), dict)
         state = name.decode() if name != b"schedule" else "blocked" if score == inf else "scheduled"
+        token, wait, detail, *_ = *row.get(b"wait", b"").decode().split(" "), "", ""
+        wait = wait if token.encode() == row.get(b"attempts") else ""
         return Stay(
             start=self._kernel.now,
             job_id=job_id.decode(),
@@ -50,5 +52,7 @@ class RecordingStore(Store):
             priority=int(row.get(b"priority", 0)),
             token=int(row.get(b"attempts", 0)),
             due=round(score / 1000 - EPOCH, 3) if state == "scheduled" else 0,
+            wait=wait,
+            gate=detail if wait in ("blocked", "unblocked") else "",
             process=process,
         )
