@@ -152,8 +152,6 @@ class EchoMQ:
             Requires the `encryption` extra.
         enqueue_retry_timeout: How long an enqueue is retried while the server is unavailable, in seconds or as a
             timedelta. 0 disables retries. Nothing is retried until the application has reached its server once.
-        node_id: A fixed node id (0 to 1023) for minting job ids. By default one is leased from the server. Processes
-            that share a node id can mint duplicate job ids.
         max_payload_bytes: The maximum size of a payload or result. Raising it also raises the limit for all results
             of the durable steps of a job.
         embedded: Whether to use the embedded server if there is no URL. False makes a missing URL an error. Defaults to
@@ -192,7 +190,6 @@ class EchoMQ:
         durability: DurabilityLevel | Durability = "memory",
         encryption_keys: Sequence[str] | None = None,
         enqueue_retry_timeout: Duration = 20,
-        node_id: int | None = None,
         max_payload_bytes: int = MAX_PAYLOAD_BYTES,
         embedded: bool | None = None,
         home: Path | None = None,
@@ -232,7 +229,6 @@ class EchoMQ:
             sessions = SessionManager(
                 partial(ServerAddress, url, home=home, environ=environ, is_fallback=is_fallback),
                 options,
-                node_id=node_id,
                 policy=EnqueuePolicy(retry_timeout_s, None if durability.level == "memory" else durability),
                 namespace=self._namespace,
                 keyring=self._registry.keyring,
@@ -250,8 +246,7 @@ class EchoMQ:
 
         self._create_backend = create_backend
         self._backend_lock = ForkSafeLock()
-        # A fixed node id belongs to the process that creates the application, not to a child that uses it first.
-        self._existing_backend = None if node_id is None else create_backend()
+        self._existing_backend: ClientBackend | None = None
         self._task_backend = backend = cast("TaskBackend", _LazyBackend(lambda: self.backend))
         self._default_queue = queue
         self._task = TaskDecorator(self._registry, backend, {"queue": check_queue(queue)})

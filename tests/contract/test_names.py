@@ -10,13 +10,13 @@ import pytest
 from echomq._utils.errors import InvalidIdError
 from echomq.client import ConsumerClient
 from echomq.client._sync.queue.jobs import Jobs
-from echomq.client.node_lease import NodeIdLease
 from echomq.errors import InvalidNameError, ValidationError
 from echomq.protocol import Completion, NewJob, UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token
 from echomq.protocol.steps.records import NewRecord, RecordKind
+from tests.support.fakes import OfflineLease
 
 INVALID_NAMES = ["a:b", "a:b:c", "{x}", "", "x" * 300, "é", " ", "\n", "a\n", "\x00", "a b", "a/b"]
 INVALID_IDS = [
@@ -59,7 +59,7 @@ class FailingConnector:
 
 
 def make_client(queue: str) -> Jobs:
-    return Jobs(queue, FailingConnector(), cache(lambda: NodeIdLease(node_id=1)), max_payload_bytes=1 << 20)
+    return Jobs(queue, FailingConnector(), cache(OfflineLease), max_payload_bytes=1 << 20)
 
 
 def methods_with_a_job() -> list[str]:

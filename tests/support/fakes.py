@@ -1,6 +1,19 @@
-"""A manually advanced clock and a constant random source."""
+"""A manually advanced clock, a constant random source, and job ids that need no server."""
 
-__all__ = ["FakeClock", "FixedRandom"]
+from echomq.client.node_lease import NodeIdLease
+
+__all__ = ["FakeClock", "FixedRandom", "OfflineLease"]
+
+
+class OfflineLease(NodeIdLease):
+    """Mints ids without asking a server for a node id."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.proceed_unleased()
+
+    def prepare(self) -> None:
+        self.proceed_unleased()
 
 
 class FixedRandom:

@@ -70,22 +70,14 @@ class LeaseRequest(Struct, frozen=True):
 
 
 class NodeIdLease:
-    """Mints job ids with a leased or fixed node id. Safe across threads, event loops and forks.
+    """Mints job ids with a leased node id. Safe across threads, event loops and forks. Call `prepare` first."""
 
-    Call `prepare` before minting. A fixed `node_id` needs no lease, but a forked child cannot mint with it, because it
-    would duplicate its parent's ids.
-    """
+    __slots__ = ("_by_pid", "_clock", "_lease_ms")
 
-    __slots__ = ("_by_pid", "_clock", "_fixed", "_lease_ms")
-
-    def __init__(
-        self, *, node_id: int | None = None, lease_ms: int = NODE_LEASE_MS, clock: Clock = SYSTEM_CLOCK
-    ) -> None:
+    def __init__(self, *, lease_ms: int = NODE_LEASE_MS, clock: Clock = SYSTEM_CLOCK) -> None:
         self._clock = clock
-        self._fixed = node_id is not None
         self._lease_ms = lease_ms
-        minter = Minter.unleased(clock=clock) if node_id is None else Minter(node_id, clock=clock)
-        self._by_pid = {os.getpid(): _ProcessState(minter, node_id)}
+        self._by_pid: dict[int, _ProcessState] = {}
 
     @property
     def node_id(self) -> int | None:
@@ -119,8 +111,6 @@ class NodeIdLease:
         Raises:
             EchoMQError: The system clock is too far in the future.
         """
-        if self._fixed:
-            return None
         state, now_ms = self._state, self._clock.unix_ms()
         if now_ms > MAX_ID_TIMESTAMP_MS:
             raise clock_out_of_range_error(now_ms)
@@ -156,13 +146,10 @@ class NodeIdLease:
 
     def report_collision(self, job_id: JobId) -> None:
         """Drop the node id that minted `job_id`, because another process is using it too."""
-        if not self._fixed:
-            self._state.drop(job_id.node)
+        self._state.drop(job_id.node)
 
     def release(self) -> "Call[NodeReturned | NodeNotHeld] | None":
         """Drop the node id, and return the call that frees it on the server, if there is one to free."""
-        if self._fixed:
-            return None
         state = self._state
         dropped = state.drop(state.node_id)
         if dropped is None or not state.is_leased:
@@ -175,7 +162,7 @@ class NodeIdLease:
         pid = os.getpid()
         state = self._by_pid.get(pid)
         if state is None:
-            state = self._by_pid.setdefault(pid, _ProcessState(Minter.unleased(clock=self._clock), None))
+            state = self._by_pid.setdefault(pid, _ProcessState(Minter.unleased(clock=self._clock)))
             for other in [other for other in self._by_pid if other != pid]:
                 self._by_pid.pop(other, None)  # A descendant could be assigned the same pid.
         return state
@@ -198,12 +185,12 @@ class _ProcessState:
         "renew_at_ms",
     )
 
-    def __init__(self, minter: Minter, node_id: int | None) -> None:
+    def __init__(self, minter: Minter) -> None:
         self.minter = minter
-        self.node_id = node_id
+        self.node_id: int | None = None
         self.is_leased = False
         self.owner = SYSTEM_RANDOM.token_hex(16).encode()
-        self.renew_at_ms = 0 if node_id is None else MAX_ID_TIMESTAMP_MS + 1  # A fixed id is never renewed.
+        self.renew_at_ms = 0
         self._preferred_id = SYSTEM_RANDOM.below(MAX_NODE_ID + 1)
         self._high_water_ms = 0
         self._generation = 0

@@ -273,17 +273,15 @@ class SessionManager:
         address_factory: Callable[[], ServerAddress],
         options: ConnectionOptions,
         *,
-        node_id: int | None,
         policy: EnqueuePolicy,
         namespace: str | None,
         keyring: Keyring = NO_KEYS,
     ) -> None:
         self.namespace = namespace
         self.keyring = keyring
-        self.current = Session(address_factory(), options, NodeIdLease(node_id=node_id), policy)
+        self.current = Session(address_factory(), options, NodeIdLease(), policy)
         self._address_factory = address_factory
         self._options = options
-        self._node_id = node_id
         self._policy = policy
         self._is_overridden = False
         self._lock = ForkSafeLock()
@@ -399,7 +397,7 @@ class SessionManager:
         its assertions. Applications that are not overridden raise `ValidationError`.
         """
         address = ServerAddress(url, home=None, environ={})
-        node_lease = NodeIdLease(node_id=self._node_id, clock=clock)
+        node_lease = NodeIdLease(clock=clock)
         policy = replace(self._policy, durability=None)  # Test servers have no disk or replicas.
         session = Session(address, ConnectionOptions(), node_lease, policy, clock=clock, fakes=fakes)
         previous = self.current, self._is_overridden
@@ -425,7 +423,7 @@ class SessionManager:
     def _ensure_session(self) -> Session:
         with self._lock:
             if self.current.is_closed:
-                # The lease object remembers the last id it minted, which keeps ids unique with a fixed node id.
+                # The lease object remembers the last id it minted, which keeps later ones in order.
                 session = Session(self._address_factory(), self._options, self.current.node_lease, self._policy)
                 session.conflicting_counts = self.current.conflicting_counts
                 self.current = session

@@ -130,8 +130,8 @@ def test_reopening_reattaches_to_embedded_server(tmp_path: Path) -> None:
             assert app.jobs("q").counts()["pending"] == 0
 
 
-def test_reopening_with_a_fixed_node_id_never_repeats_job_ids(server: RealServer) -> None:
-    app = EchoMQ(server.url, node_id=7)
+def test_reopening_never_repeats_job_ids(server: RealServer) -> None:
+    app = EchoMQ(server.url)
     with app:
         first_session, first_id = app.session, app.jobs("q").mint()
     with app:
@@ -219,12 +219,6 @@ def _is_detached(home: Path) -> bool:
     """Return whether this process has no open files in the state directory."""
     open_files = [descriptor.readlink() for descriptor in Path("/proc/self/fd").iterdir() if descriptor.is_symlink()]
     return not any(path.is_relative_to(home) for path in open_files)
-
-
-@pytest.mark.parametrize("node_id", ["1", 1.5, True, -1, 1024])
-def test_rejects_invalid_node_id(node_id: int) -> None:
-    with pytest.raises(InvalidOptionError, match="node"):
-        EchoMQ("unix:///nowhere", node_id=node_id)
 
 
 @pytest.mark.parametrize("url", ["", "http://x", "localhost:6379", "valkey://x/abc", 5, b"valkey://x"])

@@ -8,7 +8,6 @@ import pytest
 from echomq import EchoMQ, JobId
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.runner import SyncSessionRunner
-from echomq.client.node_lease import NodeIdLease
 from echomq.errors import ClosedError, InvalidNameError, InvalidOptionError, PayloadTooLargeError
 from echomq.protocol import (
     AlreadyInLane,
@@ -27,6 +26,7 @@ from echomq.protocol import (
 )
 from echomq.protocol.lanes.records import LaneInfo, LaneUpdated, Reassigned
 from echomq.protocol.queries.records import StoredJob
+from tests.support.fakes import OfflineLease
 from tests.support.servers import RealServer
 
 
@@ -83,13 +83,13 @@ def test_duplicate_enqueue_keeps_original_lane(app: EchoMQ) -> None:
     assert (lanes.depth("acme"), lanes.depth("zoo")) == (1, 0)
 
 
-class CollidingLease(NodeIdLease):
+class CollidingLease(OfflineLease):
     """Mints an existing id once, and then new ones."""
 
     __slots__ = ("_first",)
 
     def __init__(self, first: JobId) -> None:
-        super().__init__(node_id=1)
+        super().__init__()
         self._first = [first]
 
     def try_mint(self) -> JobId | None:
@@ -322,7 +322,8 @@ def test_wake_adds_token_only_if_needed(app: EchoMQ) -> None:
 
 @pytest.mark.parametrize("name", ["", "a b", "{x}", "x" * 129])
 def test_invalid_lane_name_is_rejected_before_sending(name: str) -> None:
-    app = EchoMQ("unix:///nowhere", node_id=1)
+    app = EchoMQ("unix:///nowhere")
+    app.session.node_lease.proceed_unleased()
     mail, lanes = app.jobs("mail"), app.lanes("mail")
     for call in (
         lambda: mail.enqueue(b"", lane=name),
@@ -347,7 +348,7 @@ def test_invalid_lane_name_is_rejected_before_sending(name: str) -> None:
 
 
 def test_invalid_numbers_are_rejected_before_sending() -> None:
-    app = EchoMQ("unix:///nowhere", node_id=1)
+    app = EchoMQ("unix:///nowhere")
     mail, lanes = app.jobs("mail"), app.lanes("mail")
     for call in (
         lambda: lanes.set_weight("acme", 0),

@@ -16,7 +16,6 @@ from echomq._utils.errors import WrongTypeError
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.client._sync.runner import SyncSessionRunner
-from echomq.client.node_lease import NodeIdLease
 from echomq.errors import InvalidNameError, PayloadTooLargeError
 from echomq.protocol import Duplicate, NewSchedule, ScheduleGone
 from echomq.protocol.queries.records import StoredJob
@@ -35,6 +34,7 @@ from echomq.protocol.schedules.records import (
     StoredSchedule,
 )
 from echomq.protocol.timing import plan_firing
+from tests.support.fakes import OfflineLease
 from tests.support.lua_body import _DATABASE, LuaBody
 from tests.support.servers import RealServer
 from tests.support.state import HOUR
@@ -287,7 +287,7 @@ def test_id_collision_does_not_lose_a_tick(app: EchoMQ, schedules: Schedules, ti
             return existing_id if len(minted) in (1, 3) else minted[-1]
 
     minted: list[JobId] = []
-    lease = NodeIdLease(node_id=7)
+    lease = OfflineLease()
     colliding = CollidingJobs("mail", SyncSessionRunner(app.backend.sessions), lambda: lease, max_payload_bytes=10)
     other = Schedules(colliding, SyncSessionRunner(app.backend.sessions), lambda: lease, max_payload_bytes=10)
     other.register("hourly", Every.from_ms(HOUR), b"")

@@ -96,7 +96,7 @@ def test_new_client_does_not_need_the_node_of_the_first_shard(cluster: ClusterDe
 
     def open_app(shards: int) -> EchoMQ:
         options = ConnectionOptions(reply_timeout=1)
-        return EchoMQ(cluster.url, queue="outage", shards={"outage": shards}, node_id=1, connection=options)
+        return EchoMQ(cluster.url, queue="outage", shards={"outage": shards}, connection=options)
 
     owners[0].kill()
     try:

@@ -47,7 +47,7 @@ def test_process_exits_while_a_daemon_thread_enqueues_and_the_registry_does_not_
     script = f"""
 import threading, time, echomq.client.registrar
 echomq.client.registrar._INTERVAL_S, echomq.client.registrar._TIMEOUT_S = 0.1, 0.5
-jobs = echomq.EchoMQ({cluster.node_url(other)!r}, node_id=1).jobs({cluster.queue_on(other)!r})
+jobs = echomq.EchoMQ({cluster.node_url(other)!r}).jobs({cluster.queue_on(other)!r})
 
 def produce():
     while True:
@@ -70,7 +70,7 @@ async def test_jobs_do_not_wait_for_the_node_of_the_registries(
     monkeypatch.setattr(registrar, "_TIMEOUT_S", WAIT_TIMEOUT_S)
     node, other = cluster.owner(QUEUES_KEY), cluster.other_primary(QUEUES_KEY)
     first, second = cluster.queue_on(other, "first"), cluster.queue_on(other, "second")
-    async with EchoMQ(cluster.url, node_id=1) as app:
+    async with EchoMQ(cluster.url) as app:
         await app.ajobs(first).enqueue(b"x")
         assert await app.ainspector().queues() == [first]
         async with running_worker(Worker.raw(app, first, lambda _: None, options=OPTIONS)):

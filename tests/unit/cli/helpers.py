@@ -17,7 +17,6 @@ from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.client._sync.tasks.references import SyncReferenceChecker
-from echomq.client.node_lease import NodeIdLease
 from echomq.client.records.inspection.stored_output import StoredOutput
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.protocol import Claimed, Taken
@@ -27,6 +26,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import register_queues
 from echomq.protocol.records import Token
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
+from tests.support.fakes import OfflineLease
 from tests.support.memory_body import MemoryBody
 
 T = TypeVar("T")
@@ -43,7 +43,7 @@ class FakeApp:
     def __init__(self) -> None:
         self.body = MemoryBody(audit=False)  # It would copy the database for each call.
         self.database = self.body.database
-        self.node_lease = NodeIdLease(node_id=1)
+        self.node_lease = OfflineLease()
         self.round_trips: list[str] = []  # The transition or command name of each request.
         self.lose_replies_to: set[str] = set()
         self.denied: set[str] = set()

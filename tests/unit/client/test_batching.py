@@ -11,12 +11,12 @@ from echomq._utils.errors import InvalidIdError, WrongTypeError
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
 from echomq.client._sync.queue.schedules import Schedules
-from echomq.client.node_lease import NodeIdLease
 from echomq.errors import EchoMQError
 from echomq.protocol import Completed, Completion, Gone
 from echomq.protocol.call import Call, Reply
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
+from tests.support.fakes import OfflineLease
 
 T = TypeVar("T")
 IDS = [JobId.from_snowflake(number) for number in range(1, 2_501)]
@@ -55,7 +55,7 @@ class FakeExecutor:
 
 
 def make_jobs(executor: FakeExecutor) -> Jobs:
-    return Jobs("mail", executor, cache(lambda: NodeIdLease(node_id=1)), max_payload_bytes=10)
+    return Jobs("mail", executor, cache(OfflineLease), max_payload_bytes=10)
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ def test_stops_after_first_failed_round_trip() -> None:
 
 def test_clients_expose_their_queue() -> None:
     executor, jobs = FakeExecutor(), make_jobs(FakeExecutor())
-    schedules = Schedules(jobs, executor, cache(lambda: NodeIdLease(node_id=1)), max_payload_bytes=10)
+    schedules = Schedules(jobs, executor, cache(OfflineLease), max_payload_bytes=10)
     for client in (jobs, Lanes("mail", executor), schedules):
         assert (client.queue, client.keys.queue) == ("mail", "mail")
         assert repr(client) == f"{type(client).__name__}('mail')"

@@ -120,13 +120,6 @@ def test_lease_follows_ids_that_run_ahead_of_the_clock(clock: FakeClock, databas
     assert minted[-1].minted_at_ms > clock.now_ms + 10
 
 
-def test_fixed_node_id_is_never_leased_or_released(clock: FakeClock) -> None:
-    holder = NodeIdLease(node_id=7, clock=clock)
-    assert holder.prepare() is None
-    assert holder.mint().node == 7
-    assert holder.release() is None
-
-
 def test_concurrent_callers_wait_for_one_request(clock: FakeClock, database: MemoryDatabase) -> None:
     holder = NodeIdLease(clock=clock)
     request = expect_request(holder)
@@ -207,12 +200,6 @@ def test_out_of_range_clock_raises_without_changing_state(clock: FakeClock, data
         holder.mint()
     clock.now_ms = correct_ms
     assert before < holder.mint() < JobId.smallest_at(correct_ms + 1)
-    fixed = NodeIdLease(node_id=3, clock=clock)
-    clock.now_ms = MAX_ID_TIMESTAMP_MS + 1
-    with pytest.raises(EchoMQError, match="system clock"):
-        fixed.mint()
-    clock.now_ms = correct_ms
-    assert fixed.mint().minted_at_ms == correct_ms
 
 
 @pytest.mark.slow

@@ -150,11 +150,6 @@ def test_ids_stay_unique_when_sequence_overflows_on_frozen_clock(test: MemoryApp
     assert test.clock.now == NOON
 
 
-def test_explicit_node_id_is_preserved() -> None:
-    with memory_app(EchoMQ(NOWHERE, node_id=7)) as test:
-        assert test.app.jobs("mail").mint().node == 7
-
-
 def test_close_is_ignored_under_test(test: MemoryApp) -> None:
     with test.app:
         welcome.enqueue(1)
