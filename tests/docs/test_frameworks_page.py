@@ -109,6 +109,8 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     for name, text in FILES.items():
         (project / name).write_text(text, encoding="utf-8")
     with running_worker(COMMANDS[0], project, project / "home"):
+        # The views wait only ten seconds for a result, which must not have to include the start of the worker.
+        run("import jobs; jobs.shout.enqueue('ready').result(timeout=100)", project)
         yield project
 
 
