@@ -185,7 +185,7 @@ def test_cancel_passes_reason_to_active_job(jobs: Jobs) -> None:
     job_id = active_job(jobs)
     result = cli(f"job cancel mail {job_id} --reason 'sold out'")
     assert result.words[-1] == ["status", "requested"]
-    assert "once its worker stops it" in result.stderr
+    assert "once it has stopped" in result.stderr
     assert jobs.get_attempt_info([job_id]) == [AttemptInfo(JobId.parse(job_id), 0, cancel_reason="sold out")]
 
 

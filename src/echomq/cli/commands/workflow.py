@@ -134,7 +134,10 @@ def retry(
     namespace: NamespaceOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Continue a failed or cancelled workflow. Completed nodes do not run again."""
+    """Continue a failed or cancelled workflow. Completed nodes do not run again.
+
+    A node whose steps have been undone fails again without running. To continue it, use `echomq job retry --force`.
+    """
     with open_app(url, namespace) as app:
         info = _find(app, workflow_id, queue)
         if not app.workflows(info.queue).retry(info.workflow_id):

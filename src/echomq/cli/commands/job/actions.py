@@ -290,7 +290,7 @@ def _cancel_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, reason: str, json: bo
         case Cancelled():
             status, detail = "cancelled", "the job was deleted and will not run"
         case CancelRequested():
-            status, detail = "requested", "the job has started; it will be marked dead once its worker stops it"
+            status, detail = "requested", "the job has started; it will be dead once it has stopped and run any undos"
         case AlreadyDead():
             raise CommandError(f"job {job_id} is already dead")
         case Gone() if has_completed(jobs, job_id):
