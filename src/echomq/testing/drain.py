@@ -6,6 +6,7 @@ jobs.
 
 import asyncio
 import contextlib
+import threading
 from asyncio.events import _set_running_loop
 from asyncio.tasks import _enter_task, _leave_task
 from collections import Counter
@@ -71,13 +72,36 @@ class InlinePool(ThreadPool):
             _leave_task(loop, task)  # Python 3.14 tracks the current task per thread instead of per loop.
         _set_running_loop(None)
         try:
-            loop.call_soon(on_done, argument, copy_context().run(function, argument))
+            with _enforce_timeout(argument):
+                loop.call_soon(on_done, argument, copy_context().run(function, argument))
         except BaseException as error:
             loop.call_soon(on_done, argument, error)
         finally:
             _set_running_loop(loop)
             if task is not None:
                 _enter_task(loop, task)
+
+
+@contextlib.contextmanager
+def _enforce_timeout(job: object) -> Iterator[None]:
+    """Time a job from another thread, because its handler blocks the event loop that has the executor's timers."""
+    if not isinstance(job, ActiveJob) or job.timeout is None:
+        yield
+        return
+    has_returned = threading.Event()
+
+    def watch() -> None:
+        while not has_returned.wait(job.timeout):
+            if job.interrupt is not None:  # Otherwise the handler has yet to be called.
+                job.raise_timeout()
+
+    timer = threading.Thread(target=watch, name="echomq-timeout")
+    timer.start()
+    try:
+        yield
+    finally:
+        has_returned.set()
+        timer.join()
 
 
 class AttemptOutcome(StrEnum):

@@ -21,7 +21,7 @@ from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client.records.tasks.replay import JournalReply, Replay
-from echomq.errors import DecodeError
+from echomq.errors import DecodeError, JobTimeoutError
 from echomq.protocol import Claimed
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -36,7 +36,7 @@ from echomq.tasks.serialization.envelope import NodeLink, decode_envelope
 from echomq.tasks.serialization.secrets import list_parts, read_secrets
 from echomq.tasks.workflows.handle import WorkflowBackend
 from echomq.worker.attempt.lease import Lease
-from echomq.worker.attempt.outcome import AckAction, BuryAction, RetryAction
+from echomq.worker.attempt.outcome import AckAction, BuryAction, RetryAction, describe_timeout
 from echomq.worker.attempt.state import AttemptState, Effect, Event
 from echomq.worker.gates import GateKeeper, JobGates
 from echomq.worker.job_table import JobTable, RecordState
@@ -363,6 +363,15 @@ class ActiveJob(AttemptState):
             return _NO_TIMEOUT
         self.interrupt = Interrupt(self.started_at + self.timeout)
         return self.interrupt
+
+    def raise_timeout(self) -> None:
+        """Time out a sync handler within `allow_timeout`, where the executor cannot: in a task process or a test."""
+        assert self.interrupt is not None
+        message = describe_timeout(self.timeout_ms)
+        for job in (self, *self.members):
+            job.has_timed_out = True
+            job.record_stop(Event.TIME_OUT, message)
+        self.interrupt.request(JobTimeoutError(message))
 
     @property
     def stop_message(self) -> str | None:

@@ -3,14 +3,27 @@
 import asyncio
 import os
 import threading
+import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from typing import Annotated
 
 import pytest
 
-from echomq import Context, Depends, EchoMQ, Fail, JobFailedError, JobState, Retry, Snooze, Worker, WorkerOptions
+from echomq import (
+    BatchItem,
+    Context,
+    Depends,
+    EchoMQ,
+    Fail,
+    JobFailedError,
+    JobState,
+    Retry,
+    Snooze,
+    Worker,
+    WorkerOptions,
+)
 from echomq._utils.errors import DrainLimitError
 from echomq.errors import DecodeError, InvalidOptionError, JobTimeoutError, UsageError
 from echomq.protocol import CancelRequested, Claimed
@@ -176,6 +189,26 @@ class TestOutcomes:
         slow.enqueue()
         with pytest.raises(JobTimeoutError, match="timed out"):
             test.drain()
+
+    @pytest.mark.parametrize("is_caught", [False, True])
+    @pytest.mark.parametrize("is_batch", [False, True])
+    def test_timeout_interrupts_a_def_task(self, test: MemoryApp, *, is_batch: bool, is_caught: bool) -> None:
+        def poll() -> None:
+            with suppress(JobTimeoutError) if is_caught else nullcontext():
+                for _ in range(10_000):
+                    time.sleep(0.001)
+                raise AssertionError("it was not interrupted")
+
+        def poll_batch(items: list[BatchItem[int]]) -> None:
+            poll()
+
+        if is_batch:
+            test.app.batch_task(timeout=0.02, max_attempts=1)(poll_batch).enqueue(1)
+        else:
+            test.app.task(timeout=0.02, max_attempts=1)(poll).enqueue()
+        (attempt,) = test.drain(raise_errors=False)
+        assert attempt.outcome is AttemptOutcome.DEAD
+        assert isinstance(attempt.error, JobTimeoutError)
 
     def test_expired_job_is_dead_lettered_without_raising(self, test: MemoryApp) -> None:
         @test.app.task(expires_in=60)

@@ -38,8 +38,7 @@ from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.retry import Backoff, unwrap_step_error
 from echomq.tasks.task import Task
-from echomq.worker.attempt.outcome import BuryAction, RetryDefaults, action_for_error, describe_timeout
-from echomq.worker.attempt.state import Event
+from echomq.worker.attempt.outcome import BuryAction, RetryDefaults, action_for_error
 from echomq.worker.execution.context import IpcContextBackend
 from echomq.worker.execution.hooks import ProcessHooks
 from echomq.worker.execution.invoke import MiddlewareChain, TaskResolver
@@ -283,10 +282,8 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
 
 
 def _receive_timeout(job: ActiveJob, flags: mmap.mmap) -> None:
-    if flags[SharedFlag.HAS_TIMED_OUT] and job.interrupt is not None:
-        job.has_timed_out = True
-        job.record_stop(Event.TIME_OUT, message := describe_timeout(job.timeout_ms))
-        job.interrupt.request(JobTimeoutError(message))
+    if flags[SharedFlag.HAS_TIMED_OUT]:
+        job.raise_timeout()
 
 
 class ModuleLoader:
