@@ -68,6 +68,9 @@ class Stay(Record, kw_only=True):
         gate: Where it is blocked or was unblocked. The name has a colon unless the rule is an operator's.
         process: Whose call has put it there.
         ended_by: The transition that has taken it out.
+        ended_for: Whose call that was.
+        cancelled_at: Since when, within this period, the server has had a request to stop it.
+        tick: The schedule that has created it, and the time that it stands for.
     """
 
     job_id: str
@@ -81,6 +84,9 @@ class Stay(Record, kw_only=True):
     gate: str = ""
     process: str
     ended_by: str = ""
+    ended_for: str = ""
+    cancelled_at: float = inf
+    tick: tuple[str, float] | None = None
 
     @property
     def queue(self) -> str:

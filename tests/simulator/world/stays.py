@@ -33,9 +33,14 @@ class RecordingStore(Store):
             self._scores[key] = dict(after)
             for job_id, _ in before.items() - after.items():
                 stay = self._stays.pop((key, job_id))
-                stay.end, stay.ended_by = self._kernel.now, transition
+                stay.end, stay.ended_by, stay.ended_for = self._kernel.now, transition, process
             for job_id, score in sorted(after.items() - before.items()):
                 self._stays[key, job_id] = self._history.add(self._create_stay(key, job_id, score, process))
+        for (_, job_id), stay in self._stays.items():
+            if stay.cancelled_at == inf and b"cancel" in self.get(
+                b"emq:{%b}:job:%b" % (stay.shard.encode(), job_id), dict
+            ):
+                stay.cancelled_at = self._kernel.now
 
     def _create_stay(self, key: bytes, job_id: bytes, score: float, process: str) -> Stay:
         [(prefix, shard, name)] = _JOB_SET.findall(key)
@@ -55,4 +60,5 @@ class RecordingStore(Store):
             wait=wait,
             gate=detail if wait in ("blocked", "unblocked") else "",
             process=process,
+            tick=(row[b"schedule"].decode(), round(int(row[b"tick"]) / 1000 - EPOCH, 3)) if b"tick" in row else None,
         )
