@@ -128,6 +128,7 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
     "dead_jobs_have_a_reason": lambda f: change(run(f, 2), outcome="error"),
     "finished_jobs_do_not_repeat": lambda f: change(run(f, 1), outcome="success"),
     "attempts_do_not_overlap": lambda f: change(run(f, 1, 1), start=0.55, end=0.65),
+    "attempts_end_with_their_outcome": lambda f: change(f.claim_of(run(f, 1)), cancelled_at=0),
     "only_failures_use_attempts": lambda f: change(run(f, 13, 1), retries=1),
     "jobs_do_not_start_early": lambda f: change(run(f, 1, 1), start=1.5),
     "expired_jobs_do_not_start": lambda f: change(f.enqueues[4].call, options={"expires_in": 0.3}),

@@ -83,6 +83,7 @@ def _check_last_change(facts: Facts, job: Job, listed: Listed, details: Details,
         yield f"has the error {details.error!r}"
     has_waited = (
         run.outcome != "rate_limited"
+        and not any(stay.ended_by == "release" and stay.token == run.token for stay in job.stays)  # It keeps its place.
         and not job.underwent(MOVES)
         and "wait_for" not in facts.enqueues[run.number].call.steps
     )

@@ -52,7 +52,8 @@ UNRECORDED_STEPS = ("checkpoint", "progress", "log", "emit")
 _LEASE_FAULTS = {"freeze", "partition", "outage", "lost_reply"}
 _NO_EFFECT = ("refused", "NotDead", "NotScheduled", "AlreadyDead", "Locked", "Gone", "NotInLane")
 
-Verdict = Literal["completed", "dead", "retry", "wait"]
+Verdict = Literal["completed", "dead", "retry", "wait", "cancelled", "deleted", "lost"]
+"""What becomes of a claimed job. It is "lost" if its lease expires."""
 
 
 def overlaps(record: Record, start: float, end: float) -> bool:
@@ -154,6 +155,15 @@ class Job:
 
     def stay_at(self, time: float) -> Stay | None:
         return next((stay for stay in self.stays if stay.start <= time < stay.end), None)
+
+    def stay_after(self, stay: Stay) -> Stay | None:
+        """Return where the job went from a state, unless it has remained there or has left the server."""
+        if stay.ended_by.startswith(("complete", "purge", "remove")):
+            return None
+        latest = inf if stay.ended_by == "begin_move" else stay.end
+        return next(
+            (each for each in self.stays[self.stays.index(stay) + 1 :] if stay.end <= each.start <= latest), None
+        )
 
     def last_run(self, before: float) -> Run | None:
         return next((run for run in reversed(self.runs) if run.start <= before), None)
@@ -337,6 +347,13 @@ class Facts:
 
     # Runs
 
+    def claim_of(self, run: Run) -> Stay | None:
+        claims = [stay for stay in self.jobs[run.job_id].stays if stay.state == "active" and stay.token == run.token]
+        return next((claim for claim in reversed(claims) if claim.start <= run.start), None)
+
+    def claimed_at(self, run: Run) -> float:
+        return (self.claim_of(run) or run).start
+
     def is_blocking(self, run: Run) -> bool:
         """Return whether a run does its work in one blocking call, which nothing can interrupt. Limit: threads."""
         first = self.runs[run.batch[0] - 1] if run.batch else run
@@ -357,42 +374,87 @@ class Facts:
     def max_attempts(self, run: Run) -> int:
         return int(option(self.enqueues[run.number], "max_attempts", run.declared.get("max_attempts", MAX_ATTEMPTS)))
 
-    def verdict(self, run: Run) -> Verdict | None:
-        """Return what must become of the job after a run, or None if a fault or an operator may have interfered.
+    def cancelled_at(self, run: Run) -> float:
+        """Return when the server got a request to stop a run, if that was before the acknowledgement."""
+        return claim.cancelled_at if (claim := self.claim_of(run)) else inf
 
-        Limit: worker faults. Limit: races. Limit: shared attempts.
+    def verdict(self, run: Run) -> Verdict | None:
+        """Return what must become of the job after a run. After a race, that is what the server shows to have won.
+
+        It is None if the server does not show that, if the run may be lost, or if its job has existed twice.
         """
         return self._verdicts[run]
 
-    def _is_outcome_in_doubt(self, run: Run) -> bool:
-        job = self.jobs[run.job_id]
-        period = run.start - batch_wait(run.declared) - TRANSIT, run.end + TRANSIT
-        if self.is_disturbed(0, run.end):  # A request to stop stays with a job whose worker was lost.
-            period = 0, run.end + RECONNECT
-        if not self.is_acknowledged(run) or job.underwent(DELETIONS, *period) or self.may_be_resent(job):
-            return True
-        if self.has_outlasted_timeout(run) and any(step.end == inf for step in self.steps[run.serial]):
-            return True  # The timeout may count against the step. Limit: shared attempts.
-        if run.end >= run.start + self.timeout(run) - 0.001 and run.outcome != "interrupted":
-            return True  # It has ended as its timeout fell due. Limit: races.
-        return run.end > self.shutdown_deadline(run) + CANCEL_TIMEOUT  # The worker has given up on it. Limit: threads.
-
     def _find_verdict(self, run: Run) -> Verdict | None:
-        if self._is_outcome_in_doubt(run):
+        verdicts = self.allowed_verdicts(run)
+        if "lost" in verdicts or self.may_be_resent(self.jobs[run.job_id]):
             return None
+        if len(verdicts) > 1:
+            verdicts &= self.stored_verdicts(run)
+        return verdicts.pop() if len(verdicts) == 1 else None
+
+    def stored_verdicts(self, run: Run) -> set[Verdict]:
+        """Return the verdicts that fit the way in which a run's claim has ended on the server."""
+        job, claim = self.jobs[run.job_id], self.claim_of(run)
+        if claim is None or claim.end == inf:
+            return set()
+        if (after := job.stay_after(claim)) is None:
+            return {"completed" if claim.ended_by.startswith("complete") else "deleted"}
+        if claim.ended_by == "retry":
+            return {"retry"} if after.state == "scheduled" else {"dead", "cancelled"}
+        if claim.ended_by == "reap":
+            return {"lost"}
+        # A cancelled job that has steps is released, and its next claim ends it.
+        return {"wait", "cancelled"} if any(self.steps[each.serial] for each in job.runs) else {"wait"}
+
+    def allowed_verdicts(self, run: Run) -> set[Verdict]:
+        """Return what may become of the job after a run. Only a limit allows more than one."""
+        if self.stored_verdicts(run) == {"deleted"}:  # `accepted_jobs_end` asks for the reason.
+            return {"deleted"}
+        verdicts = self._apply_cancellation(run, self._apply_timeout(run, self._own_verdicts(run)))
+        # Limit: worker faults. A worker that is shutting down may also have given up on it. Limit: threads.
+        if not self.is_acknowledged(run) or run.end > self.shutdown_deadline(run) + CANCEL_TIMEOUT:
+            verdicts |= {"lost", "wait"}
+        return verdicts
+
+    def _own_verdicts(self, run: Run) -> set[Verdict]:
+        """Judge a run by what its code has done, and by whether a shutdown had told it to stop."""
         if run.outcome == "success":
-            return "completed"
+            return {"completed"}
         if run.outcome in ("snooze", "rate_limited", "suspended"):
-            return "wait"
-        is_shutdown = run.end >= self.shutdown_deadline(run)
-        if run.outcome == "interrupted" and (len(run.batch) > 1 or is_shutdown or not self.has_timed_out(run)):
-            return "wait" if is_shutdown and not self.has_timed_out(run) else None
+            return {"wait"}
         is_final = run.outcome == "lookup_error" and {"retry_on", "never_retry", "retry_strategy"} & run.declared.keys()
         if is_final or run.outcome in ("fail", "step_failed"):
-            return "dead"
-        if (retries := self.retries_after(run)) is None:
-            return None
-        return "dead" if retries + 1 >= self.max_attempts(run) else "retry"
+            return {"dead"}
+        # A call to echomq that has lost its connection also counts as an interruption.
+        has_failed = run.outcome != "interrupted" or not self.is_undisturbed(run)
+        return self._overrule(run, self._failure(run) if has_failed else set(), {"wait"}, self.shutdown_deadline(run))
+
+    def _failure(self, run: Run) -> set[Verdict]:
+        retries = self.retries_after(run)
+        counts = (0, run.retries) if retries is None else (retries,)
+        return {"dead" if count + 1 >= self.max_attempts(run) else "retry" for count in counts}
+
+    def _apply_timeout(self, run: Run, verdicts: set[Verdict]) -> set[Verdict]:
+        failure = self._failure(run)
+        if any(step.end == inf for step in self.steps[run.serial]) or (len(run.batch) > 1 and "dead" in failure):
+            failure.add("wait")  # Limit: shared attempts.
+        return self._overrule(run, verdicts, failure, run.start + self.timeout(run) - TICK)
+
+    def _apply_cancellation(self, run: Run, verdicts: set[Verdict]) -> set[Verdict]:
+        time = self.cancelled_at(run)
+        if verdicts != {"completed"}:
+            return self._overrule(run, verdicts - {"completed"}, {"cancelled"}, time) | (verdicts & {"completed"})
+        if run.batch:  # Limit: shared attempts.
+            return verdicts
+        return self._overrule(run, verdicts, {"cancelled"}, time + CANCEL_TIMEOUT)  # Limit: threads.
+
+    def _overrule(self, run: Run, before: set[Verdict], after: set[Verdict], time: float) -> set[Verdict]:
+        """Choose by whether a run has ended before or after its worker learned of a stop. Limit: races."""
+        margin = TRANSIT if self.is_undisturbed(run) else RECOVERY
+        if run.end > time + margin:
+            return after
+        return before | after if run.end + margin > time else before
 
     def retries_after(self, run: Run) -> int | None:
         """Return the job's earlier attempts that still count at the end of a run. Progress makes that 0."""
@@ -429,10 +491,10 @@ class Facts:
         verdict, job = self.verdict(run), self.jobs[run.job_id]
         if verdict == "retry":
             return float(run.end + (PAUSE if run.outcome == "retry" else run.declared.get("backoff", BACKOFF)))
-        if verdict != "wait":
+        if verdict != "wait" or self.cancelled_at(run) < inf:
             return None
         if run.outcome != "suspended":
-            return run.end + (0 if run.outcome == "interrupted" else PAUSE)
+            return run.end + (PAUSE if run.outcome in ("snooze", "rate_limited") else 0)
         step = self.steps[run.serial][-1]
         if step.kind not in ("sleep", "wait_for_signal") or self.steps_of(job, step.name)[0] is not step:
             return None

@@ -73,7 +73,7 @@ def dead_jobs_have_a_reason(facts: Facts) -> Iterator[str]:
                 seen.error.startswith("expired") for at, seen in job.sightings if at <= revived_at
             )
             is_explained = (
-                (run and run.end >= revived_at and facts.verdict(run) in ("dead", None))
+                (run and run.end >= revived_at and "dead" in facts.allowed_verdicts(run))
                 or (listed.error.startswith("cancelled") and job.underwent(CANCELS, revived_at, time))
                 or (listed.error.startswith("expired") and facts.may_expire(job, time) and not has_started)
                 or ("lease" in listed.error and facts.worker_faults(job.origin.start, time))
@@ -117,6 +117,14 @@ def attempts_do_not_overlap(facts: Facts) -> Iterator[str]:
                     yield f"{job} is {listed.state} at {time:.3f}, while its code runs"
 
 
+def attempts_end_with_their_outcome(facts: Facts) -> Iterator[str]:
+    """The server stores what an attempt has returned or raised, unless a timeout or a request to stop overrules it."""
+    for run in facts.runs:
+        allowed, stored = facts.allowed_verdicts(run), facts.stored_verdicts(run)
+        if run.end < inf and not allowed & stored:
+            yield f"the run of job #{run.number} at {run.start:.3f} counts as {sorted(stored)}, not {sorted(allowed)}"
+
+
 def only_failures_use_attempts(facts: Facts) -> Iterator[str]:
     """A failure uses one attempt. Waiting, a snooze, a limit and a graceful stop use none."""
     for job in facts.jobs.values():
@@ -141,7 +149,7 @@ def _expected_retries(facts: Facts, job: Job, previous: Run | None, run: Run) ->
         return None if revivals else 0
     verdict = facts.verdict(previous)
     if (
-        verdict is None
+        verdict in (None, "cancelled", "deleted")
         or len(revivals) > 1
         or (job.origin.route == "always" and facts.restarts(job))
         or (revivals and verdict != "dead")
