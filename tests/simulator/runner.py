@@ -103,7 +103,7 @@ class _Simulation:
         self._verbose = verbose
         self._kernel = Kernel()
         self._random = Random(plan.seed)
-        store = RecordingStore(self._kernel, history)
+        store = RecordingStore(history)
         self._server = Server(self._kernel, self._report, self._note if verbose else None, store)
         self._server.after_script = store.record_changes
         self._network = Network(self._kernel, self._server, self._random, plan.latency)

@@ -61,7 +61,7 @@ class Server:
         self._runnable = deque[Client]()
         self.full_until = 0.0
         self.on_command: Callable[[list[bytes]], None] = lambda _: None
-        self.after_script: Callable[[str, str], None] = lambda _process, _transition: None
+        self.after_script: Callable[[float, str, str], None] = lambda _now, _process, _transition: None
 
     def connect(self, name: str, send: Callable[[bytes], None]) -> Client:
         self._clients.append(client := Client(name, send))
@@ -149,7 +149,7 @@ class Server:
         if command[0] == b"EVALSHA":
             self._record(client, command, reply)
         if command[0] in (b"EVAL", b"EVALSHA"):
-            self.after_script(client.name, name_command(command))
+            self.after_script(self._kernel.now, client.name, name_command(command))
         if isinstance(reply, ErrorReply) and reply.code in ("ERR", "WRONGTYPE"):
             self._on_error(f"the server replied {reply.text}")
         return _encode(reply)

@@ -5,15 +5,14 @@ from math import inf
 
 from echomq.testing.server.store import Entry, SortedSet, Store, Value
 from tests.simulator.history import History, Stay
-from tests.simulator.world.kernel import EPOCH, Kernel
+from tests.simulator.world.kernel import EPOCH
 
 _JOB_SET = re.compile(rb"(emq:\{(.+)\}:)(?:g:.+:)?(pending|active|schedule|dead)")
 
 
 class RecordingStore(Store):
-    def __init__(self, kernel: Kernel, history: History) -> None:
+    def __init__(self, history: History) -> None:
         super().__init__(0)
-        self._kernel = kernel
         self._history = history
         self._scores: dict[bytes, dict[bytes, float]] = {}
         self._stays: dict[tuple[bytes, bytes], Stay] = {}
@@ -23,7 +22,7 @@ class RecordingStore(Store):
             self._scores.setdefault(key, {})
         return super().put(key, value, expires_at_ms)
 
-    def record_changes(self, process: str, transition: str) -> None:
+    def record_changes(self, now: float, process: str, transition: str) -> None:
         for key, before in self._scores.items():
             after = self.get(key, SortedSet).scores
             if key.endswith(b"active"):  # A renewed lease is the same claim.
@@ -33,23 +32,23 @@ class RecordingStore(Store):
             self._scores[key] = dict(after)
             for job_id, _ in before.items() - after.items():
                 stay = self._stays.pop((key, job_id))
-                stay.end, stay.ended_by, stay.ended_for = self._kernel.now, transition, process
+                stay.end, stay.ended_by, stay.ended_for = now, transition, process
             for job_id, score in sorted(after.items() - before.items()):
-                self._stays[key, job_id] = self._history.add(self._create_stay(key, job_id, score, process))
+                self._stays[key, job_id] = self._history.add(self._create_stay(now, key, job_id, score, process))
         for (_, job_id), stay in self._stays.items():
             if stay.cancelled_at == inf and b"cancel" in self.get(
                 b"emq:{%b}:job:%b" % (stay.shard.encode(), job_id), dict
             ):
-                stay.cancelled_at = self._kernel.now
+                stay.cancelled_at = now
 
-    def _create_stay(self, key: bytes, job_id: bytes, score: float, process: str) -> Stay:
+    def _create_stay(self, now: float, key: bytes, job_id: bytes, score: float, process: str) -> Stay:
         [(prefix, shard, name)] = _JOB_SET.findall(key)
         row = self.get(b"%bjob:%b" % (prefix, job_id), dict)
         state = name.decode() if name != b"schedule" else "blocked" if score == inf else "scheduled"
         token, wait, detail, *_ = *row.get(b"wait", b"").decode().split(" "), "", ""
         wait = wait if token.encode() == row.get(b"attempts") else ""
         return Stay(
-            start=self._kernel.now,
+            start=now,
             job_id=job_id.decode(),
             state=state,
             shard=shard.decode(),
