@@ -141,16 +141,12 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
     "rate_limits_hold": lambda f: change(run(f, 6), start=0.8),
     "paused_jobs_do_not_start": lambda f: change(f.actions[0], event=Event(1.2, "jobs.pause")),
     "ordered_jobs_run_in_order": lambda f: change(run(f, 3), start=3, end=4),
-    "backlog_limits_hold": lambda f: (
-        change(f.plan, limits={"max_backlog": 1}),
-        change(f.enqueues[19], start=10, end=10),
-        change(run(f, 4), start=20, end=21),
-    ),
+    "backlog_limits_hold": lambda f: change(f.plan, limits={"max_backlog": 1}),
     "higher_priorities_go_first": lambda f: [
         change(job, state="pending", priority=index) for index, job in enumerate(f.snapshots[0].jobs.values())
     ],
     "batches_fill_within_their_bounds": lambda f: change(run(f, 11), declared={"max_size": 1}),
-    "duplicates_are_dropped": lambda f: change(f.enqueues[18], start=0.6, end=0.6),
+    "duplicates_are_dropped": lambda f: change(f.jobs[run(f, 18).job_id].stays[0], start=0.6),
     "only_duplicates_are_dropped": lambda f: change(f.enqueues[8], start=1, end=1),
     "unique_jobs_run_alone": lambda f: change(run(f, 7), end=3),
     "latest_debounced_call_runs_last": lambda f: change(run(f, 10), number=9),
@@ -171,11 +167,8 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
     "journals_list_what_happened": lambda f: details(f, 13).steps.reverse(),
     "limits_are_reported_truthfully": lambda f: change(f.snapshots[0].blockers[run(f, 4).job_id], head=None),
     "unblocked_jobs_keep_their_turn": lambda f: (
-        change(f.enqueues[13], declared={"limit": {"concurrency": 1}}),
-        change(f.enqueues[1], declared={"limit": {"concurrency": 1}}),
-        change(f.actions[1], verdict="refused"),
-        f.snapshots[0].details.update({run(f, 13).job_id: details(f, 13)}),
-        change(details(f, 13), wait="unblocked"),
+        [each["limit"].update(concurrency=1) for each in (f.plan.tasks["ordered"], run(f, 3).declared)],
+        change(f.jobs[run(f, 4).job_id].stays[0], start=0.4, end=1, wait="unblocked", gate="ordered:"),
     ),
     "programs_have_the_same_effects_under_faults": lambda f: f.history.add(f.history.all(Effect)[0]),
     "programs_react_in_time": lambda f: [change(step, end=9) for step in f.history.all(Step) if step.name == "d"],

@@ -5,7 +5,6 @@ from math import inf, nextafter
 
 from tests.simulator.checks.facts import (
     CANCELS,
-    DELETIONS,
     MOVES,
     RESCHEDULES,
     TICK,
@@ -19,7 +18,7 @@ from tests.simulator.checks.facts import (
     unique_key,
     uniqueness,
 )
-from tests.simulator.history import Blocker, Details, Listed, Snapshot
+from tests.simulator.history import Action, Blocker, Details, Listed, Run, Snapshot
 from tests.simulator.plan import SIGNAL, Options
 
 _CIPHERTEXT_BYTES = 84
@@ -57,36 +56,43 @@ def _from_calls(facts: Facts, job: Job, listed: Listed, time: float) -> Options:
 
 def _from_last_run(facts: Facts, job: Job, listed: Listed, time: float) -> Options:
     run = job.last_run(time)
-    if listed.state in ("active", "dead") or facts.worker_faults(job.origin.start, time) or facts.restarts(job):
-        return {}
-    if job.underwent((*DELETIONS, *RESCHEDULES), 0, time):
+    if not _is_latest(facts, job, run, time):
         return {}
     expected: Options = {"attempts": run.attempt if run else 0}
+    if run and job.underwent(CANCELS, run.start, time):
+        return expected
     if run and run.outcome == "suspended" and listed.state == "delayed" and time < (facts.due_after(run) or 0) - TICK:
         expected |= {"wait": _WAITS[facts.steps[run.serial][-1].kind], "error": None}
     return expected
+
+
+def _is_latest(facts: Facts, job: Job, run: Run | None, time: float) -> bool:
+    """Return whether the server knows of a run, and any later claim was returned unused.
+
+    Limit: worker faults. Limit: claimed jobs.
+    """
+    own = run and facts.claim_of(run)
+    if run and (not own or own.ended_by == "reap" or run.start < job.created_at(time)):
+        return False
+    later = [stay for stay in job.stays[job.stays.index(own) + 1 if own else 0 :] if stay.start <= time]
+    return all(stay.end <= time and stay.ended_by in ("block", "release") for stay in later if stay.state == "active")
 
 
 def _check_last_change(facts: Facts, job: Job, listed: Listed, details: Details, time: float) -> Iterator[str]:
     if (details.died_at is not None) != (listed.state == "dead"):
         yield f"has the time of death {details.died_at}"
     run = job.last_run(time)
-    is_disturbed = facts.worker_faults(job.origin.start, time) or (
-        run and not facts.verdict(run) and facts.fault_kinds(run)
-    )
-    if run is None or is_disturbed or job.underwent(DELETIONS, 0, time) or facts.restarts(job):
+    deaths = [stay.start for stay in job.stays if stay.state == "dead" and stay.start <= time]
+    if details.died_at is not None and not any(
+        abs(details.died_at - each) <= TICK for each in deaths[-1 - len(job.underwent(MOVES)) :]
+    ):
+        yield f"died at {details.died_at}"
+    if run is None or not _is_latest(facts, job, run, time) or job.underwent(CANCELS, job.revived_at(run.start), time):
         return
     changed_at = max(run.end, job.revived_at(time))
-    if details.died_at is not None and not changed_at - TICK <= details.died_at <= time + TICK:
-        yield f"died at {details.died_at}"
     if listed.state in ("dead", "retrying") and _ERRORS.get(run.outcome, "") not in (details.error or ""):
         yield f"has the error {details.error!r}"
-    has_waited = (
-        run.outcome != "rate_limited"
-        and not any(stay.ended_by == "release" and stay.token == run.token for stay in job.stays)  # It keeps its place.
-        and not job.underwent(MOVES)
-        and "wait_for" not in facts.enqueues[run.number].call.steps
-    )
+    has_waited = any(stay.state in ("scheduled", "dead") and run.end <= stay.end <= time for stay in job.stays)
     if listed.state == "pending" and has_waited and (details.ready_at or 0) < changed_at - TICK:
         yield f"has been ready since {details.ready_at}"
 
@@ -104,35 +110,56 @@ def journals_list_what_happened(facts: Facts) -> Iterator[str]:
             if not all(job.origin.start - TICK <= entry.saved_at <= time + TICK for entry in entries):
                 yield f"the journal of {job} has impossible times at {time:.3f}: {entries}"
         steps = [step for run in job.runs for step in facts.steps[run.serial] if step.kind not in UNRECORDED_STEPS]
-        finished = list(dict.fromkeys(step.name for step in steps if step.end < time))
+        created_at = job.created_at(time)  # Limit: manual retries.
+        finished = list(dict.fromkeys(step.name for step in steps if created_at <= step.start and step.end < time))
         shown = [entry.name for entry in details.steps if entry.name in finished]
-        if shown != finished and not facts.restarts(job) and len(job.enqueues) == 1:
+        if shown != finished:
             yield f"{job} lists the steps {shown} instead of {finished} at {time:.3f}"
     for job in facts.jobs.values():
-        if not facts.may_be_resent(job) and not facts.restarts(job):
-            yield from _check_signal_verdicts(facts, job)
+        yield from _check_signal_verdicts(facts, job)
 
 
 def _check_signal_verdicts(facts: Facts, job: Job) -> Iterator[str]:
-    sent = set()
-    for action in facts.actions:
-        if action.event.do != "jobs.signal" or action.target != job.id:
+    signals = [action for action in facts.actions if action.event.do == "jobs.signal" and action.target == job.id]
+    for action in signals:
+        listed, created_at = action.before.get(job.id), job.created_at(action.end)
+        is_present = (
+            created_at <= action.start
+            and job.stay_at(action.end)
+            and not job.underwent(MOVES, action.start, action.end)
+        )
+        if listed is None or not is_present or action.verdict == "unknown":  # Limit: races.
             continue
-        listed = action.before.get(job.id)
-        if action.event.remote or listed is None or job.underwent(MOVES):
-            return
         if action.verdict == "refused" and facts.is_disturbed(action.start, action.end, "server"):
             continue  # Limit: full server.
-        name, value = action.event.options.get("name", SIGNAL), action.event.options.get("value", 1)
-        if action.verdict != ("Duplicate" if (name, value) in sent else "SignalSent"):
+        name = action.event.options.get("name", SIGNAL)
+        if action.verdict not in _signal_verdicts(facts, action, signals, created_at):
             yield f"a signal for {job} at {action.start:.3f} was answered with {action.verdict}"
-        sent.add((name, value))
         run = job.last_run(action.start)
-        if action.verdict == "SignalSent" and run and run.end + TRANSIT < action.start <= (facts.due_after(run) or 0):
+        if (
+            action.verdict == "SignalSent"
+            and run
+            and run.end + TRANSIT < action.start <= action.end <= (facts.due_after(run) or 0)
+        ):
             is_waiting = run.outcome == "suspended" and facts.steps[run.serial][-1].kind == "wait_for_signal"
-            is_known = listed.state == "delayed" and not job.underwent(RESCHEDULES)
+            is_known = listed.state == "delayed" and not job.underwent(RESCHEDULES, run.end, action.end)
             if is_known and (SIGNAL in action.awaited_instead) != (is_waiting and name != SIGNAL):
                 yield f"{job} is said to wait for {action.awaited_instead} instead of {name} at {action.start:.3f}"
+
+
+def _signal_verdicts(facts: Facts, action: Action, signals: list[Action], created_at: float) -> Iterator[str]:
+    """Yield the verdicts that a signal can get, given the others for its job."""
+    options = action.event.options
+    equal = [
+        each for each in signals if each is not action and {"value": 1} | each.event.options == {"value": 1} | options
+    ]
+    equal = [
+        each for each in equal if "repeats" not in options and each.start <= action.end and each.verdict != "refused"
+    ]
+    if equal or (action.event.remote and facts.is_disturbed(action.start, action.end, "producer")):
+        yield "Duplicate"  # Limit: lost replies.
+    if not any(each.verdict == "SignalSent" and created_at <= each.start for each in equal):
+        yield "SignalSent"
 
 
 def limits_are_reported_truthfully(facts: Facts) -> Iterator[str]:
@@ -159,17 +186,28 @@ def _is_true(facts: Facts, snapshot: Snapshot, job: Job, blocker: Blocker) -> bo
     head = snapshot.jobs.get(blocker.head or "")
     if head is listed or blocker.is_head_dead != (head is not None and head.state == "dead"):
         return False
-    has_moves = any(action.event.do in MOVES and action.start <= time for action in facts.actions)
-    if not blocker.is_declared or facts.is_disturbed(0, time) or has_moves:  # Limit: changed rules.
+    runs = [run for run in facts.runs if run.start < time and facts.kept_lease(run)]
+    if not blocker.is_declared:
+        rules = [each for each in facts.settings if each.task and each.covers(listed.queue, None, listed.task)]
+        rules = [each for each in rules if each.start <= time <= each.end]
+        slots = [each.value // facts.shares(each) for each in rules if each.name == "concurrency"]
+        has_rate = any(each.name == "rate" for each in rules)
+        return blocker.head is None and blocker.concurrency in (None, *slots) and (has_rate or not blocker.opens_at)
+    if not (limit := facts.sole_limit(job, job.origin.start, time)):
         return True
-    limit, gate = job.origin.declared.get("limit", {}), facts.gate(listed.number or 0, listed.lane)
-    if len({call.call.key for call in job.enqueues}) > 1:  # It is still at the gate of its former arguments.
-        return True
-    runs = [run for run in facts.runs if run.start < time and facts.gate(run.number, run.lane) == gate]
+    runs = [run for run in runs if facts.sole_limit(facts.jobs[run.job_id], facts.claimed_at(run), time)]
+    # A debounced job can still be at the gate of its former arguments.
+    return any(
+        _describes(facts, blocker, limit, [run for run in runs if facts.gate(run.number, run.lane) == gate], time)
+        for gate in {facts.gate(call.call.number, listed.lane) for call in facts.possible_calls(job)}
+    )
+
+
+def _describes(facts: Facts, blocker: Blocker, limit: Options, runs: list[Run], time: float) -> bool:
     running = [run.job_id for run in runs if time < run.end]
     if "rate" not in limit and blocker.opens_at is not None:
         return False
-    is_spent = limit.get("rate") == "2/s" and any(time < run.start + 0.5 - TRANSIT and not run.batch for run in runs)
+    is_spent = limit.get("rate") == "2/s" and any(time < facts.claimed_at(run) + 0.5 - TICK for run in runs)
     if is_spent and (blocker.opens_at or 0) < time:
         return False
     if "ordered" in limit:

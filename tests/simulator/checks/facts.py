@@ -3,13 +3,28 @@
 A check may only excuse what the guarantees page lists under "Limits". `Limit: name.` in a comment cites one.
 """
 
+import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
+from itertools import pairwise
 from math import inf
 from typing import Any, Literal, NamedTuple
 
-from tests.simulator.history import Action, Details, Enqueue, Fault, History, Listed, Record, Run, Snapshot, Stay, Step
+from tests.simulator.history import (
+    Action,
+    Deploy,
+    Details,
+    Enqueue,
+    Fault,
+    History,
+    Listed,
+    Record,
+    Run,
+    Snapshot,
+    Stay,
+    Step,
+)
 from tests.simulator.plan import (
     BACKOFF,
     CANCEL_TIMEOUT,
@@ -33,6 +48,8 @@ TRANSIT = 0.15
 RECONNECT = 2.0
 RECOVERY = LEASE + 10
 """After a fault, a lease has to expire and be reaped, and a gate has to be checked."""
+RESERVATION = 5.0
+"""How long a limit keeps a slot for a job that it has unblocked."""
 OUTBOX_PAUSE = 5.0
 """How long a producer with an outbox leaves the server alone after a failure."""
 IDLE_PUMP = 17.0
@@ -95,6 +112,11 @@ def batch_wait(declared: Options) -> float:
     return float(declared.get("max_wait", 1) if "max_size" in declared else 0)
 
 
+def parse_rate(rate: str) -> tuple[int, int]:
+    per_second, burst, *_ = *map(int, re.findall(r"\d+", rate)), 1
+    return per_second, burst
+
+
 def selects(action: Action, job_id: str, job: Listed) -> bool:
     """Return whether an action on one job or on many applies to a listed one."""
     event = action.event
@@ -153,6 +175,15 @@ class Job:
         dead = [action for action in actions if self.id in action.before and action.before[self.id].state == "dead"]
         return max((action.end for action in dead if action.end < before), default=0)
 
+    @property
+    def arrived_at(self) -> float:
+        return self.stays[0].start if self.stays else inf
+
+    def created_at(self, by: float) -> float:
+        """Return when the server last created the job, which a resend or the retry of a workflow can do again."""
+        returns = [stay.start for before, stay in pairwise(self.stays) if before.end < stay.start <= by]
+        return max(returns, default=self.arrived_at)
+
     def stay_at(self, time: float) -> Stay | None:
         return next((stay for stay in self.stays if stay.start <= time < stay.end), None)
 
@@ -184,6 +215,8 @@ class Facts:
         self.faults = history.all(Fault)
         self.snapshots = history.all(Snapshot)
         self.stays = history.all(Stay)
+        self.claims = [stay for stay in self.stays if stay.state == "active"]
+        self.deploys = [Deploy(start=0, tasks=self.plan.tasks), *history.all(Deploy)]
         self.settings = list(self._find_settings())
         self.steps = defaultdict[int, list[Step]](list)
         for step in history.all(Step):
@@ -524,6 +557,45 @@ class Facts:
         if key and not all(self.is_certain(call) and call.end < time and call.route != "outbox" for call in calls):
             return []
         return [call for call in job.enqueues if call.start <= time]
+
+    def possible_calls(self, job: Job) -> list[Enqueue]:
+        """Return a job's calls, and those that it may have absorbed unnoticed. Limit: lost replies. Limit: outbox."""
+        key = unique_key(job.origin)
+        equivalent = [call for call in self.enqueues.values() if key and unique_key(call) == key]
+        return job.enqueues + [call for call in equivalent if not self.is_certain(call) and call not in job.enqueues]
+
+    def shares(self, setting: Setting) -> int:
+        """Return among how many shards a limit is divided. Limit: shards."""
+        return self.plan.shards if setting.queue == MAIN and not setting.lane else 1
+
+    def deployed_by(self, start: float) -> float:
+        """Return when the last worker had stopped that a deploy replaces."""
+        return max(
+            [
+                start,
+                *(
+                    fault.end
+                    for fault in self.faults
+                    if fault.kind in ("shutdown", "missing_key") and fault.start <= start
+                ),
+            ]
+        )
+
+    def declared_limits(self, task: str, start: float = 0, end: float = inf) -> list[tuple[Options, float, float]]:
+        """Return a task's limit in each release that had workers in a period, and from when to when it had them."""
+        ends = [*(self.deployed_by(deploy.start) for deploy in self.deploys[1:]), inf]
+        return [
+            (deploy.tasks[task].get("limit", {}), deploy.start, until)
+            for deploy, until in zip(self.deploys, ends, strict=True)
+            if deploy.start <= end and start <= until
+        ]
+
+    def sole_limit(self, job: Job, start: float, end: float) -> Options:
+        """Return the limit of a job's call, unless a worker declared another in a period. Limit: changed rules."""
+        limit: Options = job.origin.declared.get("limit", {})
+        return (
+            limit if all(each == limit for each, _, _ in self.declared_limits(job.origin.call.task, start, end)) else {}
+        )
 
     def gate(self, number: int, lane: str | None) -> tuple[object, ...] | None:
         """Return a value that the calls under one `Limit` share."""

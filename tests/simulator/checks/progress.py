@@ -1,6 +1,8 @@
 """The promise that a job does not wait without a reason. It finds lost wake-ups, which periodic checks would hide."""
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from itertools import pairwise
 from math import inf
 
 from tests.simulator.checks.facts import (
@@ -8,9 +10,10 @@ from tests.simulator.checks.facts import (
     IDLE_PUMP,
     MOVES,
     RECOVERY,
-    RESCHEDULES,
+    RESERVATION,
     REVIVALS,
     TICK,
+    TRANSIT,
     WORKFLOWS,
     Facts,
     Job,
@@ -18,97 +21,86 @@ from tests.simulator.checks.facts import (
     delay,
     is_debounced,
     option,
+    parse_rate,
     unique_key,
     uniqueness,
 )
-from tests.simulator.history import Run
-from tests.simulator.plan import MAIN, PAUSE
+from tests.simulator.history import Run, Stay
+from tests.simulator.plan import MAX_ATTEMPTS, MAX_CRASHES, PAUSE, Options
 
 Period = tuple[float, float]
 
+# Limit: periodic checks.
 _MAX_IDLE = 0.7
-"""A busy worker looks for due jobs twice per second, with jitter. Limit: periodic checks."""
+"""A busy worker looks for due jobs twice per second, with jitter."""
 _SWEEP = 1.0
-"""How often workers look for gates and workflows that an operator has changed."""
-_SLOWEST_RATE = 0.5
+"""How often workers look for gates that an operator has changed, and for jobs that await their hooks."""
 _RECHECK = 5
 """How often a debounced job checks on a predecessor that is suspended."""
+_POLL = 2
+"""For how long an idle worker may not look for scheduled jobs, for each of its queues and shards."""
+
+_REMOVED_LIMIT = 60
+_HELD_TICK = 30
 
 
 def ready_jobs_start_promptly(facts: Facts) -> Iterator[str]:
     """A job that is due starts within a second, unless a pause, a limit, a fault or busy workers hold it up."""
-    general = list(_general_delays(facts))
-    for job in facts.jobs.values():
-        if facts.may_be_resent(job):
-            continue
-        # The model does not follow a job to the limit or the unique key of another lane.
-        is_keyed = facts.gate_of(job) or unique_key(job.origin)
-        moved_at = min((move.start for move in job.underwent(MOVES) if is_keyed or move.event.remote), default=inf)
-        yield from _check_due_time(facts, job)
-        # A batch that finds no free slot is released, and fills again in another worker.
-        longest = _MAX_IDLE + 2 * max(map(batch_wait, facts.plan.tasks.values()))
-        for due, until in _waits(facts, job):
-            is_first = not any(run.start < until for run in job.runs)
-            if until - due > longest and not (is_first and facts.may_be_diverted(job.origin)):
-                reasons = [*general, *_settings(facts, job), *_limit(facts, job, until), *_predecessors(facts, job)]
-                for start, end in _gaps(due, min(until, moved_at), reasons):
-                    if end - start > longest:
-                        yield f"{job} waited from {start:.3f} to {end:.3f} for no reason"
-    yield from _check_first_claims(facts, general)
+    faults, busy = list(_faults(facts)), list(_busy_workers(facts))
+    for job in (job for job in facts.jobs.values() if job.stays):
+        reasons = [*faults, *((run.start, run.end) for run in job.runs), *_absences(facts, job)]
+        for stay in job.stays:
+            reasons += _within(stay.start, stay.end, _reasons(facts, job, stay, busy))
+            is_postponed = stay.wait == "hooks" or (stay.wait == "follow" and stay is not job.stays[0])
+            if not (stay.token or is_postponed) and stay.due > (due := _due(facts, job, stay)) + TICK:
+                yield f"{job} is scheduled for {stay.due} instead of {due:.3f}"
+        until = max([min(job.stays[-1].end, facts.snapshots[-1].start), *(run.start for run in job.runs)])
+        for start, end in _gaps(min(_node_due(facts, job), job.arrived_at), until, reasons):
+            if end - start > _MAX_IDLE:
+                yield f"{job} waited from {start:.3f} to {end:.3f} for no reason"
 
 
-def _check_first_claims(facts: Facts, general: list[Period]) -> Iterator[str]:
-    """A task's own limit does not delay a claim, because the jobs that it blocks return their slots and tokens."""
-    if any(map(batch_wait, facts.plan.tasks.values())):
-        return
-    for time, job, listed, details in facts.inspections():
-        if listed.state == "pending" and not details.claims and not job.actions and not unique_key(job.origin):
-            for start, end in _gaps(_first_due(facts, job), time, [*general, *_settings(facts, job)]):
-                if end - start > _MAX_IDLE:
-                    yield f"{job} was not claimed from {start:.3f} to {end:.3f}"
+def _reasons(facts: Facts, job: Job, stay: Stay, busy: list[Period]) -> Iterator[Period]:
+    """Yield the periods in which something may keep a job in a state."""
+    match stay.state:
+        case "dead":
+            yield 0, inf
+        case "pending":
+            yield from (*busy, *_queue_limits(facts, stay))
+        case "active":
+            yield from _held_by_worker(facts, job, stay)
+        case _ if stay.gate:
+            yield from _task_limits(facts, job, stay)
+        case _ if stay.wait == "hooks":
+            yield stay.start, stay.start + _SWEEP  # Limit: periodic checks.
+            if facts.worker_faults(stay.start, stay.start + TRANSIT):
+                yield stay.start, stay.start + _HELD_TICK  # Limit: worker faults.
+        case _:
+            yield 0, min(stay.due, _due(facts, job, stay))
+            yield from _predecessors(facts, job) if stay.wait == "follow" else ()
+    for fault in facts.faults if stay.state == "scheduled" else ():
+        if fault.kind == "shutdown" and fault.process == stay.process:  # Limit: periodic checks.
+            yield fault.start, fault.end + _POLL * len(facts.plan.queues) * facts.plan.shards
 
 
-def _may_waste_tokens(facts: Facts) -> bool:
-    """Return whether a claim may use a token without starting a run at once, as that of an expired job does.
-
-    Limit: claimed jobs.
-    """
-    return bool(facts.faults or facts.actions) or any(
-        option(call, "expires_in")
-        or batch_wait(call.declared)
-        or "wait_for" in call.call.steps
-        or call.route == "task_by_name"
-        for call in facts.enqueues.values()
-    )
+def _absences(facts: Facts, job: Job) -> Iterator[Period]:
+    """Yield when a job was being moved, or was gone until it was created again."""
+    yield from ((move.start, move.end) for move in job.underwent(MOVES))
+    if facts.may_be_resent(job) or facts.restarts(job):
+        yield from ((stay.end, following.start) for stay, following in pairwise(job.stays) if not following.token)
 
 
-def _check_due_time(facts: Facts, job: Job) -> Iterator[str]:
-    """Check the time for which a new job is scheduled, unless a rate limit or a predecessor may have postponed it."""
-    if "limit" in job.origin.declared or job.origin.route in WORKFLOWS:
-        return
-    changes = [setting.start for setting in facts.settings] + [action.start for action in job.actions]
-    for time, listed in job.sightings:
-        if facts.is_disturbed(0, time) or any(start <= time for start in changes):
-            return
-        is_settled = not job.last_run(time) and all(enqueue.end < time for enqueue in job.enqueues)
-        is_first = all(end < job.origin.start for _, end in _predecessors(facts, job))
-        if is_settled and is_first and (listed.due or 0) > (due := _first_due(facts, job)) + TICK:
-            yield f"{job} is scheduled for {listed.due} instead of {due:.3f}"
+# Due times
 
 
-def _waits(facts: Facts, job: Job) -> Iterator[Period]:
-    """Yield the periods from when a job was due until it started, or was last seen waiting."""
-    for previous, run in zip([None, *job.runs], [*job.runs, None], strict=True):
-        since, until = previous.end if previous else 0, run.start if run else inf
-        seen = [(time, listed.state) for time, listed in job.sightings if since < time < until]
-        if run is None:
-            until = max((time for time, state in seen if state != "dead"), default=0)
-        due = _next_due(facts, job, previous) if previous else _first_due(facts, job)
-        if changes := job.underwent((*RESCHEDULES, *DELETIONS), since, until):
-            due, since = inf, max(change.end + change.event.seconds for change in changes)
-        if previous or not is_debounced(job.origin):
-            due = min([due, *(time for time, state in seen if state in ("pending", "blocked") and time >= since)])
-        yield due, until
+def _due(facts: Facts, job: Job, stay: Stay) -> float:
+    """Return the latest time for which a job may be scheduled."""
+    run = job.last_run(stay.start)
+    if _is_suspect(job, stay) and not (run and run.token == stay.token):
+        return inf  # Its worker has deferred it, because it could not run alone. Limit: worker faults.
+    due = _next_due(facts, job, run) if run and stay.token else _first_due(facts, job, stay)
+    changes = job.underwent(["jobs.reschedule"], run.end if run else 0, stay.start)
+    return max([due, *(min(change.end, stay.start) + change.event.seconds for change in changes)])
 
 
 def _next_due(facts: Facts, job: Job, run: Run) -> float:
@@ -125,109 +117,215 @@ def _next_due(facts: Facts, job: Job, run: Run) -> float:
     return due
 
 
-def _first_due(facts: Facts, job: Job) -> float:
+def _first_due(facts: Facts, job: Job, stay: Stay) -> float:
+    created_at = job.created_at(stay.start)
+    if facts.may_be_resent(job):
+        created_at = max(created_at, min(job.origin.end, stay.start))
+    due = created_at + delay(job.origin)
+    calls = [call for call in facts.possible_calls(job) if call.start <= stay.start]
+    if debounced := [call for call in calls if is_debounced(call)]:
+        latest = max((call.end if facts.is_certain(call) else stay.start) + delay(call) for call in calls)
+        longest: float = max((uniqueness(call) or {}).get("max_delay", inf) for call in debounced)
+        return max(due, min(latest, created_at + longest))
+    merged = [call for call in job.enqueues[1:] if created_at < call.start and call.end < stay.end]
+    return min([due, *(call.end + delay(call) for call in merged)])
+
+
+def _node_due(facts: Facts, job: Job) -> float:
+    """Return when a workflow has to create the job of a node."""
     origin = job.origin
-    event = facts.events[origin.call.number]
-    if origin.route in WORKFLOWS:
-        index = event.calls.index(origin.call)
-        if index == 0 or event.do == "group":
-            return origin.end + delay(origin)
-        earlier = {call.number for call in event.calls[:index]}
-        ends = [
-            facts.ended_by(other, or_dead=True) for other in facts.jobs.values() if other.origin.call.number in earlier
-        ]
-        ends += [action.end + IDLE_PUMP for action in facts.actions if action.event.do in (*DELETIONS, *REVIVALS)]
-        return max(ends, default=inf) + delay(origin)
-    if not all(map(facts.is_certain, job.enqueues)):
+    if origin.route not in WORKFLOWS:
         return inf
-    times = [enqueue.end + delay(enqueue) for enqueue in job.enqueues]
-    if not any(map(is_debounced, job.enqueues)):
-        return min(times)
-    longest = max((uniqueness(enqueue) or {}).get("max_delay", inf) for enqueue in job.enqueues)
-    return float(min(max(times), max(times[0], origin.end + longest)))
-
-
-def _general_delays(facts: Facts) -> Iterator[Period]:
-    # Idle workers learn of the last retries that a stopping worker has scheduled when they next poll.
-    poll_interval = 2 * len(facts.plan.queues) * facts.plan.shards
-    # A producer can only hold up jobs that it has left in the outbox, or in the middle of an action or a submission.
-    needs_producer = facts.plan.has_outbox or any(each.remote or each.do in WORKFLOWS for each in facts.plan.events)
-    for fault in (
-        each for each in facts.faults if needs_producer or each.process != "producer"
-    ):  # Limit: worker faults.
-        yield fault.start, fault.end + (poll_interval if fault.kind == "shutdown" else RECOVERY)
-    for fault in facts.worker_faults(0, inf):
-        yield from ((run.start, run.end) for run in facts.runs if run.end > fault.start)  # A suspect runs alone.
-    for run in facts.runs:
-        if run.end > facts.shutdown_deadline(run) and facts.has_timed_out(run):
-            yield (
-                run.end,
-                run.end + RECOVERY,
-            )  # Its lease is left to expire, so that the attempt counts. Limit: threads.
-    for action in facts.actions:
-        if action.event.do in (*DELETIONS, *MOVES, "jobs.reschedule") and action.before != action.after:
-            yield action.start, action.end + _SWEEP
-        if action.event.do == "workers.pause":
-            resumes = [other for other in facts.actions if other.event.do == "workers.resume"]
-            yield action.start, max((other.end for other in resumes), default=inf)
-    yield from ((run.end, run.end + PAUSE) for run in facts.runs if run.outcome == "rate_limited")
-    yield from _full_periods(facts.runs, facts.plan.workers * facts.plan.concurrency)
-
-
-def _settings(facts: Facts, job: Job) -> Iterator[Period]:
-    place = option(job.origin, "queue", MAIN), option(job.origin, "lane"), job.origin.call.task
-    # The job that has reserved a slot of this one's limit may be held up in another lane.
-    is_limited = facts.gate_of(job) or any(setting.task for setting in facts.settings) or job.underwent(MOVES)
-    for setting in facts.settings:
-        if not is_limited and not setting.covers(*place):
-            continue
-        periods: Iterable[Period] = ()
-        if setting.name == "paused" or (setting.name == "rate" and not setting.task and _may_waste_tokens(facts)):
-            periods = [(0, inf)]
-        elif setting.name == "rate":
-            periods = [(run.start, run.start + _SLOWEST_RATE * facts.plan.shards) for run in facts.runs]
-        elif setting.name == "concurrency":
-            periods = _full_periods(facts.runs, max(setting.value // facts.plan.shards, 1))
-        yield from ((max(start, setting.start), min(end, setting.end)) for start, end in periods)
-
-
-def _limit(facts: Facts, job: Job, until: float) -> Iterator[Period]:
-    yield facts.changed_at(job.origin.call.task, "limit"), inf  # The old rule lasts for another minute.
-    limit = job.origin.declared.get("limit", {})
-    gates = {facts.gate(enqueue.call.number, option(enqueue, "lane")) for enqueue in job.enqueues}
-    runs = [run for run in facts.runs if facts.gate(run.number, run.lane) in gates]
-    if "rate" in limit:
-        yield from ((run.start, run.start + 1 / int(limit["rate"].partition("/")[0])) for run in runs)
-    if "concurrency" in limit:
-        yield from _full_periods(runs, limit["concurrency"])
-    for other in facts.jobs.values() if "ordered" in limit else ():
-        is_behind = facts.is_certain(job.origin) and job.origin.end < other.origin.start and not other.last_run(until)
-        if other is not job and (other.underwent(MOVES) or facts.gate_of(other) in gates) and not is_behind:
-            yield 0, facts.ended_by(other, or_dead="on_dead" in limit)
+    event = facts.events[origin.call.number]
+    if facts.is_disturbed(origin.start - RECOVERY, origin.end, "producer") and facts.plan.has_outbox:
+        return inf  # Limit: outbox.
+    nodes = [other for other in facts.jobs.values() if other.origin.call in event.calls]
+    earlier = [node for node in nodes if node.origin.call.number < origin.call.number and event.do != "group"]
+    stays = [stay for node in earlier for stay in node.stays if stay.state != "dead" and stay.start < job.arrived_at]
+    changes = [action for node in nodes for action in node.underwent((*DELETIONS, *REVIVALS), 0, job.arrived_at)]
+    # Limit: periodic checks.
+    return max([origin.end, *(stay.end for stay in stays), *(action.end + IDLE_PUMP for action in changes)])
 
 
 def _predecessors(facts: Facts, job: Job) -> Iterator[Period]:
-    key = unique_key(job.origin)
-    for other in facts.jobs.values() if key else ():
-        is_earlier = other.origin.start <= job.origin.end or not facts.is_certain(job.origin)
-        if other is not job and unique_key(other.origin) == key and is_earlier:
-            if any(facts.steps[run.serial] for run in other.runs):
-                yield 0, facts.ended_by(other, or_dead=True) + _RECHECK
-            if not other.runs and (wait := batch_wait(other.origin.declared)):  # It may be in a batch that is filling.
-                yield job.origin.start, job.origin.end + wait + 0.5
-            yield from ((run.start - batch_wait(run.declared), run.end + 0.5) for run in other.runs)
+    for other in facts.jobs.values():
+        if other is not job and unique_key(other.origin) == unique_key(job.origin):
+            for stay in other.stays:
+                is_durable = any(facts.steps[run.serial] for run in other.runs if run.start <= stay.start)
+                if stay.state == "active":
+                    yield stay.start, stay.end + 0.5
+                elif is_durable and stay.state != "dead":
+                    yield stay.start, stay.end + _RECHECK
 
 
-def _full_periods(runs: list[Run], capacity: int) -> Iterator[Period]:
-    for run in runs:
-        ends = sorted(other.end for other in runs if other.start - batch_wait(other.declared) <= run.start < other.end)
-        if len(ends) >= capacity:
-            yield run.start - batch_wait(run.declared), ends[-capacity]
+# Workers
+
+
+def _faults(facts: Facts) -> Iterator[Period]:
+    """Limit: worker faults."""
+    # A producer can only hold up jobs in the middle of an action or a submission.
+    needs_producer = any(each.remote or each.do in WORKFLOWS for each in facts.plan.events)
+    for fault in facts.faults:
+        if fault.kind != "shutdown" and (needs_producer or fault.process != "producer"):
+            yield fault.start, fault.end + RECOVERY
+    for run in facts.runs:
+        if run.end > facts.shutdown_deadline(run) and facts.has_timed_out(run):
+            yield run.end, run.end + RECOVERY  # Its lease is left to expire. Limit: threads.
+
+
+def _busy_workers(facts: Facts) -> Iterator[Period]:
+    """Yield when every worker was full, paused, stopping or reserved for a job that is suspected of a crash."""
+    slots, closed = defaultdict[str, list[Period]](list), defaultdict[str, list[Period]](list)
+    for run in facts.runs:
+        if run.serial not in run.batch[1:]:
+            slots[run.worker].append((facts.claimed_at(run), run.end))
+    for claim in facts.claims:
+        if claim.job_id not in facts.jobs:  # The child of a durable task.
+            slots[claim.process].append((claim.start, claim.end))
+        elif _is_suspect(facts.jobs[claim.job_id], claim):
+            closed[claim.process].append((claim.start, claim.end))
+    for action in facts.actions:
+        if action.event.do in ("workers.pause", "workers.stop", "workers.drain"):
+            ends = [
+                each.end for each in facts.faults if each.process == action.target and each.kind in ("shutdown", "kill")
+            ]
+            if action.event.do == "workers.pause":
+                resumes = [each for each in facts.actions if each.event.do == "workers.resume"]
+                ends += [each.end for each in resumes if each.target == action.target and each.start > action.start]
+            closed[action.target].append((action.start, min(ends, default=inf)))
+    for worker, periods in slots.items():
+        closed[worker] += _crowded(periods, facts.plan.concurrency)
+    return _crowded([period for periods in closed.values() for period in _crowded(periods, 1)], facts.plan.workers)
+
+
+def _is_suspect(job: Job, claim: Stay) -> bool:
+    """Return whether a job has been through a crash, and another may dead-letter it."""
+    crashes = sum(stay.ended_by == "reap" and stay.end <= claim.start for stay in job.stays)
+    declared = min(each.declared.get("max_attempts", MAX_ATTEMPTS) for each in [*job.enqueues, *job.runs])
+    max_attempts = min(declared, *(option(call, "max_attempts", declared) for call in job.enqueues))
+    return crashes >= (1 if claim.token >= max_attempts else MAX_CRASHES - 1)
+
+
+def _held_by_worker(facts: Facts, job: Job, claim: Stay) -> Iterator[Period]:
+    """Yield when a claimed job may wait for its batch, for a current token, or to run alone. Limit: claimed jobs."""
+    yield claim.start, claim.start + batch_wait(job.origin.declared)
+    yield from _queue_limits(facts, claim)
+    if _is_suspect(job, claim):
+        yield from ((run.start, run.end) for run in facts.runs if run.worker == claim.process)
+
+
+# Limits
+
+
+def _queue_limits(facts: Facts, stay: Stay) -> Iterator[Period]:
+    """Yield when a job's queue or lane was paused or at a limit."""
+    for run in facts.runs:
+        if run.outcome == "rate_limited" and run.queue == stay.queue and run.lane in (None, stay.lane):
+            yield run.end, run.end + PAUSE
+    for setting in facts.settings:
+        if setting.covers(stay.queue, stay.lane, None):
+            others = [each for each in facts.claims if each.shard == stay.shard and each is not stay]
+            others = [each for each in others if not setting.lane or each.lane == stay.lane]
+            periods = _exhausted(facts, {setting.name: setting.value}, others, facts.shares(setting))
+            yield from _within(setting.start, setting.end, periods)
+
+
+def _task_limits(facts: Facts, job: Job, stay: Stay) -> Iterator[Period]:
+    """Yield when the limit at which a job waits had no room for it."""
+    task = job.origin.call.task
+    if ":" in stay.gate:
+        gates = _gates(facts, job, stay)
+        rivals = [other for other in facts.jobs.values() if _gates(facts, other, stay) & gates]
+        for limit, start, end in facts.declared_limits(task):
+            yield from _within(start, end, _exhausted(facts, limit, _holders(rivals, stay)))
+            if "ordered" in limit:
+                yield from _within(start, end, _earlier_in_line(job, rivals, limit))
+            if not limit or limit.get("name", task) != stay.gate.partition(":")[0]:  # Limit: changed rules.
+                yield start, facts.deployed_by(start) + _REMOVED_LIMIT + _SWEEP
+    else:
+        rivals = [other for other in facts.jobs.values() if other.origin.call.task == task]
+        for setting in facts.settings:
+            if setting.task and setting.covers(stay.queue, None, task):
+                rule = {setting.name: setting.value}
+                periods = _exhausted(facts, rule, _holders(rivals, stay), facts.shares(setting))
+                yield from _within(setting.start, setting.end, periods)
+    for other in rivals:  # Limit: periodic checks.
+        yield from ((action.start, action.end + _SWEEP) for action in other.underwent((*DELETIONS, *MOVES)))
+
+
+def _gates(facts: Facts, job: Job, waiting: Stay) -> set[object]:
+    """Return the limits and keys that a job may have had during a wait. Limit: changed rules."""
+    task = job.origin.call.task
+    return {
+        (limit.get("name", task), "key" in limit and call.call.key, "per_lane" in limit and lane)
+        for limit, _, _ in facts.declared_limits(task, job.origin.start, waiting.end)
+        for call in facts.possible_calls(job)
+        for lane in {stay.lane for stay in job.stays if stay.start <= waiting.end}
+    }
+
+
+def _holders(rivals: list[Job], waiting: Stay) -> list[Stay]:
+    """Return the stays in which jobs have a slot of a limit, or a reservation for one."""
+    return [
+        stay
+        for job in rivals
+        for stay in job.stays
+        if stay.shard == waiting.shard and stay is not waiting
+        # A job that has passed its declared limit keeps that slot while it waits at an operator's.
+        if stay.state == "active"
+        or stay.wait == "unblocked"
+        or (":" in waiting.gate and stay.gate and ":" not in stay.gate)
+    ]
+
+
+def _exhausted(facts: Facts, rule: Options, holders: list[Stay], shares: int = 1) -> Iterator[Period]:
+    """Yield when a rule left no room beside these claims and reservations."""
+    claims = [stay for stay in holders if stay.state == "active"]
+    reservations = [
+        (stay.start, stay.end if stay.state == "blocked" else min(stay.end, stay.start + RESERVATION + _SWEEP))
+        for stay in holders
+        if stay.state != "active"
+    ]
+    if "paused" in rule:
+        yield 0, inf
+    if capacity := rule.get("concurrency", "ordered" in rule):
+        yield from _crowded([*reservations, *((each.start, each.end) for each in claims)], max(capacity // shares, 1))
+    if "rate" in rule:
+        # A claim uses a token unless the job is blocked, and a late start takes another. Limit: claimed jobs.
+        times = [claim.start for claim in claims if claim.ended_by != "block"]
+        times += [run.start for run in facts.runs if facts.claim_of(run) in claims]
+        yield from ((time, time + shares / parse_rate(rule["rate"])[0]) for time in times)
+        yield from reservations
+
+
+def _earlier_in_line(job: Job, rivals: list[Job], limit: Options) -> Iterator[Period]:
+    for other in (other for other in rivals if other is not job):
+        is_earlier = other.arrived_at < job.created_at(inf) or other.id < job.id
+        for stay in other.stays:
+            if (is_earlier or other.last_run(stay.start)) and not (stay.state == "dead" and "on_dead" in limit):
+                yield stay.start, stay.end
+
+
+# Periods
+
+
+def _within(start: float, end: float, periods: Iterable[Period]) -> list[Period]:
+    clipped = [(max(start, since), min(end, until)) for since, until in periods]
+    return [(since, until) for since, until in clipped if since < until]
+
+
+def _crowded(periods: list[Period], capacity: int) -> Iterator[Period]:
+    """Yield when at least so many periods overlap."""
+    changes, count = sorted([*((start, 1) for start, _ in periods), *((end, -1) for _, end in periods)]), 0
+    for (time, change), (until, _) in pairwise(changes):
+        count += change
+        if count >= capacity:
+            yield time, until
 
 
 def _gaps(start: float, end: float, periods: list[Period]) -> Iterator[Period]:
     for period_start, period_end in sorted(periods):
-        if period_start < min(period_end, end):
+        if period_start <= min(period_end, end):
             yield start, period_start
             start = max(start, period_end)
     yield start, end
