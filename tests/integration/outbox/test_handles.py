@@ -111,6 +111,8 @@ def test_handle_of_a_duplicate_reaches_the_existing_job(shop: Shop) -> None:
         holder, duplicate = (shop.ship.options(unique=True).enqueue(1) for _ in range(2))
 
     assert [job.status().job_id for job in (holder, duplicate)] == [holder.job_id] * 2
+    shop.relay()
+    assert (shop.rows(), duplicate.status().job_id) == ([], holder.job_id)
 
 
 @sqlite_only

@@ -13,7 +13,7 @@ from echomq.client._async.bulk import AsyncBulk
 from echomq.client._async.inspection.history import AsyncHistory, find_completed
 from echomq.client._async.inspection.inspector import AsyncInspector
 from echomq.client._async.inspection.status import AsyncStatusReader
-from echomq.client._async.outbox import AsyncChangeDeferrer
+from echomq.client._async.outbox import AsyncChangeDeferrer, follow_duplicate
 from echomq.client._async.output import AsyncOutputReader, AsyncWorkflowOutputReader, read_stored_output
 from echomq.client._async.queue.enqueue import AsyncEnqueuer
 from echomq.client._async.queue.jobs import AsyncJobs
@@ -239,6 +239,8 @@ class AsyncClients:
         if isinstance(found, RowOutcome):
             return found
         await self.check_task(handle)
+        if found == handle.job_id:
+            found = await follow_duplicate(self.runner, self.jobs_for(handle), found)
         sent = JobHandle[Any](found, handle.definition, handle.is_new, self._backend, handle.shard)
         return await self._search_queues(sent) or sent
 

@@ -5,11 +5,15 @@ from functools import partial
 from typing import Any, TypeVar
 
 from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.client._async.runner import AsyncCallRunner
 from echomq.client.deferred import DeferredSend, DeferredSends, Outbox, OutboxEntry
 from echomq.client.records.audit import ACTOR
 from echomq.client.records.outbox import Change, change_row, order_keys_of
 from echomq.client.waits import AsyncWaits
+from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
+from echomq.protocol.outbox.calls import find_duplicated
+from echomq.protocol.outbox.records import Relayed
 from echomq.tasks import Message
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.serialization.encryption import Keyring
@@ -101,6 +105,16 @@ async def find_or_send(job_id: JobId, find: Callable[[], Awaitable[T | None]], o
         return found
     await AsyncWaits.for_call(partial(outbox.send_stored, job_id))
     return await find()
+
+
+async def follow_duplicate(runner: AsyncCallRunner, jobs: AsyncJobs, job_id: JobId) -> JobId:
+    """Return the job in whose favor a relay has dropped this one, or else the same id."""
+    for outcome in await runner.run_all([find_duplicated(shard.keys, job_id) for shard in await jobs.shards()]):
+        if isinstance(outcome, EchoMQError) and outcome.is_transient:  # A user who may only read is refused.
+            raise outcome
+        if isinstance(outcome, Relayed) and outcome.duplicate_of:
+            return outcome.duplicate_of
+    return job_id
 
 
 async def check_shard_counts(messages: Iterable[Message[Any]], outbox: Outbox | None) -> None:

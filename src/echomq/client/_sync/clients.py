@@ -14,7 +14,7 @@ from echomq.client._sync.bulk import Bulk
 from echomq.client._sync.inspection.history import History, find_completed
 from echomq.client._sync.inspection.inspector import Inspector
 from echomq.client._sync.inspection.status import SyncStatusReader
-from echomq.client._sync.outbox import SyncChangeDeferrer
+from echomq.client._sync.outbox import SyncChangeDeferrer, follow_duplicate
 from echomq.client._sync.output import SyncOutputReader, SyncWorkflowOutputReader, read_stored_output
 from echomq.client._sync.queue.enqueue import SyncEnqueuer
 from echomq.client._sync.queue.jobs import Jobs
@@ -238,6 +238,8 @@ class SyncClients:
         if isinstance(found, RowOutcome):
             return found
         self.check_task(handle)
+        if found == handle.job_id:
+            found = follow_duplicate(self.runner, self.jobs_for(handle), found)
         sent = JobHandle[Any](found, handle.definition, handle.is_new, self._backend, handle.shard)
         return self._search_queues(sent) or sent
 

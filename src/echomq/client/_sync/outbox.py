@@ -6,11 +6,15 @@ from functools import partial
 from typing import Any, TypeVar
 
 from echomq.client._sync.queue.jobs import Jobs
+from echomq.client._sync.runner import SyncCallRunner
 from echomq.client.deferred import DeferredSend, DeferredSends, Outbox, OutboxEntry
 from echomq.client.records.audit import ACTOR
 from echomq.client.records.outbox import Change, change_row, order_keys_of
 from echomq.client.waits import SyncWaits
+from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
+from echomq.protocol.outbox.calls import find_duplicated
+from echomq.protocol.outbox.records import Relayed
 from echomq.tasks import Message
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.serialization.encryption import Keyring
@@ -102,6 +106,16 @@ def find_or_send(job_id: JobId, find: Callable[[], T | None], outbox: Outbox | N
         return found
     SyncWaits.for_call(partial(outbox.send_stored, job_id))
     return find()
+
+
+def follow_duplicate(runner: SyncCallRunner, jobs: Jobs, job_id: JobId) -> JobId:
+    """Return the job in whose favor a relay has dropped this one, or else the same id."""
+    for outcome in runner.run_all([find_duplicated(shard.keys, job_id) for shard in jobs.shards()]):
+        if isinstance(outcome, EchoMQError) and outcome.is_transient:  # A user who may only read is refused.
+            raise outcome
+        if isinstance(outcome, Relayed) and outcome.duplicate_of:
+            return outcome.duplicate_of
+    return job_id
 
 
 def check_shard_counts(messages: Iterable[Message[Any]], outbox: Outbox | None) -> None:

@@ -70,6 +70,11 @@ def relay(
     return Call(RELAY, call_keys, args, partial(_decode_relay, keys.queue, job_id), job_id)
 
 
+def find_duplicated(keys: QueueKeys, job_id: JobId) -> Call[Relayed | NotRelayed]:
+    """Ask whether `relay` has recently dropped a job as a duplicate, and of which one. Changes nothing."""
+    return relay(keys, job_id, StoredCall("none", [], []), marker_id=str(job_id), deadline_ms=0, mark=MarkRule.NEVER)
+
+
 def _decode_relay(queue: str, job_id: JobId, reply: Reply) -> Relayed | NotRelayed:
     match reply:
         case 1:
