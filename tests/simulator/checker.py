@@ -3,13 +3,25 @@
 import inspect
 from collections.abc import Callable, Iterator
 
-from tests.simulator.checks import details, jobs, limits, output, programs, progress, reports, reruns, steps, unique
+from tests.simulator.checks import (
+    details,
+    jobs,
+    limits,
+    output,
+    programs,
+    progress,
+    reports,
+    reruns,
+    schedules,
+    steps,
+    unique,
+)
 from tests.simulator.checks.facts import Facts
 from tests.simulator.history import History
 
 CHECKS: dict[str, Callable[[Facts], Iterator[str]]] = {
     name: function
-    for module in (jobs, limits, unique, steps, reports, details, progress, programs, reruns, output)
+    for module in (jobs, limits, unique, steps, schedules, reports, details, progress, programs, reruns, output)
     for name, function in vars(module).items()
     if inspect.isfunction(function) and function.__module__ == module.__name__ and not name.startswith("_")
 }

@@ -26,6 +26,9 @@ SIGNAL_TIMEOUT = 4.0
 POLL = 0.04
 """How often a `def` task wakes while it works, unless its call `blocks`."""
 
+FIRST_MINUTE = 5
+"""When the wall clock first shows a full minute."""
+
 SYNC = "def"
 """Among the options of a task, makes it a `def` function, which runs in a thread."""
 

@@ -7,6 +7,7 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
+from functools import cached_property
 from itertools import pairwise
 from math import inf
 from typing import Any, Literal, NamedTuple
@@ -122,17 +123,31 @@ def selects(action: Action, job_id: str, job: Listed) -> bool:
     event = action.event
     if action.target:
         return action.target == job_id
-    states = {
+    return (
+        job.queue == event.queue
+        and job.state in _selected_states(event)
+        and event.task in (None, job.task)
+        and event.lane in (None, job.lane)
+    )
+
+
+def _selected_states(event: Event) -> list[str]:
+    return {
         "jobs.purge": ["pending", "blocked", *(["delayed", "retrying"] if event.options else [])],
         "lanes.purge": ["pending", "blocked"],
         "jobs.repair": [],
     }.get(event.do, [event.state or "dead"])
-    return (
-        job.queue == event.queue
-        and job.state in states
-        and event.task in (None, job.task)
-        and event.lane in (None, job.lane)
-    )
+
+
+def may_act_at(action: Action, time: float) -> bool:
+    """Return whether an action can reach the server at a time. Limit: lost replies. Limit: outbox."""
+    return action.start <= time < inf and (time <= action.end or action.verdict == "unknown")
+
+
+def may_have_changed(action: Action, stay: Stay) -> bool:
+    """Return whether a job was asked to stop during an action, or the action's process took it out of a state."""
+    is_own = stay.ended_for == ("producer" if action.event.remote else "operator")
+    return (is_own and may_act_at(action, stay.end)) or may_act_at(action, stay.cancelled_at)
 
 
 class Setting(NamedTuple):
@@ -196,6 +211,30 @@ class Job:
             (each for each in self.stays[self.stays.index(stay) + 1 :] if stay.end <= each.start <= latest), None
         )
 
+    @cached_property
+    def last_stays(self) -> list[Stay]:
+        """The last state of the job, for each time that it was created."""
+        return [stay for stay in self.stays if self.stay_after(stay) is None]
+
+    @property
+    def ends(self) -> list[float]:
+        """The times at which the job has died, or has left the server alive."""
+        deaths = [stay.start for stay in self.stays if stay.state == "dead"]
+        for stay in self.stays:
+            if stay.state == "dead" and (after := self.stay_after(stay)) and after.state == "dead":
+                deaths.remove(after.start)  # It was only moved.
+        return sorted(deaths + [stay.end for stay in self.last_stays if stay.state != "dead" and stay.end < inf])
+
+    def was_deleted(self, by: float) -> bool:
+        return any(stay.end <= by and not stay.ended_by.startswith("complete") for stay in self.last_stays)
+
+    def was_dead(self, start: float, end: float) -> bool:
+        return any(stay.state == "dead" and overlaps(stay, start, end) for stay in self.stays)
+
+    def lost_claims(self, start: float, end: float) -> list[Stay]:
+        """Return the claims whose lease has expired in a period. Limit: worker faults."""
+        return [stay for stay in self.stays if stay.ended_by == "reap" and start <= stay.end <= end]
+
     def last_run(self, before: float) -> Run | None:
         return next((run for run in reversed(self.runs) if run.start <= before), None)
 
@@ -239,8 +278,8 @@ class Facts:
                     self._link(job_id, listed.number).sightings.append((time, listed))
         for job in self.jobs.values():
             job.enqueues.sort(key=lambda enqueue: (enqueue.outcome == "duplicate", enqueue.start))
-            job.actions = [action for action in self.actions if self._may_affect(action, job)]
             job.stays = [stay for stay in self.stays if stay.job_id == job.id]
+            job.actions = [action for action in self.actions if self._may_affect(action, job)]
 
     def _link(self, job_id: str, number: int) -> Job:
         job = self.jobs.setdefault(job_id, Job(job_id))
@@ -267,7 +306,13 @@ class Facts:
         if action.target:
             return action.target == job.id
         if event.remote:
-            return job.origin.start <= action.end
+            states = {"scheduled" if state in ("delayed", "retrying") else state for state in _selected_states(event)}
+            is_selected = event.task in (None, job.origin.call.task) and any(
+                stay.queue == event.queue and stay.state in states and event.lane in (None, stay.lane)
+                for stay in job.stays
+                if may_act_at(action, max(stay.start, action.start)) and stay.end >= action.start
+            )
+            return is_selected and any(may_have_changed(action, stay) for stay in job.stays)
         return job.id in action.before and selects(action, job.id, action.before[job.id])
 
     def _find_settings(self) -> Iterator[Setting]:
@@ -292,6 +337,14 @@ class Facts:
         return any(
             process in (None, fault.process) and overlaps(fault, start - RECONNECT, end) for fault in self.faults
         )
+
+    def delayed_until(self, time: float, process: str | None = None) -> float:
+        """Return until when faults of a process, or else of any, can delay what is due. Limit: worker faults."""
+        for fault in self.faults:
+            is_relevant = process in (None, fault.process) and fault.kind not in ("shutdown", "evict")
+            if is_relevant and fault.start <= time:
+                time = max(time, fault.end + RECOVERY)
+        return time
 
     def worker_faults(self, start: float, end: float) -> list[Fault]:
         """Return the faults of workers in a period or just before. A graceful stop is none. Limit: worker faults."""
@@ -362,6 +415,8 @@ class Facts:
         call = job.origin
         if call.route in ("outbox", "schedule", *WORKFLOWS) or not self.is_disturbed(call.start, call.end, "producer"):
             return False
+        if len(job.last_stays) < 2:
+            return False
         until = inf if call.route == RERUN else call.end  # The record of a copy ends when it is first seen.
         is_superseded = any(other.start < until for other in self.successors(job))
         return (
@@ -374,6 +429,8 @@ class Facts:
         Limit: manual retries.
         """
         call = job.origin.call
+        if len(job.last_stays) < 2:
+            return []
         if job.origin.route == "always" and call is self.events[call.number].calls[-1]:
             return [action for action in self.actions if action.event.do in REVIVALS and action.end > job.origin.start]
         return job.underwent(["workflows.retry"])
@@ -472,6 +529,7 @@ class Facts:
         failure = self._failure(run)
         if any(step.end == inf for step in self.steps[run.serial]) or (len(run.batch) > 1 and "dead" in failure):
             failure.add("wait")  # Limit: shared attempts.
+        failure = self._overrule(run, failure, {"wait"}, self.shutdown_deadline(run))
         return self._overrule(run, verdicts, failure, run.start + self.timeout(run) - TICK)
 
     def _apply_cancellation(self, run: Run, verdicts: set[Verdict]) -> set[Verdict]:
@@ -596,6 +654,18 @@ class Facts:
         return (
             limit if all(each == limit for each, _, _ in self.declared_limits(job.origin.call.task, start, end)) else {}
         )
+
+    def may_be_misreported(self, job: Job) -> bool:
+        """Return whether a resend may have reported a dropped duplicate as new. Limit: lost replies."""
+        call = job.origin
+        return (
+            bool(self.stand_ins(job)) and call.route != "outbox" and self.is_disturbed(call.start, call.end, "producer")
+        )
+
+    def stand_ins(self, job: Job) -> list[Job]:
+        """Return the jobs that a call may have duplicated, if it was reported as new and then dropped."""
+        key = None if job.stays else unique_key(job.origin)
+        return [other for other in self.jobs.values() if key and other.stays and unique_key(other.origin) == key]
 
     def gate(self, number: int, lane: str | None) -> tuple[object, ...] | None:
         """Return a value that the calls under one `Limit` share."""

@@ -8,6 +8,7 @@ from tests.simulator.checks.facts import (
     CANCELS,
     DELETIONS,
     MOVES,
+    REMOVALS,
     RESCHEDULES,
     REVIVALS,
     TICK,
@@ -16,13 +17,22 @@ from tests.simulator.checks.facts import (
     Job,
     delay,
     is_debounced,
+    may_act_at,
     option,
     overlaps,
     unique_key,
     uniqueness,
 )
-from tests.simulator.history import ChildEnqueue, ChildListing, Hook, Interrupt, Problem, Run, Wait
-from tests.simulator.plan import CANCEL_TIMEOUT, LEASE, MAIN, SYNC
+from tests.simulator.history import (
+    Action,
+    ChildEnqueue,
+    ChildListing,
+    Interrupt,
+    Problem,
+    Run,
+    Stay,
+)
+from tests.simulator.plan import CANCEL_TIMEOUT, MAIN, SYNC
 
 
 def nothing_crashes(facts: Facts) -> Iterator[str]:
@@ -36,22 +46,30 @@ def accepted_jobs_end(facts: Facts) -> Iterator[str]:
     remaining = facts.snapshots[-1].jobs
     yield from (f"job #{job.number} is still {job.state}" for job in remaining.values() if job.state != "dead")
     for job in facts.jobs.values():
-        if job.id in remaining or any(run.outcome == "success" for run in job.runs):
-            continue
-        last_seen = max([0, *(time for time, _ in job.sightings)])
-        is_deleted = any(
-            action.end >= last_seen or action.event.do.startswith("workflows.")
-            for action in job.underwent((*DELETIONS, "workflows.retry"))
-        )
-        may_be_duplicate = unique_key(job.origin) and not facts.is_certain(job.origin) and not last_seen
-        if not (is_deleted or may_be_duplicate or facts.successors(job)):
-            yield f"{job} has vanished"
+        # It may never have reached the server. Limit: lost replies. Limit: outbox.
+        may_be_dropped = (unique_key(job.origin) or job.underwent(CANCELS)) and not facts.is_certain(job.origin)
+        if not job.stays and not may_be_dropped:
+            yield f"{job} was never stored"
+        for stay in job.last_stays:
+            if stay.end < facts.snapshots[-1].start and not _may_leave(facts, job, stay):
+                yield f"{job} has vanished at {stay.end:.3f}, in {stay.ended_by}"
     calls = facts.history.all(ChildEnqueue)
     for listing in facts.history.all(ChildListing):
         if missing := [call.serial for call in calls if call.job_id and call.job_id not in listing.job_ids]:
             yield f"the job that run {missing[0]} has enqueued has vanished"
         if len(listing.job_ids) > len(calls):
             yield f"{len(calls)} calls by tasks have created {len(listing.job_ids)} jobs"
+
+
+def _may_leave(facts: Facts, job: Job, stay: Stay) -> bool:
+    if stay.ended_by.startswith("complete"):
+        return any(run.outcome == "success" and run.token == stay.token for run in job.runs)
+    for action in job.underwent(REMOVALS if stay.state == "active" else DELETIONS, 0, stay.end):
+        if may_act_at(action, stay.end) or action.event.do.startswith("workflows."):  # Workers continue the latter.
+            return True
+    if stay.state == "dead":
+        return bool(facts.restarts(job))
+    return stay.state != "active" and any(call.start <= stay.end for call in facts.successors(job))
 
 
 def refused_jobs_never_run(facts: Facts) -> Iterator[str]:
@@ -76,8 +94,7 @@ def dead_jobs_have_a_reason(facts: Facts) -> Iterator[str]:
                 (run and run.end >= revived_at and "dead" in facts.allowed_verdicts(run))
                 or (listed.error.startswith("cancelled") and job.underwent(CANCELS, revived_at, time))
                 or (listed.error.startswith("expired") and facts.may_expire(job, time) and not has_started)
-                or ("lease" in listed.error and facts.worker_faults(job.origin.start, time))
-                or job.underwent(["workflows.delete"], 0, time)
+                or ("lease" in listed.error and job.lost_claims(revived_at, time))
                 or facts.was_refused(job)
             )
             if not is_explained or not listed.error:
@@ -123,65 +140,81 @@ def attempts_end_with_their_outcome(facts: Facts) -> Iterator[str]:
         allowed, stored = facts.allowed_verdicts(run), facts.stored_verdicts(run)
         if run.end < inf and not allowed & stored:
             yield f"the run of job #{run.number} at {run.start:.3f} counts as {sorted(stored)}, not {sorted(allowed)}"
+    started = {facts.claim_of(run) for run in facts.runs}
+    for job in facts.jobs.values():
+        for claim in job.lost_claims(0, inf):
+            faults = facts.worker_faults(claim.start, claim.end)
+            if claim not in started and not any(fault.process == claim.process for fault in faults):
+                yield f"{job} lost its lease at {claim.end:.3f}, although {claim.process} was healthy"
 
 
 def only_failures_use_attempts(facts: Facts) -> Iterator[str]:
     """A failure uses one attempt. Waiting, a snooze, a limit and a graceful stop use none."""
     for job in facts.jobs.values():
-        for previous, run in zip([None, *job.runs], job.runs, strict=False):
-            since = previous.start if previous else job.origin.start
+        # A frozen worker can start a run after that of a later claim. Limit: worker faults.
+        runs = sorted(job.runs, key=facts.claimed_at)
+        for earlier, run in zip([None, *runs], runs, strict=False):
+            since, until = facts.claimed_at(earlier) if earlier else 0, facts.claimed_at(run)
+            is_new = any(since < stay.end <= until for stay in job.last_stays)
+            previous = None if is_new else earlier
             # A worker may have been lost between reporting a start and calling the task.
-            lost = len(facts.worker_faults(since - LEASE, run.start))
-            revivals = job.underwent(REVIVALS, since, run.start)
-            expected = _expected_retries(facts, job, previous, run)
-            bound = len(revivals) + (previous.retries + 1 if previous else 0)
-            fewest, most = (0, bound) if expected is None else (expected, expected)
-            if not fewest <= run.retries <= most + lost and not (previous and previous.token > run.token):
-                yield f"{job} has used {run.retries} attempts instead of {most} at {run.start:.3f}"
-            is_skipped = lost or revivals or facts.restarts(job) or facts.may_be_resent(job)
-            if not is_skipped and run.attempt != (previous.attempt if previous else 0) + 1:
+            lost = sum(claim.start > since for claim in job.lost_claims(since, until))
+            revivals = job.underwent(REVIVALS, since, until)
+            counts = _counted_attempts(facts, previous, revivals)
+            if not min(counts) <= run.retries <= max(counts) + lost:
+                yield f"{job} has used {run.retries} attempts instead of {sorted(counts)} at {run.start:.3f}"
+            skipped = run.attempt - 1 - (previous.attempt if previous else 0)
+            if not 0 <= skipped <= lost + len(revivals):
                 yield f"{job} is in attempt {run.attempt} at {run.start:.3f}"
 
 
-def _expected_retries(facts: Facts, job: Job, previous: Run | None, run: Run) -> int | None:
-    revivals = job.underwent(REVIVALS, previous.start if previous else 0, run.start)
-    if previous is None:
-        return None if revivals else 0
-    verdict = facts.verdict(previous)
-    if (
-        verdict in (None, "cancelled", "deleted")
-        or len(revivals) > 1
-        or (job.origin.route == "always" and facts.restarts(job))
-        or (revivals and verdict != "dead")
-    ):
-        return None
-    if revivals and (revivals[0].event.do == "workflows.retry" or "reset_attempts" in revivals[0].event.options):
-        return 0
-    retries = facts.retries_after(previous)
-    return None if retries is None else retries + (verdict != "wait")
+def _counted_attempts(facts: Facts, previous: Run | None, revivals: list[Action]) -> set[int]:
+    """Return how many attempts may count after a run, and after the manual retries that have followed it."""
+    counts, verdicts = {0}, set[str]()
+    if previous:
+        retries, verdicts = facts.retries_after(previous), set(facts.stored_verdicts(previous))
+        costs = (0, 1) if "lost" in verdicts else ("wait" not in verdicts,)  # Limit: worker faults.
+        counts = {
+            count + cost for count in ((0, previous.retries) if retries is None else (retries,)) for cost in costs
+        }
+    resets = [each for each in revivals if each.event.do == "workflows.retry" or "reset_attempts" in each.event.options]
+    if "dead" in verdicts and len(revivals) == 1:
+        return {0} if resets else counts
+    # Dying without a run, as a cancelled or refused job does, uses an attempt too.
+    return counts | {max(counts) + len(revivals)} | ({0} if resets else set())
 
 
 def jobs_do_not_start_early(facts: Facts) -> Iterator[str]:
     """A job waits for its delay, backoff, snooze or sleep, unless an operator changes that."""
     for job in facts.jobs.values():
+        for stay in job.stays:
+            if stay.ended_by == "promote" and stay.end < stay.due - TICK and job.stay_after(stay):
+                yield f"{job} became ready at {stay.end:.3f}, but was due at {stay.due:.3f}"
         for previous, run in zip([None, *job.runs], job.runs, strict=False):
-            due = _earliest_start(facts, job) if previous is None else facts.due_after(previous)
-            if previous and previous.outcome == "rate_limited":
-                actions = [action for action in facts.actions if overlaps(action, previous.end, run.start)]
-                resumes = [action for action in actions if action.event.do in ("jobs.resume", "lanes.resume")]
-                due = None if resumes or job.underwent(MOVES, previous.start, run.start) else due
-            if changes := job.underwent(RESCHEDULES, previous.start if previous else 0, run.start):
-                is_exact = not any(change.event.remote for change in changes) and not facts.signals(job)
-                due = changes[-1].start + changes[-1].event.seconds if is_exact and not unique_key(job.origin) else None
-            if due is not None and run.start < due - TICK and facts.kept_lease(run):
+            if run.start < (due := _due_time(facts, job, previous, run)) - TICK:
                 yield f"{job} started at {run.start:.3f}, but was due at {due:.3f}"
 
 
-def _earliest_start(facts: Facts, job: Job) -> float | None:
-    key = unique_key(job.origin)
-    earlier = [other for other in facts.enqueues.values() if other.start < job.runs[0].start]
-    if key and any(unique_key(other) == key and not facts.is_certain(other) for other in earlier):
-        return None
+def _due_time(facts: Facts, job: Job, previous: Run | None, run: Run) -> float:
+    if previous and previous.token >= run.token:  # Limit: worker faults. Limit: manual retries.
+        return 0
+    since = previous.start if previous else 0
+    due = _earliest_start(facts, job) if previous is None else facts.due_after(previous) or 0
+    if previous and previous.outcome == "rate_limited":  # That pauses its queue or lane, which it can also leave.
+        resumes = [action for action in facts.actions if action.event.do in ("jobs.resume", "lanes.resume")]
+        due = min([due, *(action.start for action in resumes + job.underwent(MOVES) if action.end >= previous.end)])
+    if not (changes := job.underwent(RESCHEDULES, since, facts.claimed_at(run))):
+        return due
+    confirmed = [each for each in changes if each.verdict != "unknown" and since < each.start <= each.end < run.start]
+    last = confirmed[-1].start if confirmed else 0
+    times = [change.start + change.event.seconds for change in changes if change.end >= last]
+    times += [each.start for each in job.underwent(["jobs.signal", *CANCELS], last)]
+    duplicates = facts.possible_calls(job)[1:]
+    times += [call.start for call in duplicates if call.end >= last or not facts.is_certain(call)]
+    return min(times if confirmed else [due, *times])
+
+
+def _earliest_start(facts: Facts, job: Job) -> float:
     limit = min(job.origin.start + (uniqueness(enqueue) or {}).get("max_delay", inf) for enqueue in job.enqueues)
     due = job.origin.start + delay(job.origin)
     for previous, duplicate in pairwise(job.enqueues):
@@ -189,7 +222,8 @@ def _earliest_start(facts: Facts, job: Job) -> float | None:
             all(map(is_debounced, job.enqueues)) and previous.end < duplicate.start and duplicate.end < due - TICK
         )
         due = min(inf if is_reset else due, duplicate.start + delay(duplicate))
-    return float(min(due, limit))
+    unnoticed = [call.start + delay(call) for call in facts.possible_calls(job) if not facts.is_certain(call)]
+    return float(min(due, limit, *unnoticed))
 
 
 def expired_jobs_do_not_start(facts: Facts) -> Iterator[str]:
@@ -197,10 +231,13 @@ def expired_jobs_do_not_start(facts: Facts) -> Iterator[str]:
     for job in facts.jobs.values():
         for run in job.runs[:1]:
             enqueue = facts.enqueues[run.number]
-            expiry = enqueue.end + delay(enqueue) + option(enqueue, "expires_in", inf)
+            # Limit: outbox. A tick's job is stored long after its call too.
+            stored_at = max([enqueue.end, *(stay.start for stay in job.stays[:1])])
+            expiry = stored_at + delay(enqueue) + option(enqueue, "expires_in", inf)
             # Limit: manual retries. A lost worker may also have reported a start that it never made.
-            is_exempt = job.underwent(REVIVALS, 0, run.start) or facts.worker_faults(enqueue.start, run.start)
-            if run.start > expiry + TRANSIT and facts.is_certain(enqueue) and not is_exempt:
+            is_exempt = job.underwent(REVIVALS, 0, run.start) or job.lost_claims(0, run.start)
+            start = run.start if facts.is_undisturbed(run) else facts.claimed_at(run)  # Limit: claimed jobs.
+            if start > expiry + TRANSIT and not is_exempt:
                 yield f"{job} started at {run.start:.3f}, but had expired at {expiry:.3f}"
 
 
@@ -208,7 +245,7 @@ def only_timeouts_and_requests_interrupt(facts: Facts) -> Iterator[str]:
     """A run is interrupted at its timeout or cancellation, and otherwise only by a shutdown or a fault."""
     for job in facts.jobs.values():
         for run in job.runs:
-            deadline = _interruption_deadline(facts, job, run)
+            deadline = _interruption_deadline(facts, run)
             if min(run.interrupted_at, run.end) > deadline + TRANSIT:
                 yield f"{job} was not interrupted at {deadline:.3f}"
             if (
@@ -216,24 +253,27 @@ def only_timeouts_and_requests_interrupt(facts: Facts) -> Iterator[str]:
                 and facts.kept_lease(run)
                 and run.interrupted_at < facts.shutdown_deadline(run)
                 and not facts.has_timed_out(run)
-                and not job.underwent(DELETIONS, job.revived_at(run.start), run.end)
+                and facts.cancelled_at(run) > run.interrupted_at
+                and not job.was_deleted(run.interrupted_at)
             ):
                 yield f"{job} was interrupted at {run.interrupted_at:.3f} for no reason"
 
 
-def _interruption_deadline(facts: Facts, job: Job, run: Run) -> float:
-    if facts.is_blocking(run) or "freeze" in facts.fault_kinds(run):
+def _interruption_deadline(facts: Facts, run: Run) -> float:
+    if facts.is_blocking(run):
         return inf
-    is_undisturbed = facts.is_undisturbed(run)
-    if SYNC in run.declared and (not is_undisturbed or facts.is_disturbed(run.start, run.end, "server")):
-        return inf  # It may be waiting in a call to echomq. Limit: threads.
-    deadlines = [run.start + facts.timeout(run)]
+    timeout = run.start + facts.timeout(run)
     # The other jobs of a batch keep it running. Limit: shared attempts.
-    for cancel in job.underwent(["jobs.cancel"], run.start) if is_undisturbed and len(run.batch) <= 1 else ():
-        if cancel.verdict == "CancelRequested":
-            steps = [step for step in facts.steps[run.serial] if overlaps(step, cancel.start, cancel.end + TICK)]
-            deadlines.append(max([cancel.end, *(step.end + CANCEL_TIMEOUT + 1 for step in steps)]))
-    return min(deadlines)
+    cancel = max(run.start, *(facts.cancelled_at(facts.runs[serial - 1]) for serial in run.batch or [run.serial]))
+    # Limit: cancelled steps.
+    steps = [step for step in facts.steps[run.serial] if overlaps(step, cancel, cancel + TRANSIT)]
+    cancel = max([cancel, *(step.end + CANCEL_TIMEOUT + 1 for step in steps)])
+    if not facts.is_undisturbed(run):
+        cancel = facts.delayed_until(cancel + TRANSIT, run.worker)
+        if SYNC in run.declared or "freeze" in facts.fault_kinds(run):  # It may be in a call to echomq. Limit: threads.
+            timeout = facts.delayed_until(timeout + TRANSIT, run.worker)
+    deadline = min(timeout, cancel)
+    return facts.delayed_until(deadline, "server") if SYNC in run.declared else deadline
 
 
 def timeouts_fail_only_their_own_attempt(facts: Facts) -> Iterator[str]:
@@ -247,13 +287,12 @@ def timeouts_fail_only_their_own_attempt(facts: Facts) -> Iterator[str]:
                 yield f"job #{run.number} got a timeout that was not its own at {interrupt.start:.3f}"
             if sum(run.serial in other.serials for other in interrupts) > 1:
                 yield f"job #{run.number} got two timeouts in one attempt"
-    results = {str(wait.value) for wait in facts.history.all(Wait) if wait.job_id and wait.answer == "result"}
-    results |= {hook.reason for hook in facts.history.all(Hook) if hook.name == "success"}
     for job in facts.jobs.values():
         for index, run in enumerate(job.runs):
             # After a freeze, the timer and the end of the work are due together. Limit: races.
+            # A batch may have reported the job as complete. Limit: shared attempts.
             is_late = run.end > run.start + facts.timeout(run) + TICK and "freeze" not in facts.fault_kinds(run)
-            if is_late and str(run.serial) in results:
+            if is_late and facts.stored_verdicts(run) == {"completed"} and not run.batch:
                 yield f"{job} completed with the result of an attempt that had timed out"
             may_fail = "wait_for" in facts.enqueues[run.number].call.steps or facts.enqueues[run.number].call.program
             if (
@@ -269,13 +308,14 @@ def jobs_keep_their_options(facts: Facts) -> Iterator[str]:
     for job in facts.jobs.values():
         place = option(job.origin, "queue", MAIN), option(job.origin, "lane")
         places = {(run.queue, run.lane) for run in job.runs} | {(seen.queue, seen.lane) for _, seen in job.sightings}
-        if places - {place} and not job.underwent(MOVES):
+        lanes = {place[1], *(action.event.lane for action in job.underwent(["lanes.reassign"]))}
+        if any(lane not in lanes or (queue != place[0] and not job.underwent(["bulk.move"])) for queue, lane in places):
             yield f"{job} has left {place}"
         for run in job.runs:
             if run.headers != option(facts.enqueues[run.number], "headers", {}):
                 yield f"{job} has the headers {run.headers}"
-        key = unique_key(job.origin)  # A job takes the higher priority of a duplicate.
-        calls = [job.origin, *(call for call in facts.enqueues.values() if key and unique_key(call) == key)]
+        # A job takes the higher priority of a duplicate.
+        calls = facts.possible_calls(job)
         priorities = {option(call, "priority", 0) for call in calls}
         for time, seen in job.sightings:
             if not set(option(facts.enqueues[seen.number or 0], "tags", [])) <= set(seen.tags):

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from itertools import combinations, pairwise
 from math import inf
 
-from tests.simulator.checks.facts import DELETIONS, RECONNECT, REVIVALS, Facts, Job
+from tests.simulator.checks.facts import DELETIONS, REVIVALS, TRANSIT, Facts, Job, overlaps
 from tests.simulator.history import Emit, Exposure, Read, Run
 from tests.simulator.plan import CHECKPOINTED, TASK
 
@@ -16,6 +16,9 @@ _POLL = 5.0
 def _reads(facts: Facts) -> Iterator[tuple[Job, Read]]:
     for read in facts.history.all(Read):
         job = facts.jobs[read.job_id]
+        for other in facts.stand_ins(job):  # The reader of a duplicate follows the existing job.
+            if _emits(facts, other).keys() & {chunk.value for chunk in read.chunks}:
+                job = other
         if not facts.may_be_resent(job) and not facts.restarts(job):  # Those can create two jobs with one id.
             yield job, read
 
@@ -40,26 +43,13 @@ def _shown(read: Read) -> list[str]:
     return [value for part in parts.values() for value in part]
 
 
-def _was_removed_before(job: Job, time: float) -> bool:
-    """A worker that has claimed the job only learns of this from its next request, and may start it until then.
-
-    Limit: claimed jobs.
-    """
-    return any(action.verdict == "Removed" for action in job.underwent(DELETIONS, 0, time))
-
-
-def _has_completed(facts: Facts, job: Job) -> bool:
-    last = job.runs[-1]
-    return last.outcome == "success" and facts.is_acknowledged(last) and not _was_removed_before(job, last.end)
-
-
 def _counted_run(facts: Facts, job: Job, owner: str, latest: Run) -> Run | None:
     """Return the run whose chunks of an owner must all be shown, if that is known."""
     last = job.runs[-1]
-    if _has_completed(facts, job):
+    if facts.stored_verdicts(last) == {"completed"}:
         return last if owner == TASK else latest
     if owner in (TASK, CHECKPOINTED):  # An attempt resets these even if it ends before the task is called.
-        is_final = facts.verdict(last) == "dead" and not job.actions
+        is_final = facts.verdict(last) == "dead" and not job.underwent(REVIVALS, last.end)
         return (last if owner == TASK else latest) if is_final and facts.is_acknowledged(latest) else None
     return latest if facts.is_acknowledged(latest) else None
 
@@ -113,13 +103,23 @@ def output_shows_the_work_that_counted(facts: Facts) -> Iterator[str]:
 def gaps_are_real(facts: Facts) -> Iterator[str]:
     """Only lost chunks cause a gap or restart a reader. Plans emit too little for trimming."""
     for job, read in _reads(facts):
-        if not _has_gap(read) and all(chunk.part is not None for chunk in read.chunks):
-            continue
-        is_deleted = job.underwent(DELETIONS, 0, read.end) or facts.successors(job)
-        is_full = any(fault.kind == "full" and fault.start <= read.end for fault in facts.faults)
-        has_no_trace = facts.may_have_dropped_records(read.end) and not _emits(facts, job)
-        if not (is_deleted or is_full or has_no_trace) and all(map(facts.kept_lease, job.runs)):
+        is_complete = not _has_gap(read) and all(chunk.part is not None for chunk in read.chunks)
+        if not is_complete and not any(
+            _may_lose_chunks(facts, each, read.end) for each in (job, *facts.stand_ins(job))
+        ):
             yield f"a {read.kind} reader of {job} was told of a gap"
+
+
+def _may_lose_chunks(facts: Facts, job: Job, by: float) -> bool:
+    if not job.stays and (job.underwent(DELETIONS, 0, by) or facts.may_be_misreported(job)):
+        return True
+    # Limit: full server.
+    is_full = any(fault.kind == "full" and overlaps(fault, job.origin.start, by) for fault in facts.faults)
+    has_no_trace = facts.may_have_dropped_records(by) and not _emits(facts, job)
+    is_deleted = job.was_deleted(by) or bool(job.underwent(["jobs.remove"], 0, by))
+    return (
+        is_full or has_no_trace or is_deleted or not all(facts.kept_lease(run) for run in job.runs if run.start <= by)
+    )
 
 
 def readers_agree(facts: Facts) -> Iterator[str]:
@@ -127,7 +127,7 @@ def readers_agree(facts: Facts) -> Iterator[str]:
     fresh = {job: read for job, read in _reads(facts) if read.kind == "fresh" and not _has_gap(read)}
     for job, read in _reads(facts):
         if job in fresh and not _has_gap(read):
-            may_end_early = job.underwent(REVIVALS) or (job.runs and not facts.is_acknowledged(job.runs[-1]))
+            may_end_early = job.was_dead(read.start, read.end) and job.underwent(REVIVALS, read.start)
             if read.chunks != fresh[job].chunks[: len(read.chunks) if may_end_early else None]:
                 yield f"a {read.kind} reader of {job} got {read.chunks} instead of {fresh[job].chunks}"
 
@@ -148,12 +148,10 @@ def stale_attempts_add_no_chunks(facts: Facts) -> Iterator[str]:
 def readers_end_with_the_job(facts: Facts) -> Iterator[str]:
     """A reader ends soon after its job, and not while that still has runs ahead."""
     for job, read in _reads(facts):
-        ended_at = max(facts.ended_by(job, or_dead=True), read.start)
-        is_late = read.end > ended_at + _POLL + RECONNECT and not facts.is_disturbed(ended_at, read.end)
-        if read.end == inf or is_late:
+        ended_at = max([read.start, *(time for time in job.ends if time <= read.end)])
+        if read.end == inf or (job.stays and read.end > facts.delayed_until(ended_at + _POLL + TRANSIT, "producer")):
             yield f"a {read.kind} reader of {job} was still waiting after {ended_at:.3f}"
-        may_end_early = job.underwent(REVIVALS) or _was_removed_before(job, read.end)
-        if any(run.start > read.end and facts.kept_lease(run) for run in job.runs) and not may_end_early:
+        if job.stays and job.stays[-1].end > read.end and not job.was_dead(read.start, read.end):
             yield f"a {read.kind} reader of {job} ended at {read.end:.3f}, before the job"
 
 

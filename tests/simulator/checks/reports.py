@@ -10,8 +10,6 @@ from tests.simulator.checks.facts import (
     CANCELS,
     DELETIONS,
     IDLE_PUMP,
-    MOVES,
-    RECOVERY,
     REMOVALS,
     RESCHEDULES,
     REVIVALS,
@@ -21,13 +19,26 @@ from tests.simulator.checks.facts import (
     WORKFLOWS,
     Facts,
     Job,
-    option,
+    Verdict,
+    may_act_at,
+    overlaps,
     selects,
     unique_key,
 )
-from tests.simulator.history import Action, ChildRun, Hook, Leftovers, Listed, Wait
-from tests.simulator.plan import CANCEL_TIMEOUT, TAG
+from tests.simulator.history import Action, Hook, Leftovers, Listed, Wait
+from tests.simulator.plan import SIGNAL_TIMEOUT, TAG
 
+_HOOKS: dict[str, Verdict] = {"success": "completed", "failure": "dead"}
+_CAUSES = {
+    "begin_move": ("bulk.move",),
+    "greassign": ("lanes.reassign",),
+    "reprocess": REVIVALS,
+    "reschedule": ("jobs.reschedule",),
+    "promote_now": RESCHEDULES,
+}
+"""The actions that use each transition. `accepted_jobs_end` accounts for deletions."""
+_NOTICE = 1.0
+"""How long a worker takes to report an end that another process has caused. Limit: periodic checks."""
 _RULE_LIFETIME = 50
 """How soon a rule that a deploy has removed can be deleted. Its jobs stay blocked until their gate is checked."""
 _SETTINGS = re.compile(
@@ -61,37 +72,25 @@ def waiters_get_an_answer(facts: Facts) -> Iterator[str]:
                 yield f"the caller of {job} never got an answer"
         elif not _is_true(facts, job, wait):
             yield f"the caller of {job} got the answer {wait.answer} {wait.value} at {wait.end:.3f}"
-        elif facts.is_certain(job.origin):
-            ended = max(facts.ended_by(job, or_dead=True), wait.start)
-            is_disturbed = facts.is_disturbed(wait.start, wait.end, "producer") or facts.is_disturbed(ended, wait.end)
-            if wait.end > ended + 2 * TRANSIT and not is_disturbed:
+        elif job.ends:
+            ended = max([wait.start, *(time for time in job.ends if time <= wait.end)])
+            if wait.end > facts.delayed_until(ended + 2 * TRANSIT, "producer"):
                 yield f"the caller of {job} learned at {wait.end:.3f} that it had ended by {ended:.3f}"
 
 
 def _is_true(facts: Facts, job: Job, wait: Wait) -> bool:
-    if facts.may_be_resent(job) or (unique_key(job.origin) and not facts.is_certain(job.origin)):
-        return wait.answer != "error"
-    run = job.last_run(wait.end)
-    if wait.answer == "result":  # The result of an attempt that has lost its lease is rejected.
-        last = max(job.runs, key=lambda run: run.token, default=None)
-        if last is None or last.outcome != "success" or last.end > wait.end:
-            return False
-        return bool(
-            wait.value == last.serial
-            or None in (last.declared.get("result_ttl", 1), option(facts.enqueues[wait.number], "result_ttl", 1))
-        )
+    if not job.stays:
+        is_gone = wait.answer == "gone" and bool(facts.may_be_misreported(job) or job.underwent(CANCELS, 0, wait.end))
+        return is_gone or any(_is_true(facts, other, wait) for other in facts.stand_ins(job))
+    runs = [run for run in job.runs if run.end <= wait.end and facts.stored_verdicts(run) == {"completed"}]
+    if wait.answer == "result":
+        return any(wait.value == run.serial or run.declared.get("result_ttl", 1) is None for run in runs)
     if wait.answer == "failed":
-        is_listed = any(listed.state == "dead" for _, listed in job.sightings)
-        return bool(is_listed or any(action.event.remote for action in job.actions))
-    has_succeeded = any(each.outcome == "success" and each.end <= wait.end for each in job.runs)
-    if wait.answer == "gone" and has_succeeded and facts.may_have_dropped_records(wait.end):
-        return True
-    is_completed = run is not None and facts.verdict(run) == "completed" and not job.underwent(REMOVALS)
-    return (
-        wait.answer == "gone"
-        and not is_completed
-        and bool(job.underwent((*DELETIONS, "bulk.move")) or facts.successors(job))
+        return job.was_dead(wait.start, wait.end)
+    has_lost_result = any(
+        facts.may_have_dropped_records(wait.end) or job.underwent(["jobs.remove"], run.end, wait.end) for run in runs
     )
+    return wait.answer == "gone" and (job.was_deleted(wait.end) or has_lost_result)
 
 
 def hooks_report_each_end(facts: Facts) -> Iterator[str]:
@@ -100,18 +99,18 @@ def hooks_report_each_end(facts: Facts) -> Iterator[str]:
         return
     hooks = Counter((hook.job_id, hook.name) for hook in facts.history.all(Hook))
     for job in facts.jobs.values():
-        verdicts = Counter(map(facts.verdict, job.runs))
-        ended = job.runs[-1].end + 2 * TRANSIT if verdicts["completed"] else inf
-        if facts.worker_faults(job.origin.start - RECOVERY, ended) or facts.may_be_resent(job):
-            continue
-        if unique_key(job.origin) and not (facts.is_certain(job.origin) or job.runs or job.sightings):
-            continue  # The call may have been a duplicate.
-        for name, count in (("success", verdicts["completed"]), ("failure", verdicts["dead"])):
-            if not count <= hooks[job.id, name] <= count + verdicts[None] and not facts.was_refused(job):
+        healthy = Counter(facts.verdict(run) for run in job.runs if facts.is_undisturbed(run))
+        stored = Counter(verdict for run in job.runs for verdict in facts.stored_verdicts(run))
+        stored["dead"] += len(job.lost_claims(0, inf)) + facts.was_refused(job) * len(job.ends)
+        for name, verdict in _HOOKS.items():
+            if not healthy[verdict] <= hooks[job.id, name] <= stored[verdict]:
                 yield f"on_{name} ran {hooks[job.id, name]} times for {job}"
-        ends = sum(hooks[job.id, name] for name in ("success", "failure", "discard"))
-        if not ends or ends > 1 + len(job.underwent(REVIVALS) + facts.restarts(job)):
-            yield f"hooks reported {ends} ends of {job}"
+        reported = sum(hooks[job.id, name] for name in (*_HOOKS, "discard"))
+        certain = sum(not facts.worker_faults(time, time + _NOTICE) for time in job.ends)
+        # A node may also have been skipped or cancelled before it became a job. Limit: manual retries.
+        retries = [each for each in facts.actions if each.event.do in REVIVALS and job.origin.route in WORKFLOWS]
+        if not certain <= reported <= max(len(job.ends), 1) + len(retries):
+            yield f"hooks reported {reported} of the {len(job.ends)} ends of {job}"
 
 
 def counts_equal_listings(facts: Facts) -> Iterator[str]:
@@ -123,8 +122,12 @@ def counts_equal_listings(facts: Facts) -> Iterator[str]:
             listed.update(job.listed_as for job in jobs if job.listed_as != job.state)
             listed["scheduled"] = listed["delayed"] + listed["retrying"]
             listed["blocked_by_limits"] = listed["blocked"]
-            if any(facts.changed_at(task, "limit") + _RULE_LIFETIME < snapshot.start for task in facts.plan.tasks):
-                listed["blocked_by_limits"] = min(listed["blocked"], counts["blocked_by_limits"])
+            changed = [
+                task for task in facts.plan.tasks if facts.changed_at(task, "limit") + _RULE_LIFETIME < snapshot.start
+            ]
+            without_rule = sum(job.state == "blocked" and job.task in changed for job in jobs)
+            if 0 < listed["blocked"] - counts["blocked_by_limits"] <= without_rule:
+                listed["blocked_by_limits"] = counts["blocked_by_limits"]
             listed["active_in_lanes"] = sum(job.state == "active" and job.lane is not None for job in jobs)
             # Such a job can be in two queues. Limit: moves.
             moving = sum(other["moving"] for other in snapshot.counts.values())
@@ -143,25 +146,15 @@ def totals_match_the_outcomes(facts: Facts) -> Iterator[str]:
     """The lifetime counters count each completion and each dead-lettering once."""
     if not facts.history.all(Leftovers):
         return
-    last, verdicts = facts.snapshots[-1], Counter(map(facts.verdict, facts.runs))
-    completed, dead = (sum(counts[name] for counts in last.counts.values()) for name in ("completed", "dead_lettered"))
-    successes = sum(run.outcome == "success" for run in facts.runs)
-    successes += sum(child.end < inf for child in facts.history.all(ChildRun))
-    if not verdicts["completed"] <= completed <= successes:
-        yield f"{completed} completions are counted, and {verdicts['completed']} were observed"
-    listings = [*(action.before for action in facts.actions), *(snapshot.jobs for snapshot in facts.snapshots)]
-    seen = len({job_id for listing in listings for job_id, listed in listing.items() if listed.state == "dead"})
-    # A job may die again after each retry, and no listing shows one that dies just before a remote action deletes it.
-    unseen = sum(
-        facts.may_be_resent(job)
-        + len(job.underwent(REVIVALS) + facts.restarts(job))
-        + any(action.event.remote for action in job.underwent(DELETIONS))
-        for job in facts.jobs.values()
-    )
-    changes = [each for each in facts.actions if each.event.do in REVIVALS or each.event.remote]
-    unseen += len(changes) * sum(call.steps.count("wait_for") for call in facts.plan.calls.values())
-    if not max(seen, verdicts["dead"]) <= dead <= seen + unseen:
-        yield f"{dead} dead jobs are counted, and {seen} were observed"
+    counts = facts.snapshots[-1].counts.values()
+    dead = [stay for stay in facts.stays if stay.state == "dead"]
+    observed = {
+        "completed": sum(stay.ended_by.startswith("complete") for stay in facts.stays),
+        "dead_lettered": sum(stay.ended_by != "begin_move" for stay in dead),
+    }
+    for name, count in observed.items():
+        if (total := sum(each[name] for each in counts)) != count:
+            yield f"{total} jobs are counted as {name}, and {count} were observed"
 
 
 def waiting_jobs_are_listed_truthfully(facts: Facts) -> Iterator[str]:
@@ -169,90 +162,163 @@ def waiting_jobs_are_listed_truthfully(facts: Facts) -> Iterator[str]:
     for job in facts.jobs.values():
         for time, listed in job.sightings:
             run = job.last_run(time)
-            changes = (*RESCHEDULES, *MOVES, *CANCELS)
-            if run is None or run.outcome == "rate_limited" or job.underwent(changes, run.start, time):
+            if run is None or job.underwent((*RESCHEDULES, *CANCELS), run.start, time) or listed.state == "moving":
                 continue
-            due = facts.due_after(run)
-            if due is None or not run.end + TRANSIT < time < due - TICK or facts.is_disturbed(run.start, time):
+            due, claim = facts.due_after(run), facts.claim_of(run)
+            # `RateLimited` pauses the queue or lane instead of scheduling the job.
+            if due is None or claim is None or not claim.end < time < due - TICK or run.outcome == "rate_limited":
                 continue
             state = "retrying" if facts.verdict(run) == "retry" else "delayed"
             if run.outcome == "suspended":
                 state = "sleeping" if facts.steps[run.serial][-1].kind == "sleep" else "awaiting_signal"
-            if listed.listed_as != state or (abs((listed.due or inf) - due) > TRANSIT and not facts.signals(job)):
+            if state == "awaiting_signal":  # It is listed with its timeout, whenever the signal comes.
+                due = facts.steps[run.serial][-1].start + SIGNAL_TIMEOUT
+            latest = due + TRANSIT if facts.is_undisturbed(run) else due + TRANSIT + claim.end - run.start
+            if listed.listed_as != state or not due - TRANSIT <= (listed.due or inf) <= latest:
                 yield f"{job} is {listed.listed_as} until {listed.due} at {time:.3f}, not {state} until {due:.3f}"
 
 
 def operator_actions_take_effect(facts: Facts) -> Iterator[str]:
-    """An action changes the jobs that it selects, and a job that it has cancelled or deleted does not run again."""
+    """An action changes the jobs that it selects and no others, and a job that it has cancelled does not run again."""
     for job in facts.jobs.values():
         yield from _check_cancellations(facts, job)
-    for action in facts.actions:  # The listings around a remote action also show what the workers did meanwhile.
-        if action.event.remote or action.verdict in ("refused", "Locked") or action.event.do.startswith("workflows."):
+        yield from _find_ignored_cancellations(facts, job)
+        yield from _find_unrequested_changes(job)
+    for action in facts.actions:
+        # Limit: lost replies. A workflow's nodes follow later, which `_check_cancellations` and `workflows_end` test.
+        if action.verdict in ("refused", "unknown") or action.event.do.startswith("workflows."):
             continue
         for job_id, before in action.before.items():
             if job_id not in facts.jobs or not selects(action, job_id, before) or before.state == "moving":
                 continue
             job, after = facts.jobs[job_id], action.after.get(job_id)
-            if not _has_effect(facts, action, job, before, after):
+            if not _has_raced(facts, action, job) and not _has_effect(facts, action, job, before, after):
                 yield f"{action.event.do} at {action.start:.3f} left the {before.state} {job} {after and after.state}"
-            # Unlike a cancellation, a removal does not reach a worker that has the job. Limit: claimed jobs.
-            if (
-                action.event.do in (CANCELS if before.state == "active" else DELETIONS)
-                and not job.underwent(REVIVALS, action.start)
-                and not facts.may_be_resent(job)
-            ):
-                for run in job.runs:
-                    if run.start > action.end + TRANSIT * (before.state == "active") and facts.is_undisturbed(run):
-                        yield f"{job} started at {run.start:.3f}, after {action.event.do} at {action.end:.3f}"
+
+
+def _has_raced(facts: Facts, action: Action, job: Job) -> bool:
+    """Return whether anything else has changed a job while an action was under way. Limit: races."""
+    changes = [stay for stay in job.stays if action.event.remote and action.start <= stay.end <= action.end]
+    if any(
+        stay.ended_for != "producer" or action.event.do not in _CAUSES.get(stay.ended_by, DELETIONS) for stay in changes
+    ):
+        return True
+    rivals = [other for other in job.actions if other is not action and overlaps(other, action.start, action.end)]
+    return bool(changes) and bool(rivals or facts.may_be_resent(job))
+
+
+def _find_unrequested_changes(job: Job) -> Iterator[str]:
+    for stay in job.stays:
+        if stay.cancelled_at < inf and not job.underwent(CANCELS, job.revived_at(stay.start), stay.cancelled_at):
+            yield f"{job} was cancelled at {stay.cancelled_at:.3f}, although no action selected it"
+        names = () if stay.ended_for.startswith("worker") else _CAUSES.get(stay.ended_by, ())
+        if names and not any(may_act_at(action, stay.end) for action in job.underwent(names)):
+            yield f"{stay.ended_by} changed {job} at {stay.end:.3f}, although no action selected it"
 
 
 def _check_cancellations(facts: Facts, job: Job) -> Iterator[str]:
-    """Check what follows the cancellation of a running job, of a workflow, or from a remote client."""
-    if job.underwent(REVIVALS) or facts.restarts(job) or facts.may_be_resent(job) or job.origin.route == "always":
-        return
-    for cancel in job.underwent(["jobs.cancel", "workflows.cancel"]):
-        spread = {"Cancelled": TRANSIT, "CancelRequested": TRANSIT, "True": IDLE_PUMP}.get(cancel.verdict, inf)
-        for run in filter(facts.is_undisturbed, job.runs):
-            if run.start > cancel.end + spread:
-                yield f"{job} started at {run.start:.3f}, after {cancel.event.do} at {cancel.end:.3f}"
-    cancels = job.underwent(DELETIONS)
-    if len(cancels) != 1 or cancels[0].verdict != "CancelRequested" or not job.runs:
-        return
-    cancel, run = cancels[0], job.runs[-1]
-    if not (run.start < cancel.start and cancel.end + TRANSIT < run.end) or facts.fault_kinds(run):
-        return
-    is_dead = any(listed.state == "dead" for _, listed in job.sightings)
-    is_in_time = run.outcome == "success" and run.end < cancel.start + CANCEL_TIMEOUT
-    is_late = run.outcome != "success" or run.end > cancel.end + CANCEL_TIMEOUT + TRANSIT
-    if (is_in_time if is_dead else is_late) and not facts.steps[run.serial] and not facts.successors(job):
-        yield f"{job} is {'' if is_dead else 'not '}dead, although its cancelled run ended with {run.outcome}"
+    """Check that a confirmed cancellation or removal reaches the job."""
+    call = job.origin.call
+    is_clean_up = job.origin.route == "always" and call is facts.events[call.number].calls[-1]
+    for action in job.underwent(["jobs.cancel", "jobs.remove", *(() if is_clean_up else ["workflows.cancel"])]):
+        if (
+            action.verdict in ("Cancelled", "Removed")
+            and all(stay.end > action.end for stay in job.last_stays)
+            and job.stays
+            and job.stays[0].start < action.start
+        ):
+            yield f"{job} has outlasted {action.event.do} at {action.end:.3f}"
+        if action.verdict == "CancelRequested" and all(stay.cancelled_at > action.end for stay in job.stays):
+            yield f"{job} was not asked to stop at {action.end:.3f}"
+        if action.verdict == "True":  # Limit: periodic checks.
+            time = action.end + IDLE_PUMP
+            for stay in job.stays:
+                is_going_on = stay.state != "dead" and min(stay.end, stay.cancelled_at) > max(
+                    stay.start, facts.delayed_until(time)
+                )
+                if is_going_on and not job.underwent(REVIVALS, action.start, stay.start):
+                    yield f"{job} is still {stay.state} after its workflow was cancelled at {action.end:.3f}"
+
+
+def _find_ignored_cancellations(facts: Facts, job: Job) -> Iterator[str]:
+    for stay in job.stays:
+        after = job.stay_after(stay)
+        is_forgotten = after and stay.state != "dead" and stay.cancelled_at < inf and after.cancelled_at == inf
+        if is_forgotten and not job.underwent(["workflows.retry"], 0, stay.end):
+            yield f"the cancellation of {job} was forgotten at {stay.end:.3f}"
+    # A program runs again for its undos. Limit: cancelled steps.
+    for run in () if job.origin.call.program else job.runs:
+        time = facts.cancelled_at(run)
+        is_inherited = time == facts.claimed_at(run)
+        if is_inherited or (run.start > time + TRANSIT and facts.is_undisturbed(run)):  # Limit: claimed jobs.
+            yield f"{job} started at {run.start:.3f}, after it was cancelled at {time:.3f}"
 
 
 def _has_effect(facts: Facts, action: Action, job: Job, before: Listed, after: Listed | None) -> bool:
     name = action.event.do
-    steps = [step for run in job.runs for step in facts.steps[run.serial] if step.kind not in UNRECORDED_STEPS]
-    if name in CANCELS and any(step.start <= action.end for step in steps):  # A worker dead-letters it with its steps.
-        return after is not None or not any(step.end < action.start for step in steps)
     if name in DELETIONS:
-        is_needed = job.origin.declared.get("limit", {}).get("ordered") or job.origin.route in WORKFLOWS
-        may_stay = before.state == "active" or (name == "jobs.free_memory" and is_needed)
-        return may_stay or (after is not None) == (before.state == "dead" and name in CANCELS)
+        return _is_deleted(facts, action, job, before, after)
     if after is None:
-        return unique_key(job.origin) is not None  # It may have been superseded.
+        return bool(facts.successors(job))
     if name in REVIVALS and before.state == "dead":
         key = unique_key(job.origin)
-        has_rival = key and any(unique_key(call) == key and call.job_id != job.id for call in facts.enqueues.values())
+        calls = [call for call in facts.enqueues.values() if call.start <= action.end and call.job_id != job.id]
         return (
             (after.state != "dead" and not after.error)
-            or bool(has_rival)
-            or (name == "bulk.retry" and before.error.startswith(("cancelled", "expired")))
+            or any(key and unique_key(call) == key for call in calls)  # That is among the refused actions.
+            or (
+                name == "bulk.retry"
+                and before.error.startswith(("cancelled", "expired"))
+                and "cancelled" not in action.event.options
+            )
         )
-    if name == "bulk.move" and before.state in ("delayed", "retrying", "dead") and "limit" not in job.origin.declared:
-        is_limited = any(setting.task for setting in facts.settings)
-        return is_limited or (after.state, after.due, after.error) == (before.state, before.due, before.error)
-    if name in ("jobs.promote_now", "bulk.run_now", "bulk.retry") and before.state in ("delayed", "retrying"):
-        return after.state in ("pending", "active") or unique_key(job.origin) is not None
+    if name == "bulk.move":
+        return _is_moved(facts, job, before, after)
+    if name == "lanes.reassign" and action.verdict == "Reassigned":
+        return after.lane == action.event.lane
+    if name in RESCHEDULES and name != "jobs.reprocess" and before.state in ("delayed", "retrying"):
+        if name == "jobs.reschedule":
+            return action.start - TICK <= (after.due or inf) - action.event.seconds <= action.end + TICK
+        stay = job.stay_at(action.end)
+        return after.state in ("pending", "active") or bool(stay and stay.wait == "follow")
     return (after.state == "dead") == (before.state == "dead")
+
+
+def _is_deleted(facts: Facts, action: Action, job: Job, before: Listed, after: Listed | None) -> bool:
+    name = action.event.do
+    if name in REMOVALS:
+        is_needed = job.origin.declared.get("limit", {}).get("ordered") or job.origin.route in WORKFLOWS
+        has_slot = any(
+            each.name == "concurrency" and each.covers(before.queue, before.lane, before.task)
+            for each in facts.settings
+        )
+        is_refused = before.state == "active" and (has_slot or _is_bound(facts, job))
+        return after is None or is_refused or bool(name == "jobs.free_memory" and is_needed)
+    if before.state == "dead":
+        return after is not None
+    # Only a worker can end a job that is running or has steps.
+    steps = [step for run in job.runs for step in facts.steps[run.serial] if step.kind not in UNRECORDED_STEPS]
+    if after is None:
+        return before.state != "active" and not any(step.end < action.start for step in steps)
+    is_asked = any(stay.cancelled_at <= action.end <= stay.end for stay in job.stays)
+    return is_asked and (before.state == "active" or any(step.start <= action.end for step in steps))
+
+
+def _is_moved(facts: Facts, job: Job, before: Listed, after: Listed) -> bool:
+    if after.queue != before.queue:
+        is_waiting = before.state in ("delayed", "retrying", "dead")
+        return not is_waiting or (after.state, after.due, after.error) == (before.state, before.due, before.error)
+    has_children = any(step.kind == "wait_for" for run in job.runs for step in facts.steps[run.serial])
+    return before.state in ("active", "blocked") or has_children or _is_bound(facts, job)
+
+
+def _is_bound(facts: Facts, job: Job) -> bool:
+    """Return whether a job has a feature for which a move, or a removal while it runs, is refused."""
+    task = job.origin.call.task
+    is_limited = any(limit for limit, _, _ in facts.declared_limits(task)) or any(
+        each.task == task for each in facts.settings
+    )
+    return is_limited or job.origin.route in ("schedule", *WORKFLOWS) or unique_key(job.origin) is not None
 
 
 def nothing_outlives_its_retention(facts: Facts) -> Iterator[str]:
@@ -263,9 +329,7 @@ def nothing_outlives_its_retention(facts: Facts) -> Iterator[str]:
             is_of_dead_job = any(job_id in key for job_id in remaining) or (
                 remaining and re.search(":(dead|gate:line)", key)
             )
-            is_retained = not leftovers.is_after_retention and (
-                is_of_dead_job or _SWEPT_LATER.fullmatch(key) or (facts.faults and ":gate:line" in key)
-            )
+            is_retained = not leftovers.is_after_retention and (is_of_dead_job or _SWEPT_LATER.fullmatch(key))
             is_retained = is_retained or bool(facts.plan.hooks and _SUBSCRIPTIONS.fullmatch(key))
             is_obliterated = leftovers.is_after_retention and facts.plan.obliterates and key.startswith("emq:")
             if is_obliterated or not (is_retained or _SETTINGS.fullmatch(key)):

@@ -5,10 +5,8 @@ from itertools import combinations
 from math import inf
 
 from tests.simulator.checks.facts import (
-    DELETIONS,
     MOVES,
     REVIVALS,
-    TRANSIT,
     WORKFLOWS,
     Facts,
     Job,
@@ -30,7 +28,7 @@ def reruns_copy_completed_jobs(facts: Facts) -> Iterator[str]:
             yield f"{copy} is not a copy of a completed job outside a workflow"
         elif not any(_selects(facts, action, run) for action in _reruns(facts, copy) for run in runs):
             yield f"{copy} is a copy of {original}, which no rerun selected"
-        elif place not in {(run.queue, run.lane) for run in runs} and not any(job.underwent(MOVES) for job in family):
+        elif place not in {(run.queue, run.lane) for run in runs} and not copy.underwent(MOVES, 0, copy.origin.end):
             yield f"{copy} is in {place}, unlike {original}"
         for step in (steps[0] for name in ("step0", "step1") if (steps := facts.steps_of(copy, name))):
             if step.end < inf and not step.is_executed:
@@ -43,24 +41,24 @@ def _find_omissions(facts: Facts) -> Iterator[str]:
         if action.event.do == RERUN and action.verdict == "BulkProgress":
             for job in facts.jobs.values():
                 copies = [copy for copy in _copies(facts, job.id) if copy.origin.start <= action.end]
-                if _must_be_copied(facts, action, job) and not any(_stands(facts, action, copy) for copy in copies):
+                if _must_be_copied(facts, action, job) and not any(_stands(action, copy) for copy in copies):
                     yield f"the rerun at {action.start:.3f} left out {job}"
 
 
 def _must_be_copied(facts: Facts, action: Action, job: Job) -> bool:
     plan, run = facts.plan, job.runs[-1] if job.runs else None
-    if run is None or facts.verdict(run) != "completed" or run.end + TRANSIT > action.start:
+    if run is None or facts.stored_verdicts(run) != {"completed"} or job.ends[-1] >= action.start:
         return False
-    is_kept = plan.history and not plan.max_history and "history" not in run.declared
+    completions = sum(stay.ended_by.startswith("complete") and stay.end <= action.end for stay in facts.stays)
+    is_kept = plan.history and completions <= (plan.max_history or inf) / plan.shards and "history" not in run.declared
     is_plain = job.origin.route not in (*WORKFLOWS, RERUN) and not _needs_task(facts, run)
     is_plain = is_plain and not facts.has_changed_rule(job.origin.call.task, action.end)
-    is_disturbed = facts.is_disturbed(run.start, action.end) or facts.may_have_dropped_records(action.end)
-    return is_kept and is_plain and _selects(facts, action, run) and not is_disturbed
+    return is_kept and is_plain and _selects(facts, action, run) and not facts.may_have_dropped_records(action.end)
 
 
-def _stands(facts: Facts, action: Action, copy: Job) -> bool:
+def _stands(action: Action, copy: Job) -> bool:
     """Return whether a copy may be the work of an action, or its reason to make no other."""
-    if copy.origin.end >= action.start or facts.ended_by(copy, or_dead=False) + TRANSIT >= action.start:
+    if copy.origin.end >= action.start or any(stay.end >= action.start for stay in copy.stays):
         return True
     return any(run.outcome == "success" for run in copy.runs) and "force" not in action.event.options
 
@@ -80,7 +78,7 @@ def _makes_way(facts: Facts, old: Job, new: Job) -> bool:
         return False
     is_forced = any("force" in action.event.options for action in _reruns(facts, new))
     has_completed = any(run.outcome == "success" and run.end <= time for run in old.runs)
-    return bool(old.underwent(DELETIONS, 0, time)) or (is_forced and has_completed)
+    return old.was_deleted(time) or (is_forced and has_completed)
 
 
 def reruns_bypass_no_limit(facts: Facts) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""The promises about durable steps, signals, workflows and schedules."""
+"""The promises about durable steps, signals and workflows."""
 
 from collections.abc import Iterator
 from itertools import pairwise
@@ -7,15 +7,14 @@ from math import inf
 from tests.simulator.checks.facts import (
     DELETIONS,
     IDLE_PUMP,
-    RECOVERY,
     RESCHEDULES,
     REVIVALS,
     TICK,
     TRANSIT,
     Facts,
     Job,
+    may_have_changed,
     overlaps,
-    unique_key,
 )
 from tests.simulator.history import Action, Run, Step, Wait
 from tests.simulator.plan import ITEMS, PAUSE, SIGNAL_TIMEOUT, Event
@@ -110,32 +109,33 @@ def workflows_end(facts: Facts) -> Iterator[str]:
         required = {"optional": nodes[-1:], "on_error": nodes[:-1] or nodes}.get(event.do, nodes)
         deletions = [action for action in facts.actions if action.event.do in DELETIONS and action.start <= wait.end]
         is_touched = any(_concerns(facts, action, event) for action in deletions)
-        may_be_refused = any(facts.has_changed_rule(call.task, wait.end) for call in event.calls)
+        jobs = [job for job in facts.jobs.values() if job.origin.call in event.calls]
+        needed = {"optional": event.calls[-1:], "on_error": event.calls[:-1] or event.calls}.get(event.do, event.calls)
         if wait.answer in (None, "error") or (wait.answer == "gone" and not is_touched):
             yield f"the workflow of #{wait.number} gave its caller no answer: {wait.answer} {wait.value}"
         elif wait.answer == "result" and not all(_has_succeeded(runs, wait.end) for runs in required):
             yield f"the workflow of #{wait.number} completed without all of its nodes"
-        elif wait.answer == "failed" and not (is_touched or may_be_refused or facts.worker_faults(0, wait.end)):
-            if all(
-                runs and {facts.verdict(run) for run in runs} <= {"completed", "wait", "retry"} for runs in required
-            ):
+        elif wait.answer == "failed" and not is_touched:
+            if not any(job.was_dead(0, wait.end) for job in jobs if job.origin.call in needed):
                 yield f"the workflow of #{wait.number} failed, although no node did"
-            if event.do in ("always", "on_error", "optional") and not nodes[-1]:
+            has_last = any(job.origin.call is event.calls[-1] for job in jobs)
+            if event.do in ("always", "on_error", "optional") and not has_last:
                 yield f"the workflow of #{wait.number} failed without running its last node"
-        last_change = max(
-            [wait.start, *(run.end for runs in nodes for run in runs), *(action.end for action in facts.actions)]
-        )
-        last_change = max([last_change, *(fault.end + RECOVERY for fault in facts.faults if fault.start < wait.end)])
-        if last_change + IDLE_PUMP < wait.end < inf:
+        changes = [action.end for action in facts.actions if _concerns(facts, action, event)]
+        changes += [time for job in jobs for time in job.ends]
+        last_change = max([wait.start, *(time for time in changes if time <= wait.end + TRANSIT)])
+        if facts.delayed_until(last_change + IDLE_PUMP) < wait.end < inf:
             yield f"the workflow of #{wait.number} ended at {wait.end:.3f}, long after its nodes"
         yield from _find_deadlocks(facts, event)
 
 
 def _concerns(facts: Facts, action: Action, event: Event) -> bool:
-    """Return whether an action may have affected a workflow, one of its nodes or a child of one."""
+    """Return whether an action may have affected a workflow or one of its nodes, even one that was never listed."""
     return (
-        any("wait_for" in call.steps for call in event.calls)
-        or action.event.remote
+        any(
+            action.event.remote and stay.job_id not in facts.jobs and may_have_changed(action, stay)
+            for stay in facts.stays
+        )
         or facts.events.get(action.event.job or 0) is event
         or any(action in job.actions for job in facts.jobs.values() if job.origin.call in event.calls)
     )
@@ -174,37 +174,15 @@ def workflow_nodes_follow_their_dependencies(facts: Facts) -> Iterator[str]:
                 continue
             start, earlier = runs[0].start, [run for node in nodes[:index] for run in node]
             # Limit: manual retries.
-            is_retried = any(action.event.do in REVIVALS for action in facts.actions if _concerns(facts, action, event))
+            retries = [each for each in facts.actions if each.event.do in REVIVALS and _concerns(facts, each, event)]
+            retried_at = min((action.start for action in retries), default=inf)
+            earlier = [run for run in earlier if run.start < retried_at]
             if not is_last or event.do in ("chain", "chord"):
                 if not all(_has_succeeded(node, start) for node in nodes[:index]):
                     yield f"node #{runs[0].number} started before its dependencies had succeeded"
-            elif not is_retried and any(run.end > start and facts.kept_lease(run) for run in earlier):
+            elif any(run.end > start and facts.kept_lease(run) for run in earlier):
                 yield f"node #{runs[0].number} started before the earlier nodes had ended"
-            elif not is_retried and event.do == "on_error" and "completed" in map(facts.verdict, nodes[index - 1]):
+            elif event.do == "on_error" and any(
+                facts.verdict(run) == "completed" for run in nodes[index - 1] if run in earlier
+            ):
                 yield f"the error callback #{runs[0].number} ran without an error"
-
-
-def schedules_fire_once_per_tick(facts: Facts) -> Iterator[str]:
-    """A schedule creates a job for each tick and no more, and with `overlaps=False` one at a time."""
-    for number, enqueue in facts.enqueues.items():
-        options = facts.events[number].options
-        if enqueue.route != "schedule" or enqueue.outcome != "accepted":
-            continue
-        actions = [action for action in facts.actions if action.target == f"s{number}"]
-        jobs = [job for job in facts.jobs.values() if job.origin is enqueue]
-        removed_at = min((action.end for action in actions if action.verdict == "ScheduleRemoved"), default=inf)
-        period, manual = options.get("every", 60), sum(action.event.do == "schedules.run_now" for action in actions)
-        if len(jobs) > (removed_at - enqueue.start) / period + 1 + manual:
-            yield f"schedule #{number} created {len(jobs)} jobs"
-        # A tick is missed while no worker can fire it, but not during a declaration's deploy. Limit: worker faults.
-        is_disturbed = "declared" not in options and any(fault.process != "producer" for fault in facts.faults)
-        may_skip = is_disturbed or "overlaps" in options or unique_key(enqueue) or len(actions) > 1
-        may_skip = may_skip or any(each.event.remote and each.event.do in DELETIONS for each in facts.actions)
-        last_tick = facts.faults[-1].start if "declared" in options else removed_at
-        if not may_skip and len(jobs) < (last_tick - enqueue.end - 1) // period:
-            yield f"schedule #{number} created only {len(jobs)} jobs"
-        if "overlaps" in options and not manual:
-            runs = [[run for run in job.runs if facts.kept_lease(run)] for job in jobs if not job.underwent(REVIVALS)]
-            for first, second in pairwise(sorted(filter(None, runs), key=lambda runs: runs[0].start)):
-                if second[0].start < first[-1].end:
-                    yield f"two jobs of schedule #{number} overlap at {second[0].start:.3f}"

@@ -13,7 +13,7 @@ from itertools import count
 from greenlet import GreenletExit, getcurrent, greenlet
 
 EPOCH = 1_900_000_015
-"""The Unix time at which every simulation starts, five seconds before a full minute."""
+"""The Unix time at which every simulation starts, `plan.FIRST_MINUTE` seconds before a full minute."""
 
 _TIMER_LATENESS = 0.00002  # As on a real system, the clock has passed a deadline when its timer fires.
 _MAX_EVENTS = 1_000_000
