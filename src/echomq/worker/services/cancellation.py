@@ -98,7 +98,7 @@ class CancellationTracker:
             return
         missed, self._missed = self._missed, set()
         for verdict in await self._jobs.get_attempt_info(list(missed)):
-            if isinstance(verdict, AttemptInfo) and verdict.cancel_reason is not None:
+            if isinstance(verdict, AttemptInfo) and verdict.cancel_reason is not None and verdict.ending is None:
                 await self._jobs.promote_now(verdict.job_id)
 
     def _apply_new_requests(self) -> None:

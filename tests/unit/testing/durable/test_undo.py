@@ -280,6 +280,46 @@ def test_undos_run_despite_timeouts(jobs: MemoryApp, hangs_in: str) -> None:
     assert error_of(job).startswith("compensated: " if hangs_in == "task" else "undo incomplete: ")
 
 
+def test_cancellation_does_not_shorten_the_backoff_of_an_undo(jobs: MemoryApp) -> None:
+    service = Service(**{"-flight": 1})
+
+    @jobs.app.task(backoff=600)
+    async def task(ctx: Context) -> None:
+        await service.book(ctx, "flight")
+        raise Fail("no")
+
+    job = task.enqueue()
+    jobs.run_for(1, raise_errors=False)
+    job.cancel()
+    jobs.run_for(1, raise_errors=False)
+    assert service.done == ["flight"]
+    jobs.run_for(600, raise_errors=False)
+    assert service.done == ["flight", "-flight"]
+
+
+@pytest.mark.parametrize("breaks_again", [True, False])
+def test_undo_is_reached_through_an_item_that_a_branch_has_left(
+    jobs: MemoryApp, monkeypatch: pytest.MonkeyPatch, breaks_again: bool
+) -> None:
+    monkeypatch.setattr(undo, "_REACH_TIMEOUT_S", 0)
+    service = Service()
+
+    async def search(ctx: Context) -> None:
+        async for airline in ctx.aiterate("airlines", ["a", "b", "c"]):
+            if service.call(airline) == "b" and (breaks_again or ctx.attempt == 1):
+                break
+
+    async def program(ctx: Context) -> None:
+        await asyncio.gather(search(ctx))
+        await service.book(ctx, "flight")
+        raise Fail("no")
+
+    job = enqueue(jobs, program)
+    jobs.drain(raise_errors=False)
+    assert service.done == ["a", "b", "flight", "b", *["-flight"] * breaks_again]
+    assert error_of(job).startswith("compensated: " if breaks_again else "undo incomplete: ")
+
+
 def test_ordered_key_is_held_until_the_undos_have_run(jobs: MemoryApp) -> None:
     service = Service(**{"-1": 1})
 

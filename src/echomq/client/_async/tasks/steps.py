@@ -174,8 +174,7 @@ class AsyncStepRunner:
 
     async def _final_error(self, record: Record, error: BaseException | None = None) -> BaseException:
         replay = self._replay
-        if replay.attempt.stop_message is not None:  # Let an attempt handle it that has time to.
-            return replay.interrupt(Snooze(0))
+        replay.postpone_if_stopped()
         if replay.is_undoing:
             await self._run_undos_once_reached(
                 before=record.number
@@ -264,7 +263,8 @@ class AsyncStepRunner:
             stored = await self._find(name, RecordKind.CURSOR)
             if stored is not None and not stored.value:
                 return
-            await self._check_may_start(name)
+            if not replay.must_repeat_item(name):
+                await self._check_may_start(name)
             iteration.resume(stored or await self._save(iteration.start()))
         is_first = True
         while (query := iteration.next_query()) is not None:
@@ -279,6 +279,8 @@ class AsyncStepRunner:
                 outer_owner = replay.output.enter(owner, is_step=False)
                 yield item
                 replay.output.leave(owner, outer_owner)
+                if replay.is_undoing:
+                    await self._check_may_start(name)
                 replay.check_committed(name)
                 await self._save(finished)
                 replay.output.finish(owner)
@@ -454,8 +456,7 @@ class AsyncStepRunner:
     async def _call_until_final(self, call: StepCall) -> Record:
         """Return the final outcome of an undo or an interrupted step, or suspend the job until its retry."""
         replay, previous = self._replay, self._replay.steps.get(call.name)
-        if replay.attempt.stop_message is not None:  # An attempt that has the time continues.
-            raise replay.interrupt(Snooze(0))
+        replay.postpone_if_stopped()
         call = call._replace(function=partial(AsyncWaits.call_and_await, call.function))
         record = await self._call(call, previous if previous and previous.kind is RecordKind.RETRYING else None)
         if record.kind is RecordKind.RETRYING:

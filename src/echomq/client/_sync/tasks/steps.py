@@ -175,8 +175,7 @@ class SyncStepRunner:
 
     def _final_error(self, record: Record, error: BaseException | None = None) -> BaseException:
         replay = self._replay
-        if replay.attempt.stop_message is not None:  # Let an attempt handle it that has time to.
-            return replay.interrupt(Snooze(0))
+        replay.postpone_if_stopped()
         if replay.is_undoing:
             self._run_undos_once_reached(before=record.number)  # A `TaskGroup` is about to cancel the other branches.
         elif record.revival:  # It has not ended the job after all.
@@ -263,7 +262,8 @@ class SyncStepRunner:
             stored = self._find(name, RecordKind.CURSOR)
             if stored is not None and not stored.value:
                 return
-            self._check_may_start(name)
+            if not replay.must_repeat_item(name):
+                self._check_may_start(name)
             iteration.resume(stored or self._save(iteration.start()))
         is_first = True
         while (query := iteration.next_query()) is not None:
@@ -278,6 +278,8 @@ class SyncStepRunner:
                 outer_owner = replay.output.enter(owner, is_step=False)
                 yield item
                 replay.output.leave(owner, outer_owner)
+                if replay.is_undoing:
+                    self._check_may_start(name)
                 replay.check_committed(name)
                 self._save(finished)
                 replay.output.finish(owner)
@@ -453,8 +455,7 @@ class SyncStepRunner:
     def _call_until_final(self, call: StepCall) -> Record:
         """Return the final outcome of an undo or an interrupted step, or suspend the job until its retry."""
         replay, previous = self._replay, self._replay.steps.get(call.name)
-        if replay.attempt.stop_message is not None:  # An attempt that has the time continues.
-            raise replay.interrupt(Snooze(0))
+        replay.postpone_if_stopped()
         call = call._replace(function=partial(SyncWaits.call_and_await, call.function))
         record = self._call(call, previous if previous and previous.kind is RecordKind.RETRYING else None)
         if record.kind is RecordKind.RETRYING:

@@ -37,6 +37,7 @@ from echomq.protocol.steps.records import (
     RecordKind,
     Suspension,
     describe_step,
+    undo_name,
 )
 from echomq.protocol.validation import check_step_name
 from echomq.tasks.context import RunningStep
@@ -80,7 +81,7 @@ _UNBOUND_UNDO: Final = (
 )
 _SKIPPED_UNDO: Final = (
     "has `undo` or `irreversible` inside another step or an item of `ctx.iterate`, which a replay skips."
-    " Give the option to the enclosing step, or use a plain `for` loop"
+    " An item that was left early counts too. Give the option to the enclosing step, or use a plain `for` loop"
 )
 _COMPENSATED: Final = NewRecord("stage", RecordKind.STAGE, COMPENSATED.encode(), is_progress=False)
 _WAITS: Final = (RecordKind.SLEEP, RecordKind.WAIT, RecordKind.WORKFLOW)
@@ -352,6 +353,11 @@ class Replay:
         if self.interruption is not None:
             raise self.interruption
 
+    def postpone_if_stopped(self) -> None:
+        """Leave the rest to an attempt that has time for it. That is only free after progress, so that it ends."""
+        if (message := self.attempt.stop_message) is not None:
+            raise self.interrupt(Snooze(0) if self.has_saved_call else asyncio.CancelledError(message))
+
     def check_waiting(self) -> None:
         """Like `check_stop`, for a branch that waits, and that the task may have left behind."""
         if not self.attempt.is_leased:
@@ -391,6 +397,17 @@ class Replay:
         """Return whether another branch may yet reach a missing undo whose record precedes a number."""
         assert self.journal is not None
         return self.undos.expects_any(self.journal, self.steps, before=before, is_main=self.branches.is_main)
+
+    def must_repeat_item(self, name: str) -> bool:
+        """Return whether the unfinished item of an iteration began before a step whose undo has yet to be reached.
+
+        A branch may have left that item with `break` or an exception, and the way to the step then leads through it.
+        """
+        if not self.is_undoing or name not in self.steps:
+            return False
+        began_at_ms = max(step.saved_at_ms for step in list(self.steps.values()) if step.subject == name)
+        declared = [self.steps[undo_name(step)] for step in self.missing_undos]
+        return any(began_at_ms <= record.saved_at_ms - record.duration_ms for record in declared)
 
     def may_reach_undos(self, error: BaseException) -> bool:
         """Return whether a replay that has raised before it reached all its undos is worth repeating."""
