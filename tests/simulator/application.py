@@ -57,7 +57,7 @@ from tests.simulator.plan import (
     mark,
     unmark,
 )
-from tests.simulator.programs import Interpreter
+from tests.simulator.programs import Interpreter, PlannedError
 from tests.simulator.threads import blocking_context, is_in_thread, run_blocking, sleep
 from tests.simulator.world.kernel import Kernel, Thread, current_thread
 
@@ -207,10 +207,10 @@ class Behavior:
     async def run(self, ctx: Context, number: int, declared: Options, child: Task[..., int]) -> int:
         run = self._start(ctx, number, declared)
         call, output = self._calls[number], self._create_emitter(ctx, run)
+        if call.program:
+            await self._run_program(Interpreter(ctx, run, child, self.history, self.kernel, output), call)
+            return mark(run.serial)
         with self._recording_end([run]):
-            if call.program:
-                await Interpreter(ctx, run, child, self.history, self.kernel, output).run(call.program)
-                return mark(run.serial)
             for index, kind in enumerate(call.steps):
                 if "checkpoint" not in call.steps[index:]:
                     await output.emit(TASK, f"before {index}")
@@ -230,6 +230,13 @@ class Behavior:
         if (error := self._choose_outcome(run)) is not None:
             raise error
         return mark(run.serial)
+
+    async def _run_program(self, interpreter: Interpreter, call: Call) -> None:
+        try:
+            with self._recording_end([interpreter.attempt]):
+                await interpreter.start(call.program)
+        finally:
+            interpreter.revise_end()
 
     async def run_batch(self, ctx: Context, items: list[BatchItem[dict[str, Any], int]], declared: Options) -> None:
         runs = [self._start(item.context, item.value["number"], declared) for item in items]
@@ -387,15 +394,16 @@ def _name_outcome(error: BaseException) -> str:
     if isinstance(error, asyncio.CancelledError | JobTimeoutError | ConnectionFailedError | OutcomeUnknownError):
         return "interrupted"
     if isinstance(error, BaseExceptionGroup):
-        return _name_outcome(error.exceptions[0])
+        outcomes = [*map(_name_outcome, error.exceptions)]
+        return next((each for each in outcomes if each != "error"), "error")
     if isinstance(error, Fail):
         return "fail"
     if isinstance(error, Snooze):
         return "suspended"
+    if isinstance(error, WorkflowFailedError | WorkflowNotFoundError | StepFailedError | PlannedError):
+        return "step_failed"
     if isinstance(error, ConnectionError):
         return "error"
-    if isinstance(error, WorkflowFailedError | WorkflowNotFoundError | StepFailedError):
-        return "step_failed"
     return f"unplanned {error!r}"
 
 

@@ -1,6 +1,6 @@
 """Turns a seed into a plan. Each seed enables only a few features and uses them heavily, so that rare pairs meet."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from copy import deepcopy
 from itertools import count
 from random import Random
@@ -224,10 +224,11 @@ def _add_encryption(plan: Plan, random: Random) -> None:
 
 
 def _plan_programs(seed: int) -> Plan:
-    """Return a plan in which durable programs meet faults, timeouts, signals and cancellations."""
+    """Return a plan in which durable programs meet faults, timeouts, signals, cancellations and retries."""
     random = Random(seed)
-    calls = [Call(number, "a", program=generate_program(random)) for number in range(1, random.choice((2, 2, 3)))]
-    events, has_database = [Event(0.5, "enqueue_many", calls)], random.random() < 0.25
+    kind = random.choice(("plain", "plain", "plain", "unique", "unique", "workflow", "workflow"))
+    events, has_database = _enqueue_programs(kind, random), random.random() < 0.25 and kind == "plain"
+    calls = [call for event in events for call in event.calls]
     faults = random.choices((*FAULTS, "kill"), k=random.randint(0, 3))
     for name in (*faults, *random.choices(("jobs.cancel", "jobs.signal", "inspect"), k=random.randint(1, 4))):
         event = Event(round(0.6 + random.choice((1, 3, 6)) * random.random(), 4), name, races=random.random() < 0.2)
@@ -235,10 +236,18 @@ def _plan_programs(seed: int) -> Plan:
             event.worker, event.seconds = random.choice((0, 0, 1)), random.choice((0.1, 1, 5))
         elif name != "inspect":
             event.job = random.choice(calls).number
-            event.options = {"value": random.randint(1, 2), "repeats": True} if name == "jobs.signal" else {}
+            event.options = (
+                {"value": 2 * len(events) + random.randint(1, 2), "repeats": True} if name == "jobs.signal" else {}
+            )
             event.options |= {"transaction": random.choice(("commit", "rollback"))} if has_database else {}
         events.append(event)
     options: list[Options] = [{}, {}, {"lane": "red"}, {"limit": {"ordered": True}}, {"limit": {"concurrency": 1}}]
+    if kind == "unique":
+        rules = ({}, {}, {"until": "started"}, {"period": 2}, {"debounce": 0.1}, {"debounce": 0.1}, {"debounce": 0.3})
+        options = [
+            each | {"unique": random.choice(rules)} for each in options if "ordered" not in each.get("limit", {})
+        ]
+    events += _retry_programs(kind, calls, random)
     failures: list[Options] = [{}, {}, {}, {"max_attempts": 1}, {"max_attempts": 2}, {"timeout": 0.7}, {"timeout": 2.5}]
     return Plan(
         seed,
@@ -248,7 +257,38 @@ def _plan_programs(seed: int) -> Plan:
         failover_grace=random.choice((0, 10)),
         stale_writes=random.random() < 0.25,
         latency=random.choice((0.001, 0.005)),
+        hooks=random.random() < 0.5,
     )
+
+
+def _enqueue_programs(kind: str, random: Random) -> list[Event]:
+    calls = [
+        Call(number + 1, "a", program=generate_program(random, is_short=kind != "plain"), waits=random.random() < 0.5)
+        for number in range(random.choice({"plain": (1, 1, 2), "unique": (2, 3, 4), "workflow": (2, 2, 3)}[kind]))
+    ]
+    if kind == "unique":
+        times = sorted([0.5, *(round(0.6 + 5 * random.random(), 4) for _ in calls[1:])])
+        return [Event(at, "enqueue", [call]) for at, call in zip(times, calls, strict=True)]
+    route = random.choice(list(SHAPES)) if kind == "workflow" else "enqueue_many"
+    return [Event(0.5, route, calls)]
+
+
+def _retry_programs(kind: str, calls: list[Call], random: Random) -> Iterator[Event]:
+    """Yield retries, which may follow a cancellation while the job still runs, during its undos or once it is dead."""
+    at = 0.6
+    for _ in range(random.choice((0, 1, 2, 3))):
+        is_whole, number = kind == "workflow" and random.random() < 0.7, random.choice(calls).number
+        at = round(at + 3 * random.random(), 4)
+        if random.random() < 0.5:
+            yield Event(at, "workflows.cancel" if is_whole else "jobs.cancel", job=number)
+        at = round(at + random.choice((0.1, 1, 3, 6)) * random.uniform(0.1, 1), 4)
+        options = {name: True for name in ("force", "reset_attempts") if random.random() < 0.5}
+        if is_whole:
+            yield Event(at, "workflows.retry", job=number)
+        elif random.random() < 0.7:
+            yield Event(at, "jobs.reprocess", job=number, state="dead", options=options)
+        else:
+            yield Event(at, "bulk.retry", state="dead", options=options | {"cancelled": True})
 
 
 class _Generator:

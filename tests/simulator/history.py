@@ -39,6 +39,7 @@ class Run(Record, kw_only=True):
         outcome: "success", "suspended", "interrupted", "killed", or one of `application.OUTCOMES`.
         batch: The serials of all runs in the same call of a batch task.
         interrupted_at: When the task was cancelled.
+        is_undoing: Whether it replays a program only to run its undos.
     """
 
     serial: int
@@ -55,6 +56,7 @@ class Run(Record, kw_only=True):
     outcome: str = "killed"
     batch: list[int] = []
     interrupted_at: float = inf
+    is_undoing: bool = False
 
 
 class Stay(Record, kw_only=True):
@@ -70,6 +72,9 @@ class Stay(Record, kw_only=True):
         ended_by: The transition that has taken it out.
         ended_for: Whose call that was.
         cancelled_at: Since when, within this period, the server has had a request to stop it.
+        has_undos: Whether any were outstanding at the start of this period.
+        is_undoing: Whether it had failed for good or been cancelled with some.
+        revivals: How often it had been retried by then, since its first step.
         tick: The schedule that has created it, and the time that it stands for.
     """
 
@@ -86,6 +91,9 @@ class Stay(Record, kw_only=True):
     ended_by: str = ""
     ended_for: str = ""
     cancelled_at: float = inf
+    has_undos: bool = False
+    is_undoing: bool = False
+    revivals: int = 0
     tick: tuple[str, float] | None = None
 
     @property
@@ -133,6 +141,7 @@ class Effect(Record, kw_only=True):
     Attributes:
         kind: "step" or "undo" for those functions of the step with this name, or "plain" for the call after it.
         interrupted_at: When an exception was raised in it. A call whose process was killed has neither time.
+        backoff: How long its next call has to wait if it fails.
         argument: The result that an undo was given.
         branch: The concurrent branches that it is in, from the outermost.
     """
@@ -142,6 +151,7 @@ class Effect(Record, kw_only=True):
     name: str
     succeeds: bool
     interrupted_at: float = inf
+    backoff: float = 0
     argument: int | None = None
     branch: str = ""
 

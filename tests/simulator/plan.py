@@ -60,7 +60,8 @@ class Statement(Struct, omit_defaults=True, repr_omit_defaults=True):
             two branches, which are threads in a `def` task. "catch", "compensate" and "finally" have a handler.
         body: The statements of the block.
         other: Its second branch or its handler.
-        failures: How often the function of a step raises before it succeeds.
+        failures: How often the function of a step raises before it succeeds. Whatever has failed is repaired
+            once its job is dead.
         undo_failures: The same for its undo.
         plain_failures: The same for the plain call.
         options: The names of the step's options. At most one of them limits its attempts.

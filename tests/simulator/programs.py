@@ -5,18 +5,20 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import copy_context
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
 from math import inf
 from random import Random
 from typing import Any
 
-from echomq import Context, Fail, Task
-from tests.simulator.history import Effect, History, Run, Step
+from echomq import Context, Fail, Snooze, Task
+from echomq.tasks.retry import DeadLetter
+from tests.simulator.history import Effect, History, Run, Stay, Step
 from tests.simulator.output import Emitter
 from tests.simulator.plan import (
     ALWAYS,
+    BACKOFF,
     LOOP_ITEMS,
     MARKER,
     PAUSE,
@@ -49,9 +51,14 @@ class PlainError(ConnectionError):
     """The error of a call outside steps. Programs do not catch it, because a replay would not raise it again."""
 
 
-def generate_program(random: Random) -> list[Statement]:
+def generate_program(random: Random, *, is_short: bool = False) -> list[Statement]:
+    """Return a program. A short one is for plans that have many, and fails more often."""
     generator = _Generator(random)
-    return [generator.step("step", _Scope(), may_fail=False), *generator.block(_Scope()), *generator.block(_Scope(1))]
+    first = generator.step("step", _Scope(), may_fail=False)
+    if not is_short:
+        return [first, *generator.block(_Scope()), *generator.block(_Scope(1))]
+    last = Statement("step", "last", failures=random.choice((0, ALWAYS)), options=["never_retry"])
+    return [first, *generator.block(_Scope(1)), last]
 
 
 @dataclass(frozen=True)
@@ -149,6 +156,25 @@ class Interpreter:
     branch: str = ""
     emits_outside_steps: bool = True
     """False in a handler, which has no fixed place, and in a thread whose chunks would belong to a running step."""
+    interruptions: list[BaseException] = field(default_factory=list)
+    """What the steps and waits of all branches have raised, apart from their own failures."""
+
+    async def start(self, program: list[Statement]) -> None:
+        self.attempt.is_undoing = getattr(self.ctx._job, "ending", None) is not None
+        await self.run(program)
+
+    def revise_end(self) -> None:
+        """Let a run last as long as the steps that its task has left behind, and end as they have decided."""
+        run = self.attempt
+        if run.end == inf or self.kernel.is_closed:
+            return
+        # A branch that was only waiting for a retry notices the end later.
+        calls = [each for each in self.history.all(Effect) if each.serial == run.serial and each.kind != "plain"]
+        run.end = max([run.end, *(end for each in calls if (end := min(each.end, each.interrupted_at)) < inf)])
+        if any(isinstance(error, DeadLetter if run.is_undoing else Fail) for error in self.interruptions):
+            run.outcome = "fail"
+        elif any(isinstance(error, Snooze) for error in self.interruptions):
+            run.outcome = "suspended"
 
     async def run(self, block: list[Statement], suffix: str = "") -> None:
         for statement in block:
@@ -177,7 +203,7 @@ class Interpreter:
                 await self._visit(statement, name)
                 self._call_outside_steps(statement, name)
             case "fail":
-                raise Fail(f"{name} {MARKER}")
+                raise Fail(f"planned {name} {MARKER}")
             case "gather" | "task_group":
                 await self._fork(statement, suffix)
             case _:
@@ -220,44 +246,66 @@ class Interpreter:
                 await handle()
 
     def _record(self, kind: str, name: str, *, succeeds: bool) -> Effect:
+        stays = [stay for stay in self.history.all(Stay) if stay.job_id == self.attempt.job_id]
+        died_at = max((stay.start for stay in stays if stay.state == "dead"), default=0)
+        succeeds |= any(not each.succeeds and each.start < died_at for each in self._earlier_calls(kind, name))
         effect = Effect(start=self.kernel.now, serial=self.attempt.serial, kind=kind, name=name, succeeds=succeeds)
         effect.branch = self.branch
         return effect if self.kernel.is_closed else self.history.add(effect)
 
-    def _call_outside_steps(self, statement: Statement, name: str) -> None:
+    def _earlier_calls(self, kind: str, name: str) -> list[Effect]:
         serials = {run.serial for run in self.history.all(Run) if run.job_id == self.attempt.job_id}
-        calls = [each for each in self.history.all(Effect) if each.kind == "plain" and each.serial in serials]
+        return [
+            each
+            for each in self.history.all(Effect)
+            if (each.kind, each.name) == (kind, name) and each.serial in serials
+        ]
+
+    def _call_outside_steps(self, statement: Statement, name: str) -> None:
         effect = self._record(
-            "plain", name, succeeds=sum(each.name == name for each in calls) >= statement.plain_failures
+            "plain", name, succeeds=len(self._earlier_calls("plain", name)) >= statement.plain_failures
         )
         effect.end = effect.start
         if not effect.succeeds:
-            raise PlainError(f"{name} {MARKER}")
+            raise PlainError(f"ConnectionError after {name} {MARKER}")
 
     async def _visit(self, statement: Statement, name: str) -> Any:
         if self.kernel.is_closed:  # The threads of killed processes are being unwound.
             return None
-        visit = self.history.add(Step(start=self.kernel.now, serial=self.attempt.serial, name=name, kind=statement.do))
+        kind, is_over = statement.do if statement.do in _WAITS else "step", bool(self.interruptions)
+        visit = self.history.add(Step(start=self.kernel.now, serial=self.attempt.serial, name=name, kind=kind))
+        is_late = self.attempt.end < inf
         try:
-            visit.value = unmark(await self._request(statement, name))
+            visit.value = unmark(await self._request(statement, visit))
         except PlannedError:
             visit.value, visit.end = "failed", self.kernel.now
             raise
+        except BaseException as error:
+            if (is_over or is_late) and visit.start == self.kernel.now:  # It has not begun, as in a `finally` block.
+                self.history.records.remove(visit)
+            if self.attempt.is_undoing or not is_late:
+                # A `TaskGroup` can cancel a step that was refused, while that waits for the others.
+                is_masked = isinstance(error.__context__, Fail) and repr(name) in str(error.__context__)
+                self.interruptions.append(Fail(name) if is_masked else error)
+            raise
+        finally:
+            self.revise_end()
         visit.end = self.kernel.now
         return visit.value
 
-    async def _request(self, statement: Statement, name: str) -> object:
-        ctx = self.ctx
+    async def _request(self, statement: Statement, visit: Step) -> object:
+        ctx, name = self.ctx, visit.name
 
         async def act() -> int:
-            with self._calling("step", name, statement.failures):
+            visit.is_executed = True
+            with self._calling("step", name, statement):
                 await self._emit(name, f"start of {name}")
                 await sleep(3 if statement.is_slow else 0.2)
                 await self._emit(name, f"end of {name}")
             return mark(self.attempt.serial)
 
         async def undo(result: int) -> None:
-            with self._calling("undo", name, statement.undo_failures) as effect:
+            with self._calling("undo", name, statement) as effect:
                 effect.argument = unmark(result)
                 await sleep(0.2)
 
@@ -274,8 +322,12 @@ class Interpreter:
         return await ctx.options(**{option: values[option] for option in statement.options}).astep(name, act)
 
     @contextmanager
-    def _calling(self, kind: str, name: str, failures: int) -> Iterator[Effect]:
+    def _calling(self, kind: str, name: str, statement: Statement) -> Iterator[Effect]:
+        failures = statement.failures if kind == "step" else statement.undo_failures
+        if failures and {"retry_on", "never_retry"} & set(statement.options):  # A timeout must not stand in for it.
+            failures = ALWAYS
         effect = self._record(kind, name, succeeds=self.ctx.retries >= failures)
+        effect.backoff = _RETRY_OPTIONS["backoff"] if "backoff" in statement.options else BACKOFF
         try:
             yield effect
         except BaseException:

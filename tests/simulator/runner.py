@@ -77,6 +77,7 @@ _WORKER_OPTIONS = WorkerOptions(
     report_interval=10,
     process_pool_size=1,
 )
+_RETRIES = ("jobs.reprocess", "bulk.retry", "workflows.retry")
 _UNDO = {
     "jobs.pause": "jobs.resume",
     "jobs.pause_task": "jobs.resume_task",
@@ -356,6 +357,8 @@ class _Simulation:
     # Operator actions
 
     async def _act(self, event: Event) -> None:
+        if event.do in _RETRIES and any(call.program for call in self._plan.calls.values()):
+            await self._observer.take_snapshot(self._kernel.now)  # A retry clears the error, which a listing shortens.
         before = await self._observer.list_jobs() if event.do in actions.ON_JOBS else {}
         queue, target = self._find_target(event, before)
         if target is None:

@@ -77,6 +77,34 @@ PROGRAM = [
 PROGRAM_PLAN = Plan(
     1, {"a": {}}, [Event(0.5, "enqueue", [Call(1, "a", program=PROGRAM)]), Event(4, "jobs.cancel", job=1)]
 )
+RETRIED_PLAN = Plan(
+    1,
+    {"a": {"max_attempts": 1}},
+    [
+        Event(
+            0.5,
+            "enqueue",
+            [
+                Call(
+                    1,
+                    "a",
+                    program=[
+                        Statement("step", "a", options=["undo"], undo_failures=1),
+                        Statement("step", "b", failures=1),
+                    ],
+                )
+            ],
+        ),
+        Event(2, "jobs.reprocess", job=1),
+        Event(3, "jobs.reprocess", job=1),
+        Event(4, "jobs.reprocess", job=1, options={"force": True}),
+    ],
+)
+
+
+@cache
+def retried_history() -> History:
+    return simulate(RETRIED_PLAN)
 
 
 @cache
@@ -171,7 +199,8 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
         change(f.jobs[run(f, 4).job_id].stays[0], start=0.4, end=1, wait="unblocked", gate="ordered:"),
     ),
     "programs_have_the_same_effects_under_faults": lambda f: f.history.add(f.history.all(Effect)[0]),
-    "programs_react_in_time": lambda f: [change(step, end=9) for step in f.history.all(Step) if step.name == "d"],
+    "programs_react_in_time": lambda f: [change(stay, due=9) for stay in f.stays if stay.wait == "sleep"],
+    "retries_continue_programs": lambda f: change(f.actions[-1].event, options={}),
     "undos_run_exactly_when_due": lambda f: f.history.records.remove(effect(f, "undo", "c")),
     "undos_run_last_and_newest_first": lambda f: change(effect(f, "undo", "c"), start=effect(f, "undo", "e").start),
     "cancelled_programs_start_no_new_work": lambda f: add_to_last_run(f, "step", "h"),
@@ -191,12 +220,13 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
 
 
 def test_the_real_history_passes() -> None:
-    assert check(real_history()) == check(real_history(of_program=True)) == {}
+    assert check(real_history()) == check(real_history(of_program=True)) == check(retried_history()) == {}
 
 
 @pytest.mark.parametrize("name", sorted({*CHECKS, *BREAKS}))
 def test_a_check_fails_when_its_promise_is_broken(name: str) -> None:
-    history = deepcopy(real_history(of_program="programs" in name or "undos" in name))
+    history = real_history(of_program="programs" in name or "undos" in name)
+    history = deepcopy(retried_history() if name == "retries_continue_programs" else history)
     BREAKS[name](Facts(history))
     assert name in check(history)
 
@@ -225,6 +255,22 @@ def test_a_wait_may_time_out_only_if_no_signal_was_confirmed(verdict: str, is_lo
     change(last_step(facts, "wait_for_signal"), value=None, start=9, end=9)
     change(next(action for action in facts.actions if action.event.do == "jobs.signal"), verdict=verdict)
     assert ("signals_are_received_once" in check(history)) == is_lost
+
+
+@pytest.mark.parametrize(
+    ("broken", "damage"),
+    [
+        ("retries_continue_programs", lambda f: change(f.runs[2], is_undoing=False)),
+        ("undos_run_exactly_when_due", lambda f: f.history.records.remove(effect(f, "undo", "a"))),
+        ("programs_have_the_same_effects_under_faults", lambda f: add_to_last_run(f, "step", "a")),
+        ("only_failures_use_attempts", lambda f: change(f.runs[1], retries=1)),
+        ("attempts_end_with_their_outcome", lambda f: change(f.runs[0], outcome="success")),
+    ],
+)
+def test_a_retried_program_is_judged_throughout(broken: str, damage: Callable[[Facts], object]) -> None:
+    history = deepcopy(retried_history())
+    damage(Facts(history))
+    assert broken in check(history)
 
 
 def test_the_marker_is_in_every_kind_of_data() -> None:

@@ -1,6 +1,7 @@
 """The promises about what an operator sees of one job, its journal and the limits that hold it back."""
 
 from collections.abc import Iterator
+from itertools import combinations
 from math import inf, nextafter
 
 from tests.simulator.checks.facts import (
@@ -62,7 +63,7 @@ def _from_last_run(facts: Facts, job: Job, listed: Listed, time: float) -> Optio
     if run and job.underwent(CANCELS, run.start, time):
         return expected
     if run and run.outcome == "suspended" and listed.state == "delayed" and time < (facts.due_after(run) or 0) - TICK:
-        expected |= {"wait": _WAITS[facts.steps[run.serial][-1].kind], "error": None}
+        expected |= {"wait": _WAITS.get(facts.wait_of(run)), "error": None}
     return expected
 
 
@@ -90,7 +91,11 @@ def _check_last_change(facts: Facts, job: Job, listed: Listed, details: Details,
     if run is None or not _is_latest(facts, job, run, time) or job.underwent(CANCELS, job.revived_at(run.start), time):
         return
     changed_at = max(run.end, job.revived_at(time))
-    if listed.state in ("dead", "retrying") and _ERRORS.get(run.outcome, "") not in (details.error or ""):
+    # The checks of programs know the errors of undos, and of the steps that are refused.
+    is_own = not run.is_undoing and not (
+        run.outcome == "fail" and any(step.end == inf for step in facts.steps[run.serial])
+    )
+    if listed.state in ("dead", "retrying") and is_own and _ERRORS.get(run.outcome, "") not in (details.error or ""):
         yield f"has the error {details.error!r}"
     has_waited = any(stay.state in ("scheduled", "dead") and run.end <= stay.end <= time for stay in job.stays)
     if listed.state == "pending" and has_waited and (details.ready_at or 0) < changed_at - TICK:
@@ -113,10 +118,19 @@ def journals_list_what_happened(facts: Facts) -> Iterator[str]:
         created_at = job.created_at(time)  # Limit: manual retries.
         finished = list(dict.fromkeys(step.name for step in steps if created_at <= step.start and step.end < time))
         shown = [entry.name for entry in details.steps if entry.name in finished]
-        if shown != finished:
+        # Concurrent steps are numbered as their first calls end.
+        branches = {call.name: call.branch for run in job.runs for call in facts.effects[run.serial]}
+        swapped = [(a, b) for a, b in combinations(shown, 2) if finished.index(a) > finished.index(b)]
+        if sorted(shown) != sorted(finished) or not all(
+            _are_concurrent(branches.get(a, ""), branches.get(b, "")) for a, b in swapped
+        ):
             yield f"{job} lists the steps {shown} instead of {finished} at {time:.3f}"
     for job in facts.jobs.values():
         yield from _check_signal_verdicts(facts, job)
+
+
+def _are_concurrent(first: str, second: str) -> bool:
+    return not (first.startswith(second) or second.startswith(first))
 
 
 def _check_signal_verdicts(facts: Facts, job: Job) -> Iterator[str]:
@@ -141,7 +155,7 @@ def _check_signal_verdicts(facts: Facts, job: Job) -> Iterator[str]:
             and run
             and run.end + TRANSIT < action.start <= action.end <= (facts.due_after(run) or 0)
         ):
-            is_waiting = run.outcome == "suspended" and facts.steps[run.serial][-1].kind == "wait_for_signal"
+            is_waiting = run.outcome == "suspended" and facts.wait_of(run) == "wait_for_signal"
             is_known = listed.state == "delayed" and not job.underwent(RESCHEDULES, run.end, action.end)
             if is_known and (SIGNAL in action.awaited_instead) != (is_waiting and name != SIGNAL):
                 yield f"{job} is said to wait for {action.awaited_instead} instead of {name} at {action.start:.3f}"

@@ -16,6 +16,7 @@ from tests.simulator.history import (
     Action,
     Deploy,
     Details,
+    Effect,
     Enqueue,
     Fault,
     History,
@@ -70,8 +71,8 @@ UNRECORDED_STEPS = ("checkpoint", "progress", "log", "emit")
 _LEASE_FAULTS = {"freeze", "partition", "outage", "lost_reply"}
 _NO_EFFECT = ("refused", "NotDead", "NotScheduled", "AlreadyDead", "Locked", "Gone", "NotInLane")
 
-Verdict = Literal["completed", "dead", "retry", "wait", "cancelled", "deleted", "lost"]
-"""What becomes of a claimed job. It is "lost" if its lease expires."""
+Verdict = Literal["completed", "dead", "retry", "wait", "cancelled", "deleted", "lost", "undo"]
+"""What becomes of a claimed job. It is "lost" if its lease expires. "undo" is a final failure with undos to run."""
 
 
 def overlaps(record: Record, start: float, end: float) -> bool:
@@ -184,6 +185,16 @@ class Job:
         """Return the actions with these names that affected the job in a period, or may have."""
         return [action for action in self.actions if action.event.do in names and overlaps(action, start, end)]
 
+    def revivals(self, start: float, end: float = inf) -> list[Action]:
+        """Return the retries that took effect in a period. That of a workflow reaches a node after its dependencies."""
+        actions = self.underwent(REVIVALS, start, end)
+        for stay, after in pairwise(self.stays):
+            if after.revivals > stay.revivals and stay.ended_by != "reprocess" and start <= stay.end <= end:
+                actions += [
+                    each for each in self.underwent(["workflows.retry"], 0, stay.end)[-1:] if each not in actions
+                ]
+        return actions
+
     def revived_at(self, before: float) -> float:
         """Return when an operator last retried the job while it was certainly dead, or 0."""
         actions = [action for action in self.underwent(REVIVALS[:2], 0, before) if not action.event.remote]
@@ -225,6 +236,11 @@ class Job:
                 deaths.remove(after.start)  # It was only moved.
         return sorted(deaths + [stay.end for stay in self.last_stays if stay.state != "dead" and stay.end < inf])
 
+    def begins_undos(self, claim: Stay) -> bool:
+        """Return whether a claim would have ended the job, if that had no undos to run."""
+        after = self.stay_after(claim)
+        return after is not None and after.is_undoing and not claim.is_undoing
+
     def was_deleted(self, by: float) -> bool:
         return any(stay.end <= by and not stay.ended_by.startswith("complete") for stay in self.last_stays)
 
@@ -260,6 +276,9 @@ class Facts:
         self.steps = defaultdict[int, list[Step]](list)
         for step in history.all(Step):
             self.steps[step.serial].append(step)
+        self.effects = defaultdict[int, list[Effect]](list)
+        for effect in history.all(Effect):
+            self.effects[effect.serial].append(effect)
         self.jobs: dict[str, Job] = {}
         self._collect_jobs()
         self._verdicts = {run: self._find_verdict(run) for run in self.runs}
@@ -289,7 +308,7 @@ class Facts:
 
     def _may_affect(self, action: Action, job: Job) -> bool:
         event = action.event
-        if event.do == RERUN:
+        if event.do == RERUN or event.options.get("transaction") == "rollback":
             return False
         if action.verdict in _NO_EFFECT and not (event.remote and self.is_disturbed(action.start, action.end)):
             return False
@@ -465,8 +484,11 @@ class Facts:
         return int(option(self.enqueues[run.number], "max_attempts", run.declared.get("max_attempts", MAX_ATTEMPTS)))
 
     def cancelled_at(self, run: Run) -> float:
-        """Return when the server got a request to stop a run, if that was before the acknowledgement."""
-        return claim.cancelled_at if (claim := self.claim_of(run)) else inf
+        """Return when the server got a request to stop a run, if that was before the acknowledgement.
+
+        A cancellation does not stop undos. Limit: cancelled steps.
+        """
+        return claim.cancelled_at if (claim := self.claim_of(run)) and not run.is_undoing else inf
 
     def verdict(self, run: Run) -> Verdict | None:
         """Return what must become of the job after a run. After a race, that is what the server shows to have won.
@@ -490,6 +512,8 @@ class Facts:
             return set()
         if (after := job.stay_after(claim)) is None:
             return {"completed" if claim.ended_by.startswith("complete") else "deleted"}
+        if claim.ended_by == "retry" and job.begins_undos(claim):
+            return {"undo"}
         if claim.ended_by == "retry":
             return {"retry"} if after.state == "scheduled" else {"dead", "cancelled"}
         if claim.ended_by == "reap":
@@ -502,6 +526,8 @@ class Facts:
         if self.stored_verdicts(run) == {"deleted"}:  # `accepted_jobs_end` asks for the reason.
             return {"deleted"}
         verdicts = self._apply_cancellation(run, self._apply_timeout(run, self._own_verdicts(run)))
+        if "dead" in verdicts and self.stored_verdicts(run) == {"undo"}:  # `undos_run_exactly_when_due` knows if so.
+            verdicts = verdicts - {"dead"} | {"undo"}
         # Limit: worker faults. A worker that is shutting down may also have given up on it. Limit: threads.
         if not self.is_acknowledged(run) or run.end > self.shutdown_deadline(run) + CANCEL_TIMEOUT:
             verdicts |= {"lost", "wait"}
@@ -511,6 +537,8 @@ class Facts:
         """Judge a run by what its code has done, and by whether a shutdown had told it to stop."""
         if run.outcome == "success":
             return {"completed"}
+        if run.is_undoing and run.outcome == "fail":  # The job ends for the reason that began its undos.
+            return {"cancelled" if self._is_undone_on_request(run) else "dead"}
         if run.outcome in ("snooze", "rate_limited", "suspended"):
             return {"wait"}
         is_final = run.outcome == "lookup_error" and {"retry_on", "never_retry", "retry_strategy"} & run.declared.keys()
@@ -519,6 +547,14 @@ class Facts:
         # A call to echomq that has lost its connection also counts as an interruption.
         has_failed = run.outcome != "interrupted" or not self.is_undisturbed(run)
         return self._overrule(run, self._failure(run) if has_failed else set(), {"wait"}, self.shutdown_deadline(run))
+
+    def _is_undone_on_request(self, run: Run) -> bool:
+        """Return whether a run has finished the undos of a cancellation. If any are left, the job has failed."""
+        job, claim = self.jobs[run.job_id], self.claim_of(run)
+        after = claim and job.stay_after(claim)
+        first = [stay for stay in job.stays if stay.end <= run.start and job.begins_undos(stay)][-1]
+        has_failed = first.ended_by == "reap" or first in map(self.claim_of, job.runs)
+        return not has_failed and not (after and after.has_undos)
 
     def _failure(self, run: Run) -> set[Verdict]:
         retries = self.retries_after(run)
@@ -553,6 +589,13 @@ class Facts:
             self.jobs[run.job_id],
             [step for step in self.steps[run.serial] if step.kind not in ("progress", "log", "emit")],
         )
+        calls = [each for each in self.effects[run.serial] if each.kind != "plain"]
+        if any(each.end + TRANSIT < run.end for each in calls) and self.is_acknowledged(run):
+            return 0  # The failure of a step or an undo is progress too.
+        if calls:
+            return 0 if run.outcome == "suspended" and self.is_acknowledged(run) else None  # Limit: interrupted steps.
+        if job.origin.call.program:  # Without a call, only a wait can have stored anything.
+            steps = [] if run.is_undoing else [step for step in steps if step.kind != "step"]
         if run.outcome == "interrupted" and steps and steps[-1].end == inf:
             return None
         earlier = [each for each in job.runs if each.start < run.start]
@@ -582,10 +625,14 @@ class Facts:
         verdict, job = self.verdict(run), self.jobs[run.job_id]
         if verdict == "retry":
             return float(run.end + (PAUSE if run.outcome == "retry" else run.declared.get("backoff", BACKOFF)))
+        if verdict == "undo":
+            return run.end
         if verdict != "wait" or self.cancelled_at(run) < inf:
             return None
         if run.outcome != "suspended":
             return run.end + (PAUSE if run.outcome in ("snooze", "rate_limited") else 0)
+        if self.wait_of(run) == "backoff":
+            return self._end_of_backoff(run)
         step = self.steps[run.serial][-1]
         if step.kind not in ("sleep", "wait_for_signal") or self.steps_of(job, step.name)[0] is not step:
             return None
@@ -598,7 +645,37 @@ class Facts:
             return None
         return min([step.start + SIGNAL_TIMEOUT, *(action.end for action in signals if action.verdict == "SignalSent")])
 
+    def wait_of(self, run: Run) -> str:
+        """Return the kind of wait that has suspended a run, or "backoff" for the retry of a step or an undo."""
+        kind = self.steps[run.serial][-1].kind
+        return "backoff" if run.is_undoing or kind == "step" else kind
+
+    def _end_of_backoff(self, run: Run) -> float | None:
+        runs = [each for each in self.jobs[run.job_id].runs if each.start <= run.start]
+        latest = {call.name: call for each in runs for call in self.effects[each.serial] if call.kind != "plain"}
+        if run.is_undoing:
+            calls = sorted(latest.values(), key=lambda call: call.start)[-1:]
+        else:
+            calls = [latest[step.name] for step in self.steps[run.serial] if step.end == inf and step.name in latest]
+        # The failure of such a call may not have been stored. Limit: interrupted steps.
+        origins = [run, *(self.runs[call.serial - 1] for call in calls)]
+        if any(self.has_outlasted_timeout(each) or not self.is_acknowledged(each) for each in origins):
+            return None
+        if run.end >= self.shutdown_deadline(run):
+            return None
+        return min((max(call.end + call.backoff, run.end) for call in calls if call.end < inf), default=None)
+
     # Jobs
+
+    def needs_force(self, job: Job, time: float) -> bool:
+        """Return whether a job has cleaned up since it last continued, and has no undos left."""
+        deaths = [stay for stay in job.stays if stay.state == "dead" and stay.start <= time]
+        since = max((stay.end for stay in deaths[:-1] if not stay.has_undos), default=0)
+        if not deaths or deaths[-1].has_undos or deaths[-1].end < time:
+            return False
+        undos = [each for run in job.runs for each in self.effects[run.serial] if each.kind == "undo" and each.succeeds]
+        errors = [listed.error for at, listed in job.sightings if deaths[-1].start <= at <= deaths[-1].end]
+        return any(since < each.end <= time for each in undos) or any(each.startswith("compensated") for each in errors)
 
     def inspections(self) -> Iterator[tuple[float, Job, Listed, Details]]:
         """Yield each time at which the details of a job were read, unless it was moving or may have existed twice."""

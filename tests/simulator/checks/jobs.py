@@ -93,6 +93,7 @@ def dead_jobs_have_a_reason(facts: Facts) -> Iterator[str]:
             is_explained = (
                 (run and run.end >= revived_at and "dead" in facts.allowed_verdicts(run))
                 or (listed.error.startswith("cancelled") and job.underwent(CANCELS, revived_at, time))
+                or (run and run.end >= revived_at and run.is_undoing and run.outcome == "fail")
                 or (listed.error.startswith("expired") and facts.may_expire(job, time) and not has_started)
                 or ("lease" in listed.error and job.lost_claims(revived_at, time))
                 or facts.was_refused(job)
@@ -108,7 +109,7 @@ def finished_jobs_do_not_repeat(facts: Facts) -> Iterator[str]:
             verdict = facts.verdict(run)
             if verdict not in ("completed", "dead"):
                 continue
-            revivals = job.underwent(REVIVALS, run.end) if verdict == "dead" else []
+            revivals = job.revivals(run.end) if verdict == "dead" else []
             revivals += facts.restarts(job) if job.origin.route == "always" else []
             until = min((action.start for action in revivals), default=inf)
             if any(run.start < later.start < until for later in job.runs):
@@ -159,12 +160,16 @@ def only_failures_use_attempts(facts: Facts) -> Iterator[str]:
             previous = None if is_new else earlier
             # A worker may have been lost between reporting a start and calling the task.
             lost = sum(claim.start > since for claim in job.lost_claims(since, until))
-            revivals = job.underwent(REVIVALS, since, until)
-            counts = _counted_attempts(facts, previous, revivals)
+            revivals = job.revivals(since, until)
+            claims = [stay for stay in job.stays if stay.state == "active" and since <= stay.start < until]
+            # Undos get attempts of their own.
+            counts = {0} if any(map(job.begins_undos, claims)) else _counted_attempts(facts, previous, revivals)
             if not min(counts) <= run.retries <= max(counts) + lost:
                 yield f"{job} has used {run.retries} attempts instead of {sorted(counts)} at {run.start:.3f}"
             skipped = run.attempt - 1 - (previous.attempt if previous else 0)
-            if not 0 <= skipped <= lost + len(revivals):
+            # The attempts that end a cancelled job and its child workflows do not call the task.
+            endings = sum(each.cancelled_at < inf and each.start > since for each in claims)
+            if not 0 <= skipped <= lost + max(len(revivals), endings):
                 yield f"{job} is in attempt {run.attempt} at {run.start:.3f}"
 
 
@@ -203,6 +208,10 @@ def _due_time(facts: Facts, job: Job, previous: Run | None, run: Run) -> float:
     if previous and previous.outcome == "rate_limited":  # That pauses its queue or lane, which it can also leave.
         resumes = [action for action in facts.actions if action.event.do in ("jobs.resume", "lanes.resume")]
         due = min([due, *(action.start for action in resumes + job.underwent(MOVES) if action.end >= previous.end)])
+    if run.is_undoing:  # A cancellation ends a wait.
+        due = min(
+            [due, *(stay.cancelled_at for stay in job.stays if stay.cancelled_at > since and not stay.is_undoing)]
+        )
     if not (changes := job.underwent(RESCHEDULES, since, facts.claimed_at(run))):
         return due
     confirmed = [each for each in changes if each.verdict != "unknown" and since < each.start <= each.end < run.start]
@@ -246,7 +255,10 @@ def only_timeouts_and_requests_interrupt(facts: Facts) -> Iterator[str]:
     for job in facts.jobs.values():
         for run in job.runs:
             deadline = _interruption_deadline(facts, run)
-            if min(run.interrupted_at, run.end) > deadline + TRANSIT:
+            if (
+                min(run.interrupted_at, run.end, *(each.interrupted_at for each in facts.effects[run.serial]))
+                > deadline + TRANSIT
+            ):
                 yield f"{job} was not interrupted at {deadline:.3f}"
             if (
                 run.outcome == "interrupted"
@@ -263,6 +275,13 @@ def _interruption_deadline(facts: Facts, run: Run) -> float:
     if facts.is_blocking(run):
         return inf
     timeout = run.start + facts.timeout(run)
+    if SYNC in run.declared:  # It does not reach the threads that a task has started. Limit: threads.
+        timeout = max(
+            [
+                timeout,
+                *(each.end for each in facts.effects[run.serial] if each.branch and each.start <= timeout + TRANSIT),
+            ]
+        )
     # The other jobs of a batch keep it running. Limit: shared attempts.
     cancel = max(run.start, *(facts.cancelled_at(facts.runs[serial - 1]) for serial in run.batch or [run.serial]))
     # Limit: cancelled steps.
@@ -294,7 +313,8 @@ def timeouts_fail_only_their_own_attempt(facts: Facts) -> Iterator[str]:
             is_late = run.end > run.start + facts.timeout(run) + TICK and "freeze" not in facts.fault_kinds(run)
             if is_late and facts.stored_verdicts(run) == {"completed"} and not run.batch:
                 yield f"{job} completed with the result of an attempt that had timed out"
-            may_fail = "wait_for" in facts.enqueues[run.number].call.steps or facts.enqueues[run.number].call.program
+            may_fail = "wait_for" in facts.enqueues[run.number].call.steps
+            may_fail = may_fail or any(step.value == "failed" for step in facts.steps[run.serial])
             if (
                 run.outcome == "step_failed"
                 and not may_fail

@@ -170,7 +170,7 @@ def waiting_jobs_are_listed_truthfully(facts: Facts) -> Iterator[str]:
                 continue
             state = "retrying" if facts.verdict(run) == "retry" else "delayed"
             if run.outcome == "suspended":
-                state = "sleeping" if facts.steps[run.serial][-1].kind == "sleep" else "awaiting_signal"
+                state = {"sleep": "sleeping", "backoff": "retrying"}.get(facts.wait_of(run), "awaiting_signal")
             if state == "awaiting_signal":  # It is listed with its timeout, whenever the signal comes.
                 due = facts.steps[run.serial][-1].start + SIGNAL_TIMEOUT
             latest = due + TRANSIT if facts.is_undisturbed(run) else due + TRANSIT + claim.end - run.start
@@ -246,8 +246,7 @@ def _find_ignored_cancellations(facts: Facts, job: Job) -> Iterator[str]:
         is_forgotten = after and stay.state != "dead" and stay.cancelled_at < inf and after.cancelled_at == inf
         if is_forgotten and not job.underwent(["workflows.retry"], 0, stay.end):
             yield f"the cancellation of {job} was forgotten at {stay.end:.3f}"
-    # A program runs again for its undos. Limit: cancelled steps.
-    for run in () if job.origin.call.program else job.runs:
+    for run in job.runs:
         time = facts.cancelled_at(run)
         is_inherited = time == facts.claimed_at(run)
         if is_inherited or (run.start > time + TRANSIT and facts.is_undisturbed(run)):  # Limit: claimed jobs.
@@ -265,6 +264,7 @@ def _has_effect(facts: Facts, action: Action, job: Job, before: Listed, after: L
         calls = [call for call in facts.enqueues.values() if call.start <= action.end and call.job_id != job.id]
         return (
             (after.state != "dead" and not after.error)
+            or (facts.needs_force(job, action.start) and "force" not in action.event.options)
             or any(key and unique_key(call) == key for call in calls)  # That is among the refused actions.
             or (
                 name == "bulk.retry"

@@ -25,20 +25,21 @@ def _journals(facts: Facts) -> Iterator[tuple[Job, list[Step]]]:
     for job in facts.jobs.values():
         # A job that is created again starts from the beginning. Limit: lost replies. Limit: manual retries.
         if not facts.may_be_resent(job) and not facts.restarts(job):
-            for name in sorted({step.name for run in job.runs for step in facts.steps[run.serial]}):
+            for name in dict.fromkeys(step.name for run in job.runs for step in facts.steps[run.serial]):
                 yield job, facts.steps_of(job, name)
 
 
 def finished_steps_do_not_repeat(facts: Facts) -> Iterator[str]:
     """Once a durable step has returned, it is not executed again and always returns the same value."""
     for job, visits in _journals(facts):
-        finished = [step for step in visits if step.end < inf]
+        # `retries_continue_programs` covers a step that has failed.
+        finished = [step for step in visits if step.end < inf and step.value != "failed"]
         kind, name = visits[0].kind, visits[0].name
         if kind in ("step", "wait_for_signal", "wait_for") and len({step.value for step in finished}) > 1:
             yield f"{name} of {job} returned {[step.value for step in finished]}"
         healthy = [step for step in visits if facts.kept_lease(facts.runs[step.serial - 1])]
         for first, second in pairwise(healthy):
-            if first.end < inf and (second.is_executed or (kind == "iterate" and second.value)):
+            if first in finished and (second.is_executed or (kind == "iterate" and second.value)):
                 yield f"{name} of {job} was executed again at {second.start:.3f}"
             if first.end < inf and kind == "checkpoint" and healthy == visits and (second.value or 0) < first.serial:
                 yield f"{job} lost its checkpoint at {second.start:.3f}"
@@ -56,7 +57,11 @@ def durable_waits_end_on_time(facts: Facts) -> Iterator[str]:
         if any(step.value is None and step.end < first.start + duration - TICK for step in visits):
             yield f"{first.name} of {job} ended early"
         runs = [facts.runs[step.serial - 1] for step in visits if step.end == inf]
-        suspensions = [run for run in runs if run.outcome == "suspended" and facts.verdict(run)]
+        suspensions = [
+            run
+            for run in runs
+            if run.outcome == "suspended" and facts.verdict(run) and facts.wait_of(run) == first.kind
+        ]
         # Limit: races. A job that an operator wakes suspends again, since that does not shorten its wait.
         wakes = job.underwent((*RESCHEDULES, "jobs.signal"), runs[0].start - TRANSIT, runs[-1].end) if runs else []
         signals = [each for each in wakes if each.event.do == "jobs.signal"]
@@ -143,15 +148,15 @@ def _concerns(facts: Facts, action: Action, event: Event) -> bool:
 
 def _find_deadlocks(facts: Facts, event: Event) -> Iterator[str]:
     own = {call.number for call in event.calls}
-    if any(
-        job.underwent(("jobs.reprocess", "bulk.retry")) for job in facts.jobs.values() if job.origin.call.number in own
-    ):
-        return  # An operator has put a node in line behind its own handler. Limit: manual retries.
+    retried = {job.origin.call.number for job in facts.jobs.values() if job.underwent(REVIVALS)}
     for snapshot in facts.snapshots:
         jobs = [(job, facts.gate(job.number, job.lane)) for job in snapshot.jobs.values() if job.number is not None]
         for job, gate in jobs if snapshot.is_settled else ():
             dead = {other.number for other, other_gate in jobs if other.state == "dead" and other_gate == gate}
             if job.number not in own or job.state != "blocked" or not dead:
+                continue
+            # An operator has put a node in line again beside its own handler. Limit: manual retries.
+            if retried & {job.number, *dead} and event.do in ("optional", "always", "on_error"):
                 continue
             task = facts.enqueues[job.number].call.task
             if facts.changed_at(task, "limit") < snapshot.start:  # A worker may have given the node another key.

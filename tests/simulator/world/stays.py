@@ -59,5 +59,8 @@ class RecordingStore(Store):
             wait=wait,
             gate=detail if wait in ("blocked", "unblocked") else "",
             process=process,
+            has_undos=b"undo" in row,
+            is_undoing=b"ending" in row,
+            revivals=int(row.get(b"revivals", 0)),
             tick=(row[b"schedule"].decode(), round(int(row[b"tick"]) / 1000 - EPOCH, 3)) if b"tick" in row else None,
         )
