@@ -364,9 +364,6 @@ class _Simulation:
         if target is None:
             return
         action = self._history.add(Action(start=self._kernel.now, event=event, target=target, before=before))
-        if event.do in ("workers.stop", "workers.drain"):
-            stops_at = self._kernel.now if event.do == "workers.stop" else inf
-            self._record_fault("shutdown", Process(target), inf, stops_at=stops_at)
         if "transaction" in event.options:
             await self._in_producer(run_in_thread(partial(self._producer.change_in_transaction, event, target)))
         elif event.remote:
@@ -376,6 +373,9 @@ class _Simulation:
             app = self._app_without_tasks if "by_name" in event.options else self._app
             action.verdict = await _perform(actions.Request(app, event, queue, target), action)
         action.end = self._kernel.now
+        if event.do in ("workers.stop", "workers.drain") and action.verdict != "refused":
+            stops_at = self._kernel.now if event.do == "workers.stop" else inf
+            self._record_fault("shutdown", Process(target), inf, stops_at=stops_at)
         if event.do in actions.ON_JOBS:
             action.after = (await self._observer.take_snapshot(self._kernel.now)).jobs
 

@@ -21,10 +21,11 @@ from tests.simulator.history import (
     Read,
     Run,
     Seen,
+    Stay,
     Step,
     Wait,
 )
-from tests.simulator.plan import MAIN, Call, Event, Plan, Statement
+from tests.simulator.plan import MAIN, OTHER, Call, Event, Plan, Statement
 from tests.simulator.runner import simulate
 
 pytestmark = pytest.mark.usefixtures("refreeze_gc")
@@ -271,6 +272,61 @@ def test_a_retried_program_is_judged_throughout(broken: str, damage: Callable[[F
     history = deepcopy(retried_history())
     damage(Facts(history))
     assert broken in check(history)
+
+
+ACTION_PLAN = Plan(
+    seed=1,
+    hooks=True,
+    tasks={"a": {}},
+    events=[
+        Event(0.1, "kill"),
+        Event(0.5, "schedule", [Call(1, "a")], options={"every": 2, "overlaps": False, "misfire": "all"}),
+        Event(14, "enqueue", [Call(2, "a", work=3, cleanup=0.3, waits=True, reader="live")]),
+        Event(14, "enqueue", [Call(3, "a", options={"delay": 9})]),
+        Event(14.2, "jobs.cancel", job=2, remote=True),
+        Event(14.3, "bulk.move", state="delayed", remote=True),
+        Event(14.4, "bulk.remove", state="delayed", queue=OTHER, remote=True),
+    ],
+)
+
+
+@cache
+def history_of_actions() -> History:
+    history = simulate(ACTION_PLAN)
+    assert check(history) == {}
+    return history
+
+
+def stays(facts: Facts, number: int) -> list[Stay]:
+    return next(job.stays for job in facts.jobs.values() if job.origin.call.number == number)
+
+
+@pytest.mark.parametrize(
+    ("name", "edit"),
+    [
+        ("attempts_end_with_their_outcome", lambda f: change(stays(f, 2)[-1], state="scheduled")),
+        ("only_timeouts_and_requests_interrupt", lambda f: change(run(f, 2), interrupted_at=14.5)),
+        ("operator_actions_take_effect", lambda f: change(f.actions[1], after=f.actions[1].before)),
+        ("operator_actions_take_effect", lambda f: change(f.actions[1].event, state="dead")),
+        ("accepted_jobs_end", lambda f: change(f.actions[2].event, state="dead")),
+        ("schedules_fire_once_per_tick", lambda f: [change(stay, tick=None) for stay in stays(f, 1)]),
+        ("waiters_get_an_answer", lambda f: change(wait(f, 2), answer="gone")),
+        ("gaps_are_real", lambda f: read(f, "live").chunks.append(Seen("gap", None, 0, "0-0"))),
+        ("totals_match_the_outcomes", lambda f: f.snapshots[-1].counts[MAIN].update(dead_lettered=2)),
+        (
+            "hooks_report_each_end",
+            lambda f: [change(each, job_id="") for each in f.history.all(Hook) if each.start < 3],
+        ),
+        (
+            "nothing_outlives_its_retention",
+            lambda f: f.history.all(Leftovers)[0].keys.append("emq:{main}:gate:line:a:"),
+        ),
+    ],
+)
+def test_an_earlier_fault_or_a_remote_action_is_no_excuse(name: str, edit: Callable[[Facts], object]) -> None:
+    history = deepcopy(history_of_actions())
+    edit(Facts(history))
+    assert name in check(history)
 
 
 def test_the_marker_is_in_every_kind_of_data() -> None:

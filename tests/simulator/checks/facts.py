@@ -381,13 +381,18 @@ class Facts:
     def kept_lease(self, run: Run) -> bool:
         """Return whether the worker was healthy for as long as the code ran. Limit: worker faults.
 
-        A single fault that lasts no longer than the interval between two renewals is no excuse.
+        Faults that together last no longer than the interval between two renewals are no excuse.
         """
         if not _LEASE_FAULTS.intersection(self.fault_kinds(run)):
             return True
         period = run.start - batch_wait(run.declared) - LEASE, run.end + LEASE
         faults = [fault for fault in self.worker_faults(*period) if fault.process == run.worker]
-        return len(faults) == 1 and faults[0].end - faults[0].start < LEASE / 3 + TICK
+        if any(fault.kind not in _LEASE_FAULTS for fault in faults):
+            return False
+        return (
+            max(fault.end for fault in faults) - faults[0].start < LEASE / 3 + TICK
+            or sum(fault.end - fault.start + TRANSIT for fault in faults) < LEASE / 3
+        )
 
     def is_undisturbed(self, run: Run) -> bool:
         """Return whether the worker had no fault that could delay a message of the run. Limit: worker faults."""
@@ -516,8 +521,8 @@ class Facts:
             return {"undo"}
         if claim.ended_by == "retry":
             return {"retry"} if after.state == "scheduled" else {"dead", "cancelled"}
-        if claim.ended_by == "reap":
-            return {"lost"}
+        if claim.ended_by == "reap":  # A late completion counts unless the job has been claimed again.
+            return {"completed" if after.ended_by.startswith("complete") else "lost"}
         # A cancelled job that has steps is released, and its next claim ends it.
         return {"wait", "cancelled"} if any(self.steps[each.serial] for each in job.runs) else {"wait"}
 
@@ -581,7 +586,8 @@ class Facts:
         margin = TRANSIT if self.is_undisturbed(run) else RECOVERY
         if run.end > time + margin:
             return after
-        return before | after if run.end + margin > time else before
+        acknowledged_at = min(run.end + margin, (self.claim_of(run) or run).end)
+        return before | after if max(run.end, acknowledged_at) >= time else before
 
     def retries_after(self, run: Run) -> int | None:
         """Return the job's earlier attempts that still count at the end of a run. Progress makes that 0."""
@@ -788,12 +794,16 @@ class Facts:
         key = unique_key(job.origin)
         if key is None:
             return []
-        is_sleeping = job.runs and job.runs[-1].outcome == "suspended"
-        may_be_claimed = (
-            self.settings or {"limit", "max_size"} & job.origin.declared.keys() or self.plan.concurrency < 4
+        last = job.runs[-1] if job.runs else None
+        is_sleeping = (
+            last
+            and last.outcome == "suspended"
+            and self.stored_verdicts(last) >= {"wait"}
+            and not job.lost_claims(last.end, inf)
         )
-        is_new = not (job.runs or may_be_claimed or job.origin.route == "schedule" or self.may_expire(job, inf))
-        if (is_sleeping or is_new) and not (job.actions or self.faults):  # Limit: claimed jobs.
+        is_claimed = any(stay.state == "active" for stay in job.stays)  # Limit: claimed jobs.
+        is_new = not (is_claimed or job.origin.route == "schedule" or self.may_expire(job, inf))
+        if (is_sleeping or is_new) and not job.underwent((*CANCELS, *REVIVALS)):
             return []
         return [
             other

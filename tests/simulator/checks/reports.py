@@ -20,10 +20,12 @@ from tests.simulator.checks.facts import (
     Facts,
     Job,
     Verdict,
+    is_debounced,
     may_act_at,
     overlaps,
     selects,
     unique_key,
+    uniqueness,
 )
 from tests.simulator.history import Action, Hook, Leftovers, Listed, Wait
 from tests.simulator.plan import SIGNAL_TIMEOUT, TAG
@@ -38,7 +40,7 @@ _CAUSES = {
 }
 """The actions that use each transition. `accepted_jobs_end` accounts for deletions."""
 _NOTICE = 1.0
-"""How long a worker takes to report an end that another process has caused. Limit: periodic checks."""
+"""How long a worker takes to report an end that another process has caused."""
 _RULE_LIFETIME = 50
 """How soon a rule that a deploy has removed can be deleted. Its jobs stay blocked until their gate is checked."""
 _SETTINGS = re.compile(
@@ -108,7 +110,10 @@ def hooks_report_each_end(facts: Facts) -> Iterator[str]:
         reported = sum(hooks[job.id, name] for name in (*_HOOKS, "discard"))
         certain = sum(not facts.worker_faults(time, time + _NOTICE) for time in job.ends)
         # A node may also have been skipped or cancelled before it became a job. Limit: manual retries.
-        retries = [each for each in facts.actions if each.event.do in REVIVALS and job.origin.route in WORKFLOWS]
+        nodes = facts.events[job.origin.call.number].calls if job.origin.route in WORKFLOWS else []
+        retries = {
+            each for node in facts.jobs.values() if node.origin.call in nodes for each in node.underwent(REVIVALS)
+        }
         if not certain <= reported <= max(len(job.ends), 1) + len(retries):
             yield f"hooks reported {reported} of the {len(job.ends)} ends of {job}"
 
@@ -181,11 +186,12 @@ def waiting_jobs_are_listed_truthfully(facts: Facts) -> Iterator[str]:
 def operator_actions_take_effect(facts: Facts) -> Iterator[str]:
     """An action changes the jobs that it selects and no others, and a job that it has cancelled does not run again."""
     for job in facts.jobs.values():
-        yield from _check_cancellations(facts, job)
+        yield from _check_confirmations(job)
+        yield from _check_node(facts, job)
         yield from _find_ignored_cancellations(facts, job)
         yield from _find_unrequested_changes(job)
     for action in facts.actions:
-        # Limit: lost replies. A workflow's nodes follow later, which `_check_cancellations` and `workflows_end` test.
+        # Limit: lost replies. A workflow's nodes follow later, which `_check_node` tests.
         if action.verdict in ("refused", "unknown") or action.event.do.startswith("workflows."):
             continue
         for job_id, before in action.before.items():
@@ -212,32 +218,38 @@ def _find_unrequested_changes(job: Job) -> Iterator[str]:
         if stay.cancelled_at < inf and not job.underwent(CANCELS, job.revived_at(stay.start), stay.cancelled_at):
             yield f"{job} was cancelled at {stay.cancelled_at:.3f}, although no action selected it"
         names = () if stay.ended_for.startswith("worker") else _CAUSES.get(stay.ended_by, ())
-        if names and not any(may_act_at(action, stay.end) for action in job.underwent(names)):
+        if names and job.stay_after(stay) and not any(may_act_at(action, stay.end) for action in job.underwent(names)):
             yield f"{stay.ended_by} changed {job} at {stay.end:.3f}, although no action selected it"
 
 
-def _check_cancellations(facts: Facts, job: Job) -> Iterator[str]:
-    """Check that a confirmed cancellation or removal reaches the job."""
-    call = job.origin.call
-    is_clean_up = job.origin.route == "always" and call is facts.events[call.number].calls[-1]
-    for action in job.underwent(["jobs.cancel", "jobs.remove", *(() if is_clean_up else ["workflows.cancel"])]):
-        if (
-            action.verdict in ("Cancelled", "Removed")
-            and all(stay.end > action.end for stay in job.last_stays)
-            and job.stays
-            and job.stays[0].start < action.start
-        ):
+def _check_confirmations(job: Job) -> Iterator[str]:
+    """Check that the reply to a cancellation or a removal is true, whatever it has raced with."""
+    for action in job.underwent(["jobs.cancel", "jobs.remove"], job.arrived_at):
+        if action.verdict in ("Cancelled", "Removed") and all(stay.end > action.end for stay in job.last_stays):
             yield f"{job} has outlasted {action.event.do} at {action.end:.3f}"
         if action.verdict == "CancelRequested" and all(stay.cancelled_at > action.end for stay in job.stays):
             yield f"{job} was not asked to stop at {action.end:.3f}"
-        if action.verdict == "True":  # Limit: periodic checks.
-            time = action.end + IDLE_PUMP
-            for stay in job.stays:
-                is_going_on = stay.state != "dead" and min(stay.end, stay.cancelled_at) > max(
-                    stay.start, facts.delayed_until(time)
+
+
+def _check_node(facts: Facts, job: Job) -> Iterator[str]:
+    """Check that cancelling or retrying a workflow reaches a node other than its handler. Limit: periodic checks."""
+    call = job.origin.call
+    is_last = call is facts.events[call.number].calls[-1]
+    for action in job.underwent(["workflows.cancel", "workflows.retry"]):
+        deadline = facts.delayed_until(action.end + IDLE_PUMP)
+        for stay in job.stays if action.verdict == "True" else ():
+            if action.event.do == "workflows.retry":
+                is_missed = stay.state == "dead" and stay.start < action.start and stay.end > deadline
+                is_needed = job.origin.route != ("on_error" if is_last else "optional") and not job.underwent(
+                    CANCELS, action.start
                 )
-                if is_going_on and not job.underwent(REVIVALS, action.start, stay.start):
-                    yield f"{job} is still {stay.state} after its workflow was cancelled at {action.end:.3f}"
+            else:
+                is_missed = stay.state != "dead" and min(stay.end, stay.cancelled_at) > max(stay.start, deadline)
+                is_needed = not (is_last and job.origin.route == "always") and not job.underwent(
+                    REVIVALS, action.start, stay.start
+                )
+            if is_missed and is_needed:
+                yield f"{job} is still {stay.state} after {action.event.do} at {action.end:.3f}"
 
 
 def _find_ignored_cancellations(facts: Facts, job: Job) -> Iterator[str]:
@@ -260,18 +272,10 @@ def _has_effect(facts: Facts, action: Action, job: Job, before: Listed, after: L
     if after is None:
         return bool(facts.successors(job))
     if name in REVIVALS and before.state == "dead":
-        key = unique_key(job.origin)
-        calls = [call for call in facts.enqueues.values() if call.start <= action.end and call.job_id != job.id]
-        return (
-            (after.state != "dead" and not after.error)
-            or (facts.needs_force(job, action.start) and "force" not in action.event.options)
-            or any(key and unique_key(call) == key for call in calls)  # That is among the refused actions.
-            or (
-                name == "bulk.retry"
-                and before.error.startswith(("cancelled", "expired"))
-                and "cancelled" not in action.event.options
-            )
-        )
+        skipped = ("expired", "refused", *({"cancelled"} - action.event.options.keys()))
+        is_skipped = name == "bulk.retry" and before.error.startswith(skipped)
+        is_skipped |= facts.needs_force(job, action.start) and "force" not in action.event.options
+        return (after.state != "dead" and not after.error) or is_skipped or _is_replaced(facts, action, job)
     if name == "bulk.move":
         return _is_moved(facts, job, before, after)
     if name == "lanes.reassign" and action.verdict == "Reassigned":
@@ -282,6 +286,19 @@ def _has_effect(facts: Facts, action: Action, job: Job, before: Listed, after: L
         stay = job.stay_at(action.end)
         return after.state in ("pending", "active") or bool(stay and stay.wait == "follow")
     return (after.state == "dead") == (before.state == "dead")
+
+
+def _is_replaced(facts: Facts, action: Action, job: Job) -> bool:
+    """Return whether a retry is refused, because the job's unique key is taken or a newer debounced call has come."""
+    key = unique_key(job.origin)
+    for rival in facts.jobs.values():
+        if key and rival is not job and unique_key(rival.origin) == key:
+            since = action.start - (uniqueness(rival.origin) or {}).get("period", 0)
+            if is_debounced(job.origin) or is_debounced(rival.origin):
+                since = min(since, job.arrived_at)
+            if any(stay.state != "dead" and overlaps(stay, since, action.end) for stay in rival.stays):
+                return True
+    return False
 
 
 def _is_deleted(facts: Facts, action: Action, job: Job, before: Listed, after: Listed | None) -> bool:
@@ -326,11 +343,29 @@ def nothing_outlives_its_retention(facts: Facts) -> Iterator[str]:
     remaining = facts.snapshots[-1].jobs
     for leftovers in facts.history.all(Leftovers):
         for key in filterfalse(_UNSERVED_MARKERS.fullmatch, leftovers.keys):
-            is_of_dead_job = any(job_id in key for job_id in remaining) or (
-                remaining and re.search(":(dead|gate:line)", key)
+            is_of_dead_job = any(job_id in key for job_id in remaining) or (remaining and ":dead" in key)
+            is_retained = not leftovers.is_after_retention and (
+                is_of_dead_job or _SWEPT_LATER.fullmatch(key) or _is_line_in_use(facts, key)
             )
-            is_retained = not leftovers.is_after_retention and (is_of_dead_job or _SWEPT_LATER.fullmatch(key))
             is_retained = is_retained or bool(facts.plan.hooks and _SUBSCRIPTIONS.fullmatch(key))
             is_obliterated = leftovers.is_after_retention and facts.plan.obliterates and key.startswith("emq:")
             if is_obliterated or not (is_retained or _SETTINGS.fullmatch(key)):
                 yield f"{key} is left at {leftovers.start:.0f}"
+
+
+def _is_line_in_use(facts: Facts, key: str) -> bool:
+    """Return whether the line of an ordered key has a dead job, or one whose worker was lost as it completed.
+
+    Limit: periodic checks.
+    """
+    for job in facts.jobs.values() if ":gate:line:" in key else ():
+        task = job.origin.call.task
+        names = {limit.get("name", task) for limit, _, _ in facts.declared_limits(task) if "ordered" in limit}
+        is_left = job.id in facts.snapshots[-1].jobs or any(
+            fault.process == stay.ended_for
+            for stay in job.last_stays
+            for fault in facts.worker_faults(stay.end, stay.end + TRANSIT)
+        )
+        if is_left and any(f":gate:line:{name}:" in key for name in names):
+            return True
+    return False

@@ -71,7 +71,8 @@ class _Schedule:
                 ]
                 # Only the latest of the ticks that are due runs, unless the schedule catches up.
                 has_fired = following and (following[0][0] < tick + TICK or self._options.get("misfire") != "all")
-                if not has_fired and not self._may_skip(tick, deadline):
+                decided_by = following[0][1].start - 0.0001 if following else deadline
+                if not has_fired and not self._may_skip(tick, decided_by):
                     yield f"had not fired for {tick:.3f} by {deadline:.3f}"
 
     def _deadline(self, time: float) -> float:
@@ -100,8 +101,8 @@ class _Schedule:
         if "cron" in self._options or "offset" in self._options:
             phase = FIRST_MINUTE + self._options.get("offset", 0)
         else:
-            phase = next((tick for tick, _ in self._fired if start <= tick <= end), known_at - 2 * TICK)
-            start = max(start, min(phase, known_at + self._period) if phase > known_at else known_at)
+            phase = next((tick for tick, _ in self._fired if start <= tick <= end), known_at)
+            start = max(start, known_at + 2 * TICK)  # The registration itself is no tick.
         first = start - TICK + (phase - start + TICK) % self._period
         return takewhile(lambda tick: tick <= end + TICK, count(first, self._period))
 
