@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from echomq import EchoMQ, JobFilter
 from echomq.client import AsyncJobs, AsyncLanes
-from tests.simulator.plan import DELAYED, MAIN, OTHER, SIGNAL, Event, mark
+from tests.simulator.plan import DELAYED, MAIN, OTHER, RAISED_CONCURRENCY, SIGNAL, Event, mark
 
 
 class Request(NamedTuple):
@@ -108,7 +108,7 @@ ON_WORKERS: Actions = {
     "workers.resume": lambda r: r.app.aworkers().resume(r.target, timeout=0),
     "workers.drain": lambda r: r.app.aworkers().drain(r.target, timeout=0),
     "workers.stop": lambda r: r.app.aworkers().stop(r.target, timeout=0),
-    "workers.set_concurrency": lambda r: r.app.aworkers().set_concurrency(r.target, 8, timeout=0),
+    "workers.set_concurrency": lambda r: r.app.aworkers().set_concurrency(r.target, RAISED_CONCURRENCY, timeout=0),
 }
 ON_JOBS = ON_ONE_JOB | ON_MANY_JOBS | ON_WORKFLOWS
 ACTIONS = ON_JOBS | ON_SETTINGS | ON_SCHEDULES | ON_WORKERS

@@ -6,6 +6,7 @@ from math import inf, nextafter
 
 from tests.simulator.checks.facts import (
     CANCELS,
+    DELETIONS,
     MOVES,
     RESCHEDULES,
     TICK,
@@ -16,6 +17,7 @@ from tests.simulator.checks.facts import (
     Job,
     is_debounced,
     option,
+    parse_rate,
     unique_key,
     uniqueness,
 )
@@ -34,13 +36,23 @@ def details_match_the_history(facts: Facts) -> Iterator[str]:
         expected = _from_calls(facts, job, listed, time) | _from_last_run(facts, job, listed, time)
         # A retry at this instant has happened unless the job is still dead.
         revived_at = job.revived_at(time if listed.state == "dead" else nextafter(time, inf))
-        if not job.underwent(CANCELS, revived_at, time) and job.origin.route not in WORKFLOWS:
+        if not job.underwent(CANCELS, revived_at, time) and not _has_lost_a_node(facts, job, time):
             expected["is_cancelled"] = False
         for name, value in expected.items():
             if getattr(details, name) != value:
                 yield f"{job} shows {name}={getattr(details, name)} instead of {value} at {time:.3f}"
         for problem in _check_last_change(facts, job, listed, details, time):
             yield f"the {listed.state} {job} {problem} at {time:.3f}"
+
+
+def _has_lost_a_node(facts: Facts, job: Job, time: float) -> bool:
+    """Return whether another node of a job's workflow has died or been deleted, which may cancel the rest."""
+    calls = facts.events[job.origin.call.number].calls if job.origin.route in WORKFLOWS else []
+    return any(
+        node.underwent(DELETIONS, 0, time) or any(stay.state == "dead" and stay.start <= time for stay in node.stays)
+        for node in facts.jobs.values()
+        if node is not job and node.origin.call in calls
+    )
 
 
 def _from_calls(facts: Facts, job: Job, listed: Listed, time: float) -> Options:
@@ -60,8 +72,6 @@ def _from_last_run(facts: Facts, job: Job, listed: Listed, time: float) -> Optio
     if not _is_latest(facts, job, run, time):
         return {}
     expected: Options = {"attempts": run.attempt if run else 0}
-    if run and job.underwent(CANCELS, run.start, time):
-        return expected
     if run and run.outcome == "suspended" and listed.state == "delayed" and time < (facts.due_after(run) or 0) - TICK:
         expected |= {"wait": _WAITS.get(facts.wait_of(run)), "error": None}
     return expected
@@ -203,10 +213,18 @@ def _is_true(facts: Facts, snapshot: Snapshot, job: Job, blocker: Blocker) -> bo
     runs = [run for run in facts.runs if run.start < time and facts.kept_lease(run)]
     if not blocker.is_declared:
         rules = [each for each in facts.settings if each.task and each.covers(listed.queue, None, listed.task)]
-        rules = [each for each in rules if each.start <= time <= each.end]
-        slots = [each.value // facts.shares(each) for each in rules if each.name == "concurrency"]
-        has_rate = any(each.name == "rate" for each in rules)
-        return blocker.head is None and blocker.concurrency in (None, *slots) and (has_rate or not blocker.opens_at)
+        if any(time in (each.start, each.end) for each in rules):  # The order within one instant is not recorded.
+            return True
+        rules = [each for each in rules if each.start < time < each.end]
+        since, shard = max((each.start for each in rules), default=0), job.stays[-1].shard
+        claims = [stay for stay in facts.claims if stay.shard == shard and since < stay.start]  # Limit: claimed jobs.
+        runs = [
+            run for run in runs if facts.enqueues[run.number].call.task == listed.task and run.queue == listed.queue
+        ]
+        rule = {
+            each.name: each.value // facts.shares(each) if each.name == "concurrency" else each.value for each in rules
+        }
+        return _describes(facts, blocker, rule, [run for run in runs if facts.claim_of(run) in claims], time)
     if not (limit := facts.sole_limit(job, job.origin.start, time)):
         return True
     runs = [run for run in runs if facts.sole_limit(facts.jobs[run.job_id], facts.claimed_at(run), time)]
@@ -221,7 +239,8 @@ def _describes(facts: Facts, blocker: Blocker, limit: Options, runs: list[Run], 
     running = [run.job_id for run in runs if time < run.end]
     if "rate" not in limit and blocker.opens_at is not None:
         return False
-    is_spent = limit.get("rate") == "2/s" and any(time < facts.claimed_at(run) + 0.5 - TICK for run in runs)
+    per_second, burst = parse_rate(limit["rate"]) if "rate" in limit else (inf, inf)
+    is_spent = sum(time < facts.claimed_at(run) + 1 / per_second - TICK for run in runs) >= burst
     if is_spent and (blocker.opens_at or 0) < time:
         return False
     if "ordered" in limit:

@@ -169,7 +169,9 @@ def _should_precede(facts: Facts, first: Job, second: Job, run: Run) -> bool:
         )
     deaths = [each for each in first.stays if each.state == "dead" and each.start <= run.start]
     # A job that is cancelled before it starts gives up its place.
-    if not (deaths and ("on_dead" in second.origin.declared["limit"] or first.underwent(CANCELS, 0, run.start))):
+    started = {each.token for each in first.runs}
+    has_left = any(each.token not in started and first.underwent(CANCELS, 0, each.start) for each in deaths)
+    if not (has_left or (deaths and "on_dead" in second.origin.declared["limit"])):
         return True
     # A skipped job that is retried goes next, but not between the attempts of another one. Limit: manual retries.
     has_begun = any(

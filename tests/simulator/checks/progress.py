@@ -26,7 +26,7 @@ from tests.simulator.checks.facts import (
     uniqueness,
 )
 from tests.simulator.history import Run, Stay
-from tests.simulator.plan import MAX_ATTEMPTS, MAX_CRASHES, PAUSE, Options
+from tests.simulator.plan import MAX_ATTEMPTS, MAX_CRASHES, PAUSE, RAISED_CONCURRENCY, UNSERVED, Options
 
 Period = tuple[float, float]
 
@@ -75,6 +75,8 @@ def _reasons(facts: Facts, job: Job, stay: Stay, busy: list[Period]) -> Iterator
             yield stay.start, stay.start + _SWEEP  # Limit: periodic checks.
             if facts.worker_faults(stay.start, stay.start + TRANSIT):
                 yield stay.start, stay.start + _HELD_TICK  # Limit: worker faults.
+        case _ if stay.wait == "workflow":
+            yield from _children(facts)
         case _:
             yield 0, min(stay.due, _due(facts, job, stay))
             yield from _predecessors(facts, job) if stay.wait == "follow" else ()
@@ -96,7 +98,7 @@ def _absences(facts: Facts, job: Job) -> Iterator[Period]:
 def _due(facts: Facts, job: Job, stay: Stay) -> float:
     """Return the latest time for which a job may be scheduled."""
     run = job.last_run(stay.start)
-    if _is_suspect(job, stay) and not (run and run.token == stay.token):
+    if _is_suspect(facts, job, stay) and not (run and run.token == stay.token):
         return inf  # Its worker has deferred it, because it could not run alone. Limit: worker faults.
     due = _next_due(facts, job, run) if run and stay.token else _first_due(facts, job, stay)
     changes = job.underwent(["jobs.reschedule"], run.end if run else 0, stay.start)
@@ -147,6 +149,14 @@ def _node_due(facts: Facts, job: Job) -> float:
     return max([origin.end, *(stay.end for stay in stays), *(action.end + IDLE_PUMP for action in changes)])
 
 
+def _children(facts: Facts) -> Iterator[Period]:
+    """Yield when a job that `wait_for` has created was unfinished, or an operator had just deleted it."""
+    for stay in facts.stays:
+        if stay.job_id not in facts.jobs and stay.queue != UNSERVED and stay.state != "dead":
+            is_deleted = not stay.ended_for.startswith("worker")
+            yield stay.start, stay.end + is_deleted * IDLE_PUMP  # Limit: periodic checks.
+
+
 def _predecessors(facts: Facts, job: Job) -> Iterator[Period]:
     for other in facts.jobs.values():
         if other is not job and unique_key(other.origin) == unique_key(job.origin):
@@ -182,7 +192,7 @@ def _busy_workers(facts: Facts) -> Iterator[Period]:
     for claim in facts.claims:
         if claim.job_id not in facts.jobs:  # The child of a durable task.
             slots[claim.process].append((claim.start, claim.end))
-        elif _is_suspect(facts.jobs[claim.job_id], claim):
+        elif _is_suspect(facts, facts.jobs[claim.job_id], claim):
             closed[claim.process].append((claim.start, claim.end))
     for action in facts.actions:
         if action.event.do in ("workers.pause", "workers.stop", "workers.drain"):
@@ -194,14 +204,26 @@ def _busy_workers(facts: Facts) -> Iterator[Period]:
                 ends += [each.end for each in resumes if each.target == action.target and each.start > action.start]
             closed[action.target].append((action.start, min(ends, default=inf)))
     for worker, periods in slots.items():
-        closed[worker] += _crowded(periods, facts.plan.concurrency)
+        closed[worker] += _full_periods(facts, worker, periods)
     return _crowded([period for periods in closed.values() for period in _crowded(periods, 1)], facts.plan.workers)
 
 
-def _is_suspect(job: Job, claim: Stay) -> bool:
+def _full_periods(facts: Facts, worker: str, slots: list[Period]) -> list[Period]:
+    """Return when a worker had no free slot, until a deploy gave it a successor."""
+    stops = [fault.start for fault in facts.faults if (fault.process, fault.kind) == (worker, "shutdown")]
+    changes = [
+        each.end for each in facts.actions if (each.target, each.event.do) == (worker, "workers.set_concurrency")
+    ]
+    if changes and facts.may_have_dropped_records(inf):  # The worker may not get the request. Limit: full server.
+        changes = []
+    before = _within(0, min(changes, default=inf), _crowded(slots, facts.plan.concurrency))
+    return _within(0, min(stops, default=inf), [*before, *_crowded(slots, RAISED_CONCURRENCY)])
+
+
+def _is_suspect(facts: Facts, job: Job, claim: Stay) -> bool:
     """Return whether a job has been through a crash, and another may dead-letter it."""
     crashes = sum(stay.ended_by == "reap" and stay.end <= claim.start for stay in job.stays)
-    declared = min(each.declared.get("max_attempts", MAX_ATTEMPTS) for each in [*job.enqueues, *job.runs])
+    declared = min(each.tasks[job.origin.call.task].get("max_attempts", MAX_ATTEMPTS) for each in facts.deploys)
     max_attempts = min(declared, *(option(call, "max_attempts", declared) for call in job.enqueues))
     return crashes >= (1 if claim.token >= max_attempts else MAX_CRASHES - 1)
 
@@ -210,7 +232,7 @@ def _held_by_worker(facts: Facts, job: Job, claim: Stay) -> Iterator[Period]:
     """Yield when a claimed job may wait for its batch, for a current token, or to run alone. Limit: claimed jobs."""
     yield claim.start, claim.start + batch_wait(job.origin.declared)
     yield from _queue_limits(facts, claim)
-    if _is_suspect(job, claim):
+    if _is_suspect(facts, job, claim):
         yield from ((run.start, run.end) for run in facts.runs if run.worker == claim.process)
 
 
@@ -222,12 +244,14 @@ def _queue_limits(facts: Facts, stay: Stay) -> Iterator[Period]:
     for run in facts.runs:
         if run.outcome == "rate_limited" and run.queue == stay.queue and run.lane in (None, stay.lane):
             yield run.end, run.end + PAUSE
-    for setting in facts.settings:
-        if setting.covers(stay.queue, stay.lane, None):
-            others = [each for each in facts.claims if each.shard == stay.shard and each is not stay]
-            others = [each for each in others if not setting.lane or each.lane == stay.lane]
-            periods = _exhausted(facts, {setting.name: setting.value}, others, facts.shares(setting))
-            yield from _within(setting.start, setting.end, periods)
+    settings = [setting for setting in facts.settings if setting.covers(stay.queue, stay.lane, None)]
+    for setting in settings:
+        others = [each for each in facts.claims if each.shard == stay.shard and each is not stay]
+        others = [each for each in others if not setting.lane or each.lane == stay.lane]
+        periods = list(_exhausted(facts, {setting.name: setting.value}, others, facts.shares(setting)))
+        own = [(each.start, each.end) for each in settings if (each.name, each.lane) == (setting.name, stay.lane)]
+        for start, end in _gaps(setting.start, setting.end, own if setting.lane == "*" else []):
+            yield from _within(start, end, periods)
 
 
 def _task_limits(facts: Facts, job: Job, stay: Stay) -> Iterator[Period]:

@@ -99,6 +99,11 @@ def unique_jobs_run_alone(facts: Facts) -> Iterator[str]:
 
 def latest_debounced_call_runs_last(facts: Facts) -> Iterator[str]:
     """A debounced job runs with the arguments of its latest call, and any other job with those of its first."""
+    for first, second in _equivalent_pairs(facts):
+        a, b = first.origin, second.origin
+        is_ordered = facts.is_certain(b) or a.route == b.route == "outbox"
+        if is_debounced(a) and is_ordered and _precedes(facts, b, a):
+            yield f"{first} has overtaken {second}"
     for job in facts.jobs.values():
         if len({is_debounced(call) for call in job.enqueues}) > 1:  # Limit: changed rules.
             continue
@@ -110,7 +115,7 @@ def latest_debounced_call_runs_last(facts: Facts) -> Iterator[str]:
                 # Limit: outbox. Limit: lost replies.
                 if (
                     _precedes(facts, used, call)
-                    and call.outcome == "duplicate"
+                    and (call.outcome == "duplicate" or facts.is_certain(call))
                     and job.created_at(run.start) < call.end
                 ):
                     yield f"{job} last ran with the arguments of #{run.number} instead of #{call.call.number}"

@@ -45,7 +45,7 @@ class RecordingStore(Store):
         [(prefix, shard, name)] = _JOB_SET.findall(key)
         row = self.get(b"%bjob:%b" % (prefix, job_id), dict)
         state = name.decode() if name != b"schedule" else "blocked" if score == inf else "scheduled"
-        token, wait, detail, *_ = *row.get(b"wait", b"").decode().split(" "), "", ""
+        token, wait, detail, *_ = (row.get(b"wait", b"").decode() + "  ").split(" ")
         wait = wait if token.encode() == row.get(b"attempts") else ""
         return Stay(
             start=now,
