@@ -201,12 +201,19 @@ def backlog_limits_hold(facts: Facts) -> Iterator[str]:
             time = first.start
             for limit in _settings_throughout(facts, "max_backlog", (first.queue, first.lane, None), time, time):
                 backlog = [stay for stay in _backlog(facts, limit, first.lane) if stay.shard == first.shard]
-                waiting = sum((stay.start, stay.job_id) < (time, job.id) and time < stay.end for stay in backlog)
+                waiting = sum(time < stay.end and _was_stored_before(facts, stay, first) for stay in backlog)
                 if waiting >= limit.value / facts.shares(limit):
                     yield f"{job} was accepted while {waiting} were waiting, despite {limit}"
     for call in facts.enqueues.values():
         if call.outcome == "full" and not (_met_full_backlog(facts, call) or _follows_rejected_call(facts, call)):
             yield f"job #{call.call.number} was rejected at {call.end:.3f}, although there was room"
+
+
+def _was_stored_before(facts: Facts, first: Stay, second: Stay) -> bool:
+    """Within one instant, ids show the order in a call, and the records show the order of calls."""
+    if first.start != second.start:
+        return first.start < second.start
+    return first.job_id < second.job_id and facts.stays.index(first) < facts.stays.index(second)
 
 
 def _backlog(facts: Facts, limit: Setting, lane: str | None) -> list[Stay]:

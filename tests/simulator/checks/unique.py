@@ -17,7 +17,7 @@ from tests.simulator.checks.facts import (
     unique_key,
     uniqueness,
 )
-from tests.simulator.history import Enqueue
+from tests.simulator.history import Enqueue, Stay
 
 
 def duplicates_are_dropped(facts: Facts) -> Iterator[str]:
@@ -40,9 +40,19 @@ def _must_block(facts: Facts, job: Job, time: float) -> bool:
     # A claim counts as a start until the worker has blocked or released the job. Limit: claimed jobs.
     claims = [each for each in past if each.state == "active"]
     has_started = job.last_run(time) or any(
-        time <= each.end or each.ended_by not in ("block", "release") for each in claims
+        time <= each.end or each.ended_by not in ("block", "release") or _lost_key(facts, job, each) for each in claims
     )
     return is_in_period or not (_ends_at_start(job.origin) and has_started)
+
+
+def _lost_key(facts: Facts, job: Job, claim: Stay) -> bool:
+    """Return whether an equivalent job was created or retried during a claim, and so has taken over the key."""
+    return any(
+        claim.start <= time <= claim.end
+        for other in facts.jobs.values()
+        if other is not job and unique_key(other.origin) == unique_key(job.origin)
+        for time in (other.arrived_at, *(stay.end for stay in other.stays if stay.state == "dead"))
+    )
 
 
 def _period(job: Job) -> float:
