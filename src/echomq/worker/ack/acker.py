@@ -32,6 +32,8 @@ from echomq.errors import ConnectionFailedError, EchoMQError, ServerError, Valid
 from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Scheduled, Stale
 from echomq.protocol.ack.calls import complete
 from echomq.protocol.ack.records import Delayed, Released
+from echomq.protocol.attempt.calls import get_attempt_info
+from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.gates.calls import block
 from echomq.protocol.ids import JobId
 from echomq.protocol.results.calls import save_failures
@@ -78,6 +80,13 @@ class PendingAck(Struct, eq=False):
     maybe_delivered: bool = False
     rejections: int = 0
     log_throttle: LogThrottle | None = None
+
+    @property
+    def is_final(self) -> bool:
+        """Whether it reports a failure that is not retried."""
+        if isinstance(self.action, RetryAction):
+            return self.job.is_last_attempt and self.action.wait is None
+        return isinstance(self.action, BuryAction)
 
 
 class AckListener(Protocol):
@@ -329,6 +338,8 @@ class Acker(Service):
     async def _send_one(self, ack: PendingAck) -> list[PendingAck]:
         try:
             verdict = await send_ack(self._jobs, ack, self._history)
+            if isinstance(verdict, Stale) and ack.maybe_delivered and await _has_begun_undos(self._jobs, ack):
+                verdict = _verdict_before_undos(ack)
         except EchoMQError as error:
             return await self._handle_error([ack], error)
         self.recorder.record(ack, verdict)
@@ -416,11 +427,25 @@ async def _send_action(jobs: AsyncConsumerClient, ack: PendingAck, history: Hist
             )
         case BuryAction(error):
             buried = await jobs.bury(job_id, token, error=error)
-            is_cancelled = ack.job.error is None and parse_dead_reason(error) is not None
-            # No attempt has failed if a cancelled job has undos to run first.
-            return Released(job_id) if is_cancelled and isinstance(buried, Scheduled) else buried
+            return _verdict_before_undos(ack) if isinstance(buried, Scheduled) else buried
         case _:
             assert_never(action)
+
+
+async def _has_begun_undos(jobs: AsyncConsumerClient, ack: PendingAck) -> bool:
+    """Return whether a final failure whose reply was lost has started undos, so that the job is not dead yet."""
+    if not (ack.is_final and ack.job.may_have_steps):
+        return False
+    (info,) = await jobs.run_on_only_shard(get_attempt_info, [ack.job.job_id])
+    # Starting the undos makes this attempt uncounted, unlike ending them.
+    return isinstance(info, AttemptInfo) and info.ending is not None and info.uncounted >= ack.job.token
+
+
+def _verdict_before_undos(ack: PendingAck) -> Scheduled | Released:
+    """No attempt has failed if a cancelled job has undos to run first."""
+    job, action = ack.job, ack.action
+    is_cancelled = isinstance(action, BuryAction) and job.error is None and parse_dead_reason(action.error) is not None
+    return Released(job.job_id) if is_cancelled else Scheduled(job.job_id, is_undoing=True)
 
 
 async def _send_retry(jobs: AsyncConsumerClient, job: ActiveJob, action: RetryAction) -> AckVerdict:
@@ -591,8 +616,7 @@ class AckRecorder:
             message = "Acknowledgement unconfirmed: its reply was lost, but it was probably applied"
             log_job_event(logging.WARNING, "unconfirmed", job, message)
             if isinstance(ack.action, RetryAction | BuryAction):  # Nothing else would report this failure.
-                is_dead = isinstance(ack.action, BuryAction) or (job.is_last_attempt and ack.action.wait is None)
-                self._report(ack, Dead(job.job_id) if is_dead else Scheduled(job.job_id))
+                self._report(ack, Dead(job.job_id) if ack.is_final else Scheduled(job.job_id))
             elif isinstance(ack.action, Completion) and isinstance(verdict, Gone):
                 self._listener.jobs_completed([job])
         else:

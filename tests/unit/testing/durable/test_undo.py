@@ -320,6 +320,20 @@ def test_undo_is_reached_through_an_item_that_a_branch_has_left(
     assert error_of(job).startswith("compensated: " if breaks_again else "undo incomplete: ")
 
 
+@each_join
+def test_undo_is_retried_although_another_branch_repeats_its_mistake(jobs: MemoryApp, join: Any) -> None:
+    service = Service(**{"-flight": 1})
+
+    async def program(ctx: Context) -> None:
+        await service.step(ctx, "quote")
+        await join(service.book(ctx, "flight"), ctx.asleep("refused", 1))
+
+    job = enqueue(jobs, program, max_attempts=2)
+    jobs.drain(raise_errors=False)
+    assert service.done == ["quote", "flight", "-flight"]
+    assert error_of(job).startswith("compensated: ")
+
+
 def test_ordered_key_is_held_until_the_undos_have_run(jobs: MemoryApp) -> None:
     service = Service(**{"-1": 1})
 

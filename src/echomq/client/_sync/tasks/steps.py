@@ -19,7 +19,7 @@ from echomq.client.records.tasks.iteration import create_iteration, identify_ite
 from echomq.client.records.tasks.replay import JournalReply, Replay, RunningAttempt
 from echomq.client.records.tasks.undo import StepCall
 from echomq.client.waits import SyncWaits
-from echomq.errors import EchoMQError, WorkflowFailedError
+from echomq.errors import CANCELLED, EchoMQError, WorkflowFailedError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Updated
 from echomq.protocol.steps.calls import load_journal
@@ -67,14 +67,16 @@ def request_journal(jobs: ConsumerClient, attempt: RunningAttempt, record: NewRe
                 return jobs.run_for_job(load_journal, attempt.job_id)
             verdict = jobs.save_step(attempt.job_id, attempt.token, record)
         except EchoMQError as error:
-            _wait_to_repeat(attempt, error)
+            _wait_to_repeat(attempt, error, outlasts_cancellation=record is not None)
         else:
             return verdict if isinstance(verdict, Journal) else _REPLIES.get(type(verdict), "lost")
 
 
-def _wait_to_repeat(attempt: RunningAttempt, error: EchoMQError) -> None:
+def _wait_to_repeat(attempt: RunningAttempt, error: EchoMQError, *, outlasts_cancellation: bool = False) -> None:
     """Pause before a request is sent again, or raise its error if that is permanent or the attempt is over."""
-    if not (error.is_transient and attempt.is_leased) or attempt.stop_message is not None:
+    message = attempt.stop_message
+    is_stopped = message is not None and not (outlasts_cancellation and message.startswith(CANCELLED))
+    if not (error.is_transient and attempt.is_leased) or is_stopped:
         raise error
     _log.debug("Job %s: a step failed to reach the server, retrying: %s", attempt.job_id, error)
     SyncWaits.sleep(_RETRY_DELAY_S)

@@ -227,9 +227,9 @@ class Replay:
         if self.enclosing_step and kind in _WAITS:
             raise self.fail(name, "waits inside another step. Call it from the task's own function")
         if kind in _WAITS and not self.branches.is_main:
-            raise self.fail(name, _CONCURRENT_WAIT)
+            raise self._refuse(name, _CONCURRENT_WAIT)
         if self._claims.setdefault(name, claim := next(self._order)) != claim:
-            raise self.fail(name, "is used twice. Give each call its own name, such as f'charge-{item_id}'")
+            raise self._refuse(name, "is used twice. Give each call its own name, such as f'charge-{item_id}'")
         if (enclosing := self.enclosing_step) is not None:
             enclosing.nested.append(name)
             self._claims[name] = 0  # It follows whatever its enclosing step follows.
@@ -237,7 +237,7 @@ class Replay:
     def declare(self, call: StepCall, *, has_options: bool) -> None:
         """Check the options of a step that has been claimed, and keep its undo if this attempt has to run it."""
         if call.affects_undos and (self.enclosing_step or self.output.is_in_item):
-            raise self.fail(call.name, _SKIPPED_UNDO)
+            raise self._refuse(call.name, _SKIPPED_UNDO)
         if has_options and self.enclosing_step:
             raise self.fail(call.name, "is retried with the step that encloses it. Give the options to that one")
         if self.is_undoing:
@@ -341,6 +341,11 @@ class Replay:
         if self.attempt.ending is not None and not self.undos.lock.locked():
             return error  # The job has failed already, and the attempt must last until its undos have run.
         return self.interrupt(error)
+
+    def _refuse(self, name: str, problem: str) -> BaseException:
+        """Like `fail`, for a call that a replay may repeat while another branch is already running the undos."""
+        is_replayed = self.is_undoing and not self.enclosing_step
+        return Fail(f"Step {name!r} {problem}.") if is_replayed else self.fail(name, problem)
 
     def reject(self, error: DecodeError) -> BaseException:
         """End the attempt because of data that cannot be decrypted, which the task must not take for a failure."""

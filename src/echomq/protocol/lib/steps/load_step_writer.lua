@@ -9,7 +9,7 @@
 --@use set_wait
 local function load_step_writer(base, active_key, id, token)
   local job_key = base .. 'job:' .. id
-  local job, status, rejection = load_attempt(job_key, token, 'group')
+  local job, status, rejection = load_attempt(job_key, token, 'group', 'unspent')
   if not job then
     return nil, status == 'broken' and rejection or { status }
   end
@@ -20,7 +20,8 @@ local function load_step_writer(base, active_key, id, token)
   return function(kind, is_progress)
     set_wait(job_key)
     local earlier = (parse_counter(token) or 1) - 1
-    if is_progress and earlier > 0 then
+    -- A late write must not take back the attempts that the job's undos were given.
+    if is_progress and earlier > (parse_counter(job.unspent or '0') or 0) then
       redis.call('HSET', job_key, 'unspent', format_int(earlier))
     end
     if is_progress and kind ~= 'checkpoint' then
