@@ -243,7 +243,8 @@ def _plan_programs(seed: int) -> Plan:
         events.append(event)
     options: list[Options] = [{}, {}, {"lane": "red"}, {"limit": {"ordered": True}}, {"limit": {"concurrency": 1}}]
     if kind == "unique":
-        rules = ({}, {}, {"until": "started"}, {"period": 2}, {"debounce": 0.1}, {"debounce": 0.1}, {"debounce": 0.3})
+        rules: list[Options] = [{}, {}, {"until": "started"}, {"period": 2}]
+        rules += [{"debounce": seconds} for seconds in (0.1, 0.1, 0.3)]
         options = [
             each | {"unique": random.choice(rules)} for each in options if "ordered" not in each.get("limit", {})
         ]

@@ -194,11 +194,14 @@ class Interpreter:
             case "if":
                 await self.run(statement.body if await self._visit(statement, name) % 2 else statement.other, suffix)
             case "loop":
+                # If an error leaves an item, that stays the owner of the chunks.
+                emits, self.emits_outside_steps = self.emits_outside_steps, False
                 async for item in self.ctx.aiterate(name, LOOP_ITEMS, key=str.upper):
                     await self._emit(f"item {name}{item}", f"start of item {name}{item}")
                     await self._visit(statement, name + item)
                     await self.run(statement.body, suffix + item)
                     await self._emit(f"item {name}{item}", f"end of item {name}{item}")
+                self.emits_outside_steps = emits
             case "call":
                 await self._visit(statement, name)
                 self._call_outside_steps(statement, name)

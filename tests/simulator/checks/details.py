@@ -128,19 +128,13 @@ def journals_list_what_happened(facts: Facts) -> Iterator[str]:
         created_at = job.created_at(time)  # Limit: manual retries.
         finished = list(dict.fromkeys(step.name for step in steps if created_at <= step.start and step.end < time))
         shown = [entry.name for entry in details.steps if entry.name in finished]
-        # Concurrent steps are numbered as their first calls end.
-        branches = {call.name: call.branch for run in job.runs for call in facts.effects[run.serial]}
-        swapped = [(a, b) for a, b in combinations(shown, 2) if finished.index(a) > finished.index(b)]
-        if sorted(shown) != sorted(finished) or not all(
-            _are_concurrent(branches.get(a, ""), branches.get(b, "")) for a, b in swapped
-        ):
+        # Steps that overlap are numbered as they are first stored.
+        starts = {step.name: step.start for step in reversed(steps) if created_at <= step.start}
+        ends = {step.name: step.end for step in reversed(steps) if created_at <= step.start and step.end < time}
+        if sorted(shown) != sorted(finished) or any(ends[b] <= starts[a] for a, b in combinations(shown, 2)):
             yield f"{job} lists the steps {shown} instead of {finished} at {time:.3f}"
     for job in facts.jobs.values():
         yield from _check_signal_verdicts(facts, job)
-
-
-def _are_concurrent(first: str, second: str) -> bool:
-    return not (first.startswith(second) or second.startswith(first))
 
 
 def _check_signal_verdicts(facts: Facts, job: Job) -> Iterator[str]:

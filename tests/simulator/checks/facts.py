@@ -534,7 +534,9 @@ class Facts:
         if "dead" in verdicts and self.stored_verdicts(run) == {"undo"}:  # `undos_run_exactly_when_due` knows if so.
             verdicts = verdicts - {"dead"} | {"undo"}
         # Limit: worker faults. A worker that is shutting down may also have given up on it. Limit: threads.
-        if not self.is_acknowledged(run) or run.end > self.shutdown_deadline(run) + CANCEL_TIMEOUT:
+        deadline = self.shutdown_deadline(run)
+        given_up_at = max(deadline, min(deadline, run.start + self.timeout(run)) + CANCEL_TIMEOUT)
+        if not self.is_acknowledged(run) or run.end > given_up_at:
             verdicts |= {"lost", "wait"}
         return verdicts
 
@@ -596,10 +598,11 @@ class Facts:
             [step for step in self.steps[run.serial] if step.kind not in ("progress", "log", "emit")],
         )
         calls = [each for each in self.effects[run.serial] if each.kind != "plain"]
-        if any(each.end + TRANSIT < run.end for each in calls) and self.is_acknowledged(run):
+        if any(each.end + TRANSIT < run.end for each in calls) and not self.fault_kinds(run):
             return 0  # The failure of a step or an undo is progress too.
-        if calls:
-            return 0 if run.outcome == "suspended" and self.is_acknowledged(run) else None  # Limit: interrupted steps.
+        if calls or (job.origin.call.program and self.has_outlasted_timeout(run)):
+            is_stored = calls and run.outcome == "suspended" and self.is_acknowledged(run)
+            return 0 if is_stored else None  # Limit: interrupted steps.
         if job.origin.call.program:  # Without a call, only a wait can have stored anything.
             steps = [] if run.is_undoing else [step for step in steps if step.kind != "step"]
         if run.outcome == "interrupted" and steps and steps[-1].end == inf:
@@ -647,7 +650,7 @@ class Facts:
         signals = [action for action in self.signals(job) if action.end >= run.start - TRANSIT]
         # Any signal that arrives before the suspension makes the job look again, whatever its name.
         is_racing = job.underwent(["jobs.signal"], run.start - TRANSIT, run.end + TRANSIT)
-        if is_racing or any(action.event.remote for action in signals):
+        if is_racing or any(action.event.remote or "transaction" in action.event.options for action in signals):
             return None
         return min([step.start + SIGNAL_TIMEOUT, *(action.end for action in signals if action.verdict == "SignalSent")])
 

@@ -276,12 +276,10 @@ def _interruption_deadline(facts: Facts, run: Run) -> float:
         return inf
     timeout = run.start + facts.timeout(run)
     if SYNC in run.declared:  # It does not reach the threads that a task has started. Limit: threads.
-        timeout = max(
-            [
-                timeout,
-                *(each.end for each in facts.effects[run.serial] if each.branch and each.start <= timeout + TRANSIT),
-            ]
-        )
+        calls = [each for each in facts.effects[run.serial] if each.branch and each.start <= timeout + TRANSIT]
+        timeout = max([timeout, *(each.end for each in calls)])
+        if max(facts.cancelled_at(run), facts.shutdown_deadline(run)) < timeout:
+            timeout = inf  # Its worker has given up on it.
     # The other jobs of a batch keep it running. Limit: shared attempts.
     cancel = max(run.start, *(facts.cancelled_at(facts.runs[serial - 1]) for serial in run.batch or [run.serial]))
     # Limit: cancelled steps.

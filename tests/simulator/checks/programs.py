@@ -12,6 +12,7 @@ from tests.simulator.plan import ALWAYS, LOOP_ITEMS, MAX_CRASHES, PAUSE, SIGNAL_
 
 _ATTEMPTS = {"max_attempts": 2, "retry_on": 1, "never_retry": 1}
 _PAUSES = {"sleep": PAUSE, "wait_for_signal": SIGNAL_TIMEOUT}
+_MAX_BACKOFF = 1.5
 _WAITS = (*_PAUSES, "wait_for")
 _INCOMPLETE, _ORIGINAL = "undo incomplete: ", "Original error: "
 
@@ -162,7 +163,7 @@ class _Program:
         visits: Those of the whole job so far, like `all_effects`.
         finished: The steps and waits that have returned to the task, or raised their final error.
         ending: "completed", "failed", "cancelled", "superseded", or "resumed" if a retry has overtaken a cancellation.
-        error: Empty if the job was not listed as dead.
+        error: Empty unless it was listed as dead, which a workflow's pending retry can prevent.
         cause: The first line of the error that has ended it, even if `is_incomplete` because undos are left.
     """
 
@@ -210,7 +211,8 @@ class _Program:
     def _find_ending(self) -> str:
         last = self.stays[-1]
         if last.state == "dead":
-            return "cancelled" if self.cause.startswith("cancelled") else "failed"
+            is_cancelled = self.cause.startswith("cancelled") if self.error else self.cancelled_at < inf
+            return "cancelled" if is_cancelled else "failed"
         if last.ended_by.startswith("complete"):
             return "completed"
         # A cancellation deletes a job that has stored no step.
@@ -228,7 +230,9 @@ class _Program:
         facts, run = self.facts, self.facts.runs[effect.serial - 1]
         end = min(effect.end, effect.interrupted_at) + TRANSIT
         is_lost = any(each.process == run.worker for each in facts.worker_faults(facts.claimed_at(run), end))
-        return facts.shutdown_deadline(run) < end or (is_lost and not facts.is_acknowledged(run))
+        # A short fault only delays the write, perhaps until the attempt is stopped.
+        is_stopped = facts.has_outlasted_timeout(run) or facts.shutdown_deadline(run) < run.end
+        return facts.shutdown_deadline(run) < end or (is_lost and (is_stopped or not facts.is_acknowledged(run)))
 
     def has_timed_out(self, effect: Effect) -> bool:
         run = self.facts.runs[effect.serial - 1]
@@ -236,6 +240,8 @@ class _Program:
 
     def may_lose_race(self, name: str, run: Run) -> bool:
         """Return whether a `TaskGroup` may have cancelled a step. Threads and `gather` let it finish."""
+        if self.previous and run not in self.runs:
+            return self.previous.may_lose_race(name, run)
         return name in self.model.racing["task_group"] and SYNC not in run.declared and not run.is_undoing
 
     def may_be_cut_off(self, effect: Effect) -> bool:
@@ -255,13 +261,21 @@ class _Program:
         used = self.runs[0].retries if self.runs and self.previous else self.max_attempts * bool(self.previous)
         is_spent = used + self.crashes + len(plain_errors) + timeouts >= self.max_attempts
         if "timed out" in self.cause:  # Limit: shared attempts.
-            steps = {each.name for each in self.calls("step", ever=True) if self.has_timed_out(each)}
+            runs = self.facts.runs
+            steps = {
+                e.name for e in self.visits if e.end == inf and self.facts.has_outlasted_timeout(runs[e.serial - 1])
+            }
             return (is_spent and timeouts > 0) or any(
-                len(self.calls("step", name, ever=True)) >= self.model.attempts.get(name, inf) for name in steps
+                self._count_calls(name) >= self.model.attempts.get(name, inf) for name in steps
             )
         if "lease" in self.cause:
             return self.crashes >= MAX_CRASHES or (self.crashes > 0 and is_spent)
         return self.is_caused_by(plain_errors) and is_spent
+
+    def _count_calls(self, name: str) -> int:
+        """Include those whose timeout came just before the function of the step."""
+        runs = [self.facts.runs[step.serial - 1] for step in self.visits if step.name == name and not step.is_executed]
+        return len(self.calls("step", name, ever=True)) + sum(map(self.facts.has_outlasted_timeout, runs))
 
     def is_caused_by(self, names: list[str]) -> bool:
         text = self.error if "ExceptionGroup" in self.cause else self.cause  # The traceback has the members.
@@ -303,7 +317,7 @@ def _programs(facts: Facts) -> Iterator[_Program]:
         program, start = None, 0
         for end, stay in enumerate(job.stays, 1):
             after = job.stay_after(stay)
-            if after is None or stay.state == "dead" or after.revivals > stay.revivals:
+            if after is None or stay.state == "dead" or stay.cancelled_at < after.cancelled_at == inf:
                 program, start = _Program(facts, job, job.stays[start:end], program), end
                 yield program
             if after is None:  # A node that is created again starts from the beginning. Limit: manual retries.
@@ -383,7 +397,8 @@ def undos_run_exactly_when_due(facts: Facts) -> Iterator[str]:
             for problem in _check_undo(program, name, may_give_up=gave_up):
                 yield f"the undo of {name} of {job} {problem}"
         failed = undone - {each.name for each in program.calls("undo") if each.succeeds and each.end < inf}
-        if not program.error.startswith(_INCOMPLETE) == program.is_incomplete == (bool(failed) or gave_up):
+        is_misreported = program.error and program.error.startswith(_INCOMPLETE) != program.is_incomplete
+        if is_misreported or program.is_incomplete != (bool(failed) or gave_up):
             yield f"{job} has failed to undo {sorted(failed)}, and has the error {program.error!r}"
         for name in () if gave_up or program.ending == "resumed" else sorted({*model.undos, *model.irreversible}):
             for last in program.calls("step", name, ever=True)[-1:]:
@@ -478,7 +493,7 @@ def programs_react_in_time(facts: Facts) -> Iterator[str]:
             if step.kind in _PAUSES and not run.is_undoing:
                 due = deadlines.setdefault(step.name, run.end + _PAUSES[step.kind])
             elif step.kind == "step" or run.is_undoing:
-                due = run.end + max(each.backoff for each in program.all_effects)
+                due = run.end + _MAX_BACKOFF
             else:
                 continue
             if claim and (stay := job.stay_after(claim)) and stay.due > max(due, stay.start) + TICK:

@@ -240,6 +240,7 @@ def _check_node(facts: Facts, job: Job) -> Iterator[str]:
         for stay in job.stays if action.verdict == "True" else ():
             if action.event.do == "workflows.retry":
                 is_missed = stay.state == "dead" and stay.start < action.start and stay.end > deadline
+                is_missed = is_missed and not facts.needs_force(job, stay.start)
                 is_needed = job.origin.route != ("on_error" if is_last else "optional") and not job.underwent(
                     CANCELS, action.start
                 )
