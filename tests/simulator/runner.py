@@ -25,6 +25,7 @@ from tests.simulator.history import (
     ChildEnqueue,
     ChildListing,
     Deploy,
+    Effect,
     Emit,
     Enqueue,
     Exposure,
@@ -242,8 +243,11 @@ class _Simulation:
         process.is_alive = False
         self._workers.pop(process, None)
         self._network.reset(process)
+        calling = {each.serial for each in self._history.all(Effect) if min(each.end, each.interrupted_at) == inf}
         for run in self._history.all(Run):
             if run.worker == process.name:
+                if run.serial in calling:  # A step can outlast the task's function.
+                    run.end, run.outcome = inf, "killed"
                 run.end = min(run.end, self._kernel.now)
         for fault in self._history.all(Fault):
             if fault.process == process.name and fault.end == inf:
