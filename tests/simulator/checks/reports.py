@@ -99,7 +99,8 @@ def hooks_report_each_end(facts: Facts) -> Iterator[str]:
     """Unless a worker has a fault at that time, every job ends in `on_success`, `on_failure` or `on_discard`."""
     if not facts.plan.hooks or not facts.history.all(Leftovers):
         return
-    hooks = Counter((hook.job_id, hook.name) for hook in facts.history.all(Hook))
+    # A job whose call is reported as unconfirmed may still run. Limit: lost replies.
+    hooks = Counter((hook.job_id, hook.name) for hook in facts.history.all(Hook) if hook.reason != "unconfirmed")
     for job in facts.jobs.values():
         healthy = Counter(facts.verdict(run) for run in job.runs if facts.is_undisturbed(run))
         stored = Counter(verdict for run in job.runs for verdict in facts.stored_verdicts(run))
