@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from echomq._utils.aio import run_coroutine, run_in_thread
 from echomq._utils.clock import SYSTEM_CLOCK
@@ -15,6 +15,8 @@ from echomq.client.node_lease import LEASE_WAIT_MS, LeaseFuture
 from echomq.client.registrar import QueueRegistrar
 
 T = TypeVar("T")
+
+_CANCEL_RECHECK_S: Final = 0.1
 
 
 class SyncWaits:
@@ -85,13 +87,15 @@ class AsyncWaits:
     @staticmethod
     async def ignore_cancellation(function: Callable[[], Coroutine[Any, Any, T]], is_ignored: Callable[[], bool]) -> T:
         """Return the result of a function, which a cancellation of the caller does not stop while `is_ignored()`."""
-        task = asyncio.create_task(function())
+        task, pending = asyncio.create_task(function()), None
         while not task.done():
-            try:
-                await asyncio.wait([task])
+            try:  # A `TaskGroup` cancels its tasks only once, so it would not pass on a later timeout.
+                await asyncio.wait([task], timeout=None if pending is None else _CANCEL_RECHECK_S)
             except asyncio.CancelledError as error:
-                if not is_ignored():
-                    task.cancel(*error.args)
+                pending = error.args
+            if pending is not None and not is_ignored():
+                task.cancel(*pending)
+                pending = None
         return task.result()
 
     @staticmethod
