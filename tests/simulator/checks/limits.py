@@ -170,6 +170,8 @@ def _should_precede(facts: Facts, first: Job, second: Job, run: Run) -> bool:
     deaths = [each for each in first.stays if each.state == "dead" and each.start <= run.start]
     # A job that is cancelled before it starts gives up its place.
     started = {each.token for each in first.runs}
+    if stay.cancelled_at <= run.start and not any(each.start <= run.start for each in first.runs) and not deaths:
+        return False
     has_left = any(each.token not in started and first.underwent(CANCELS, 0, each.start) for each in deaths)
     if not (has_left or (deaths and "on_dead" in second.origin.declared["limit"])):
         return True
