@@ -822,22 +822,6 @@ class Facts:
             )
         ]
 
-    def ended_by(self, job: Job, *, or_dead: bool) -> float:
-        """Return a time by which the job was gone for good, or else dead for good."""
-        last = job.runs[-1] if job.runs else None
-        verdict = last and self.verdict(last)
-        if last and (
-            verdict == "completed" or (verdict == "dead" and or_dead and not job.underwent(REVIVALS, last.end))
-        ):
-            return last.end
-        seen = [time for time, listed in job.sightings if not (or_dead and listed.state == "dead")]
-        since = max([last.end if last else job.origin.end, *seen, *(time for time, _ in job.sightings[:1])])
-        for snapshot in self.snapshots:
-            listed = snapshot.jobs.get(job.id)
-            if snapshot.start >= since and (listed is None or (or_dead and listed.state == "dead")):
-                return snapshot.start
-        return inf
-
 
 def _changes(event: Event) -> Options:
     client, _, method = event.do.partition(".")
