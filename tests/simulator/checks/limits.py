@@ -173,6 +173,8 @@ def _should_precede(facts: Facts, first: Job, second: Job, run: Run) -> bool:
     if stay.cancelled_at <= run.start and not any(each.start <= run.start for each in first.runs) and not deaths:
         return False
     has_left = any(each.token not in started and first.underwent(CANCELS, 0, each.start) for each in deaths)
+    if stay.token not in started and stay.cancelled_at <= run.start:
+        return False
     if not (has_left or (deaths and "on_dead" in second.origin.declared["limit"])):
         return True
     # A skipped job that is retried goes next, but not between the attempts of another one. Limit: manual retries.

@@ -81,7 +81,9 @@ def _reasons(facts: Facts, job: Job, stay: Stay, busy: list[Period]) -> Iterator
             yield 0, min(stay.due, _due(facts, job, stay))
             yield from _predecessors(facts, job) if stay.wait == "follow" else ()
     for fault in facts.faults if stay.state == "scheduled" else ():
-        if fault.kind == "shutdown" and fault.process == stay.process:  # Limit: periodic checks.
+        left = (each for each in facts.stays if (each.process, each.shard) == (fault.process, stay.shard))
+        # Only the earliest scheduled job wakes a worker. Limit: periodic checks.
+        if fault.kind == "shutdown" and any(0 < each.due <= stay.due and stay.start < each.end for each in left):
             yield fault.start, fault.end + _POLL * len(facts.plan.queues) * facts.plan.shards
 
 
@@ -324,7 +326,8 @@ def _exhausted(facts: Facts, rule: Options, holders: list[Stay], shares: int = 1
 
 def _earlier_in_line(job: Job, rivals: list[Job], limit: Options) -> Iterator[Period]:
     for other in (other for other in rivals if other is not job):
-        is_earlier = other.arrived_at < job.created_at(inf) or other.id < job.id
+        is_earlier = (other.arrived_at, other.origin.call.number) < (job.created_at(inf), job.origin.call.number)
+        is_earlier |= other.id < job.id  # A job that joins the line late is placed by its age.
         for stay in other.stays:
             if (is_earlier or other.last_run(stay.start)) and not (stay.state == "dead" and "on_dead" in limit):
                 yield stay.start, stay.end
