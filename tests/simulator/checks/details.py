@@ -105,6 +105,7 @@ def _check_last_change(facts: Facts, job: Job, listed: Listed, details: Details,
     is_own = not run.is_undoing and not (
         run.outcome == "fail" and any(step.end == inf for step in facts.steps[run.serial])
     )
+    is_own &= not (facts.has_outlasted_timeout(run) and "JobTimeoutError" in (details.error or ""))
     if listed.state in ("dead", "retrying") and is_own and _ERRORS.get(run.outcome, "") not in (details.error or ""):
         yield f"has the error {details.error!r}"
     has_waited = any(stay.state in ("scheduled", "dead") and run.end <= stay.end <= time for stay in job.stays)

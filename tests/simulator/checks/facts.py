@@ -69,7 +69,7 @@ MOVES = ("bulk.move", "lanes.reassign")
 UNRECORDED_STEPS = ("checkpoint", "progress", "log", "emit")
 
 _LEASE_FAULTS = {"freeze", "partition", "outage", "lost_reply"}
-_NO_EFFECT = ("refused", "NotDead", "NotScheduled", "AlreadyDead", "Locked", "Gone", "NotInLane")
+NO_EFFECT = ("refused", "NotDead", "NotScheduled", "AlreadyDead", "Locked", "Gone", "NotInLane")
 
 Verdict = Literal["completed", "dead", "retry", "wait", "cancelled", "deleted", "lost", "undo"]
 """What becomes of a claimed job. It is "lost" if its lease expires. "undo" is a final failure with undos to run."""
@@ -310,7 +310,9 @@ class Facts:
         event = action.event
         if event.do == RERUN or event.options.get("transaction") == "rollback":
             return False
-        if action.verdict in _NO_EFFECT and not (event.remote and self.is_disturbed(action.start, action.end)):
+        if action.verdict in NO_EFFECT and not (
+            event.remote and self.is_disturbed(action.start, action.end, "producer")
+        ):
             return False
         if event.do.startswith("workflows."):
             is_ignored = action.verdict == "False" and event.do != "workflows.delete" and not event.remote

@@ -8,6 +8,7 @@ from tests.simulator.checks.facts import (
     CANCELS,
     DELETIONS,
     MOVES,
+    NO_EFFECT,
     REMOVALS,
     RESCHEDULES,
     REVIVALS,
@@ -214,7 +215,11 @@ def _due_time(facts: Facts, job: Job, previous: Run | None, run: Run) -> float:
         )
     if not (changes := job.underwent(RESCHEDULES, since, facts.claimed_at(run))):
         return due
-    confirmed = [each for each in changes if each.verdict != "unknown" and since < each.start <= each.end < run.start]
+    confirmed = [
+        each
+        for each in changes
+        if each.verdict not in ("unknown", *NO_EFFECT) and since < each.start <= each.end < run.start
+    ]
     last = confirmed[-1].start if confirmed else 0
     times = [change.start + change.event.seconds for change in changes if change.end >= last]
     times += [each.start for each in job.underwent(["jobs.signal", *CANCELS], last)]
