@@ -227,6 +227,8 @@ class Interpreter:
             async with asyncio.TaskGroup() as group:
                 for branch in branches:
                     group.create_task(branch())
+            # It ignores a cancelled branch, so the code after it can be reached out of turn.
+            self.emits_outside_steps &= not self.interruptions
 
     async def _guard(self, statement: Statement, suffix: str) -> None:
         run = partial(self.run, statement.body, suffix)

@@ -289,6 +289,8 @@ def _left_waiting(facts: Facts, job: Job, before: Stay, stay: Stay) -> Iterator[
 def _had_turn(job: Job, claim: Stay) -> bool:
     """Return whether a job was unblocked for a claim, or has come straight back from another. Limit: turns."""
     *earlier, ready = job.stays[: job.stays.index(claim)]
+    if ready.wait == "unknown":  # A worker that could not read it has passed it on.
+        return _had_turn(job, next(stay for stay in reversed(earlier) if stay.state == "active"))
     return ready.wait == "unblocked" or any(stay.state == "active" for stay in earlier[-1:])
 
 

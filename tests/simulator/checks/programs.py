@@ -474,7 +474,10 @@ def _may_follow_cancellation(program: _Program, effect: Effect, declared: set[st
     # Its branch or its worker may also have been stopped between recording the start and making the call.
     runs = [program.facts.runs[step.serial - 1] for step in visits if not step.is_executed]
     was_announced = any(
-        program.may_lose_race(effect.name, run) or run.outcome in ("interrupted", "killed") for run in runs
+        program.may_lose_race(effect.name, run)
+        or run.outcome in ("interrupted", "killed")
+        or program.facts.has_outlasted_timeout(run)
+        for run in runs
     )
     return effect.name in declared and (was_interrupted or was_announced)
 
