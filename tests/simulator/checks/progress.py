@@ -80,6 +80,7 @@ def _reasons(facts: Facts, job: Job, stay: Stay, busy: list[Period]) -> Iterator
         case _:
             yield 0, min(stay.due, _due(facts, job, stay))
             yield from _predecessors(facts, job) if stay.wait == "follow" else ()
+    yield from busy if stay.state == "scheduled" else ()
     for fault in facts.faults if stay.state == "scheduled" else ():
         left = (each for each in facts.stays if (each.process, each.shard) == (fault.process, stay.shard))
         # Only the earliest scheduled job wakes a worker. Limit: periodic checks.
@@ -262,6 +263,9 @@ def _task_limits(facts: Facts, job: Job, stay: Stay) -> Iterator[Period]:
     if ":" in stay.gate:
         gates = _gates(facts, job, stay)
         rivals = [other for other in facts.jobs.values() if _gates(facts, other, stay) & gates]
+        for other in rivals:  # A worker does not advance a limit that it lacks. Limit: changed rules.
+            runs = [run for run in other.runs if run.declared.get("limit") != other.origin.declared.get("limit")]
+            yield from ((run.end, run.end + RESERVATION + _SWEEP) for run in runs)
         for limit, start, end in facts.declared_limits(task):
             yield from _within(start, end, _exhausted(facts, limit, _holders(rivals, stay)))
             if "ordered" in limit:
