@@ -31,6 +31,7 @@ from tests.simulator.plan import (
     BACKOFF,
     CANCEL_TIMEOUT,
     LEASE,
+    LOOP_ITEMS,
     MAIN,
     MAX_ATTEMPTS,
     PAUSE,
@@ -183,7 +184,15 @@ class Job:
 
     def underwent(self, names: Collection[str], start: float = 0, end: float = inf) -> list[Action]:
         """Return the actions with these names that affected the job in a period, or may have."""
-        return [action for action in self.actions if action.event.do in names and overlaps(action, start, end)]
+        actions = [action for action in self.actions if action.event.do in names and action.start <= end]
+        return [action for action in actions if start <= action.end or self._may_be_relayed(action, start, end)]
+
+    def _may_be_relayed(self, action: Action, start: float, end: float) -> bool:
+        """Return whether a cancellation in a transaction may have arrived in a later period. Limit: outbox."""
+        if action.event.do != "jobs.cancel" or "transaction" not in action.event.options:
+            return False
+        arrivals = [stay.cancelled_at for before, stay in pairwise(self.stays) if before.cancelled_at == inf]
+        return any(start <= time <= end for time in arrivals if time < inf)
 
     def revivals(self, start: float, end: float = inf) -> list[Action]:
         """Return the retries that took effect in a period. That of a workflow reaches a node after its dependencies."""
@@ -605,7 +614,9 @@ class Facts:
         if calls or (job.origin.call.program and self.has_outlasted_timeout(run)):
             is_stored = calls and run.outcome == "suspended" and self.is_acknowledged(run)
             return 0 if is_stored else None  # Limit: interrupted steps.
-        if job.origin.call.program:  # Without a call, only a wait can have stored anything.
+        if job.origin.call.program:  # Without a call, only a wait or a loop can have stored anything.
+            if run.retries and not run.is_undoing and self._may_advance_loop(run):
+                return None
             steps = [] if run.is_undoing else [step for step in steps if step.kind != "step"]
         if run.outcome == "interrupted" and steps and steps[-1].end == inf:
             return None
@@ -622,6 +633,12 @@ class Facts:
         seen = {(step.name, step.end < inf) for each in earlier for step in self.steps[each.serial]}
         is_new = any(step.kind == "checkpoint" or (step.name, step.end < inf) not in seen for step in steps)
         return 0 if is_new else run.retries
+
+    def _may_advance_loop(self, run: Run) -> bool:
+        """Return whether a run or one next to it was in an item, whose start and end are not observed."""
+        runs = self.jobs[run.job_id].runs
+        nearby = runs[max(runs.index(run) - 1, 0) : runs.index(run) + 2]
+        return any(step.name[-1] in LOOP_ITEMS for each in nearby for step in self.steps[each.serial])
 
     def signals(self, job: Job) -> list[Action]:
         return [

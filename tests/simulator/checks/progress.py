@@ -110,12 +110,14 @@ def _due(facts: Facts, job: Job, stay: Stay) -> float:
 
 def _next_due(facts: Facts, job: Job, run: Run) -> float:
     due = facts.due_after(run) or inf
+    if run.is_undoing and run.outcome == "error" and (claim := facts.claim_of(run)):
+        due += min(claim.end - run.end, 30)  # It waits for its other branches. Limit: incomplete undos.
     if (
         run.outcome == "suspended"
         and facts.verdict(run)
         and (step := facts.steps[run.serial][-1]).kind == "wait_for_signal"
     ):
-        received = {visit.value for visit in facts.steps_of(job, step.name)}
+        received = {visit.value for visit in facts.steps_of(job, step.name) if visit.start > run.end}
         for signal in facts.signals(job):
             if signal.verdict == "SignalSent" and signal.event.options.get("value", 1) in received:
                 due = min(due, max(run.end, signal.end))
