@@ -48,7 +48,8 @@ def ready_jobs_start_promptly(facts: Facts) -> Iterator[str]:
     """A job that is due starts within a second, unless a pause, a limit, a fault or busy workers hold it up."""
     faults, busy = list(_faults(facts)), list(_busy_workers(facts))
     for job in (job for job in facts.jobs.values() if job.stays):
-        reasons = [*faults, *((run.start, run.end) for run in job.runs), *_absences(facts, job)]
+        attempts = [(run.start, run.end + _wait_for_branches(facts, run)) for run in job.runs]
+        reasons = [*faults, *attempts, *_absences(facts, job)]
         for stay in job.stays:
             reasons += _within(stay.start, stay.end, _reasons(facts, job, stay, busy))
             is_postponed = stay.wait == "hooks" or (stay.wait == "follow" and stay is not job.stays[0])
@@ -108,10 +109,14 @@ def _due(facts: Facts, job: Job, stay: Stay) -> float:
     return max([due, *(min(change.end, stay.start) + change.event.seconds for change in changes)])
 
 
+def _wait_for_branches(facts: Facts, run: Run) -> float:
+    """Return how long an attempt lasts after an error on the way to its undos. Limit: incomplete undos."""
+    claim = facts.claim_of(run)
+    return min(max(claim.end - run.end, 0), 30) if claim and run.is_undoing and run.outcome == "error" else 0
+
+
 def _next_due(facts: Facts, job: Job, run: Run) -> float:
-    due = facts.due_after(run) or inf
-    if run.is_undoing and run.outcome == "error" and (claim := facts.claim_of(run)):
-        due += min(claim.end - run.end, 30)  # It waits for its other branches. Limit: incomplete undos.
+    due = (facts.due_after(run) or inf) + _wait_for_branches(facts, run)
     if (
         run.outcome == "suspended"
         and facts.verdict(run)
