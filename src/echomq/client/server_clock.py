@@ -27,6 +27,9 @@ _MAX_CLOCK_JUMP_MS: Final = 1_000
 
 _NODE_TIMEOUT_MS: Final = 500
 
+_SLOW_READING_MS: Final = 100
+"""A slower reading is repeated once. It may have waited for a connection, and be wrong by half of that time."""
+
 
 class _Reading(Struct, frozen=True):
     """The server clock and both local clocks at one moment."""
@@ -72,8 +75,10 @@ class ServerClock:
                 reply = self._sync.connector().command("TIME", node=node, reply_timeout_ms=_NODE_TIMEOUT_MS)
                 self._node = node
                 return self._store_reading(reply, sent_at_ms)
-        sent_at_ms = self._clock.monotonic_ms()
-        return self._store_reading(self._sync.command("TIME"), sent_at_ms)
+        sent_at_ms, reply = self._clock.monotonic_ms(), self._sync.command("TIME")
+        if self._clock.monotonic_ms() - sent_at_ms > _SLOW_READING_MS:
+            sent_at_ms, reply = self._clock.monotonic_ms(), self._sync.command("TIME")
+        return self._store_reading(reply, sent_at_ms)
 
     async def anow_ms(self) -> int:
         """Asynchronous version of `now_ms`."""
@@ -87,8 +92,10 @@ class ServerClock:
                     reply = await self._aio.command("TIME", node=node)
                 self._node = node
                 return self._store_reading(reply, sent_at_ms)
-        sent_at_ms = self._clock.monotonic_ms()
-        return self._store_reading(await self._aio.command("TIME"), sent_at_ms)
+        sent_at_ms, reply = self._clock.monotonic_ms(), await self._aio.command("TIME")
+        if self._clock.monotonic_ms() - sent_at_ms > _SLOW_READING_MS:
+            sent_at_ms, reply = self._clock.monotonic_ms(), await self._aio.command("TIME")
+        return self._store_reading(reply, sent_at_ms)
 
     def _candidates(self, primaries: list[Address]) -> list[Address]:
         """Return the nodes to query with a short timeout, starting with the one that replied last."""

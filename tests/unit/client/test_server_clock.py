@@ -99,3 +99,14 @@ def test_adds_half_the_round_trip() -> None:
 def test_invalid_reply_raises(reply: Reply) -> None:
     with pytest.raises(UnexpectedReplyError, match="TIME"):
         make_clock(FakeClocks(reply)).now_ms()
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_waiting_for_a_connection_does_not_skew_the_estimate(is_async: bool) -> None:
+    class Reconnecting(FakeClocks):
+        def query(self) -> Reply:
+            self.advance(0 if self.queries else 8_000)
+            return super().query()
+
+    clock = make_clock(Reconnecting())
+    assert (asyncio.run(clock.anow_ms()) if is_async else clock.now_ms()) == clock.cached_ms() == SERVER_MS
