@@ -18,6 +18,7 @@ from echomq.protocol import Compensated
 from echomq.protocol.maintenance.calls import purge
 from echomq.testing import FakeJob, MemoryApp, memory_app
 from tests.support.durable import DAY, Service, Start, each_join, enqueue
+from tests.support.workers import eventually
 
 
 async def trip(service: Service, ctx: Context) -> None:
@@ -581,3 +582,57 @@ async def test_fake_job_lists_the_outstanding_undos() -> None:
         await trip(service, job.context)
     job.undos["hotel"]()
     assert (list(job.undos), service.done[-1]) == (["flight", "hotel"], "-hotel")
+
+
+def test_retry_of_an_undo_starts_no_item(jobs: MemoryApp) -> None:
+    service, booked = Service(**{"-flight": 1}), asyncio.Event()
+
+    async def notify(ctx: Context) -> None:
+        async for guest in ctx.aiterate("guests", ["ann", "bob"]):
+            await booked.wait()
+            service.call(guest)
+            jobs.clock.advance(1)
+            await cancel_and_wait(job, ctx)
+
+    async def book(ctx: Context) -> None:
+        await service.step(ctx, "quote")
+        await asyncio.sleep(0.01)  # In a replay, the other branch gets to its loop first.
+        await service.book(ctx, "flight")
+        booked.set()
+
+    async def program(ctx: Context) -> None:
+        jobs.clock.advance(1)
+        await asyncio.gather(notify(ctx), book(ctx))
+
+    job = enqueue(jobs, program, max_attempts=2, backoff=10)
+    jobs.run_for(60, raise_errors=False)
+    assert service.done == ["quote", "flight", "ann", "-flight"]
+
+
+@each_join
+def test_cancelled_job_does_not_continue_after_its_branches(jobs: MemoryApp, join: Any) -> None:
+    service = Service()
+
+    async def branch(ctx: Context) -> None:
+        await ctx.astep("slow", cancel_and_wait, job, ctx)
+        await service.step(ctx, "hotel")
+
+    async def program(ctx: Context) -> None:
+        await service.book(ctx, "flight")
+        await join(branch(ctx))
+        service.call("confirm")
+
+    job = enqueue(jobs, program)
+    jobs.drain(raise_errors=False)
+    assert service.done == ["flight", "-flight"]
+    assert error_of(job).startswith("cancelled")
+
+
+async def cancel_and_wait(job: JobHandle[Any], ctx: Context) -> bool:
+    async def is_cancelled() -> bool:
+        return bool(ctx.cancelled)
+
+    with contextlib.suppress(asyncio.CancelledError):
+        await job.acancel()
+        await eventually(is_cancelled)
+    return True

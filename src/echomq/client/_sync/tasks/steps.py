@@ -350,6 +350,8 @@ class SyncStepRunner:
         except BaseException as error:
             if error is replay.interruption and branches.is_coroutine and not replay.enclosing_step:
                 self._let_finish(branches.calling)  # A `TaskGroup` would cancel them.
+                if isinstance(error, asyncio.CancelledError) and error.args == (replay.attempt.stop_message,):
+                    branches.pass_on_cancellation(replay.attempt.stop_message)
             raise
         finally:
             branches.running.discard(name)

@@ -36,6 +36,7 @@ class Branches:
         self.calling: dict[str, asyncio.Task[Any] | None] = {}
         self.parked: dict[str, Suspension] = {}
         self._handler = handler
+        self._is_main_cancelled = False
 
     @property
     def is_main(self) -> bool:
@@ -62,6 +63,13 @@ class Branches:
             if task is not None and not task.cancelling():
                 with suppress(RuntimeError):  # Its event loop has been closed.
                     task.get_loop().call_soon_threadsafe(task.cancel)
+
+    def pass_on_cancellation(self, message: str | None) -> None:
+        """Cancel an async task's own function along with the caller's branch, which a `TaskGroup` would ignore."""
+        main, was_cancelled = self._handler.asyncio_task, self._is_main_cancelled
+        self._is_main_cancelled = True
+        if main is not None and not (was_cancelled or self.is_main or main.cancelling()):
+            main.get_loop().call_soon_threadsafe(main.cancel, message)
 
     @contextmanager
     def park(self, wait: Suspension) -> Iterator[None]:
