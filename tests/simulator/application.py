@@ -177,9 +177,11 @@ async def _child(serial: int) -> int:
     return serial
 
 
-def _create_child(behavior: "Behavior") -> Callable[[int], Coroutine[Any, Any, int]]:
-    async def child(serial: int) -> int:
-        record = behavior.history.add(ChildRun(start=behavior.kernel.now))
+def _create_child(behavior: "Behavior") -> Callable[[Context, int], Coroutine[Any, Any, int]]:
+    async def child(ctx: Context, serial: int) -> int:
+        record = behavior.history.add(
+            ChildRun(start=behavior.kernel.now, job_id=str(ctx.job_id), parent=unmark(serial))
+        )
         await _child(serial)
         record.end = behavior.kernel.now
         return serial
@@ -355,13 +357,20 @@ class Behavior:
         run.outcome = remaining[0]
         return OUTCOMES[run.outcome]()
 
-    async def _take_step(self, ctx: Context, step: Step, child: Task[..., int], output: Emitter) -> None:
-        async def execute() -> int:
-            step.is_executed = True
+    async def _execute(self, step: Step, output: Emitter) -> int:
+        step.is_executed = True
+        try:
             await output.emit(step.name, f"start of {step.name}")
             await sleep(0.4)
             await output.emit(step.name, f"end of {step.name}")
-            return mark(step.serial)
+        except (asyncio.CancelledError, JobTimeoutError):
+            step.interrupted_at = self.kernel.now  # The run goes on until this failure is stored.
+            raise
+        return mark(step.serial)
+
+    async def _take_step(self, ctx: Context, step: Step, child: Task[..., int], output: Emitter) -> None:
+        async def execute() -> int:
+            return await self._execute(step, output)
 
         match step.kind:
             case "step":

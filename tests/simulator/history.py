@@ -122,7 +122,10 @@ class ChildListing(Record, kw_only=True):
 
 
 class ChildRun(Record, kw_only=True):
-    """An execution of the job that a `wait_for` has created. It has an end if it has succeeded."""
+    """An execution of the job that a `wait_for` has created in the run `parent`. It has an end if it has succeeded."""
+
+    job_id: str = ""
+    parent: int = 0
 
 
 class Step(Record, kw_only=True):
@@ -133,6 +136,7 @@ class Step(Record, kw_only=True):
     kind: str
     value: Any = None
     is_executed: bool = False
+    interrupted_at: float = inf
 
 
 class Effect(Record, kw_only=True):

@@ -98,13 +98,14 @@ def _check_last_change(facts: Facts, job: Job, listed: Listed, details: Details,
         abs(details.died_at - each) <= TICK for each in deaths[-1 - len(job.underwent(MOVES)) :]
     ):
         yield f"died at {details.died_at}"
-    if run is None or not _is_latest(facts, job, run, time) or job.underwent(CANCELS, job.revived_at(run.start), time):
+    if run is None or not _is_latest(facts, job, run, time):
         return
     changed_at = max(run.end, job.revived_at(time))
     # The checks of programs know the errors of undos, and of the steps that are refused.
     is_own = not run.is_undoing and not (
         run.outcome == "fail" and any(step.end == inf for step in facts.steps[run.serial])
     )
+    is_own &= "cancelled" not in facts.allowed_verdicts(run) or not (details.error or "").startswith("cancelled")
     is_own &= not (facts.has_outlasted_timeout(run) and "JobTimeoutError" in (details.error or ""))
     if listed.state in ("dead", "retrying") and is_own and _ERRORS.get(run.outcome, "") not in (details.error or ""):
         yield f"has the error {details.error!r}"

@@ -6,7 +6,7 @@ A check may only excuse what the guarantees page lists under "Limits". `Limit: n
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import pairwise
 from math import inf
@@ -290,6 +290,8 @@ class Facts:
             self.effects[effect.serial].append(effect)
         self.jobs: dict[str, Job] = {}
         self._collect_jobs()
+        self.lives = {job.id: self._split_lives(job) for job in self.jobs.values()}
+        self.all_lives = [life for lives in self.lives.values() for life in lives]
         self._verdicts = {run: self._find_verdict(run) for run in self.runs}
 
     def _collect_jobs(self) -> None:
@@ -425,7 +427,9 @@ class Facts:
         if enqueue.route == "outbox":
             is_bounded = any(setting.name == "max_backlog" for setting in self.settings)
             is_bounded |= any(fault.kind == "full" and fault.start <= enqueue.end for fault in self.faults)
-            return not is_bounded and not self.is_disturbed(0, enqueue.end, "producer")
+            if any(stay.job_id == enqueue.job_id and enqueue.start <= stay.start <= enqueue.end for stay in self.stays):
+                return not self.is_disturbed(enqueue.start, enqueue.end, "producer")
+            return not is_bounded and not self.is_disturbed(0, enqueue.end, "producer")  # It may wait in the outbox.
         if self._was_stored_in_outage(enqueue) or (is_debounced(enqueue) and self.may_be_diverted(enqueue)):
             return False
         is_direct = enqueue.route != "schedule" and enqueue.route not in WORKFLOWS
@@ -470,6 +474,28 @@ class Facts:
             return [action for action in self.actions if action.event.do in REVIVALS and action.end > job.origin.start]
         return job.underwent(["workflows.retry"])
 
+    def _split_lives(self, job: Job) -> list[Job]:
+        """Split a job wherever it was created again, without its past. Limit: lost replies. Limit: manual retries."""
+        if not (self.may_be_resent(job) or self.restarts(job)):
+            return [job]
+        cuts = [0, *(job.stays.index(stay) + 1 for stay in job.last_stays)]
+        parts = [job.stays[start:end] for start, end in pairwise(cuts)]
+        periods = pairwise([0, *(stays[0].start for stays in parts[1:]), inf])
+        return [
+            replace(
+                job,
+                stays=stays,
+                runs=[run for run in job.runs if self.claim_of(run) in stays],
+                sightings=[(time, listed) for time, listed in job.sightings if start < time < end],
+                actions=[action for action in job.actions if overlaps(action, start, end)],
+            )
+            for stays, (start, end) in zip(parts, periods, strict=True)
+        ]
+
+    def life_at(self, job: Job, time: float) -> Job:
+        first, *later = self.lives[job.id]
+        return next((life for life in reversed(later) if life.arrived_at <= time), first)
+
     # Runs
 
     def claim_of(self, run: Run) -> Stay | None:
@@ -509,13 +535,13 @@ class Facts:
     def verdict(self, run: Run) -> Verdict | None:
         """Return what must become of the job after a run. After a race, that is what the server shows to have won.
 
-        It is None if the server does not show that, if the run may be lost, or if its job has existed twice.
+        It is None if the server does not show that, or if the run may be lost.
         """
         return self._verdicts[run]
 
     def _find_verdict(self, run: Run) -> Verdict | None:
         verdicts = self.allowed_verdicts(run)
-        if "lost" in verdicts or self.may_be_resent(self.jobs[run.job_id]):
+        if "lost" in verdicts:
             return None
         if len(verdicts) > 1:
             verdicts &= self.stored_verdicts(run)
@@ -561,7 +587,10 @@ class Facts:
             return {"wait"}
         is_final = run.outcome == "lookup_error" and {"retry_on", "never_retry", "retry_strategy"} & run.declared.keys()
         if is_final or run.outcome in ("fail", "step_failed"):
-            return {"dead"}
+            # A shutdown may come first while it waits for the steps of other branches. Limit: interrupted steps.
+            calls = self.effects[run.serial]
+            is_cut_off = any(self.shutdown_deadline(run) <= call.interrupted_at < inf for call in calls)
+            return {"dead", "wait"} if is_cut_off else {"dead"}
         # A call to echomq that has lost its connection also counts as an interruption.
         has_failed = run.outcome != "interrupted" or not self.is_undisturbed(run)
         return self._overrule(run, self._failure(run) if has_failed else set(), {"wait"}, self.shutdown_deadline(run))
@@ -605,7 +634,7 @@ class Facts:
     def retries_after(self, run: Run) -> int | None:
         """Return the job's earlier attempts that still count at the end of a run. Progress makes that 0."""
         job, steps = (
-            self.jobs[run.job_id],
+            self.life_at(self.jobs[run.job_id], run.start),
             [step for step in self.steps[run.serial] if step.kind not in ("progress", "log", "emit")],
         )
         calls = [each for each in self.effects[run.serial] if each.kind != "plain"]
@@ -621,18 +650,21 @@ class Facts:
         if run.outcome == "interrupted" and steps and steps[-1].end == inf:
             return None
         earlier = [each for each in job.runs if each.start < run.start]
-        if (
-            steps
-            and run.retries
-            and any(
-                self.has_outlasted_timeout(each) or each.outcome == "interrupted" or self.fault_kinds(each)
-                for each in earlier
-            )
+        visits = [(each, step) for each in earlier for step in self.steps[each.serial]]
+        # Such a run may or may not have stored the step that it was in. Limit: interrupted steps.
+        doubtful = {
+            step.name
+            for each, step in visits
+            if step.end == inf
+            if self.has_outlasted_timeout(each) or each.outcome in ("interrupted", "killed") or self.fault_kinds(each)
+        } - {step.name for _, step in visits if step.end < inf}
+        seen = {(step.name, step.end < inf) for _, step in visits}
+        known = [step for step in steps if step.name not in doubtful]
+        if not run.retries or any(
+            step.kind == "checkpoint" or (step.name, step.end < inf) not in seen for step in known
         ):
-            return None  # Such a run may have stored a step that it has not returned from. Limit: races.
-        seen = {(step.name, step.end < inf) for each in earlier for step in self.steps[each.serial]}
-        is_new = any(step.kind == "checkpoint" or (step.name, step.end < inf) not in seen for step in steps)
-        return 0 if is_new else run.retries
+            return 0
+        return run.retries if known == steps else None
 
     def _may_advance_loop(self, run: Run) -> bool:
         """Return whether a run or one next to it was in an item, whose start and end are not observed."""
@@ -706,12 +738,12 @@ class Facts:
         return any(since < each.end <= time for each in undos) or any(each.startswith("compensated") for each in errors)
 
     def inspections(self) -> Iterator[tuple[float, Job, Listed, Details]]:
-        """Yield each time at which the details of a job were read, unless it was moving or may have existed twice."""
+        """Yield each time at which the details of a job were read, unless it was moving."""
         for snapshot in self.snapshots:
             for job_id, details in snapshot.details.items():
                 job, listed = self.jobs.get(job_id), snapshot.jobs[job_id]
-                if job and listed.state != "moving" and not self.may_be_resent(job):
-                    yield snapshot.start, job, listed, details
+                if job and listed.state != "moving":
+                    yield snapshot.start, self.life_at(job, snapshot.start), listed, details
 
     def absorbed_calls(self, job: Job, time: float) -> list[Enqueue]:
         """Return the calls that a job stood for at a time, or none if that is not known."""

@@ -28,10 +28,12 @@ from tests.simulator.history import (
     Action,
     ChildEnqueue,
     ChildListing,
+    Effect,
     Interrupt,
     Problem,
     Run,
     Stay,
+    Step,
 )
 from tests.simulator.plan import CANCEL_TIMEOUT, MAIN, SYNC
 
@@ -105,13 +107,12 @@ def dead_jobs_have_a_reason(facts: Facts) -> Iterator[str]:
 
 def finished_jobs_do_not_repeat(facts: Facts) -> Iterator[str]:
     """Without a crash, a completed job is gone, and a dead one stays dead until an operator retries it."""
-    for job in facts.jobs.values():
+    for job in facts.all_lives:
         for run in job.runs:
             verdict = facts.verdict(run)
             if verdict not in ("completed", "dead"):
                 continue
             revivals = job.revivals(run.end) if verdict == "dead" else []
-            revivals += facts.restarts(job) if job.origin.route == "always" else []
             until = min((action.start for action in revivals), default=inf)
             if any(run.start < later.start < until for later in job.runs):
                 yield f"{job} ran again after it was {verdict} at {run.end:.3f}"
@@ -123,12 +124,12 @@ def finished_jobs_do_not_repeat(facts: Facts) -> Iterator[str]:
 
 def attempts_do_not_overlap(facts: Facts) -> Iterator[str]:
     """On healthy workers, a job runs once at a time, with a growing token, and is active while it does."""
-    for job in facts.jobs.values():
-        runs = [] if facts.may_be_resent(job) else [run for run in job.runs if facts.kept_lease(run)]
+    for job in facts.all_lives:
+        runs = [run for run in job.runs if facts.kept_lease(run)]
         for first, second in pairwise(runs):
             if second.start < first.end:
                 yield f"{job} runs twice at {second.start:.3f}"
-            if second.token <= first.token and not facts.restarts(job):
+            if second.token <= first.token:
                 yield f"{job} has the token {second.token} after {first.token}"
         for run in runs:
             for time, listed in job.sightings:
@@ -260,10 +261,8 @@ def only_timeouts_and_requests_interrupt(facts: Facts) -> Iterator[str]:
     for job in facts.jobs.values():
         for run in job.runs:
             deadline = _interruption_deadline(facts, run)
-            if (
-                min(run.interrupted_at, run.end, *(each.interrupted_at for each in facts.effects[run.serial]))
-                > deadline + TRANSIT
-            ):
+            calls: list[Run | Effect | Step] = [run, *facts.effects[run.serial], *facts.steps[run.serial]]
+            if min(run.end, *(each.interrupted_at for each in calls)) > deadline + TRANSIT:
                 yield f"{job} was not interrupted at {deadline:.3f}"
             if (
                 run.outcome == "interrupted"

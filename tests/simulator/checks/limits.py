@@ -16,6 +16,7 @@ from tests.simulator.checks.facts import (
     Facts,
     Job,
     Setting,
+    batch_wait,
     delay,
     is_debounced,
     option,
@@ -349,9 +350,28 @@ def batches_fill_within_their_bounds(facts: Facts) -> Iterator[str]:
             yield f"a batch of {len(others) + 1} jobs started at {first.start:.3f}"
         if "per_lane" in first.declared and any(other.lane != first.lane for other in others):
             yield f"a batch with several lanes started at {first.start:.3f}"
+        if len(others) + 1 < first.declared["max_size"] and not _may_close_batch(facts, [first, *others]):
+            yield f"a batch of only {len(others) + 1} jobs started at {first.start:.3f}, before its `max_wait`"
         if not others and "ordered" in first.declared.get("limit", {}):
             gate = facts.gate(first.number, first.lane)
             for job in facts.jobs.values():
                 is_ready = job.origin.end + delay(job.origin) + TRANSIT < first.start and facts.gate_of(job) == gate
                 if is_ready and job.runs and job.runs[0].start > first.end:
                     yield f"job #{first.number} was alone in its batch at {first.start:.3f}, while {job} was waiting"
+
+
+def _may_close_batch(facts: Facts, runs: list[Run]) -> bool:
+    """Return whether a batch may start although it is not full. Retries are split, and released jobs have waited."""
+    first, opened_at = runs[0], min(map(facts.claimed_at, runs))
+    claims = [
+        claim
+        for job in facts.jobs.values()
+        for claim in job.stays
+        if "max_size" in job.origin.declared
+        if claim.state == "active" and claim.process == first.worker and overlaps(claim, opened_at, first.start)
+    ]
+    # With `per_lane`, a worker holds only one batch's worth of jobs for each slot.
+    bounds = [facts.plan.concurrency * task["max_size"] for task in facts.plan.tasks.values() if "per_lane" in task]
+    return len(claims) >= min([first.declared["max_size"], *bounds]) or any(
+        claim.token > 1 or claim.start + batch_wait(first.declared) < first.start + TICK for claim in claims
+    )

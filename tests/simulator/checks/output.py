@@ -19,8 +19,9 @@ def _reads(facts: Facts) -> Iterator[tuple[Job, Read]]:
         for other in facts.stand_ins(job):  # The reader of a duplicate follows the existing job.
             if _emits(facts, other).keys() & {chunk.value for chunk in read.chunks}:
                 job = other
-        if not facts.may_be_resent(job) and not facts.restarts(job):  # Those can create two jobs with one id.
-            yield job, read
+        # A reader that is under way as the job is created again may see either. Limit: lost replies. Limit: races.
+        if (life := facts.life_at(job, read.start)) is facts.life_at(job, read.end):
+            yield life, read
 
 
 def _emits(facts: Facts, job: Job) -> dict[str, Emit]:

@@ -25,8 +25,8 @@ from tests.simulator.checks.facts import (
     unique_key,
     uniqueness,
 )
-from tests.simulator.history import Run, Stay
-from tests.simulator.plan import MAX_ATTEMPTS, MAX_CRASHES, PAUSE, RAISED_CONCURRENCY, UNSERVED, Options
+from tests.simulator.history import ChildRun, Run, Stay
+from tests.simulator.plan import MAX_ATTEMPTS, MAX_CRASHES, PAUSE, RAISED_CONCURRENCY, SIGNAL_TIMEOUT, UNSERVED, Options
 
 Period = tuple[float, float]
 
@@ -42,6 +42,8 @@ _POLL = 2
 
 _REMOVED_LIMIT = 60
 _HELD_TICK = 30
+_FULL_SERVER = 5
+"""How long a job waits before it submits its child workflow again."""
 
 
 def ready_jobs_start_promptly(facts: Facts) -> Iterator[str]:
@@ -77,7 +79,7 @@ def _reasons(facts: Facts, job: Job, stay: Stay, busy: list[Period]) -> Iterator
             if facts.worker_faults(stay.start, stay.start + TRANSIT):
                 yield stay.start, stay.start + _HELD_TICK  # Limit: worker faults.
         case _ if stay.wait == "workflow":
-            yield from _children(facts)
+            yield from _children(facts, job)
         case _:
             yield 0, min(stay.due, _due(facts, job, stay))
             yield from _predecessors(facts, job) if stay.wait == "follow" else ()
@@ -116,7 +118,11 @@ def _wait_for_branches(facts: Facts, run: Run) -> float:
 
 
 def _next_due(facts: Facts, job: Job, run: Run) -> float:
-    due = (facts.due_after(run) or inf) + _wait_for_branches(facts, run)
+    # If a race or a fault hides which wait applies, the longest one does.
+    backoffs = [call.backoff for each in job.runs for call in facts.effects[each.serial]]
+    longest: float = max(SIGNAL_TIMEOUT, _FULL_SERVER, run.declared.get("backoff", 0), *backoffs)
+    latest = max(run.end, (facts.claim_of(run) or run).end) + longest
+    due = (facts.due_after(run) or latest) + _wait_for_branches(facts, run)
     if (
         run.outcome == "suspended"
         and facts.verdict(run)
@@ -159,10 +165,12 @@ def _node_due(facts: Facts, job: Job) -> float:
     return max([origin.end, *(stay.end for stay in stays), *(action.end + IDLE_PUMP for action in changes)])
 
 
-def _children(facts: Facts) -> Iterator[Period]:
-    """Yield when a job that `wait_for` has created was unfinished, or an operator had just deleted it."""
+def _children(facts: Facts, job: Job) -> Iterator[Period]:
+    """Yield when a job that this one's `wait_for` has created was unfinished, or an operator had just deleted it."""
+    serials = {run.serial for run in job.runs}
+    others = {child.job_id for child in facts.history.all(ChildRun) if child.parent not in serials} | facts.jobs.keys()
     for stay in facts.stays:
-        if stay.job_id not in facts.jobs and stay.queue != UNSERVED and stay.state != "dead":
+        if stay.job_id not in others and stay.queue != UNSERVED and stay.state != "dead":
             is_deleted = not stay.ended_for.startswith("worker")
             yield stay.start, stay.end + is_deleted * IDLE_PUMP  # Limit: periodic checks.
 

@@ -233,10 +233,10 @@ def _check_confirmations(job: Job) -> Iterator[str]:
 
 
 def _check_node(facts: Facts, job: Job) -> Iterator[str]:
-    """Check that cancelling or retrying a workflow reaches a node other than its handler. Limit: periodic checks."""
+    """Check that an action on a workflow reaches a node other than its handler. Limit: periodic checks."""
     call = job.origin.call
     is_last = call is facts.events[call.number].calls[-1]
-    for action in job.underwent(["workflows.cancel", "workflows.retry"]):
+    for action in job.underwent(["workflows.cancel", "workflows.delete", "workflows.retry"]):
         deadline = facts.delayed_until(action.end + IDLE_PUMP)
         for stay in job.stays if action.verdict == "True" else ():
             if action.event.do == "workflows.retry":
@@ -279,7 +279,7 @@ def _has_effect(facts: Facts, action: Action, job: Job, before: Listed, after: L
         is_skipped |= facts.needs_force(job, action.start) and "force" not in action.event.options
         return (after.state != "dead" and not after.error) or is_skipped or _is_replaced(facts, action, job)
     if name == "bulk.move":
-        return _is_moved(facts, job, before, after)
+        return _is_moved(facts, action, job, before, after)
     if name == "lanes.reassign" and action.verdict == "Reassigned":
         return after.lane == action.event.lane
     if name in RESCHEDULES and name != "jobs.reprocess" and before.state in ("delayed", "retrying"):
@@ -311,7 +311,7 @@ def _is_deleted(facts: Facts, action: Action, job: Job, before: Listed, after: L
             each.name == "concurrency" and each.covers(before.queue, before.lane, before.task)
             for each in facts.settings
         )
-        is_refused = before.state == "active" and (has_slot or _is_bound(facts, job))
+        is_refused = before.state == "active" and (has_slot or _is_bound(facts, job, action.end))
         return after is None or is_refused or bool(name == "jobs.free_memory" and is_needed)
     if before.state == "dead":
         return after is not None
@@ -323,19 +323,19 @@ def _is_deleted(facts: Facts, action: Action, job: Job, before: Listed, after: L
     return is_asked and (before.state == "active" or any(step.start <= action.end for step in steps))
 
 
-def _is_moved(facts: Facts, job: Job, before: Listed, after: Listed) -> bool:
+def _is_moved(facts: Facts, action: Action, job: Job, before: Listed, after: Listed) -> bool:
     if after.queue != before.queue:
         is_waiting = before.state in ("delayed", "retrying", "dead")
         return not is_waiting or (after.state, after.due, after.error) == (before.state, before.due, before.error)
     has_children = any(step.kind == "wait_for" for run in job.runs for step in facts.steps[run.serial])
-    return before.state in ("active", "blocked") or has_children or _is_bound(facts, job)
+    return before.state in ("active", "blocked") or has_children or _is_bound(facts, job, action.end)
 
 
-def _is_bound(facts: Facts, job: Job) -> bool:
+def _is_bound(facts: Facts, job: Job, time: float) -> bool:
     """Return whether a job has a feature for which a move, or a removal while it runs, is refused."""
     task = job.origin.call.task
-    is_limited = any(limit for limit, _, _ in facts.declared_limits(task)) or any(
-        each.task == task for each in facts.settings
+    is_limited = any(limit for limit, _, _ in facts.declared_limits(task, job.origin.start, time)) or any(
+        each.task == task and each.start <= time and job.origin.start <= each.end for each in facts.settings
     )
     return is_limited or job.origin.route in ("schedule", *WORKFLOWS) or unique_key(job.origin) is not None
 

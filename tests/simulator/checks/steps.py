@@ -22,11 +22,9 @@ from tests.simulator.plan import ITEMS, PAUSE, SIGNAL_TIMEOUT, Event
 
 def _journals(facts: Facts) -> Iterator[tuple[Job, list[Step]]]:
     """Yield each job's visits to each of its steps."""
-    for job in facts.jobs.values():
-        # A job that is created again starts from the beginning. Limit: lost replies. Limit: manual retries.
-        if not facts.may_be_resent(job) and not facts.restarts(job):
-            for name in dict.fromkeys(step.name for run in job.runs for step in facts.steps[run.serial]):
-                yield job, facts.steps_of(job, name)
+    for job in facts.all_lives:
+        for name in dict.fromkeys(step.name for run in job.runs for step in facts.steps[run.serial]):
+            yield job, facts.steps_of(job, name)
 
 
 def finished_steps_do_not_repeat(facts: Facts) -> Iterator[str]:
@@ -72,16 +70,16 @@ def durable_waits_end_on_time(facts: Facts) -> Iterator[str]:
 
 def signals_are_received_once(facts: Facts) -> Iterator[str]:
     """Each signal is received by one wait, oldest first, and no wait times out while one is stored."""
-    for job in facts.jobs.values():
+    for job in facts.all_lives:
         sent = [action.event.options.get("value", 1) for action in facts.signals(job) if action.verdict == "SignalSent"]
-        if len(set(sent)) < len(sent) and not facts.may_be_resent(job) and not facts.restarts(job):
+        if len(set(sent)) < len(sent):
             yield f"{job} stored a signal twice"
-    received: dict[str, list[int]] = {}
+    received: dict[Job, list[int]] = {}
     for job, visits in _journals(facts):
         step = next((step for step in visits if step.end < inf and step.kind == "wait_for_signal"), None)
         if step is None:
             continue
-        earlier = received.setdefault(job.id, [])
+        earlier = received.setdefault(job, [])
         signals = [(action.event.options.get("value", 1), action) for action in facts.signals(job)]
         stored = [(value, action) for value, action in signals if value not in earlier and action.start < step.end]
         confirmed = [(value, action) for value, action in stored if action.verdict in ("SignalSent", "Duplicate")]

@@ -39,8 +39,14 @@ def _must_block(facts: Facts, job: Job, time: float) -> bool:
         return False
     # A claim counts as a start until the worker has blocked or released the job. Limit: claimed jobs.
     claims = [each for each in past if each.state == "active"]
-    has_started = job.last_run(time) or any(
-        time <= each.end or each.ended_by not in ("block", "release") or _lost_key(facts, job, each) for each in claims
+    is_held = stay.state == "scheduled" and stay.wait == "hooks" and is_debounced(job.origin)
+    has_started = (
+        is_held
+        or job.last_run(time)
+        or any(
+            time <= each.end or each.ended_by not in ("block", "release") or _lost_key(facts, job, each)
+            for each in claims
+        )
     )
     return is_in_period or not (_ends_at_start(job.origin) and has_started)
 
