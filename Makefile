@@ -26,7 +26,8 @@
 #   make bench         run the benchmarks, and update the comparison in docs/benchmarks.md
 #   make bench-page    only redraw that page's charts and tables from bench/results.json
 
-PYTHON ?= $(shell for v in 3.11 3.12 3.13 3.14 3.15 3; do command -v python$$v && break; done)
+# An activated .venv is skipped, because it cannot be recreated with its own interpreter.
+PYTHON ?= $(shell PATH="$(subst $(CURDIR)/.venv/bin:,,$(PATH))"; for v in 3.11 3.12 3.13 3.14 3.15 3; do command -v python$$v && break; done)
 VENV ?= .venv
 SECONDS ?= 120
 FUZZ_SEED ?= $(shell date +%s)
