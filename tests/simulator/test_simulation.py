@@ -12,7 +12,7 @@ from echomq._utils import interrupts
 from echomq.client._async.retry import AsyncRetrier
 from tests.simulator.checker import check
 from tests.simulator.generator import generate
-from tests.simulator.history import Enqueue, Interrupt, Run, Wait
+from tests.simulator.history import Enqueue, Interrupt, Run, Step, Wait
 from tests.simulator.plan import POLL, SYNC, Call, Event, Plan
 from tests.simulator.runner import simulate
 from tests.simulator.shrinker import shrink
@@ -83,6 +83,22 @@ def test_a_job_that_a_resend_repeats_is_found(monkeypatch: pytest.MonkeyPatch) -
     assert check(simulate(plan)) == {}
     monkeypatch.setattr(AsyncRetrier, "_resend_unconfirmed", resend_blindly)
     assert "finished_jobs_do_not_repeat" in check(simulate(plan))
+
+
+def test_each_life_of_a_job_that_is_created_again_is_checked() -> None:
+    calls = [Call(1, "a", outcomes=["fail"]), Call(2, "a", steps=["step", "sleep"])]
+    history = simulate(Plan(1, {"a": {}}, [Event(0.5, "always", calls), Event(4, "workflows.retry", job=1)]))
+    visits = [step for step in history.all(Step) if step.kind == "step"]
+    assert ([step.is_executed for step in visits], check(history)) == ([True, False, True, False], {})
+    visits[-1].is_executed = True
+    assert "finished_steps_do_not_repeat" in check(history)
+
+
+def test_a_batch_that_starts_before_it_can_fill_is_found() -> None:
+    history = simulate(Plan(1, {"a": {"max_size": 4}}, [Event(0.5, "enqueue", [Call(1, "a")])]))
+    assert check(history) == {}
+    history.all(Run)[0].start -= 0.5
+    assert "batches_fill_within_their_bounds" in check(history)
 
 
 @pytest.mark.slow

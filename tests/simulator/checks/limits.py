@@ -363,6 +363,11 @@ def batches_fill_within_their_bounds(facts: Facts) -> Iterator[str]:
 def _may_close_batch(facts: Facts, runs: list[Run]) -> bool:
     """Return whether a batch may start although it is not full. Retries are split, and released jobs have waited."""
     first, opened_at = runs[0], min(map(facts.claimed_at, runs))
+    if any(
+        fault.kind in ("shutdown", "missing_key") and fault.process == first.worker and fault.start <= first.start
+        for fault in facts.faults
+    ):
+        return True  # A stopping worker fetches no more jobs.
     claims = [
         claim
         for job in facts.jobs.values()
