@@ -70,7 +70,8 @@ if throttle then
 end
 call('HSET', job_key, 'unspent', format_int(uncounted + 1),
   'unstarted_claims', format_int((parse_counter(job.unstarted_claims or '0') or 0) + 1))
-if job.cancel and not job.steps then
+local is_due = job.cancel and not job.steps
+if is_due then
   defer_job(base_key, id, 0, token, 'delay')
 else
   defer_job(base_key, id, nil, token, 'blocked', gate)
@@ -81,8 +82,8 @@ else
 end
 call('ZADD', gates_key, 0, gate)
 flush_lanes(base_key)
--- The watcher expects the next token later, so a worker has to plan again.
-if (throttle and throttle.rate) or (lane and lane.throttle and lane.throttle.rate) then
+-- The watcher expects the next job or token later, so a worker has to plan again.
+if is_due or (throttle and throttle.rate) or (lane and lane.throttle and lane.throttle.rate) then
   call('DEL', base_key .. 'watch')
   push_wakeups(base_key, 0, 1)
 end
