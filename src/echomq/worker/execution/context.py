@@ -19,7 +19,7 @@ from echomq._utils.redaction import REDACTED
 from echomq.client._async.tasks import steps as async_steps
 from echomq.client._sync.tasks import steps as sync_steps
 from echomq.client.records.tasks.output import OutputChange
-from echomq.client.records.tasks.replay import JournalReply, Replay
+from echomq.client.records.tasks.replay import JournalReply, Replay, may_finish_steps
 from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ServerError
 from echomq.protocol import Gone, Stale
 from echomq.protocol.output.records import LOG
@@ -334,7 +334,7 @@ def _hide_secrets(job: ActiveJob, data: bytes) -> bytes:
 
 
 def _is_stopped(job: ActiveJob) -> bool:
-    return job.stop_message is not None
+    return not may_finish_steps(job)
 
 
 def _check_lease(job: ActiveJob, verdict: object) -> None:

@@ -16,10 +16,10 @@ from echomq._utils.errors import MissingKeyError, OutOfMemoryError
 from echomq.client._sync.queue.consumer import ConsumerClient
 from echomq.client._sync.tasks.graphs import SyncChildWorkflows
 from echomq.client.records.tasks.iteration import create_iteration, identify_item
-from echomq.client.records.tasks.replay import JournalReply, Replay, RunningAttempt
+from echomq.client.records.tasks.replay import JournalReply, Replay, RunningAttempt, may_finish_steps
 from echomq.client.records.tasks.undo import StepCall
 from echomq.client.waits import SyncWaits
-from echomq.errors import CANCELLED, EchoMQError, WorkflowFailedError
+from echomq.errors import EchoMQError, WorkflowFailedError
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Updated
 from echomq.protocol.steps.calls import load_journal
@@ -74,9 +74,8 @@ def request_journal(jobs: ConsumerClient, attempt: RunningAttempt, record: NewRe
 
 def _wait_to_repeat(attempt: RunningAttempt, error: EchoMQError, *, outlasts_cancellation: bool = False) -> None:
     """Pause before a request is sent again, or raise its error if that is permanent or the attempt is over."""
-    message = attempt.stop_message
-    is_stopped = message is not None and not (outlasts_cancellation and message.startswith(CANCELLED))
-    if not (error.is_transient and attempt.is_leased) or is_stopped:
+    is_stopped = attempt.stop_message is not None and not outlasts_cancellation
+    if is_stopped or not (error.is_transient and may_finish_steps(attempt)):
         raise error
     _log.debug("Job %s: a step failed to reach the server, retrying: %s", attempt.job_id, error)
     SyncWaits.sleep(_RETRY_DELAY_S)
@@ -179,7 +178,8 @@ class SyncStepRunner:
         replay = self._replay
         replay.postpone_if_stopped()
         if replay.is_undoing:
-            self._run_undos_once_reached(before=record.number)  # A `TaskGroup` is about to cancel the other branches.
+            # A `TaskGroup` is about to cancel the other branches.
+            self._run_undos_once_reached(before=record.number)
         elif record.revival:  # It has not ended the job after all.
             self._save(replay.mark(record, ends_job=False))
         return replay.final_error(record, error)
@@ -322,7 +322,7 @@ class SyncStepRunner:
         return error
 
     def _let_finish(self, steps: Collection[str]) -> None:
-        while steps and self._replay.may_finish_calls:
+        while steps and may_finish_steps(self._replay.attempt):
             SyncWaits.sleep(_MIN_POLL_S)
 
     def _take_signal(self, wait: Record, names: Sequence[str], codec: ValueCodec) -> Record | None:
@@ -412,7 +412,7 @@ class SyncStepRunner:
             replay.check_waiting()
             if not replay.missing_undos and may_run and undos.lock.acquire(blocking=False):
                 # The caller may be in an `asyncio.timeout`, or in a `TaskGroup` whose other branch is about to raise.
-                SyncWaits.ignore_cancellation(self._run_undos, lambda: replay.may_finish_calls)
+                SyncWaits.ignore_cancellation(self._run_undos, partial(may_finish_steps, replay.attempt))
             # A coroutine that raised could have its `TaskGroup` cancel the undos.
             if not ((undos.lock.locked() and branches.is_coroutine) or replay.expects_undos(before)):
                 break

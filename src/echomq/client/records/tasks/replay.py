@@ -123,6 +123,12 @@ class RunningAttempt(Handler, Protocol):
         ...
 
 
+def may_finish_steps(attempt: RunningAttempt) -> bool:
+    """Return whether the steps in progress are given the time to finish and be stored. A cancellation allows that."""
+    message = attempt.stop_message
+    return attempt.is_leased and (message is None or message.startswith(CANCELLED))
+
+
 class Replay:
     """The state of an attempt's steps, which its threads and asyncio tasks share.
 
@@ -183,12 +189,6 @@ class Replay:
     def is_undoing(self) -> bool:
         """Whether the job has failed for good or was cancelled, so that this attempt only runs its undos."""
         return self.attempt.ending is not None
-
-    @property
-    def may_finish_calls(self) -> bool:
-        """Whether the steps in progress are given the time to finish."""
-        message = self.attempt.stop_message
-        return self.attempt.is_leased and (message is None or message.startswith(CANCELLED))
 
     @property
     def missing_undos(self) -> list[str]:
