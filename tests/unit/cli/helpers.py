@@ -17,6 +17,7 @@ from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.client._sync.tasks.references import SyncReferenceChecker
+from echomq.client.node_lease import NodeIdLease
 from echomq.client.records.inspection.stored_output import StoredOutput
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.protocol import Claimed, Taken
@@ -43,7 +44,7 @@ class FakeApp:
     def __init__(self) -> None:
         self.body = MemoryBody(audit=False)  # It would copy the database for each call.
         self.database = self.body.database
-        self.node_lease = OfflineLease()
+        self.node_lease: NodeIdLease = OfflineLease()
         self.round_trips: list[str] = []  # The transition or command name of each request.
         self.lose_replies_to: set[str] = set()
         self.denied: set[str] = set()
