@@ -17,6 +17,7 @@ from echomq._utils.errors import OutOfMemoryError
 from echomq.contrib.sqlalchemy import install
 from echomq.errors import PartialEnqueueError, QueueFullError, ValidationError, WorkflowNotFoundError
 from echomq.protocol import MoreToObliterate
+from echomq.worker.shutdown import ShutdownPhase
 from echomq.workflows import WorkflowState
 from tests.simulator import actions
 from tests.simulator.application import Behavior, Release
@@ -339,7 +340,7 @@ class _Simulation:
         self._producer.release = self._release_for(self._producer_process)
         for slot, process in list(self._slots.items()):
             self._record_fault("shutdown", process, inf, stops_at=self._kernel.now + event.seconds)
-            self._loop.call_later(event.seconds, self._workers[process].stop)
+            self._loop.call_later(event.seconds, self._workers[process].shut_down, ShutdownPhase.GRACEFUL)
             self._start_worker(slot)
 
     def _deploy_schedule(self, event: Event) -> None:
@@ -409,6 +410,15 @@ class _Simulation:
                 undo.job, undo.worker = event.calls[0].number if event.calls else None, event.worker
                 await self._act(undo)
 
+    async def _remove_schedules(self) -> None:
+        """Remove them again after the outbox has emptied, because one may have been waiting there."""
+        await self._undo("schedule")
+        if self._database and self._database.has_rows() and any(event.do == "schedule" for event in self._plan.events):
+            deadline = self._kernel.now + _PATIENCE
+            while self._database.has_rows() and self._kernel.now < deadline:  # noqa: ASYNC110 - nothing announces it
+                await asyncio.sleep(0.5)
+            await self._undo("schedule")
+
     async def _settle(self) -> bool:
         """End all pauses and schedules, and return whether the remaining work then gets done."""
         if self._server.full_until > self._kernel.now:
@@ -419,7 +429,7 @@ class _Simulation:
             self._schedules.clear()
             self._deploy(Event(0, "deploy", seconds=0.1))
             await asyncio.sleep(2 * SHUTDOWN_TIMEOUT)
-        await self._undo("schedule")
+        await self._remove_schedules()
         if {"evict", "workers.pause"} <= {event.do for event in self._plan.events}:
             # An evicted worker cannot be addressed until it reports again: when idle, every fourth time.
             await asyncio.sleep(4 * _WORKER_OPTIONS.report_interval_ms / 1000 + 1)

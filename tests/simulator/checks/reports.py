@@ -356,9 +356,9 @@ def nothing_outlives_its_retention(facts: Facts) -> Iterator[str]:
 
 
 def _is_line_in_use(facts: Facts, key: str) -> bool:
-    """Return whether the line of an ordered key has a dead job, or one whose worker was lost as it completed.
+    """Return whether the line of an ordered key has a dead job, or one whose worker was lost or lacked that rule.
 
-    Limit: periodic checks.
+    Limit: periodic checks. Limit: changed rules.
     """
     for job in facts.jobs.values() if ":gate:line:" in key else ():
         task = job.origin.call.task
@@ -368,6 +368,7 @@ def _is_line_in_use(facts: Facts, key: str) -> bool:
             for stay in job.last_stays
             for fault in facts.worker_faults(stay.end, stay.end + TRANSIT)
         )
+        is_left |= any(run.declared.get("limit") != job.origin.declared.get("limit") for run in job.runs[-1:])
         if is_left and any(f":gate:line:{name}:" in key for name in names):
             return True
     return False
