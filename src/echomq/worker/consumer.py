@@ -133,7 +133,9 @@ class QueueConsumer:
         queue.output.retention = retention
 
         events = self._events = EventPublisher.for_app(app, jobs.keys)
-        recorder = AckRecorder(name, queue.active, stats, self, report=self._report, events=events, metrics=metrics)
+        recorder = AckRecorder(
+            name, queue.active, stats, self, clock=clock, report=self._report, events=events, metrics=metrics
+        )
         history = HistoryWriter(app.history_options, clock, app.registry.keyring, options.release)
         delay = AckDelay(app.session, jobs.keys, queue.fetch, clock)
         self._acker = Acker(jobs.consumer, recorder, options, self, history=history, clock=clock, rng=rng, delay=delay)

@@ -485,6 +485,7 @@ class AckRecorder:
         active: The jobs whose leases are being renewed.
         stats: The worker's counters.
         listener: Notified of each outcome.
+        clock: The clock of the lease deadlines.
         report: Receives the verdicts during a shutdown.
         events: Publishes the outcomes, if events are enabled.
         metrics: Receives the finished attempts, unless metrics are off.
@@ -497,6 +498,7 @@ class AckRecorder:
         stats: WorkerStats,
         listener: AckListener,
         *,
+        clock: Clock,
         report: ShutdownReportBuilder,
         events: EventPublisher | None = None,
         metrics: QueueMetrics | None = None,
@@ -504,6 +506,7 @@ class AckRecorder:
         self._queue = queue
         self._active = active
         self._stats = stats
+        self._clock = clock
         self._listener = listener
         self._shutdown_report = report
         self._events = events
@@ -615,6 +618,8 @@ class AckRecorder:
             self._stats.unconfirmed += 1
             message = "Acknowledgement unconfirmed: its reply was lost, but it was probably applied"
             log_job_event(logging.WARNING, "unconfirmed", job, message)
+            if self._clock.monotonic_ms() >= job.lease.deadline_ms:
+                return  # The reaper or a later attempt may have ended the job instead, and has then run its hooks.
             if isinstance(ack.action, RetryAction | BuryAction):  # Nothing else would report this failure.
                 self._report(ack, Dead(job.job_id) if ack.is_final else Scheduled(job.job_id))
             elif isinstance(ack.action, Completion) and isinstance(verdict, Gone):

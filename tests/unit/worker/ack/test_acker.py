@@ -91,7 +91,7 @@ class AckerHarness:
         self.completed: list[ActiveJob] = []
         listener = Mock(job_scheduled=lambda _, ms: self.scheduled.append(ms), jobs_completed=self.completed.extend)
         report = Mock(record_ack=lambda job_id, verdict, **_: self.acked.append((job_id, verdict)))
-        recorder = AckRecorder("q", self.active, self.stats, listener, report=report)
+        recorder = AckRecorder("q", self.active, self.stats, listener, clock=self.clock, report=report)
         self.acker = Acker(
             cast("AsyncConsumerClient", self.queue),
             recorder,
