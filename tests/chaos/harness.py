@@ -12,6 +12,7 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
+from echomq import JobFilter
 from tests.chaos.application import FAILS_EVERY, SETTINGS_VARIABLE, Application, Settings, hold_marker
 from tests.chaos.checker import RECOVERY_MARGIN_S, resumed_at
 from tests.chaos.clients import KilledProducer, Producer, Worker
@@ -207,6 +208,8 @@ class Run:
         for primary in primaries:
             _make_workflows_due(primary, b"draft", b"completed", b"failed")
         with Application(self._cleanup_settings).app as app:
+            # A dead job keeps its child workflow for a retry. It is in the history by now, where it is judged.
+            app.bulk().remove(JobFilter(queues=list(self._cleanup_settings.workflow_queues), states=["dead"]))
             for queue in self._cleanup_settings.workflow_queues:
                 app.workflows(queue).sweep()
                 app.workflows(queue).pump()
