@@ -112,9 +112,9 @@ def hooks_report_each_end(facts: Facts) -> Iterator[str]:
         certain = sum(not facts.worker_faults(time, time + _NOTICE) for time in job.ends)
         # A node may also have been skipped or cancelled before it became a job. Limit: manual retries.
         nodes = facts.events[job.origin.call.number].calls if job.origin.route in WORKFLOWS else []
-        retries = {
+        retries = [
             each for node in facts.jobs.values() if node.origin.call in nodes for each in node.underwent(REVIVALS)
-        }
+        ]
         if not certain <= reported <= max(len(job.ends), 1) + len(retries):
             yield f"hooks reported {reported} of the {len(job.ends)} ends of {job}"
 
