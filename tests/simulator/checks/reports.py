@@ -28,7 +28,7 @@ from tests.simulator.checks.facts import (
     uniqueness,
 )
 from tests.simulator.history import Action, Hook, Leftovers, Listed, Wait
-from tests.simulator.plan import SIGNAL_TIMEOUT, TAG
+from tests.simulator.plan import RERUN, SIGNAL_TIMEOUT, TAG
 
 _HOOKS: dict[str, Verdict] = {"success": "completed", "failure": "dead"}
 _CAUSES = {
@@ -337,7 +337,8 @@ def _is_bound(facts: Facts, job: Job, time: float) -> bool:
     is_limited = any(limit for limit, _, _ in facts.declared_limits(task, job.origin.start, time)) or any(
         each.task == task and each.start <= time and job.origin.start <= each.end for each in facts.settings
     )
-    return is_limited or job.origin.route in ("schedule", *WORKFLOWS) or unique_key(job.origin) is not None
+    is_unique = unique_key(job.origin) is not None or job.origin.route == RERUN  # A key prevents a second copy.
+    return is_limited or is_unique or job.origin.route in ("schedule", *WORKFLOWS)
 
 
 def nothing_outlives_its_retention(facts: Facts) -> Iterator[str]:
