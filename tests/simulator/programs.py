@@ -54,7 +54,7 @@ class PlainError(ConnectionError):
 def generate_program(random: Random, *, is_short: bool = False) -> list[Statement]:
     """Return a program. A short one is for plans that have many, and fails more often."""
     generator = _Generator(random)
-    first = generator.step("step", _Scope(), may_fail=False)
+    first = generator.first
     if not is_short:
         return [first, *generator.block(_Scope()), *generator.block(_Scope(1))]
     last = Statement("step", "last", failures=random.choice((0, ALWAYS)), options=["never_retry"])
@@ -83,6 +83,7 @@ class _Generator:
         self._names = map("s{}".format, count())
         self._undo_rate = random.choice((0, 0.3, 0.7, 0.7))
         self._is_refused = random.random() < 0.08
+        self.first = self.step("step", _Scope(), may_fail=False)
 
     def block(self, scope: _Scope) -> list[Statement]:
         return [self._statement(scope) for _ in range(self._random.randint(1, 2))]
@@ -100,6 +101,11 @@ class _Generator:
     def _may_be_refused(self, scope: _Scope) -> bool:
         return self._is_refused and not scope.is_guarded
 
+    def _may_loop(self, scope: _Scope) -> bool:
+        """Of an undo and a loop in a branch, the later one is refused. The model has to know which that is."""
+        is_refused = self._may_be_refused(scope) and "undo" in self.first.options
+        return is_refused or not (scope.is_branch and self._undo_rate)
+
     def _statement(self, scope: _Scope) -> Statement:
         kinds = ["step"] * 5
         if not scope.is_branch or self._may_be_refused(scope):
@@ -107,7 +113,7 @@ class _Generator:
         if scope.is_racing or not scope.is_branch:
             kinds += ["call", "call", "fail"]
         if self._random.random() < 0.4 * scope.depth:
-            kinds = ["if", "loop", *_FORKS, *(() if scope.is_racing else _GUARDS)]
+            kinds = ["if", *["loop"] * self._may_loop(scope), *_FORKS, *(() if scope.is_racing else _GUARDS)]
         kind, inner = self._random.choice(kinds), replace(scope, depth=scope.depth - 1)
         match kind:
             case "step":

@@ -66,6 +66,17 @@ def test_job_dies_with_its_original_error_once_it_is_undone(case: Case) -> None:
     case.assert_no_change(reprocess(case.keys, J1), Compensated(J1))
 
 
+def test_late_write_of_a_branch_takes_no_attempt_from_the_undos(case: Case) -> None:
+    charge(case)
+    case.body.advance(2)
+    case.body.run(reap(case.keys, max_attempts=9, max_crashes=9))
+    claim(case)
+    assert case.body.run(bury(case.keys, J1, TWO, error="no stock")) == Scheduled(J1, is_undoing=True)
+    save(case, "late", UndoChange.NONE, TWO)
+    claim(case)
+    assert isinstance(case.body.run(retry(case.keys, J1, Token(3), delay_ms=0, max_attempts=2, error="x")), Scheduled)
+
+
 @pytest.mark.parametrize(("max_attempts", "crashes_before"), [(1, 1), (9, 2)])
 def test_reaper_gives_the_undos_a_crash_limit_of_their_own(case: Case, max_attempts: int, crashes_before: int) -> None:
     charge(case)

@@ -73,11 +73,7 @@ class _Model:
                     self._call(statement, suffix)
                     self._run(statement.body if self._results.get(name, 0) % 2 else statement.other, suffix)
                 case "loop":
-                    for item in LOOP_ITEMS:
-                        outer, self._open_items = self._open_items, self._open_items + 1
-                        self._call(statement, suffix + item)
-                        self._run(statement.body, suffix + item)
-                        self._open_items = outer  # An error leaves it open for the rest of its branch.
+                    self._loop(statement, suffix)
                 case "call":
                     self._call(statement, suffix)
                     self._plain_errors += statement.plain_failures
@@ -92,17 +88,24 @@ class _Model:
                 case _:
                     self._call(statement, suffix)
 
+    def _loop(self, statement: Statement, suffix: str) -> None:
+        if self._forks and self.undos:
+            raise _FinalError(statement.name + suffix)  # It is refused.
+        for item in LOOP_ITEMS:
+            outer, self._open_items = self._open_items, self._open_items + 1
+            self._call(statement, suffix + item)
+            self._run(statement.body, suffix + item)
+            self._open_items = outer  # An error leaves it open.
+
     def _fork(self, statement: Statement, suffix: str) -> None:
         earlier, plain_errors = set(self.calls), self._plain_errors
         causes: list[str] = []
-        open_items = self._open_items
         self._forks += 1
         for branch in (statement.body, statement.other):
             try:
                 self._run(branch, suffix)
             except (_StepError, _FinalError) as error:
                 causes += error.args
-            self._open_items = open_items
         self._forks -= 1
         if causes or self._plain_errors > plain_errors:
             self.racing[statement.do] |= self.calls.keys() - earlier

@@ -298,27 +298,40 @@ def test_cancellation_does_not_shorten_the_backoff_of_an_undo(jobs: MemoryApp) -
     assert service.done == ["flight", "-flight"]
 
 
-@pytest.mark.parametrize("breaks_again", [True, False])
-def test_undo_is_reached_through_an_item_that_a_branch_has_left(
-    jobs: MemoryApp, monkeypatch: pytest.MonkeyPatch, breaks_again: bool
-) -> None:
-    monkeypatch.setattr(undo, "_REACH_TIMEOUT_S", 0)
+async def search(ctx: Context, service: Service) -> None:
+    async for airline in ctx.aiterate("airlines", ["a", "b", "c"]):
+        if service.call(airline) == "b":
+            break
+
+
+@pytest.mark.parametrize(("books_first", "done"), [(True, ["hotel", "-hotel"]), (False, ["a", "b"])])
+def test_undo_is_refused_with_a_loop_in_a_branch(jobs: MemoryApp, books_first: bool, done: list[str]) -> None:
     service = Service()
 
-    async def search(ctx: Context) -> None:
-        async for airline in ctx.aiterate("airlines", ["a", "b", "c"]):
-            if service.call(airline) == "b" and (breaks_again or ctx.attempt == 1):
-                break
+    async def program(ctx: Context) -> None:
+        if books_first:
+            await service.book(ctx, "hotel")
+        await asyncio.gather(search(ctx, service))
+        await service.book(ctx, "flight")
+
+    job = enqueue(jobs, program)
+    jobs.drain(raise_errors=False)
+    assert service.done == done
+    assert "concurrent branch" in error_of(job)
+
+
+def test_undo_is_reached_past_a_step_that_has_left_its_loop(jobs: MemoryApp) -> None:
+    service = Service()
 
     async def program(ctx: Context) -> None:
-        await asyncio.gather(search(ctx))
+        await asyncio.gather(ctx.astep("search", search, ctx, service))
         await service.book(ctx, "flight")
         raise Fail("no")
 
     job = enqueue(jobs, program)
     jobs.drain(raise_errors=False)
-    assert service.done == ["a", "b", "flight", "b", *["-flight"] * breaks_again]
-    assert error_of(job).startswith("compensated: " if breaks_again else "undo incomplete: ")
+    assert service.done == ["a", "b", "flight", "-flight"]
+    assert error_of(job).startswith("compensated: ")
 
 
 @each_join
@@ -587,22 +600,19 @@ async def test_fake_job_lists_the_outstanding_undos() -> None:
 def test_retry_of_an_undo_starts_no_item(jobs: MemoryApp) -> None:
     service, booked = Service(**{"-flight": 1}), asyncio.Event()
 
-    async def notify(ctx: Context) -> None:
-        async for guest in ctx.aiterate("guests", ["ann", "bob"]):
-            await booked.wait()
-            service.call(guest)
-            jobs.clock.advance(1)
-            await cancel_and_wait(job, ctx)
-
     async def book(ctx: Context) -> None:
         await service.step(ctx, "quote")
-        await asyncio.sleep(0.01)  # In a replay, the other branch gets to its loop first.
+        await asyncio.sleep(0.01)  # In a replay, the task gets to its loop first.
         await service.book(ctx, "flight")
         booked.set()
 
     async def program(ctx: Context) -> None:
-        jobs.clock.advance(1)
-        await asyncio.gather(notify(ctx), book(ctx))
+        booking = asyncio.create_task(book(ctx))
+        async for guest in ctx.aiterate("guests", ["ann", "bob"]):
+            await booked.wait()
+            service.call(guest)
+            await cancel_and_wait(job, ctx)
+        await booking
 
     job = enqueue(jobs, program, max_attempts=2, backoff=10)
     jobs.run_for(60, raise_errors=False)

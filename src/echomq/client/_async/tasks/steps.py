@@ -263,8 +263,7 @@ class AsyncStepRunner:
             stored = await self._find(name, RecordKind.CURSOR)
             if stored is not None and not stored.value:
                 return
-            if not replay.must_repeat_item(name):
-                await self._check_may_start(name)
+            await self._check_may_start(name)
             iteration.resume(stored or await self._save(iteration.start()))
         is_first = True
         while (query := iteration.next_query()) is not None:
@@ -279,8 +278,6 @@ class AsyncStepRunner:
                 outer_owner = replay.output.enter(owner, is_step=False)
                 yield item
                 replay.output.leave(owner, outer_owner)
-                if replay.is_undoing:
-                    await self._check_may_start(name)
                 replay.check_committed(name)
                 await self._save(finished)
                 replay.output.finish(owner)

@@ -264,8 +264,7 @@ class SyncStepRunner:
             stored = self._find(name, RecordKind.CURSOR)
             if stored is not None and not stored.value:
                 return
-            if not replay.must_repeat_item(name):
-                self._check_may_start(name)
+            self._check_may_start(name)
             iteration.resume(stored or self._save(iteration.start()))
         is_first = True
         while (query := iteration.next_query()) is not None:
@@ -280,8 +279,6 @@ class SyncStepRunner:
                 outer_owner = replay.output.enter(owner, is_step=False)
                 yield item
                 replay.output.leave(owner, outer_owner)
-                if replay.is_undoing:
-                    self._check_may_start(name)
                 replay.check_committed(name)
                 self._save(finished)
                 replay.output.finish(owner)

@@ -37,7 +37,6 @@ from echomq.protocol.steps.records import (
     RecordKind,
     Suspension,
     describe_step,
-    undo_name,
 )
 from echomq.protocol.validation import check_step_name
 from echomq.tasks.context import RunningStep
@@ -82,6 +81,10 @@ _UNBOUND_UNDO: Final = (
 _SKIPPED_UNDO: Final = (
     "has `undo` or `irreversible` inside another step or an item of `ctx.iterate`, which a replay skips."
     " An item that was left early counts too. Give the option to the enclosing step, or use a plain `for` loop"
+)
+_UNDO_WITH_CONCURRENT_LOOP: Final = (
+    "cannot run, because a task with `undo` or `irreversible` cannot call `ctx.iterate` in a concurrent branch."
+    " Put that loop inside a step, or move it to the task's own function"
 )
 _COMPENSATED: Final = NewRecord("stage", RecordKind.STAGE, COMPENSATED.encode(), is_progress=False)
 _WAITS: Final = (RecordKind.SLEEP, RecordKind.WAIT, RecordKind.WORKFLOW)
@@ -165,6 +168,7 @@ class Replay:
         self._replied_at_ms = self._clock_offset_ms = 0
         self.interruption: BaseException | None = None
         self.has_saved_call = False
+        self._has_undo = self._has_concurrent_loop = False
         self._transactions = transactions
         self._taken: set[str] = set()  # The signals that a wait has received.
         # The order in which steps were called, and in which they raised their final errors.
@@ -233,6 +237,9 @@ class Replay:
         if (enclosing := self.enclosing_step) is not None:
             enclosing.nested.append(name)
             self._claims[name] = 0  # It follows whatever its enclosing step follows.
+        elif kind is RecordKind.CURSOR and not self.branches.is_main:
+            self._has_concurrent_loop = True
+            self._check_undos_reachable(name)
 
     def declare(self, call: StepCall, *, has_options: bool) -> None:
         """Check the options of a step that has been claimed, and keep its undo if this attempt has to run it."""
@@ -240,10 +247,18 @@ class Replay:
             raise self._refuse(call.name, _SKIPPED_UNDO)
         if has_options and self.enclosing_step:
             raise self.fail(call.name, "is retried with the step that encloses it. Give the options to that one")
+        if call.affects_undos:
+            self._has_undo = True
+            self._check_undos_reachable(call.name)
         if self.is_undoing:
             self.undos.reach(call)
         elif call.undo is not None and (variable := self.undos.find_unbound(call.undo)) is not None:
             raise self.fail(call.name, _UNBOUND_UNDO.format(variable))
+
+    def _check_undos_reachable(self, name: str) -> None:
+        """Refuse undos beside a branch's loop, in either order. A replay could not pass an item that it left early."""
+        if self._has_undo and self._has_concurrent_loop and not self.is_undoing:
+            raise self.fail(name, _UNDO_WITH_CONCURRENT_LOOP)
 
     def find(self, name: str, kind: RecordKind) -> Record | None:
         """Return the stored step, or None if it is new."""
@@ -402,17 +417,6 @@ class Replay:
         """Return whether another branch may yet reach a missing undo whose record precedes a number."""
         assert self.journal is not None
         return self.undos.expects_any(self.journal, self.steps, before=before, is_main=self.branches.is_main)
-
-    def must_repeat_item(self, name: str) -> bool:
-        """Return whether the unfinished item of an iteration began before a step whose undo has yet to be reached.
-
-        A branch may have left that item with `break` or an exception, and the way to the step then leads through it.
-        """
-        if not self.is_undoing or name not in self.steps:
-            return False
-        began_at_ms = max(step.saved_at_ms for step in list(self.steps.values()) if step.subject == name)
-        declared = [self.steps[undo_name(step)] for step in self.missing_undos]
-        return any(began_at_ms <= record.saved_at_ms - record.duration_ms for record in declared)
 
     def may_reach_undos(self, error: BaseException) -> bool:
         """Return whether a replay that has raised before it reached all its undos is worth repeating."""
