@@ -181,7 +181,8 @@ class LaneRules(Machine):
         ahead = (self.keys.schedule, self.keys.active, self.keys.schedules, self.keys.repeat, self.keys.throttled)
         watched = any(view.members(key) for key in ahead)
         releases_watch = watcher is not None and view.watcher() == watcher.encode()
-        wanted = self.keys.wake not in self.state and (servable or (releases_watch and watched))
+        leaves_jobs = watcher is not None and bool(view.members(self.keys.schedule))
+        wanted = self.keys.wake not in self.state and (servable or leaves_jobs or (releases_watch and watched))
         assert self.step(wake(self.keys, wakeups=wakeups, watcher=watcher)) is wanted
         assert watcher is None or QueueView(self.keys, self.state).watcher() != watcher.encode()
 

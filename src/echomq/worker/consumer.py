@@ -352,6 +352,7 @@ class QueueConsumer:
         services = (self._acker, *self._maintenance.services)
         await asyncio.gather(*(service.join(timeout_ms=timeout_ms) for service in services))
         await asyncio.gather(*(feature.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS) for feature in self._features))
+        await self._fetcher.wait_for_handovers()
         for job in self._acker.unacknowledged:
             self._report.record("abandoned", job.job_id)
             self.queue.active.discard([job])  # stop renewing its lease while other queues are still shutting down

@@ -134,6 +134,7 @@ class Fetcher(Service):
         self._linger = Linger(options.batch_window_ms)
         self._waiter = IdleWaiter(jobs.keys, wakeups or session, stats, self._capacity)
         self._due_timer = DueTimer(self._on_due)
+        self._handovers: list[asyncio.Task[None]] = []
 
         # A few rounds without progress are normal, since another worker may have been faster.
         max_ms = min(max(1, options.poll_interval_ms // 2), _MAX_BACKOFF_MS)
@@ -160,9 +161,15 @@ class Fetcher(Service):
         self._linger.interrupt()
 
     def job_scheduled(self, delay_ms: int) -> None:
-        """Report that this worker has rescheduled a job. Other workers are not notified of its due time."""
-        if not self.is_stopping:
+        """Report that this worker has rescheduled a job. Once it stops, it wakes another to keep the due time."""
+        if self.is_stopping:
+            self._handovers.append(asyncio.create_task(self._forward_wakeups(b"", watcher=self._watcher_id)))
+        else:
             self._due_timer.add(delay_ms)
+
+    async def wait_for_handovers(self) -> None:
+        """Wait until other workers know of the jobs that were rescheduled after `stop`."""
+        await asyncio.gather(*self._handovers)
 
     def end_long_poll(self) -> None:
         """Stop waiting for as many jobs as there was capacity for when the wait began."""
@@ -186,9 +193,10 @@ class Fetcher(Service):
                         raise
                     await self._handle_error(error)
         finally:
+            has_due_time = self._due_timer.remaining_ms is not None
             self._due_timer.cancel()
             self._wakeups = add_wakeups(self._wakeups, await self._waiter.close())
-        if self._waiter.has_waited and not self._error_backoff.failures:
+        if (self._waiter.has_waited or has_due_time) and not self._error_backoff.failures:
             # Always wake another worker: a token may have been lost while closing, and the watcher role is now vacant.
             await self._forward_wakeups(self._wakeups, watcher=self._watcher_id)
 

@@ -75,11 +75,19 @@ def test_wrong_key_type_raises(case: Case) -> None:
         case.assert_wrong_type(wake(case.keys, wakeups=1))
 
 
+def test_any_departing_worker_wakes_another_for_scheduled_jobs(case: Case) -> None:
+    seed = case.seed().scheduled(J1, due=1).watched("you", until=2)
+    case.given(seed)
+    case.assert_no_change(wake(case.keys, wakeups=9), verdict=False)
+    case.assert_step(wake(case.keys, wakeups=9, watcher="me"), verdict=True, after=seed.copy().wake_tokens(1))
+
+
 def test_departing_watcher_wakes_a_replacement(case: Case) -> None:
     repeating = (case.seed().schedule("s", due=1), case.seed().repeat("s", due=1))
     for seed in (case.seed().scheduled(J1, due=1), case.seed().active(J1, 1, expires=1), *repeating):
         case.given(seed.copy().watched("me", until=1))
         case.assert_step(wake(case.keys, wakeups=9, watcher="me"), verdict=True, after=seed.copy().wake_tokens(1))
+    for seed in (case.seed().active(J1, 1, expires=1), *repeating):
         case.given(seed.copy().watched("you", until=1))
         case.assert_no_change(wake(case.keys, wakeups=9, watcher="me"), verdict=False)
         case.given(seed.copy().watched("me", until=1).wake_tokens(2))

@@ -37,8 +37,6 @@ _SWEEP = 1.0
 """How often workers look for gates that an operator has changed, and for jobs that await their hooks."""
 _RECHECK = 5
 """How often a debounced job checks on a predecessor that is suspended."""
-_POLL = 2
-"""For how long an idle worker may not look for scheduled jobs, for each of its queues and shards."""
 
 _REMOVED_LIMIT = 60
 _HELD_TICK = 30
@@ -84,11 +82,6 @@ def _reasons(facts: Facts, job: Job, stay: Stay, busy: list[Period]) -> Iterator
             yield 0, min(stay.due, _due(facts, job, stay))
             yield from _predecessors(facts, job) if stay.wait == "follow" else ()
     yield from busy if stay.state == "scheduled" else ()
-    for fault in facts.faults if stay.state == "scheduled" else ():
-        left = (each for each in facts.stays if (each.process, each.shard) == (fault.process, stay.shard))
-        # Only the earliest scheduled job wakes a worker. Limit: periodic checks.
-        if fault.kind == "shutdown" and any(0 < each.due <= stay.due and stay.start < each.end for each in left):
-            yield fault.start, fault.end + _POLL * len(facts.plan.queues) * facts.plan.shards
 
 
 def _absences(facts: Facts, job: Job) -> Iterator[Period]:

@@ -13,7 +13,8 @@
 --   `0`: a token is already queued, or there is nothing to do
 --
 -- If the caller is the watcher, it gives up that role, and another worker is woken to take over if anything can become
--- due. DEL comes first so that this works at maxmemory.
+-- due. Any other caller that gives its name may have scheduled jobs that only it knows of, so those count as work.
+-- DEL comes first so that this works at maxmemory.
 --@use parse_int
 --@use or_raise
 --@use try_read
@@ -31,6 +32,8 @@ if is_watcher and idle and not has_work then
   local repeats = (try_read('ZCARD', base_key .. 'schedules') or 0) + (try_read('ZCARD', base_key .. 'repeat') or 0)
   has_work = timers + repeats + (try_read('ZCARD', base_key .. 'throttled') or 0) > 0
   wakeups = 1
+elseif watcher and watcher ~= '' and idle and not has_work then
+  has_work, wakeups = or_raise(try_read('ZCARD', base_key .. 'schedule')) > 0, 1
 end
 
 if is_watcher then

@@ -267,13 +267,15 @@ async def test_due_timer_interrupts_parking() -> None:
     await harness.stop()
 
 
-async def test_job_scheduled_after_stop_sets_no_timer() -> None:
+async def test_job_scheduled_after_stop_is_left_to_another_worker() -> None:
     harness = FetchHarness(ready=0, slots=1)
     harness.fetcher.start()
     await harness.wait_until_parked()
     await harness.stop()
     harness.fetcher.job_scheduled(HOUR_MS)
     assert harness.fetcher._due_timer.remaining_ms is None
+    await harness.fetcher.wait_for_handovers()
+    assert harness.queue.wake_calls == [(1, *harness.queue.watchers)] * 2
 
 
 async def test_due_timer_triggers_maintenance_when_all_slots_are_busy() -> None:
