@@ -59,7 +59,7 @@ export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* $(CORES))
 .NOTPARALLEL:
 
 demo: $(VENV)/installed
-	$(BIN)/echomq demo
+	$(BIN)/python -m examples.demo $(ARGS)
 
 # Each step of the set-up uses one core, so they overlap. If the native module does not compile, its tests say so.
 # The fast tests rarely wait, and each pytest process has to collect them all, so there are fewer processes.

@@ -1,4 +1,4 @@
-"""Run the demo repeatedly, killing a worker each time.
+"""Run the demo repeatedly, killing a worker each time. Start it in the root of the repository.
 
     python tools/soak_demo.py --times 20
     python tools/soak_demo.py --times 200 --directory src --url unix:///run/valkey.sock
@@ -20,9 +20,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--times", type=int, default=20, help="number of runs (default: 20)")
     parser.add_argument("--directory", help="directory to process (default: the Python standard library)")
-    parser.add_argument("--url", help="server URL (default: the embedded server)")
+    parser.add_argument("--url", help="server URL (default: a temporary server)")
     args = parser.parse_args()
-    command = [sys.executable, "-m", "echomq.cli.main", "demo", "--json"]
+    command = [sys.executable, "-m", "examples.demo", "--json"]
     command += [args.directory] if args.directory else []
     command += ["--url", args.url] if args.url else []
     start = time.monotonic()

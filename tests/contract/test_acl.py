@@ -80,7 +80,7 @@ def script_commands(transition: Transition, known: set[str]) -> set[str]:
 def client_commands(known: set[str]) -> set[str]:
     """Return the commands that start a tuple or an argument list in the Python source."""
     found = set()
-    for path in [path for path in SOURCE.rglob("*.py") if not {"testing", "embedded", "demo"} & {*path.parts}]:
+    for path in [path for path in SOURCE.rglob("*.py") if not {"testing", "embedded"} & {*path.parts}]:
         pattern = r'\(\s*b?"([A-Z]+)(?:(?:", b?"| )([A-Z-]+))?"(?!, (?:b?"HEAD|"HELLO))'
         for name, subcommand in re.findall(pattern, path.read_text(encoding="utf-8")):
             found.add(full if (full := f"{name}|{subcommand}".lower()) in known else name.lower())

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from echomq.cli.demo.display import DemoProgress
+from examples.demo.display import DemoProgress
 
 __all__ = ["RecordingDisplay", "SampleTree"]
 

@@ -1,4 +1,4 @@
-"""`echomq demo` as a subprocess: output, exit codes and cleanup after signals."""
+"""The demo as a subprocess: output, exit codes and cleanup after signals."""
 
 import contextlib
 import json
@@ -21,18 +21,10 @@ pytestmark = pytest.mark.slow
 
 TIMEOUT_S = 60.0
 
-# Restore the SIGINT handler: a test run started in the background inherits an ignored SIGINT.
-PROGRAM = """
-import signal
-signal.signal(signal.SIGINT, signal.default_int_handler)
-from echomq.cli.main import run
-run()
-"""
-
 
 @contextlib.contextmanager
 def start_demo(server: RealServer, *arguments: str) -> Iterator["subprocess.Popen[str]"]:
-    command = [sys.executable, "-c", PROGRAM, "demo", "--url", server.url, *arguments]
+    command = [sys.executable, "-m", "examples.demo", "--url", server.url, *arguments]
     environ = {name: value for name, value in os.environ.items() if not name.startswith("ECHOMQ_")}
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environ, start_new_session=True
@@ -136,5 +128,5 @@ def test_missing_directory_is_usage_error(real_server: RealServer, tmp_path: Pat
         out, err = process.communicate(timeout=TIMEOUT_S)
 
     assert (process.returncode, out) == (2, "")
-    assert err.startswith(f"echomq: {tmp_path / 'missing'} is not a directory")
+    assert err.startswith(f"demo: {tmp_path / 'missing'} is not a directory")
     assert "Traceback" not in err

@@ -1,4 +1,4 @@
-"""`echomq demo --dashboard` as a subprocess: its workload and its cleanup."""
+"""The demo's simulated shop as a subprocess: its workload and its cleanup."""
 
 import contextlib
 import json
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 
 @contextlib.contextmanager
 def start_demo(temporary: Path, *arguments: str) -> Iterator["subprocess.Popen[str]"]:
-    command = [sys.executable, "-m", "echomq", "demo", "--dashboard", "--port", "0", "--json", *arguments]
+    command = [sys.executable, "-m", "examples.demo.shop", "--port", "0", "--json", *arguments]
     environ = {**os.environ, "TMPDIR": str(temporary), "ECHOMQ_URL": "unix:///unused", "ECHOMQ_NAMESPACE": "unused"}
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environ) as process:
         try:
@@ -80,7 +80,7 @@ def test_runs_workload_until_interrupted_and_leaves_nothing_behind(tmp_path: Pat
 def test_workers_and_server_exit_when_demo_is_killed(tmp_path: Path) -> None:
     with start_demo(tmp_path) as process:
         read_urls(process)
-        wait_until(lambda: count_processes(tmp_path) >= 7)  # The demo, and two of each: server, supervisor, worker.
+        wait_until(lambda: count_processes(tmp_path) >= 5)  # The demo, the server, its daemon and two workers.
         process.kill()
         wait_until(lambda: count_processes(tmp_path) == 0)
 

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from echomq._utils.text import pluralize
-from echomq.cli.demo.display import describe_files
-from echomq.cli.demo.workload import default_directory, display_path, find_files
 from echomq.errors import InvalidOptionError
+from examples.demo.display import describe_files
+from examples.demo.workload import default_directory, display_path, find_files
 from tests.e2e.helpers import SampleTree
 
 

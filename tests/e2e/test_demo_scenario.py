@@ -7,17 +7,17 @@ from pathlib import Path
 
 import pytest
 
-from echomq.cli.demo.errors import DemoFailedError, NoFilesError
-from echomq.cli.demo.report import DemoReport
-from echomq.cli.demo.scenario import DemoOptions, run_demo
-from echomq.cli.demo.worker import digest_file
+from examples.demo.errors import DemoFailedError, NoFilesError
+from examples.demo.report import DemoReport
+from examples.demo.scenario import DemoOptions, run_demo
+from examples.demo.worker import digest_file
 from tests.e2e.helpers import RecordingDisplay, SampleTree
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer
 
 MISCOUNTING_WORKER = """
 import sys
-from echomq.cli.demo import worker
+from examples.demo import worker
 original = worker.digest_file
 def miscount(path):
     digest = original(path)
@@ -29,7 +29,7 @@ sys.exit(worker.main())
 FAILING_WORKER = """
 import sys
 from echomq import WorkerOptions
-from echomq.cli.demo import worker
+from examples.demo import worker
 original = worker.digest_file
 def fail(path):
     if path.endswith(b"/007.txt"):
@@ -59,7 +59,7 @@ def is_running(pid: int) -> bool:
 
 
 def run_scenario(server: RealServer, tree: Path, display: RecordingDisplay, *program: str) -> DemoReport:
-    command = (sys.executable, *(program or ("-m", "echomq.cli.demo.worker")))
+    command = (sys.executable, *(program or ("-m", "examples.demo.worker")))
     return run_demo(server.url, DemoOptions(directory=tree, worker_command=command), display)
 
 

@@ -22,7 +22,7 @@ from echomq.cli.commands import (
     workers,
     workflow,
 )
-from echomq.cli.commands.run import dashboard, demo, exporter, server, tour, worker
+from echomq.cli.commands.run import dashboard, exporter, server, tour, worker
 
 app = typer.Typer(
     name="echomq",
@@ -65,7 +65,6 @@ command(app, examples=server.EXAMPLES)(server.server)
 command(app, examples=doctor.EXAMPLES)(doctor.doctor)
 command(app, examples=events.EXAMPLES)(events.events)
 command(app, examples=audit.EXAMPLES)(audit.audit)
-command(app, examples=demo.EXAMPLES)(demo.demo)
 command(app, examples=tour.EXAMPLES)(tour.tour)
 command(app, examples=acl.EXAMPLES)(acl.acl)
 app.add_typer(workers.group)

@@ -133,10 +133,10 @@ def print_table(
         print_lines(format_table(rows, max_width=terminal_width() if fit_last_column else None))
 
 
-def print_url(url: str, *, json: bool, **details: JsonValue) -> None:
-    """Print the URL that a command serves. `details` only appear in JSON."""
+def print_url(url: str, *, json: bool) -> None:
+    """Print the URL that a command serves."""
     if json:
-        print_json({"url": url, **details})
+        print_json({"url": url})
     else:
         print_lines([url])
 

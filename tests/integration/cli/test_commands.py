@@ -145,9 +145,9 @@ def test_version_flag(entry_point: str) -> None:
 
 
 @pytest.mark.slow
-def test_entry_point_and_demo_worker_import_no_extras() -> None:
+def test_entry_point_and_worker_import_no_extras() -> None:
     program = (
-        "import sys, echomq.cli.main, echomq.cli.demo.worker;"
+        "import sys, echomq.cli.main, echomq.app, echomq.worker;"
         "assert not {'typer', 'rich', 'pythonjsonlogger', 'watchfiles'} & set(sys.modules)"
     )
     subprocess.run([sys.executable, "-c", program], check=True)

@@ -23,7 +23,7 @@ from tests.support.topologies import ClusterDeployment
 from tests.support.web import Document, add_schedule, is_schedule_paused, web_process
 
 WITHOUT_SERVER = {"acl", "module", "server"}
-TESTED_SEPARATELY = {"celery", "dashboard", "demo", "doctor", "events", "exporter", "outbox", "tour", "worker"}
+TESTED_SEPARATELY = {"celery", "dashboard", "doctor", "events", "exporter", "outbox", "tour", "worker"}
 
 
 def command_names(command: Any = ROOT_COMMAND, path: str = "") -> Iterator[str]:
@@ -35,8 +35,8 @@ def is_listed(app: EchoMQ, name: str) -> bool:
     return any(worker.name == name for worker in app.inspector().workers())
 
 
-def run_process(cluster: ClusterDeployment, *arguments: str) -> None:
-    command = [sys.executable, "-m", "echomq", *arguments]
+def run_process(cluster: ClusterDeployment, *arguments: str, module: str = "echomq") -> None:
+    command = [sys.executable, "-m", module, *arguments]
     environ = {**os.environ, "ECHOMQ_URL": cluster.url}
     subprocess.run(command, cwd=Path(__file__).parents[3], env=environ, timeout=WAIT_TIMEOUT_S, check=True)
 
@@ -186,7 +186,7 @@ def test_dashboard_takes_and_audits_an_action(cluster: ClusterDeployment) -> Non
 
 @pytest.mark.extended
 def test_demo_succeeds_and_deletes_its_queue(cluster: ClusterDeployment) -> None:
-    run_process(cluster, "demo", "--limit", "200")
+    run_process(cluster, "--limit", "200", module="examples.demo")
     assert cli(f"queue list --url {cluster.url} --json").data["queues"] == []
 
 

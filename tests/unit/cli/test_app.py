@@ -44,7 +44,7 @@ def test_help_ends_with_two_examples(path: str) -> None:
 def test_commands_that_connect_accept_a_namespace(path: str) -> None:
     flags = {parameter.opts[0] for parameter in COMMANDS[path].params}
     has_role = path == "echomq acl"
-    assert ("--namespace" in flags) == (has_role or ("--url" in flags and path != "echomq demo"))
+    assert ("--namespace" in flags) == (has_role or "--url" in flags)
 
 
 @pytest.mark.parametrize("path", COMMANDS)

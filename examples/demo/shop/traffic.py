@@ -1,4 +1,4 @@
-"""The jobs that `echomq demo --dashboard` enqueues for the tasks in `shop.py`."""
+"""The jobs that the simulated shop enqueues for the tasks in `tasks.py`."""
 
 import itertools
 import math
@@ -6,7 +6,7 @@ import random
 import time
 from typing import Any, Final
 
-from echomq.app import EchoMQ
+from echomq import EchoMQ
 
 _TENANTS: Final = (
     *("megamart", "blue-harbor", "cedar-and-co", "daily-grind", "evergreen", "fox-books", "golden-hour", "hilltop"),

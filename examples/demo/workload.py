@@ -9,20 +9,20 @@ import os
 import re
 import stat
 import sysconfig
+import time
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from echomq._utils.clock import SYSTEM_CLOCK, Clock
-from echomq.cli.demo.errors import NoFilesError
-from echomq.cli.demo.worker import encode_job
-from echomq.cli.output import escape
-from echomq.client._sync.queue.jobs import Jobs
+from echomq import JobId
+from echomq.client import Jobs
 from echomq.errors import InvalidOptionError
 from echomq.protocol import NewJob
-from echomq.protocol.ids import JobId
+from examples.demo.errors import NoFilesError
+from examples.demo.text import escape
+from examples.demo.worker import encode_job
 
 DEFAULT_MAX_FILES: Final = 20_000
 
@@ -156,9 +156,8 @@ class FileEnqueuer:
         enqueued_at_ms: When each folder's most recent job was enqueued, on the local clock.
     """
 
-    def __init__(self, jobs: Jobs, file_set: FileSet, *, clock: Clock = SYSTEM_CLOCK) -> None:
+    def __init__(self, jobs: Jobs, file_set: FileSet) -> None:
         self._jobs = jobs
-        self._clock = clock
         self._files = largest_first(file_set.files, file_set.directory)
         self.paths: dict[JobId, bytes] = {}
         self.folders: dict[JobId, bytes | None] = {}
@@ -179,4 +178,4 @@ class FileEnqueuer:
             self.paths[job.job_id] = path
             self.folders[job.job_id] = folder
         self._jobs.enqueue_many(new_jobs)
-        self.enqueued_at_ms |= dict.fromkeys({folder for _, folder in batch}, self._clock.unix_ms())
+        self.enqueued_at_ms |= dict.fromkeys({folder for _, folder in batch}, time.time_ns() // 1_000_000)

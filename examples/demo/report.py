@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final, Literal, TypeAlias, assert_never
 
-from echomq.cli.demo.worker import FileDigest, JournalEntry, decode_digest, digest_file
-from echomq.cli.demo.workload import display_path, lane_for_folder
+from echomq import JobId
 from echomq.protocol import Failed, Finished, Gone, Waiting
-from echomq.protocol.ids import JobId
+from examples.demo.worker import FileDigest, JournalEntry, decode_digest, digest_file
+from examples.demo.workload import display_path, lane_for_folder
 
 
 def waits_ms(entries: Iterable[JournalEntry], job_ids: Iterable[JobId]) -> list[int]:

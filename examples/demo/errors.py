@@ -1,4 +1,4 @@
-"""Exceptions raised by `echomq demo`."""
+"""Exceptions raised by the demo."""
 
 from echomq.errors import EchoMQError, ValidationError
 

@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from echomq.cli.commands.run.demo import format_report, report_to_json
-from echomq.cli.demo.report import DemoReport, Fairness, LaneStats, Problem
+from examples.demo.report import DemoReport, Fairness, LaneStats, Problem
+from examples.demo.summary import format_report, report_to_json
 
 REPORT = DemoReport(
     directory="/lib",

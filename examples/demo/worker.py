@@ -1,4 +1,4 @@
-"""The demo's worker process, started as `python -m echomq.cli.demo.worker`.
+"""The demo's worker process, started as `python -m examples.demo.worker`.
 
 It reads a `DemoWorkerConfig` from the first line of stdin and prints `ready` once connected. The line `go` opens its
 `KillGate`. It stops when stdin closes, so it cannot outlive the demo.
@@ -11,6 +11,7 @@ import signal
 import struct
 import sys
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,11 +19,7 @@ from typing import IO, Final, Protocol
 
 import msgspec
 
-from echomq._utils.clock import SYSTEM_CLOCK, Clock
-from echomq.app import EchoMQ
-from echomq.protocol.ids import JobId
-from echomq.protocol.records import Token
-from echomq.worker import Worker, WorkerOptions
+from echomq import EchoMQ, JobId, Worker, WorkerOptions
 
 LEASE_MS: Final = 2_000
 _RECORD: Final = struct.Struct(">14sQQ")
@@ -33,7 +30,7 @@ class JournalEntry:
     """The start of an attempt, in Unix milliseconds on the local clock."""
 
     job_id: JobId
-    token: Token
+    token: int
     at_ms: int
 
 
@@ -43,16 +40,15 @@ class JournalWriter:
     Each entry is a single unbuffered append, so it survives SIGKILL. Unlike a pipe, a file never blocks the worker.
     """
 
-    def __init__(self, path: Path, *, clock: Clock = SYSTEM_CLOCK) -> None:
+    def __init__(self, path: Path) -> None:
         self._fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        self._clock = clock
         self._lock = threading.Lock()
         self._count = 0
 
-    def append(self, job_id: JobId, token: Token) -> int:
+    def append(self, job_id: JobId, token: int) -> int:
         """Record an attempt and return the number of entries written so far."""
         with self._lock:
-            os.write(self._fd, _RECORD.pack(job_id.encode(), token, self._clock.unix_ms()))
+            os.write(self._fd, _RECORD.pack(job_id.encode(), token, time.time_ns() // 1_000_000))
             self._count += 1
             return self._count
 
@@ -82,7 +78,7 @@ class JournalReader:
             return []
         complete_size = len(content) // _RECORD.size * _RECORD.size
         return [
-            JournalEntry(JobId.parse(job_id), Token(token), at_ms)
+            JournalEntry(JobId.parse(job_id), token, at_ms)
             for job_id, token, at_ms in _RECORD.iter_unpack(content[:complete_size])
         ]
 
@@ -109,11 +105,11 @@ class RunningJob(Protocol):
     """The attributes of the job context that the handler uses."""
 
     @property
-    def job_id(self) -> JobId: ...  # noqa: D102
+    def job_id(self) -> JobId: ...
     @property
-    def token(self) -> int: ...  # noqa: D102
+    def token(self) -> int: ...
     @property
-    def payload(self) -> bytes | None: ...  # noqa: D102
+    def payload(self) -> bytes | None: ...
 
 
 class DigestHandler:
@@ -125,7 +121,7 @@ class DigestHandler:
 
     def handle(self, context: RunningJob) -> bytes:
         """Return the encoded digest of the job's file. Runs concurrently in threads."""
-        started = self._journal.append(context.job_id, Token(context.token))
+        started = self._journal.append(context.job_id, context.token)
         self._gate(started)
         job = msgspec.msgpack.decode(context.payload or b"", type=FileJob)
         return msgspec.msgpack.encode(digest_file(job.path))

@@ -5,12 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from echomq.cli.demo.report import MIN_WINDOW_STARTS, Fairness, LaneStats, jain_index, lane_stats, measure_fairness
-from echomq.cli.demo.worker import JournalEntry
-from echomq.cli.demo.workload import lane_for_folder, largest_first, top_level_folder
-from echomq.protocol.ids import JobId
+from echomq import JobId
 from echomq.protocol.keys import check_lane
-from echomq.protocol.records import Token
+from examples.demo.report import MIN_WINDOW_STARTS, Fairness, LaneStats, jain_index, lane_stats, measure_fairness
+from examples.demo.worker import JournalEntry
+from examples.demo.workload import lane_for_folder, largest_first, top_level_folder
 
 FIRST_SNOWFLAKE = 1 << 40
 
@@ -20,7 +19,7 @@ def make_id(number: int) -> JobId:
 
 
 def start(number: int, at_ms: int, *, token: int = 1) -> JournalEntry:
-    return JournalEntry(make_id(number), Token(token), at_ms)
+    return JournalEntry(make_id(number), token, at_ms)
 
 
 @pytest.mark.parametrize(

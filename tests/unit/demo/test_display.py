@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from echomq.cli.demo.display import DemoProgress, LineDisplay, LiveDisplay, ThroughputMeter, create_display
+from examples.demo.display import DemoProgress, LineDisplay, LiveDisplay, ThroughputMeter, create_display
 from tests.support.fakes import FakeClock
 
 PROGRESS = DemoProgress(total=2000, waiting=100, running=20, done=1880, per_s=1234.0, phase="processing")
@@ -18,7 +18,7 @@ class Terminal(io.StringIO):
 
 def test_line_display_prints_once_per_second() -> None:
     stream, clock = io.StringIO(), FakeClock()
-    display = LineDisplay(stream, clock=clock)
+    display = LineDisplay(stream, clock=clock.monotonic_ms)
 
     for _ in range(41):
         display.update(PROGRESS)
@@ -63,7 +63,7 @@ def test_live_display_is_only_used_on_terminal() -> None:
 
 def test_meter_throttles_samples_and_computes_throughput() -> None:
     clock = FakeClock()
-    meter = ThroughputMeter(clock=clock)
+    meter = ThroughputMeter(clock=clock.monotonic_ms)
     assert meter.per_s == 0.0
     for done in range(0, 500, 50):
         assert meter.is_due()
@@ -76,7 +76,7 @@ def test_meter_throttles_samples_and_computes_throughput() -> None:
 
 def test_stall_is_measured_from_last_progress() -> None:
     clock = FakeClock()
-    meter = ThroughputMeter(clock=clock)
+    meter = ThroughputMeter(clock=clock.monotonic_ms)
     meter.record(1)
     clock.now_ms += 700
     meter.record(1)

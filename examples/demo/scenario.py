@@ -3,27 +3,24 @@
 The run uses its own queue. The queue and the worker processes are cleaned up even after an error or an interrupt.
 """
 
-import contextlib
 import os
 import secrets
-import shutil
 import signal
-import stat
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from echomq._utils.text import pluralize
-from echomq.app import EchoMQ
-from echomq.cli.demo.display import DemoProgress, Display, ThroughputMeter, describe_files
-from echomq.cli.demo.errors import DemoFailedError
-from echomq.cli.demo.processes import WORKER_COMMAND, DemoProcess, KillRecord, ProcessManager
-from echomq.cli.demo.report import (
+from echomq import EchoMQ, JobId
+from echomq.client import Jobs, Lanes
+from echomq.protocol import Finished, HasActiveJobs, MoreToObliterate, NotPaused
+from examples.demo.display import DemoProgress, Display, ThroughputMeter, describe_files
+from examples.demo.errors import DemoFailedError
+from examples.demo.processes import WORKER_COMMAND, DemoProcess, KillRecord, ProcessManager
+from examples.demo.report import (
     MAX_REPORTED_PROBLEMS,
     DemoReport,
     Problem,
@@ -35,29 +32,15 @@ from echomq.cli.demo.report import (
     verify_results,
     waits_ms,
 )
-from echomq.cli.demo.worker import LEASE_MS, DemoWorkerConfig, FileDigest, digest_file
-from echomq.cli.demo.workload import DEFAULT_MAX_FILES, FileEnqueuer, FileSet, display_path, find_files
-from echomq.client._sync.queue.jobs import Jobs
-from echomq.client._sync.queue.lanes import Lanes
-from echomq.embedded.locks import FileLock
-from echomq.errors import EmbeddedServerError
-from echomq.protocol import Finished, HasActiveJobs, MoreToObliterate, NotPaused
-from echomq.protocol.ids import JobId
-from echomq.protocol.queries.records import Counts
-from echomq.protocol.queues.records import Obliterated
-from echomq.protocol.states import CountName
+from examples.demo.text import pluralize
+from examples.demo.worker import LEASE_MS, DemoWorkerConfig, FileDigest, digest_file
+from examples.demo.workload import DEFAULT_MAX_FILES, FileEnqueuer, FileSet, display_path, find_files
 
 _RESULT_BATCH_SIZE: Final = 500
 _STALL_TIMEOUT_MS: Final = 30_000  # Unfinished jobs count as lost after this long without progress.
 
-_MAX_OBLITERATE_CALLS: Final = 1_000_000
-_UNFINISHED: Final = (CountName.PENDING, CountName.ACTIVE, CountName.SCHEDULE)
-_FINISHED: Final = (CountName.DEAD, CountName.COMPLETED)
-
-_SCRATCH_PREFIX: Final = "echomq-demo-"
-_LOCK_NAME: Final = "alive.lock"
-_MIN_UNLOCKED_AGE_S: Final = 3_600  # A new directory briefly has no lock file.
-_MAX_SCANNED_DIRECTORIES: Final = 1_000
+_UNFINISHED: Final = ("pending", "active", "schedule")
+_FINISHED: Final = ("dead", "completed")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,15 +64,14 @@ def run_demo(url: str, options: DemoOptions, display: Display) -> DemoReport:
     for message in describe_files(file_set):
         display.log(message)
     queue = f"demo-{secrets.token_hex(4)}"
-    remove_stale_directories()
-    with EchoMQ(url).open() as app, scratch_directory() as directory:
+    with EchoMQ(url).open() as app, tempfile.TemporaryDirectory(prefix="echomq-demo-") as directory:
         jobs = app.jobs(queue)
         config = DemoWorkerConfig(url=url, queue=queue)
-        processes = ProcessManager(config, directory, command=options.worker_command)
+        processes = ProcessManager(config, Path(directory), command=options.worker_command)
         try:
             report = _Scenario(jobs, app.lanes(queue), processes, file_set, display, FileEnqueuer(jobs, file_set)).run()
         finally:
-            with defer_signals():
+            with _defer_signals():
                 processes.close()
                 _delete_queue(jobs)
     return replace(report, total_s=round(time.monotonic() - started_at, 2))
@@ -166,11 +148,11 @@ class _Scenario:
         """Update the display if a sample is due, and return whether all jobs have finished."""
         if not self.meter.is_due():
             return False
+        is_finished = self.enqueuer.is_done and not self._has_unfinished_jobs()
         counts = self.jobs.counts(_UNFINISHED + _FINISHED)
         done = sum(counts[name] for name in _FINISHED)
         # The counts do not include jobs waiting in lanes.
         waiting = max(len(self.enqueuer.paths) - done - counts["active"], 0)
-        is_finished = self.enqueuer.is_done and not self._has_unfinished_jobs(counts)
         self.meter.record(done)
         self.display.update(
             DemoProgress(
@@ -184,8 +166,9 @@ class _Scenario:
         )
         return is_finished
 
-    def _has_unfinished_jobs(self, counts: Counts) -> bool:
+    def _has_unfinished_jobs(self) -> bool:
         """Check the server for unfinished jobs, so that a lost job is reported instead of waited for."""
+        counts = self.jobs.counts(_UNFINISHED)
         if any(counts[name] for name in _UNFINISHED):
             return True
         if any(lane.depth or lane.in_flight for lane in self.lanes.list_all()):
@@ -249,7 +232,7 @@ class _Scenario:
 
 
 @contextmanager
-def defer_signals() -> Iterator[None]:
+def _defer_signals() -> Iterator[None]:
     """Block SIGINT and SIGTERM so that a second signal cannot interrupt the cleanup."""
     previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
     try:
@@ -260,58 +243,12 @@ def defer_signals() -> Iterator[None]:
 
 def _delete_queue(jobs: Jobs) -> None:
     jobs.pause()
-    cursor: str | None = None
-    for _ in range(_MAX_OBLITERATE_CALLS):
-        match jobs.obliterate(force=True, cursor=cursor):
-            case MoreToObliterate(cursor=next_cursor):
-                cursor = next_cursor
-            case Obliterated():
-                return
-            case NotPaused() | HasActiveJobs() as verdict:
-                raise DemoFailedError(f"cannot delete demo queue {jobs.queue}: {type(verdict).__name__}")
-    raise DemoFailedError(f"cannot finish deleting the demo queue; run `echomq queue obliterate {jobs.queue}`")
+    verdict = jobs.obliterate(force=True)
+    while isinstance(verdict, MoreToObliterate):
+        verdict = jobs.obliterate(force=True, cursor=verdict.cursor)
+    if isinstance(verdict, NotPaused | HasActiveJobs):
+        raise DemoFailedError(f"cannot delete demo queue {jobs.queue}: {type(verdict).__name__}")
 
 
 def _count(problems: Sequence[Problem], kind: str) -> int:
     return sum(problem.kind == kind for problem in problems)
-
-
-@contextmanager
-def scratch_directory(root: Path | None = None) -> Iterator[Path]:
-    """Create a private temporary directory for the files of one run, locked while it is in use."""
-    with tempfile.TemporaryDirectory(prefix=_SCRATCH_PREFIX, dir=root) as name:
-        lock = FileLock.try_acquire(Path(name) / _LOCK_NAME, shared=False)
-        try:
-            yield Path(name)
-        finally:
-            if lock is not None:
-                lock.close()
-
-
-def remove_stale_directories(root: Path | None = None) -> int:
-    """Remove this user's scratch directories that killed runs left behind, and return their number."""
-    count = 0
-    base = Path(tempfile.gettempdir()) if root is None else root
-    for path in islice(base.glob(f"{_SCRATCH_PREFIX}*"), _MAX_SCANNED_DIRECTORIES):
-        with contextlib.suppress(OSError, EmbeddedServerError):
-            count += _remove_if_stale(path)
-    return count
-
-
-def _remove_if_stale(path: Path) -> bool:
-    status = path.lstat()
-    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid():
-        return False
-    lock_path = path / _LOCK_NAME
-    if not lock_path.exists():
-        if time.time() - status.st_mtime < _MIN_UNLOCKED_AGE_S:
-            return False
-        shutil.rmtree(path)
-        return True
-    # The kernel releases the lock however its owner exits, so a free lock means that the run is over.
-    lock = FileLock.try_acquire(lock_path, shared=False)
-    if lock is None:
-        return False
-    with contextlib.closing(lock):
-        shutil.rmtree(path)
-    return True

@@ -11,25 +11,23 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from echomq.cli.demo.errors import DemoFailedError
-from echomq.cli.demo.worker import DemoWorkerConfig, JournalEntry, JournalReader
-from echomq.client._sync.queue.jobs import Jobs
-from echomq.protocol.ids import JobId
-from echomq.protocol.queries.records import BrowsedJob, StoredJob
-from echomq.protocol.states import SetName, StoredState
+from echomq import JobId
+from echomq.client import Jobs
+from echomq.protocol import Absent, StoredState
+from examples.demo.errors import DemoFailedError
+from examples.demo.worker import DemoWorkerConfig, JournalEntry, JournalReader
 
-WORKER_COMMAND: Final = (sys.executable, "-m", "echomq.cli.demo.worker")
+WORKER_COMMAND: Final = (sys.executable, "-m", "examples.demo.worker")
 
 _STARTUP_TIMEOUT_S: Final = 30.0
 _STOP_TIMEOUT_S: Final = 10.0
-_MAX_PAGES: Final = 100
 _MAX_STDERR_LENGTH: Final = 2000
 
 
@@ -211,22 +209,17 @@ def _held_by(worker: DemoProcess, jobs: Jobs) -> tuple[JobId, ...]:
     jobs.counts([])
     tokens = {entry.job_id: entry.token for entry in worker.journal.read()}
     held: list[JobId] = []
-    for active in _list_active(jobs):
-        if (token := tokens.get(active.job_id)) is None:
-            continue
-        row = jobs.get_job(active.job_id)
-        if isinstance(row, StoredJob) and row.state is StoredState.ACTIVE and row.attempts == token:
-            held.append(active.job_id)
+    for job_id in tokens.keys() & _list_active(jobs):
+        job = jobs.get_job(job_id)
+        if not isinstance(job, Absent) and job.state is StoredState.ACTIVE and job.attempts == tokens[job_id]:
+            held.append(job_id)
     return tuple(sorted(held))
 
 
-def _list_active(jobs: Jobs) -> list[BrowsedJob]:
-    entries: list[BrowsedJob] = []
-    after: BrowsedJob | None = None
-    for _ in range(_MAX_PAGES):
-        page = jobs.browse(SetName.ACTIVE, limit=1000, after=after)
-        entries += page.jobs
-        after = page.after
-        if after is None:
-            break
-    return entries
+def _list_active(jobs: Jobs) -> Iterator[JobId]:
+    after = None
+    while True:
+        page = jobs.browse("active", limit=1000, after=after)
+        yield from (job.job_id for job in page.jobs)
+        if (after := page.after) is None:
+            return

@@ -1,7 +1,9 @@
 """Progress output for the demo: a live progress bar on a terminal, and periodic lines elsewhere."""
 
 import os
+import time
 from collections import deque
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from types import TracebackType
@@ -10,11 +12,14 @@ from typing import Final, Protocol, Self, TextIO
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 
-from echomq._utils.clock import SYSTEM_CLOCK, Clock
-from echomq._utils.text import pluralize
-from echomq.cli.demo.workload import FileSet, display_path
+from examples.demo.text import pluralize
+from examples.demo.workload import FileSet, display_path
 
 _LINE_INTERVAL_MS: Final = 1_000
+
+
+def _monotonic_ms() -> int:
+    return time.monotonic_ns() // 1_000_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,7 +49,7 @@ class Display(Protocol):
 class LineDisplay:
     """Writes plain lines, for output that is not a terminal."""
 
-    def __init__(self, stream: TextIO, *, clock: Clock = SYSTEM_CLOCK) -> None:
+    def __init__(self, stream: TextIO, *, clock: Callable[[], int] = _monotonic_ms) -> None:
         self._stream = stream
         self._clock = clock
         self._next_ms = 0
@@ -55,7 +60,7 @@ class LineDisplay:
 
     def update(self, progress: DemoProgress) -> None:
         """Print the progress, at most once per second."""
-        now_ms = self._clock.monotonic_ms()
+        now_ms = self._clock()
         if now_ms < self._next_ms:
             return
         self._next_ms = now_ms + _LINE_INTERVAL_MS
@@ -125,15 +130,15 @@ _MAX_SAMPLES: Final = 20  # One second of samples.
 class ThroughputMeter:
     """Tracks throughput and stalls from samples of the finished job count."""
 
-    def __init__(self, *, clock: Clock = SYSTEM_CLOCK) -> None:
+    def __init__(self, *, clock: Callable[[], int] = _monotonic_ms) -> None:
         self._clock = clock
         self._next_ms = 0
-        self._last_progress_ms = clock.monotonic_ms()
+        self._last_progress_ms = clock()
         self._samples: deque[tuple[int, int]] = deque(maxlen=_MAX_SAMPLES)
 
     def is_due(self) -> bool:
         """Return True at most once per sample interval."""
-        now_ms = self._clock.monotonic_ms()
+        now_ms = self._clock()
         if now_ms < self._next_ms:
             return False
         self._next_ms = now_ms + _SAMPLE_INTERVAL_MS
@@ -141,7 +146,7 @@ class ThroughputMeter:
 
     def record(self, done: int) -> None:
         """Record the total number of finished jobs."""
-        now_ms = self._clock.monotonic_ms()
+        now_ms = self._clock()
         if not self._samples or done != self._samples[-1][1]:
             self._last_progress_ms = now_ms
         self._samples.append((now_ms, done))
@@ -157,7 +162,7 @@ class ThroughputMeter:
     @property
     def stalled_ms(self) -> int:
         """Milliseconds since a job last finished."""
-        return self._clock.monotonic_ms() - self._last_progress_ms
+        return self._clock() - self._last_progress_ms
 
 
 _MAX_LISTED_PATHS: Final = 10

@@ -1,4 +1,4 @@
-"""The application behind `echomq demo --dashboard`: an imaginary platform for online shops.
+"""The tasks of an imaginary platform for online shops.
 
 The tasks sleep instead of working, so the demo needs little CPU. Some fail at random and succeed when retried. Others
 get input that they cannot handle and end up dead. Only the demo's workers import this module.
@@ -11,8 +11,7 @@ import time
 from decimal import Decimal
 from typing import Final
 
-from echomq.app import EchoMQ
-from echomq.tasks import Backoff, Context
+from echomq import Backoff, Context, EchoMQ
 from echomq.workflows import NodeFailure
 
 app: Final = EchoMQ()

@@ -6,8 +6,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from echomq.cli.demo.report import ResultVerdict, jobs_per_second, percentile, verify_results, waits_ms
-from echomq.cli.demo.worker import (
+from echomq import JobId
+from echomq.protocol import Failed, Finished, Gone, StoredState, Waiting
+from examples.demo.report import ResultVerdict, jobs_per_second, percentile, verify_results, waits_ms
+from examples.demo.worker import (
     DigestHandler,
     FileDigest,
     FileJob,
@@ -19,9 +21,6 @@ from echomq.cli.demo.worker import (
     digest_file,
     encode_job,
 )
-from echomq.protocol import Failed, Finished, Gone, StoredState, Waiting
-from echomq.protocol.ids import JobId
-from echomq.protocol.records import Token
 
 JOB, OTHER = JobId.parse("JOB0NgWefAEJfs"), JobId.parse("JOB0NgWefAEJft")
 EXPECTED = FileDigest(3, 1, b"\x01" * 32)
@@ -116,13 +115,13 @@ def test_percentile_uses_nearest_rank() -> None:
 
 def test_wait_ends_at_first_start() -> None:
     minted = JOB.minted_at_ms
-    started = [JournalEntry(JOB, Token(2), minted + 2000), JournalEntry(JOB, Token(1), minted + 5)]
+    started = [JournalEntry(JOB, 2, minted + 2000), JournalEntry(JOB, 1, minted + 5)]
 
     assert waits_ms(started, [JOB, OTHER]) == [5]
 
 
 def test_wait_is_never_negative() -> None:
-    assert waits_ms([JournalEntry(JOB, Token(1), JOB.minted_at_ms - 50)], [JOB]) == [0]
+    assert waits_ms([JournalEntry(JOB, 1, JOB.minted_at_ms - 50)], [JOB]) == [0]
 
 
 def test_throughput_excludes_retries() -> None:
@@ -139,7 +138,7 @@ def test_journal_ignores_partial_entry(tmp_path: Path) -> None:
     assert (reader.count(), reader.read()) == (0, [])
     writer = JournalWriter(path)
 
-    assert [writer.append(JOB, Token(1)), writer.append(OTHER, Token(2))] == [1, 2]
+    assert [writer.append(JOB, 1), writer.append(OTHER, 2)] == [1, 2]
     writer.close()
     with path.open("ab") as file:
         file.write(b"half")

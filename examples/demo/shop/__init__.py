@@ -1,0 +1,1 @@
+"""A simulated online shop that fills the dashboard. Start at `tasks`."""

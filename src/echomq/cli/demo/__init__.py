@@ -1,1 +1,0 @@
-"""The `echomq demo` scenario: process real files, kill a worker midway and verify every result. Start at `scenario`."""
