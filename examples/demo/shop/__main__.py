@@ -40,7 +40,7 @@ def main() -> None:
         listener,
         private_server() as server,
         _start_worker(server.url, "orders", "emails", "webhooks"),
-        _start_worker(server.url, "webhooks", "media", "reports"),
+        _start_worker(server.url, "webhooks", "media", "reports", "returns"),
         EchoMQ(server.url, environ={}) as app,
         _producer(Traffic(app)),
     ):

@@ -70,6 +70,16 @@ def release_expired_carts() -> int:
     return _rng.randrange(40)
 
 
+@app.task(name="returns.refund", queue="returns")
+def refund(ctx: Context, order_id: int) -> str:
+    """Refund an order once its parcel is back, unless the shop objects. The job holds no worker while it waits."""
+    ctx.sleep("parcel in transit", 90)
+    if ctx.wait_for_signal("objection", timeout=180) is not None:
+        return "rejected"
+    ctx.step("pay", _request, "payments.example.com", median_s=0.25, failure_rate=0.06)
+    return "refunded"
+
+
 @app.task(name="emails.send_receipt", queue="emails", max_attempts=2)
 def send_receipt(order_id: int, to: str) -> None:
     """Send an email. Fails for an address that does not exist."""

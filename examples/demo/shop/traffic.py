@@ -61,6 +61,8 @@ class Traffic:
             tenant = self._tenant()
             for _ in range(rng.randint(3, 12)):
                 self._enqueue("media.resize_image", tenant, f"{tenant}/products/{next(self._ids)}.jpg", [320, 1280])
+        if second % 8 == 0:
+            self._enqueue("returns.refund", None, next(self._ids))
         if second % 45 == 30:
             name = "legacy-products.csv" if rng.random() < 0.15 else "products.csv"
             self._enqueue("media.launch_catalog", self._tenant(), name, rng.randint(30, 70) * 100)

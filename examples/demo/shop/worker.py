@@ -7,7 +7,7 @@ import sys
 from echomq import Worker, WorkerOptions
 from examples.demo.shop.tasks import app
 
-WEIGHTS = {"orders": 3, "emails": 2, "webhooks": 2, "media": 2, "reports": 1}
+WEIGHTS = {"orders": 3, "emails": 2, "webhooks": 2, "media": 2, "reports": 1, "returns": 1}
 
 if __name__ == "__main__":
     logging.disable(logging.ERROR)  # The simulated failures would look like failures of the demo.
