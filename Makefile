@@ -23,6 +23,7 @@
 #   make docs          build the documentation site into site/
 #   make dist          build and check the sdist and the wheel in dist/
 #   make generate      regenerate the sync client and the generated documentation
+#   make budgets       check that the cost of a job has not risen (needs valgrind; ARGS=--help)
 #   make bench         run the benchmarks, and update the comparison in docs/benchmarks.md
 #   make bench-page    only redraw that page's charts and tables from bench/results.json
 
@@ -55,7 +56,7 @@ CORES := $(shell getconf _NPROCESSORS_ONLN)
 # Many tests spend their time waiting, so run two pytest processes per core.
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= $(shell expr 2 \* $(CORES))
 
-.PHONY: demo test test-slow lint types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-lowest test-upgrade test-all simulate chaos soak fuzz coverage docs dist generate bench bench-page clean
+.PHONY: demo test test-slow lint types pytest test-servers test-browser test-postgres test-databases test-prometheus test-celery test-old-celery django6-env test-django6 test-lowest test-upgrade test-all simulate chaos soak fuzz coverage docs dist generate budgets bench bench-page clean
 .NOTPARALLEL:
 
 demo: $(VENV)/installed
@@ -176,6 +177,9 @@ endif
 
 generate: $(DEV)
 	for name in $(GENERATORS); do $(BIN)/python tools/$$name.py || exit 1; done
+
+budgets: $(DEV)
+	$(BIN)/python -m tools.budgets $(ARGS)
 
 bench: $(DEV) $(VENV)/group-bench
 	$(BIN)/python bench/worker.py --json --save bench/results.json $(ARGS)

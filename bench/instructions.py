@@ -15,8 +15,6 @@ module of another checkout, and prints the ratios.
 import argparse
 import json
 import os
-import re
-import shlex
 import shutil
 import subprocess
 import sys
@@ -39,8 +37,9 @@ from echomq.protocol.maintenance.calls import promote, reap
 from echomq.protocol.results.calls import save_failures
 from echomq.protocol.scripts import load_script
 from echomq.protocol.workflows.calls import pump
+from tests.support.callgrind import read_count, write_launcher
 from tests.support.connection import CommandPart, RawConnection
-from tests.support.servers import built_module, server_binary, valkey_server
+from tests.support.servers import built_module, valkey_server
 
 MODES = ("lua", "module")
 SCENARIOS = ("flat", "lanes", "retry")
@@ -114,24 +113,6 @@ class Workload:
             self._client.execute("SCRIPT", "LOAD", script.text)
             self._loaded.add(name)
         return ["EVALSHA", script.sha1, len(call.keys), *call.keys, *call.args]
-
-
-def write_launcher(directory: Path) -> str:
-    """Return a program that runs the server under callgrind, which saves and resets its count at each ECHO."""
-    options = ["--tool=callgrind", "--quiet", "--dump-before=echoCommand", f"--callgrind-out-file={directory}/count"]
-    launcher = directory / "server"
-    launcher.write_text(f'#!/bin/sh\nexec valgrind --vgdb=no {shlex.join([*options, server_binary()])} "$@"\n')
-    launcher.chmod(0o755)
-    return str(launcher)
-
-
-def read_count(client: RawConnection, directory: Path) -> int:
-    """Return the number of instructions since the previous call."""
-    client.execute("ECHO", "")
-    (dump,) = directory.glob("count.*")
-    (count,) = re.findall(rb"^totals: (\d+)", dump.read_bytes(), re.MULTILINE)
-    dump.unlink()
-    return int(count)
 
 
 def measure(jobs: int, module: str | None) -> dict[str, int]:

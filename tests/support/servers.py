@@ -70,13 +70,13 @@ class RealServer:
     def is_running(self) -> bool:
         return self._process is not None
 
-    def start(self) -> None:
+    def start(self, timeout_s: float = _TIMEOUT_S) -> None:
         """Start the process and wait until it replies to PING."""
         assert self._process is None, "this server is already running"
         command = [*self._program, "--port", str(self.port), "--unixsocket", self.unix_path]
         command += ["--dir", str(self.directory), "--logfile", str(self._log), *self._arguments]
         self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
-        deadline = time.monotonic() + _TIMEOUT_S
+        deadline = time.monotonic() + timeout_s
         while not self._responds():
             if self._process.poll() is not None or time.monotonic() > deadline:
                 self.kill()
@@ -149,6 +149,7 @@ def valkey_server(
     binary: str = "",
     config: Path | None = None,
     exclusive: bool = False,
+    start_timeout_s: float = _TIMEOUT_S,
 ) -> Iterator[RealServer]:
     """Run a private server for the duration of the block.
 
@@ -159,6 +160,7 @@ def valkey_server(
         binary: Use this binary instead of the default one.
         config: A configuration file, needed for CONFIG REWRITE.
         exclusive: Keep the background script flusher from connecting.
+        start_timeout_s: How long the server may take to start.
     """
     directory = Path(tempfile.mkdtemp(prefix="emq-"))
     server = RealServer(
@@ -171,7 +173,7 @@ def valkey_server(
     )
     server.is_exclusive = exclusive
     try:
-        server.start()
+        server.start(start_timeout_s)
         yield server
     finally:
         server.kill()

@@ -1,0 +1,1 @@
+"""Checks the cost of a job against `budgets.json`."""

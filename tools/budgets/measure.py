@@ -1,0 +1,259 @@
+"""Counts what a job costs, in a way that does not depend on the machine's load.
+
+A producer and a worker take turns in one thread, against a real server. Their clock only moves between jobs, so the
+worker always sees jobs arrive 10 ms apart, and batches them in the same way. Each scenario is sampled several times.
+Periodic work and the server's own timeouts add to some of the samples, so every count is their lower quartile.
+"""
+
+import asyncio
+import logging
+import platform
+import random
+import re
+import selectors
+import sys
+import tempfile
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
+from types import FrameType
+from typing import Any
+from unittest.mock import patch
+
+from echomq import Backoff, ConnectionOptions, EchoMQ, Worker
+from echomq._utils.clock import use_sources
+from tests.support.callgrind import read_count, write_launcher
+from tests.support.connection import RawConnection
+from tests.support.servers import valkey_server
+
+SCENARIOS = ("plain", "result", "lanes", "failure", "removal")
+JOB_INTERVAL_S = 0.01
+ACK_DELAY_S = 0.1  # At least the time for which a worker delays acknowledgements.
+JOBS_PER_SAMPLE = 10
+SAMPLES = 12
+LANES = 10
+WARM_UP_JOBS = 110  # A worker only delays acknowledgements after a second.
+JOBS_PER_REMOVAL = 50
+REMOVALS = 4
+STALL_S = 5  # After this long, the worker may be waiting for a timer, such as a backoff.
+TIMEOUT_S = 600  # At the lowest priority, a process can get as little as 1% of a core.
+INLINED_SINCE_PYTHON_3_12 = ("<listcomp>", "<dictcomp>", "<setcomp>")
+
+Breakdown = dict[str, dict[str, float]]
+"""The counts per job, by metric and then by command or function."""
+
+
+class Meter:
+    """Counts the server's work, and the calls of echomq's functions. Resuming a coroutine counts as a call."""
+
+    def __init__(self, client: RawConnection, dumps: Path | None) -> None:
+        self._client = client
+        self._dumps = dumps
+        self._calls: list[tuple[str, str]] = []
+        self._producer_thread: int | None = None
+
+    def profile(self, frame: FrameType, event: str, _: object) -> None:
+        """Record a call. Those of other packages are left out, because they depend on the installed versions."""
+        if event != "call" or frame.f_code.co_name in INLINED_SINCE_PYTHON_3_12:
+            return
+        if (module := frame.f_globals.get("__name__", "")).startswith("echomq."):
+            metric = "producer_calls" if threading.get_ident() == self._producer_thread else "worker_calls"
+            self._calls.append((metric, f"{module}:{frame.f_code.co_qualname}"))
+
+    @contextmanager
+    def producing(self) -> Iterator[None]:
+        """Attribute this thread's calls to the producer."""
+        self._producer_thread = threading.get_ident()
+        yield
+        self._producer_thread = None
+
+    def sample(self, action: Callable[[], None]) -> Counter[tuple[str, str]]:
+        """Return the counts of an action, by metric and name."""
+        before = self._read_commands()
+        if self._dumps:
+            read_count(self._client, self._dumps)
+        self._calls.clear()
+        with profiled(self.profile):
+            action()
+        counts = Counter(self._calls)
+        if self._dumps:
+            counts["instructions", "server"] = read_count(self._client, self._dumps)
+        return counts + (self._read_commands() - before)
+
+    def _read_commands(self) -> Counter[tuple[str, str]]:
+        calls = re.findall(r"cmdstat_(\S+?):calls=(\d+)", read_info(self._client, "commandstats"))
+        return Counter({("commands", name): int(count) for name, count in calls if name not in ("info", "echo")})
+
+
+class SteppedLoop(selectors.DefaultSelector):
+    """Runs an event loop on demand, with a manual clock. As the loop's selector, it sees when the loop is idle."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.now_s = 1000.0
+        self.loop = asyncio.SelectorEventLoop(self)
+        self._condition: Callable[[], bool] = lambda: True
+        self._started_s = 0.0
+
+    def run_until(self, condition: Callable[[], bool]) -> None:
+        """Run the loop until it is idle and the condition holds."""
+        self._condition, self._started_s = condition, time.perf_counter()
+        self.loop.run_forever()
+
+    def advance(self, seconds: float) -> None:
+        """Move the clock, and run the timers that become due."""
+        self.now_s += seconds
+        self.run_until(lambda: True)
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        """Return the ready sockets, or stop the loop if it has nothing more to wait for."""
+        if (ready := super().select(0)) or timeout == 0:
+            return ready
+        with profiled(None):
+            if self._condition():
+                self.loop.stop()
+                return []
+        waited_s = time.perf_counter() - self._started_s
+        if waited_s > TIMEOUT_S:
+            raise TimeoutError("The worker did not reach the state that the scenario waits for.")
+        if waited_s > STALL_S:
+            self.now_s += JOB_INTERVAL_S
+        return super().select(0.1)
+
+
+class Workload:
+    """The tasks of the scenarios, and a worker that runs them one at a time."""
+
+    def __init__(self, app: EchoMQ, meter: Meter, stepper: SteppedLoop, scenario: str) -> None:
+        self._app, self._meter, self._stepper, self._scenario = app, meter, stepper, scenario
+        self._may_finish = threading.Semaphore(0)
+        self._enqueued = 0
+        options: dict[str, dict[str, Any]] = {
+            "failure": {"backoff": Backoff(initial=86_400, maximum=86_400)},  # Retries follow the server's clock.
+            "removal": {"max_attempts": 1},
+        }
+
+        @app.task(name="send_receipt", **options.get(scenario, {}))
+        def send_receipt(order_id: int) -> int | None:
+            self._may_finish.acquire(timeout=TIMEOUT_S)  # The thread would otherwise race with the event loop.
+            if scenario in ("failure", "removal"):
+                raise ValueError(f"Order {order_id} has no address")
+            return order_id if scenario == "result" else None
+
+        self._task = send_receipt
+        self.worker = Worker(app)
+
+    def measure(self) -> Breakdown:
+        """Return the scenario's counts. The worker must be waiting for jobs."""
+        if self._scenario == "removal":
+            samples = []
+            for _ in range(REMOVALS):
+                self._run_jobs(JOBS_PER_REMOVAL)
+                samples.append(self._meter.sample(self._remove_dead_jobs))
+            return summarize(samples, JOBS_PER_REMOVAL)
+        self._run_jobs(WARM_UP_JOBS if self._delays_acks else JOBS_PER_SAMPLE)
+        return summarize([self._meter.sample(self._run_jobs) for _ in range(SAMPLES)], JOBS_PER_SAMPLE)
+
+    @property
+    def _delays_acks(self) -> bool:
+        return self._scenario in ("plain", "lanes")
+
+    def _run_jobs(self, count: int = JOBS_PER_SAMPLE) -> None:
+        for number in range(count):
+            with self._meter.producing():
+                task = self._task.options(lane=f"tenant-{number % LANES}") if self._scenario == "lanes" else self._task
+                task.enqueue(123456)
+            self._enqueued += 1
+            self._stepper.run_until(lambda: self.worker.running == 1)
+            self._may_finish.release()
+            self._stepper.run_until(lambda: self.worker.running == 0)
+            self._stepper.advance(JOB_INTERVAL_S)
+            if not self._delays_acks:
+                self._stepper.run_until(self._is_acknowledged)
+        if self._delays_acks:
+            self._stepper.advance(ACK_DELAY_S)
+            self._stepper.run_until(self._is_acknowledged)
+
+    def _is_acknowledged(self) -> bool:
+        stats = self.worker.stats
+        return stats.completed + stats.retried + stats.dead >= self._enqueued
+
+    def _remove_dead_jobs(self) -> None:
+        with self._meter.producing():
+            progress = self._app.bulk().remove("state:dead")
+        assert progress.changed == JOBS_PER_REMOVAL, progress
+
+
+@contextmanager
+def profiled(function: Callable[[FrameType, str, Any], object] | None) -> Iterator[None]:
+    """Replace this thread's profile function."""
+    previous = sys.getprofile()
+    sys.setprofile(function)
+    try:
+        yield
+    finally:
+        sys.setprofile(previous)
+
+
+def read_info(client: RawConnection, section: str) -> str:
+    """Return a section of the server's INFO."""
+    reply = client.execute("INFO", section)
+    assert isinstance(reply, bytes), reply
+    return reply.decode()
+
+
+def summarize(samples: Sequence[Counter[tuple[str, str]]], jobs: int) -> Breakdown:
+    """Return the lower quartile of each count, divided by the number of jobs in a sample."""
+    breakdown: Breakdown = {}
+    for metric, name in sorted(set().union(*samples)):
+        if count := sorted(sample[metric, name] for sample in samples)[len(samples) // 4]:
+            breakdown.setdefault(metric, {})[name] = count / jobs
+    return breakdown
+
+
+def measure_scenario(url: str, client: RawConnection, meter: Meter, scenario: str) -> Breakdown:
+    """Run one scenario on an empty server, with a new application and worker."""
+    client.execute("FLUSHALL", "SYNC")
+    stepper = SteppedLoop()
+    connection = ConnectionOptions(connect_timeout=TIMEOUT_S, reply_timeout=TIMEOUT_S, spin_us=0)
+    with (
+        closing(stepper.loop),
+        patch("time.monotonic", lambda: stepper.now_s),
+        use_sources(time, random.Random(0)),
+        EchoMQ(url, connection=connection, environ={}) as app,
+    ):
+        workload = Workload(app, meter, stepper, scenario)
+        run = stepper.loop.create_task(workload.worker.arun())
+        stepper.run_until(lambda: run.done() or "\nblocked_clients:0" not in read_info(client, "clients"))
+        assert not run.done(), run.result()
+        breakdown = workload.measure()
+        workload.worker.stop()
+        while not run.done():
+            client.execute("PING")  # Keeps the clock from running ahead of the server.
+            stepper.advance(0.001)
+        run.result()
+    return breakdown
+
+
+def measure(scenarios: Sequence[str], *, use_callgrind: bool) -> tuple[str, dict[str, Breakdown]]:
+    """Return the server's version and architecture, and the counts of each scenario."""
+    logging.basicConfig(handlers=[logging.NullHandler()])
+    settings = ("--hz", "1", "--slowlog-log-slower-than", "-1")
+    with tempfile.TemporaryDirectory(prefix="emq-") as directory:
+        dumps = Path(directory) if use_callgrind else None
+        with (
+            valkey_server(
+                *settings, binary=write_launcher(dumps) if dumps else "", start_timeout_s=TIMEOUT_S
+            ) as server,
+            RawConnection(server.unix_path) as client,
+        ):
+            client.execute("DEBUG", "PAUSE-CRON", 1)  # Its cost depends on how long the run takes.
+            client.execute("CONFIG", "SET", "busy-reply-threshold", TIMEOUT_S * 1000)
+            name, version = re.findall(r"(redis|valkey)_version:(\S+)", read_info(client, "server"))[-1]
+            meter = Meter(client, dumps)
+            threading.setprofile(meter.profile)
+            counts = {scenario: measure_scenario(server.url, client, meter, scenario) for scenario in scenarios}
+            return f"{name} {version} on {platform.machine()}", counts
