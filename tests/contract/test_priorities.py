@@ -9,7 +9,7 @@ from echomq.protocol import Claimed, Completion, NewJob, NewSchedule
 from echomq.protocol.ack.calls import complete, complete_many, delay, release, retry
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, take
-from echomq.protocol.enqueue.calls import enqueue, enqueue_in, enqueue_many, enqueue_uniform, genqueue
+from echomq.protocol.enqueue.calls import enqueue, enqueue_in, enqueue_many, genqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import promote_now, reprocess
 from echomq.protocol.lanes.calls import get_lane, greassign, waiting
@@ -60,9 +60,7 @@ def test_enqueues_store_the_priority_unless_it_is_zero(case: Case, lane: str | N
         case.body.run(genqueue(keys, J1, b"p", lane=lane, priority=100))
     case.body.run(enqueue_many(keys, [NewJob(J2, b"p", 3, lane, -100), NewJob(J3, b"p", None, lane)]))
     case.body.run(enqueue_many(keys, [NewJob(J4, b"p", None, lane), NewJob(J4, b"p", None, lane, 9)]))
-    case.body.run(
-        enqueue_uniform(keys, NewJob(J1, b"", max_attempts=None, lane=lane, priority=7), [J5, J1], [b"p", b"p"])
-    )
+    case.body.run(enqueue_many(keys, [NewJob(job_id, b"p", None, lane, 7) for job_id in (J5, J1)]))
     case.body.run(enqueue_in(keys, J6, b"p", delay_ms=HOUR, lane=lane, priority=-1))
     after = case.seed().pending(J1, 0, priority=100, **group).pending(J2, 0, priority=-100, max_attempts=3, **group)
     after.pending(J3, 0, **group).pending(J4, 0, **group).pending(J5, 0, priority=7, **group)

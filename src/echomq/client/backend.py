@@ -37,7 +37,6 @@ from echomq.tasks import JobChanged, JobHandle, JobStatus, Message
 from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.jobs.output import Chunk
 from echomq.tasks.jobs.status import JobEvent
-from echomq.tasks.message import ResolvedOptions
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
 
 R = TypeVar("R")
@@ -127,13 +126,6 @@ class ClientBackend:
         self._guard.check("enqueue_many", "aenqueue_many")
         return self.sync.select_producer(on_commit=_any_on_commit(messages)).enqueue_many(messages)
 
-    def enqueue_uniform(
-        self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
-    ) -> list[JobHandle[Any]]:
-        """Enqueue jobs that differ only in their arguments."""
-        self._guard.check("enqueue_many", "aenqueue_many")
-        return self.sync.select_producer(on_commit=options.on_commit).enqueue_uniform(definition, arguments, options)
-
     def asend(self, message: Message[R]) -> Coroutine[Any, Any, JobHandle[R]]:
         """Asynchronous version of `send`."""
         if in_thread := self.middleware.in_thread:
@@ -145,14 +137,6 @@ class ClientBackend:
         if in_thread := self.middleware.in_thread:
             return in_thread(self.send_many)(messages)
         return self.aio.select_producer(on_commit=_any_on_commit(messages)).enqueue_many(messages)
-
-    def aenqueue_uniform(
-        self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
-    ) -> Coroutine[Any, Any, list[JobHandle[Any]]]:
-        """Asynchronous version of `enqueue_uniform`."""
-        if in_thread := self.middleware.in_thread:
-            return in_thread(self.enqueue_uniform)(definition, arguments, options)
-        return self.aio.select_producer(on_commit=options.on_commit).enqueue_uniform(definition, arguments, options)
 
     def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]:
         """Return a handle for an existing job."""

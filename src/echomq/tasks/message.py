@@ -85,20 +85,6 @@ class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
     unique_key: str | None = None
 
     @property
-    def is_simple(self) -> bool:
-        """Whether the job is due immediately, gets a new id, and needs no wait or envelope option but a priority."""
-        return (
-            self.delay_ms is None
-            and self.at_ms is None
-            and self.job_id is None
-            and self.expires_in_ms is None
-            and self.timeout_ms is None
-            and not (self.headers or self.tags or self.tag_templates)
-            and not self.wait_for_capacity_ms
-            and self.unique is None
-        )
-
-    @property
     def effective_delay_ms(self) -> int | None:
         """The job's delay, which defaults to the debounce interval."""
         if self.unique is None or self.delay_ms is not None or self.at_ms is not None:

@@ -62,24 +62,12 @@ class TaskBackend(Protocol):
         """Enqueue jobs and return their handles in order."""
         ...
 
-    def enqueue_uniform(
-        self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions, /
-    ) -> list[JobHandle[Any]]:
-        """Enqueue jobs that differ only in their arguments. Requires `options.is_simple`."""
-        ...
-
     async def asend(self, message: Message[R], /) -> JobHandle[R]:
         """Asynchronous version of `send`."""
         ...
 
     async def asend_many(self, messages: Sequence[Message[R]], /) -> list[JobHandle[R]]:
         """Asynchronous version of `send_many`."""
-        ...
-
-    async def aenqueue_uniform(
-        self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions, /
-    ) -> list[JobHandle[Any]]:
-        """Asynchronous version of `enqueue_uniform`."""
         ...
 
     def handle(self, definition: TaskDefinition, job_id: JobId, /) -> JobHandle[Any]:
@@ -186,17 +174,11 @@ class Task(Generic[P, R]):
             ConnectionFailedError: The server is unreachable. No job was enqueued.
         """
         batch = self._check_batch(items)
-        arguments = self._encode_uniform(batch)
-        if arguments is not None:
-            return self._backend.enqueue_uniform(self.definition, arguments, self.resolved_options)
         return self._backend.send_many([self._to_message(index, item) for index, item in enumerate(batch)])
 
     async def aenqueue_many(self, items: Iterable[tuple[Any, ...] | Message[R]]) -> list[JobHandle[R]]:
         """Asynchronous version of `enqueue_many`."""
         batch = self._check_batch(items)
-        arguments = self._encode_uniform(batch)
-        if arguments is not None:
-            return await self._backend.aenqueue_uniform(self.definition, arguments, self.resolved_options)
         return await self._backend.asend_many([self._to_message(index, item) for index, item in enumerate(batch)])
 
     def message(self, /, *args: P.args, **kwargs: P.kwargs) -> Message[R]:
@@ -328,16 +310,6 @@ class Task(Generic[P, R]):
             reason = f"`enqueue_many` expects an iterable of tuples or messages, got {type(items).__name__}"
             raise InvalidArgumentsError(self.name, reason) from None
         return list(iterator)
-
-    def _encode_uniform(self, items: list[object]) -> list[bytes] | None:
-        """Encode a batch of valid tuples with simple options, or return None if this fast path does not apply."""
-        options = self.resolved_options
-        is_simple = options.is_simple and options.max_attempts == self.definition.policy.max_attempts
-        if not is_simple or self.definition.limit is not None or {*map(type, items)} != {tuple}:
-            return None
-        if self.definition.secret_paths:
-            return None
-        return (self._codec or self._load_codec()).encode_batch(cast("list[tuple[Any, ...]]", items))
 
     def _to_message(self, index: int, item: object) -> Message[R]:
         if isinstance(item, Message):

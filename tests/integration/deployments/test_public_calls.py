@@ -25,7 +25,7 @@ NOT_CALLED = {
     *("with_stored_shards", "workflows", "workflow_handle", "node"),
     *("limits", "bulk"),
     *("apply", "preview"),  # Every bulk action runs the code of these.
-    *("send", "send_many", "send_uniform", "try_mint"),  # Every enqueue method calls one of these.
+    *("send", "send_many", "try_mint"),  # Every enqueue method calls one of these.
 }
 
 

@@ -22,7 +22,6 @@ TOP_LEVEL_USE = re.compile(r"^--@use (\w+)$", re.MULTILINE)
 HANDLES = {
     "cancel": ("cancel", "cancel_in_state"),
     "remove": ("remove", "remove_in_state"),
-    "enqueue_many": ("enqueue_many", "enqueue_uniform"),
     "lanes": ("lanes", "get_lane"),
     "list_schedules": ("list_schedules", "get_schedule"),
     "retry": ("retry", "bury"),

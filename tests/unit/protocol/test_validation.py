@@ -6,7 +6,6 @@ from typing import cast
 import pytest
 
 from echomq._utils.errors import InvalidIdError
-from echomq.connector.resp import pack
 from echomq.errors import InvalidNameError, InvalidOptionError, PayloadTooLargeError, ValidationError
 from echomq.protocol import Completion, NewJob, NewSchedule
 from echomq.protocol.ack.calls import MAX_ERROR_BYTES, bury, complete, complete_many, delay, release, retry
@@ -21,7 +20,7 @@ from echomq.protocol.attempt.calls import (
 )
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
-from echomq.protocol.enqueue.calls import enqueue, enqueue_at, enqueue_in, enqueue_many, enqueue_uniform, genqueue
+from echomq.protocol.enqueue.calls import enqueue, enqueue_at, enqueue_in, enqueue_many, genqueue
 from echomq.protocol.ids import MAX_ID_TIMESTAMP_MS, BrandedId, JobId
 from echomq.protocol.jobs.calls import MAX_REASON_BYTES, cancel, remove, reschedule, update_data
 from echomq.protocol.lanes.calls import (
@@ -111,11 +110,6 @@ NUMBERS: dict[str, tuple[CallBuilder, int, int]] = {
     "delay at": (lambda n: delay(KEYS, JOB, TOKEN, at_ms=n), 0, MAX_INT),
     "drain limit": (lambda n: drain(KEYS, limit=n), 1, MAX_BATCH_SIZE),
     "enqueue max_attempts": (lambda n: enqueue(KEYS, JOB, b"", max_attempts=n), 1, MAX_ATTEMPTS_LIMIT),
-    "enqueue_uniform max_attempts": (
-        lambda n: enqueue_uniform(KEYS, NewJob(JOB, b"", max_attempts=n, lane=None), [JOB], [b""]),
-        1,
-        MAX_ATTEMPTS_LIMIT,
-    ),
     "enqueue_many max_attempts": (lambda n: enqueue_many(KEYS, [NewJob(JOB, b"", n)]), 1, MAX_ATTEMPTS_LIMIT),
     "enqueue_at at": (lambda n: enqueue_at(KEYS, JOB, b"", at_ms=n), 0, MAX_INT),
     "enqueue_in delay": (lambda n: enqueue_in(KEYS, JOB, b"", delay_ms=n), 0, MAX_INT),
@@ -192,9 +186,6 @@ BYTES: dict[str, Callable[[bytes], Call[object]]] = {
     "complete_many": lambda value: complete_many(KEYS, [Completion(JOB, TOKEN, value)]),
     "enqueue": lambda value: enqueue(KEYS, JOB, value),
     "enqueue_many": lambda value: enqueue_many(KEYS, [NewJob(JOB, value)]),
-    "enqueue_uniform": lambda value: enqueue_uniform(
-        KEYS, NewJob(JOB, b"", max_attempts=None, lane=None), [JOB], [value]
-    ),
     "enqueue_at": lambda value: enqueue_at(KEYS, JOB, value, at_ms=0),
     "enqueue_in": lambda value: enqueue_in(KEYS, JOB, value, delay_ms=0),
     "genqueue": lambda value: genqueue(KEYS, JOB, value, lane="red"),
@@ -245,8 +236,6 @@ def test_rejects_empty_and_oversized_batches(size: int) -> None:
     with pytest.raises(InvalidOptionError):
         enqueue_many(KEYS, [NewJob(JOB, b"")] * size)
     with pytest.raises(InvalidOptionError):
-        enqueue_uniform(KEYS, NewJob(JOB, b"", max_attempts=None, lane=None), [JOB] * size, [b""] * size)
-    with pytest.raises(InvalidOptionError):
         complete_many(KEYS, [Completion(JOB, TOKEN)] * size)
     with pytest.raises(InvalidOptionError):
         extend_many(KEYS, [(JOB, TOKEN)] * size, lease_ms=1)
@@ -254,21 +243,6 @@ def test_rejects_empty_and_oversized_batches(size: int) -> None:
         get_attempt_info(KEYS, [JOB] * size)
     with pytest.raises(InvalidOptionError):
         watch_many(KEYS, "me", [JOB] * size)
-
-
-@pytest.mark.parametrize("lane", [None, "acme"])
-@pytest.mark.parametrize("max_attempts", [None, 7])
-def test_enqueue_uniform_matches_enqueue_many(max_attempts: int | None, lane: str | None) -> None:
-    ids = [JobId.from_snowflake(number) for number in range(3)]
-    uniform = enqueue_uniform(KEYS, NewJob(JOB, b"", max_attempts=max_attempts, lane=lane), ids, [b"a", b"", b"c"])
-    general = enqueue_many(
-        KEYS,
-        [NewJob(job_id, payload, max_attempts, lane) for job_id, payload in zip(ids, (b"a", b"", b"c"), strict=True)],
-    )
-    assert (uniform.transition, uniform.keys, uniform.subject) == (general.transition, general.keys, general.subject)
-    assert pack(uniform.args) == pack(general.args)
-    for reply in ([1, 1, 1], [1, 0, 1], [0, 0, 0]):
-        assert uniform.decode(reply) == general.decode(reply)
 
 
 def test_accepts_maximum_batch_size() -> None:
@@ -422,7 +396,6 @@ LANES: dict[str, Callable[[str], Call[object]]] = {
     "depth": lambda lane: depth(KEYS, lane),
     "enqueue_at": lambda lane: enqueue_at(KEYS, JOB, b"", at_ms=0, lane=lane),
     "enqueue_in": lambda lane: enqueue_in(KEYS, JOB, b"", delay_ms=0, lane=lane),
-    "enqueue_uniform": lambda lane: enqueue_uniform(KEYS, NewJob(JOB, b"", max_attempts=None, lane=lane), [JOB], [b""]),
     "enqueue_many": lambda lane: enqueue_many(KEYS, [NewJob(JOB, b"", None, lane)]),
     "gdrain": lambda lane: gdrain(KEYS, lane),
     "genqueue": lambda lane: genqueue(KEYS, JOB, b"", lane=lane),

@@ -8,7 +8,6 @@ from echomq.protocol.ids import JobId
 from echomq.tasks import JobHandle, Message, Task
 from echomq.tasks.decorator import TaskDecorator
 from echomq.tasks.definition import TaskDefinition
-from echomq.tasks.message import ResolvedOptions
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.registry import TaskRegistry
 
@@ -32,22 +31,12 @@ class FakeBackend:
     async def asend_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         return self.send_many(messages)
 
-    async def aenqueue_uniform(
-        self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
-    ) -> list[JobHandle[Any]]:
-        return self.enqueue_uniform(definition, arguments, options)
-
     def send(self, message: Message[R]) -> JobHandle[R]:
         self.sent.append(message)
         return JobHandle(JOB_ID, message.definition)
 
     def send_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         return [self.send(message) for message in messages]
-
-    def enqueue_uniform(
-        self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
-    ) -> list[JobHandle[Any]]:
-        return [self.send(Message[Any](definition, encoded, options)) for encoded in arguments]
 
     def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]:
         return JobHandle(job_id, definition, False)

@@ -30,7 +30,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane
 from echomq.protocol.records import Gone
 from echomq.protocol.states import StoredState
-from echomq.protocol.tags import has_tags
 from echomq.protocol.validation import (
     check_batch,
     check_bytes,
@@ -248,30 +247,10 @@ def enqueue_many(keys: QueueKeys, jobs: Sequence[NewJob]) -> Call[tuple[Enqueued
         if not job.is_batchable:
             raise InvalidOptionError("jobs", job, "neither scheduled nor unique")
         args += _encode_job(job)
-    return _batch_call(keys, [JobId.parse(job.job_id) for job in jobs], args)
-
-
-def enqueue_uniform(
-    keys: QueueKeys, template: NewJob, job_ids: Sequence[JobId], payloads: Sequence[bytes]
-) -> Call[tuple[Enqueued | Duplicate, ...]]:
-    """Faster `enqueue_many` for jobs that have the options of `template`. Safe to retry until one completes."""
-    check_batch("jobs", job_ids)
-    if {*map(type, payloads)} != {bytes}:
-        for payload in payloads:
-            check_bytes("payload", payload)
-    if has_tags(template.payload) or any(map(has_tags, payloads)):
-        pairs = zip(job_ids, payloads, strict=True)
-        return enqueue_many(keys, [replace(template, job_id=job_id, payload=payload) for job_id, payload in pairs])
-    row: list[Arg] = [b"%d" % arg if isinstance(arg, int) else arg for arg in enqueue_many(keys, [template]).args]
-    args = row * len(job_ids)
-    args[1 :: len(row)] = payloads
-    return _batch_call(keys, job_ids, args)
-
-
-def _batch_call(keys: QueueKeys, job_ids: Sequence[JobId], args: list[Arg]) -> Call[tuple[Enqueued | Duplicate, ...]]:
+    job_ids = tuple([JobId.parse(job.job_id) for job in jobs])
     width = len(ENQUEUE_MANY.more_args)
     args[::width] = map(str.encode, job_ids)
-    decode = partial(decode_enqueue_many, keys.queue, tuple(job_ids))
+    decode = partial(decode_enqueue_many, keys.queue, job_ids)
     needs_script = has_named_options(b"".join(cast("list[bytes]", args[width - 1 :: width])))
     return Call(ENQUEUE_MANY, (keys.pending, keys.base), args, decode, keys.queue, needs_script)
 

@@ -165,21 +165,6 @@ class ArgumentCodec:
             reraise_if_from_signal_handler(error)
         return self._encode_each({name: value for name, value in asdict(bound).items() if value is not UNSET})
 
-    def encode_batch(self, batch: Sequence[tuple[Any, ...]]) -> list[bytes] | None:
-        """Serialize many calls at half the cost of `encode`, or return None if they must be encoded one by one."""
-        if not self._is_simple:
-            return None
-        struct = self._struct
-        try:
-            bound = [struct(*args) for args in batch]
-            if self._inspected and any(map(self._needs_tags, bound)):
-                return None
-            encoded = [*map(self._encode, bound)]
-            return encoded if [*map(self._decode, encoded)] == bound and not find_tag(b"".join(encoded)) else None
-        except Exception as error:  # encode() will report the error for the offending item.
-            reraise_if_from_signal_handler(error)
-            return None
-
     def fill_missing(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], value: object
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:

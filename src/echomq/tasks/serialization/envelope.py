@@ -8,7 +8,7 @@ which leaves the other fields readable.
 """
 
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -335,11 +335,6 @@ class EnvelopeWriter:
         """Return an envelope without optional fields."""
         return b"%b%b%b" % (self._prefix, arguments, self._suffix)
 
-    def write_batch(self, batch: Iterable[bytes]) -> list[bytes]:
-        """Return an envelope without optional fields for each set of arguments."""
-        prefix, suffix = self._prefix, self._suffix
-        return [prefix + arguments + suffix for arguments in batch]
-
     def write_with_options(
         self,
         arguments: bytes,
@@ -389,10 +384,6 @@ class CompressingWriter(EnvelopeWriter):
         """Return an envelope without optional fields."""
         compressed = self._compress(arguments)
         return super().write(arguments) if compressed is None else self._compressed.write(compressed)
-
-    def write_batch(self, batch: Iterable[bytes]) -> list[bytes]:
-        """Return an envelope without optional fields for each set of arguments."""
-        return [self.write(arguments) for arguments in batch]
 
     def write_with_options(self, arguments: bytes, **options: Any) -> bytes:
         """Return an envelope that includes the optional fields that are set."""

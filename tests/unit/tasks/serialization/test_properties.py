@@ -84,32 +84,6 @@ def test_any_value_is_rejected_or_round_trips(encoding: Encoding, data: st.DataO
         assert rejection.parameter == "value"
 
 
-@pytest.mark.slow
-@all_encodings
-@given(data=st.data())
-def test_batch_encoding_matches_individual_encoding(encoding: Encoding, data: st.DataObject) -> None:
-    case = data.draw(cases(encoding) | st.just(Case(Any, st.nothing(), ())))
-    values = data.draw(st.lists(case.values | ANYTHING, min_size=1, max_size=4))
-    app = make_app()
-    task = single_argument_task(case, encoding, app)
-    individual: list[bytes] = []
-    rejection: tuple[int | None, str] | None = None
-    for index, value in enumerate(values):
-        try:
-            individual.append(task.message(value).arguments)
-        except InvalidArgumentsError as error:
-            rejection = index, error.reason
-            break
-
-    if rejection is None:
-        task.enqueue_many([(value,) for value in values])
-        assert [message.arguments for message in app.backend.sent] == individual
-    else:
-        with pytest.raises(InvalidArgumentsError) as exc_info:
-            task.enqueue_many([(value,) for value in values])
-        assert (exc_info.value.index, exc_info.value.reason) == rejection
-
-
 @st.composite
 def signatures(draw: st.DrawFn) -> tuple[str, dict[str, Any], dict[str, Case], dict[str, str]]:
     """Generate the source of a parameter list, with the annotation, test case and kind of each parameter."""

@@ -1,8 +1,7 @@
 """Minting job ids and enqueueing jobs."""
 
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from functools import cache
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from itertools import compress
 from operator import methodcaller
 from typing import Any, Final, NamedTuple, TypeVar, Unpack, cast
@@ -19,7 +18,7 @@ from echomq.client.node_lease import LeaseRequest, LeaseUnreachableError, NodeId
 from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError, PartialEnqueueError, QueueFullError
 from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled, UniqueKey
 from echomq.protocol.call import Call
-from echomq.protocol.enqueue.calls import enqueue_job, enqueue_many, enqueue_uniform, select_jobs
+from echomq.protocol.enqueue.calls import enqueue_job, enqueue_many, select_jobs
 from echomq.protocol.enqueue.records import JobOptions
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
@@ -165,18 +164,14 @@ class AsyncEnqueuer(AsyncQueueBase):
             QueueFullError: No job fits under the backlog limits.
         """
         items = list(jobs)
-        is_uniform = {*map(type, items)} == {bytes}
-        payloads = cast("list[bytes]", items if is_uniform else [getattr(item, "payload", item) for item in items])
+        payloads = [item.payload if isinstance(item, NewJob) else item for item in items]
         check_sizes("payload", payloads, self._max_payload_bytes)
-        if is_uniform:
-            ids = await self.mint_many(len(items))
-            return await self.send_uniform(NewJob(ids[0], payloads[0], **options), ids, payloads)
         minted = {index for index, item in enumerate(items) if not isinstance(item, NewJob)}
         new_ids = iter(await self.mint_many(len(minted)))
         new_jobs = [item if isinstance(item, NewJob) else NewJob(next(new_ids), item, **options) for item in items]
         return await self.send_many(new_jobs, minted=minted)
 
-    # Every enqueue, including those of tasks, ends in one of these three. Their callers check the payload sizes.
+    # Every enqueue, including those of tasks, ends in one of these two. Their callers check the payload sizes.
 
     async def send(self, job: NewJob, *, is_minted: bool) -> _Verdict:
         """Enqueue a job. If its id was just minted but already exists, retry under a new one. Internal."""
@@ -197,28 +192,33 @@ class AsyncEnqueuer(AsyncQueueBase):
         if not jobs:
             return []
         layout = await self._layout_for(jobs[0].job_id, jobs[0].lane)
-        round_trips = self._plan(layout, jobs, range(len(jobs)))
-        return await self._send_bulk(layout, round_trips, len(jobs), cache(lambda: list(jobs)), minted)
-
-    async def send_uniform(
-        self, template: NewJob, ids: Sequence[JobId], payloads: Sequence[bytes], *, are_minted: bool = True
-    ) -> list[_Verdict]:
-        """Fast path of `send_many` for jobs that have the options of a batchable `template`. Internal."""
-        layout = await self._layout_for(ids[0], template.lane)
-        everything = range(len(ids))
-        groups = layout.group_jobs(ids, None) if template.lane is None else {layout.for_lane(template.lane): everything}
-        parts = [
-            _Part(positions, enqueue_uniform(keys, template, _pick(ids, positions), batch))
-            for keys, positions, batch in _split_groups(groups, payloads, len)
-        ]
-
-        @cache
-        def get_jobs() -> list[NewJob]:
-            return [replace(template, job_id=ids[index], payload=payloads[index]) for index in everything]
-
-        return await self._send_bulk(
-            layout, self._pipeline(parts), len(ids), get_jobs, everything if are_minted else ()
-        )
+        jobs = list(jobs)
+        verdicts: list[_Verdict | None] = [None] * len(jobs)
+        failure = await self._run_round_trips(self._plan(layout, jobs, range(len(jobs))), verdicts, jobs)
+        for _ in range(MAX_COLLISION_RETRIES):
+            collided = [
+                index
+                for index, verdict in enumerate(verdicts)
+                if type(verdict) is Duplicate and index in minted and verdict.job_id == jobs[index].job_id
+            ]
+            if failure is not None or not collided:
+                break
+            for index in collided:
+                jobs[index], verdicts[index] = await self._replace_collided_id(jobs[index]), None
+            failure = await self._run_round_trips(self._plan(layout, jobs, collided), verdicts, jobs)
+        if self.publishes_events:
+            events = [
+                (layout.route(job), verdict, job.payload, job.lane)
+                for job, verdict in zip(jobs, verdicts, strict=True)
+                if verdict is not None
+            ]
+            await publish_enqueued(self._runner, events)
+        if failure is None:
+            return cast("list[_Verdict]", verdicts)
+        if not any(verdicts) and not failure.is_outcome_unknown:
+            raise failure
+        remaining = [job for job, verdict in zip(jobs, verdicts, strict=True) if verdict is None]
+        raise PartialEnqueueError(verdicts, remaining, failure) from failure
 
     async def mint_after_collision(self, job_id: JobId) -> JobId:
         """Return an id from another node id, because this new one belongs to another process's job. Internal."""
@@ -249,8 +249,9 @@ class AsyncEnqueuer(AsyncQueueBase):
         lanes = None if layout.only else [placement(job) for job in members]
         groups = layout.group_jobs([job.job_id for job in members], lanes)
         batches = [
-            _Part(_pick(batchable, offsets), enqueue_many(keys, batch))
-            for keys, offsets, batch in _split_groups(groups, members, lambda job: len(job.payload))
+            _Part(batch, enqueue_many(keys, _pick(jobs, batch)))
+            for keys, offsets in groups.items()
+            for batch in split_batches(_pick(batchable, offsets), lambda index: len(jobs[index].payload))
         ]
         singles = [
             _Part([index], enqueue_job(layout.route(job), job))
@@ -263,51 +264,14 @@ class AsyncEnqueuer(AsyncQueueBase):
         size = max(PIPELINE_SIZE, self.declared_shards or 1)
         return [batches[start : start + size] for start in range(0, len(batches), size)]
 
-    async def _send_bulk(
-        self,
-        layout: ShardLayout,
-        round_trips: list[Sequence[_Part]],
-        count: int,
-        get_jobs: Callable[[], list[NewJob]],
-        minted: Container[int],
-    ) -> list[_Verdict]:
-        """Run the calls and retry collisions. The jobs themselves are only needed for duplicates, events and errors."""
-        verdicts: list[_Verdict | None] = [None] * count
-        failure = await self._run_round_trips(round_trips, verdicts, get_jobs)
-        for _ in range(MAX_COLLISION_RETRIES if Duplicate in {*map(type, verdicts)} else 0):
-            collided = [
-                index
-                for index, verdict in enumerate(verdicts)
-                if type(verdict) is Duplicate and index in minted and verdict.job_id == get_jobs()[index].job_id
-            ]
-            if failure is not None or not collided:
-                break
-            jobs = get_jobs()
-            for index in collided:
-                jobs[index], verdicts[index] = await self._replace_collided_id(jobs[index]), None
-            failure = await self._run_round_trips(self._plan(layout, jobs, collided), verdicts, get_jobs)
-        if self.publishes_events:
-            events = [
-                (layout.route(job), verdict, job.payload, job.lane)
-                for job, verdict in zip(get_jobs(), verdicts, strict=True)
-                if verdict is not None
-            ]
-            await publish_enqueued(self._runner, events)
-        if failure is None:
-            return cast("list[_Verdict]", verdicts)
-        if not any(verdicts) and not failure.is_outcome_unknown:
-            raise failure
-        remaining = [job for job, verdict in zip(get_jobs(), verdicts, strict=True) if verdict is None]
-        raise PartialEnqueueError(verdicts, remaining, failure) from failure
-
     async def _run_round_trips(
-        self, round_trips: list[Sequence[_Part]], verdicts: list[_Verdict | None], get_jobs: Callable[[], list[NewJob]]
+        self, round_trips: list[Sequence[_Part]], verdicts: list[_Verdict | None], jobs: Sequence[NewJob]
     ) -> EchoMQError | None:
         """Fill in the verdicts and return any error. Only a backlog limit lets the later round trips be sent."""
         failure = None
         rejected_keys: set[str] = set()
         for planned in round_trips:
-            parts = _without_keys(planned, get_jobs(), rejected_keys) if rejected_keys else planned
+            parts = _without_keys(planned, jobs, rejected_keys) if rejected_keys else planned
             if not parts:
                 continue
             results = await self._run_until_failure([part.call for part in parts], pipeline_size=len(parts))
@@ -318,7 +282,7 @@ class AsyncEnqueuer(AsyncQueueBase):
                     _fill(verdicts, positions, result.verdicts)
             failure = select_batch_error([failure, *results])
             if isinstance(failure, QueueFullError):
-                rejected = [get_jobs()[index] for part in parts for index in part.positions if verdicts[index] is None]
+                rejected = [jobs[index] for part in parts for index in part.positions if verdicts[index] is None]
                 rejected_keys.update(job.order_key for job in rejected if job.order_key)
             elif failure is not None:
                 break
@@ -390,26 +354,10 @@ def _without_keys(parts: Sequence[_Part], jobs: Sequence[NewJob], order_keys: Co
     return remaining
 
 
-def _split_groups(
-    groups: Mapping[QueueKeys, Sequence[int]], items: Sequence[T], size_of: Callable[[T], int]
-) -> Iterator[tuple[QueueKeys, Sequence[int], Sequence[T]]]:
-    """Split the items of each shard into batches. Yields the shard, the positions and the items of each batch."""
-    for keys, positions in groups.items():
-        start = 0
-        for batch in split_batches(_pick(items, positions), size_of):
-            yield keys, positions[start : start + len(batch)], batch
-            start += len(batch)
-
-
 def _pick(items: Sequence[T], positions: Sequence[int]) -> Sequence[T]:
-    if isinstance(positions, range):
-        return items[positions.start : positions.stop]
     return [items[position] for position in positions]
 
 
 def _fill(items: list[T], positions: Sequence[int], values: Sequence[T]) -> None:
-    if isinstance(positions, range):
-        items[positions.start : positions.stop] = values
-    else:
-        for position, value in zip(positions, values, strict=True):
-            items[position] = value
+    for position, value in zip(positions, values, strict=True):
+        items[position] = value

@@ -17,7 +17,6 @@ from echomq.protocol.sizes import check_sizes
 from echomq.tasks import JobHandle, Message
 from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.handle import HandleBackend
-from echomq.tasks.message import ResolvedOptions
 
 R = TypeVar("R")
 _Verdict = Enqueued | Scheduled | Duplicate
@@ -100,40 +99,6 @@ class AsyncProducer:
             raise failure
         remaining = [_for_retry(messages[index], job) for index, job in enumerate(new_jobs) if handles[index] is None]
         raise PartialEnqueueError(handles, remaining, failure) from failure
-
-    async def enqueue_uniform(
-        self,
-        definition: TaskDefinition,
-        arguments: Sequence[bytes],
-        options: ResolvedOptions,
-        ids: Sequence[JobId] = (),
-    ) -> list[JobHandle[Any]]:
-        """Fast path of `enqueue_many` for immediate jobs that differ only in their arguments. Mints `ids` if empty."""
-        if not arguments:
-            return []
-        await self.references.check([definition])
-        await self._limits.before_enqueue([definition.queue])
-        if options.priority:
-            payloads = [definition.writer.write_with_options(each, priority=options.priority) for each in arguments]
-        else:
-            payloads = definition.writer.write_batch(arguments)
-        check_sizes("payload", payloads, self._max_payload_bytes)
-        jobs = self._get_jobs(definition.queue)
-        are_minted, ids = not ids, ids or await jobs.mint_many(len(payloads))
-        template = Message[Any](definition, arguments[0], options).to_job(ids[0], payloads[0])
-        try:
-            verdicts = await jobs.send_uniform(template, ids, payloads, are_minted=are_minted)
-        except PartialEnqueueError as error:
-            handles = [verdict and self._handle(jobs, definition, template, verdict) for verdict in error.results]
-            failed = [encoded for encoded, handle in zip(arguments, handles, strict=True) if handle is None]
-            messages = [Message[Any](definition, encoded, options) for encoded in failed]
-            raise PartialEnqueueError(
-                handles, [*map(_for_retry, messages, error.remaining)], error.cause
-            ) from error.cause
-        if jobs.declared_shards != 1:
-            return [self._handle(jobs, definition, template, verdict) for verdict in verdicts]
-        backend = self._backend
-        return [JobHandle(verdict.job_id, definition, type(verdict) is Enqueued, backend) for verdict in verdicts]
 
     async def _build_jobs(self, messages: Sequence[Message[R]]) -> list[NewJob]:
         has_expiry = any(message.options.expires_in_ms is not None for message in messages)

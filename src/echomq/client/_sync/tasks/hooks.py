@@ -17,10 +17,8 @@ from echomq.errors import EchoMQError
 from echomq.protocol.notices.records import Subscription
 from echomq.protocol.sizes import check_sizes
 from echomq.tasks import JobHandle, JobStatus, Message
-from echomq.tasks.definition import TaskDefinition
 from echomq.tasks.handle import DeferredHandle, HandleBackend
 from echomq.tasks.jobs.states import JobState
-from echomq.tasks.message import ResolvedOptions
 from echomq.tasks.middleware import MiddlewareStack, id_of
 from echomq.tasks.transactions import Deferral
 
@@ -78,18 +76,6 @@ class SyncHookedProducer:
     def enqueue_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         """Enqueue or defer several jobs."""
         return self._enqueue(messages, self._producer.enqueue_many)
-
-    def enqueue_uniform(
-        self, definition: TaskDefinition, arguments: Sequence[bytes], options: ResolvedOptions
-    ) -> list[JobHandle[Any]]:
-        """Enqueue or defer jobs that differ only in their arguments, using the fast path if no hook changes them."""
-
-        def send_all(messages: Sequence[Message[Any]]) -> list[JobHandle[Any]]:
-            if any(message.options.headers for message in messages):
-                return self._producer.enqueue_many(messages)
-            return self._producer.enqueue_uniform(definition, arguments, options, [*map(id_of, messages)])
-
-        return self._enqueue([Message[Any](definition, encoded, options) for encoded in arguments], send_all)
 
     def send(
         self,
