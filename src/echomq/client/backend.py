@@ -2,16 +2,16 @@
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, Coroutine, Generator, Sequence
+from collections.abc import AsyncGenerator, Generator
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
 from echomq._utils.aio import BlockingCallGuard
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.interrupts import limit_wait, shielded
+from echomq._utils.interrupts import limit_wait
 from echomq.client._async.clients import AsyncClients
 from echomq.client._sync.clients import SyncClients
 from echomq.client.deferred import DeferredSends
@@ -22,7 +22,6 @@ from echomq.client.outbox.database import GuardedDatabase
 from echomq.client.outbox.producer import OutboxProducer
 from echomq.client.outbox.relay import Relay
 from echomq.client.outbox.sender import RowSender
-from echomq.client.records.outbox import Change
 from echomq.client.results import diagnostics
 from echomq.client.results.common import MAX_POLL_INTERVAL_S, TerminalState
 from echomq.client.results.diagnostics import DEADLOCK_CHECK, LOOKUP_ERRORS, WaitDiagnostics, describe_lookup_error
@@ -30,20 +29,12 @@ from echomq.client.session import ClientSettings, SessionManager
 from echomq.client.workflow_backend import ClientWorkflowBackend
 from echomq.errors import EchoMQError
 from echomq.protocol import Waiting
-from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.states import StoredState
-from echomq.tasks import JobChanged, JobHandle, JobStatus, Message
-from echomq.tasks.definition import TaskDefinition
+from echomq.tasks import JobChanged, JobHandle, JobStatus
 from echomq.tasks.jobs.output import Chunk
 from echomq.tasks.jobs.status import JobEvent
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
-
-R = TypeVar("R")
-
-
-def _any_on_commit(messages: Sequence[Message[Any]]) -> bool:
-    return any(message.options.on_commit for message in messages)
 
 
 class ClientBackend:
@@ -60,12 +51,13 @@ class ClientBackend:
         self.middleware = settings.middleware
         self.sessions = sessions
         self._settings = settings
-        self._guard = BlockingCallGuard()
+        self.guard = BlockingCallGuard()
         self._diagnostics = WaitDiagnostics()
         self.deferred_jobs = DeferredSends[JobStatus]()
         self.deferred_workflows = DeferredSends[WorkflowStatus]()
         self.sync = SyncClients(sessions, settings, self)
         self.aio = AsyncClients(sessions, settings, self)
+        self.producer, self.aproducer = self.sync.producer, self.aio.producer
         self.workflow_backend = ClientWorkflowBackend(
             self.sync.graphs,
             self.aio.graphs,
@@ -96,60 +88,12 @@ class ClientBackend:
             for create in databases
         ]
 
-    @shielded
-    def send_deferred(
-        self, messages: Sequence[Message[Any]], originals: Sequence[Message[Any] | None]
-    ) -> list[JobHandle[Any]]:
-        """Send jobs that a hook has deferred. That is always synchronous, even after `aenqueue`."""
-        return self.sync.hooked_producer.send(messages, originals)
-
-    @shielded
-    def send_deferred_workflow(self, *arguments: Any) -> None:
-        """Like `send_deferred`, with the arguments of the graph client's `send`."""
-        self.sync.graphs.send(*arguments)
-
-    @shielded
-    def send_deferred_change(self, change: Change) -> None:
-        """Like `send_deferred`, for a signal, a cancellation or the like."""
-        self.sync.apply_change(change)
-
-    # TaskBackend. The async methods return the producer's coroutine to avoid wrapping it for every job.
-
-    def send(self, message: Message[R]) -> JobHandle[R]:
-        """Enqueue one job."""
-        self._guard.check("enqueue", "aenqueue")
-        has_hooks = self.middleware.has_producer_hooks or message.options.on_commit
-        return (self.sync.hooked_producer if has_hooks else self.sync.producer).enqueue(message)
-
-    def send_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
-        """Enqueue several jobs."""
-        self._guard.check("enqueue_many", "aenqueue_many")
-        return self.sync.select_producer(on_commit=_any_on_commit(messages)).enqueue_many(messages)
-
-    def asend(self, message: Message[R]) -> Coroutine[Any, Any, JobHandle[R]]:
-        """Asynchronous version of `send`."""
-        if in_thread := self.middleware.in_thread:
-            return in_thread(self.send)(message)
-        return self.aio.select_producer(on_commit=message.options.on_commit).enqueue(message)
-
-    def asend_many(self, messages: Sequence[Message[R]]) -> Coroutine[Any, Any, list[JobHandle[R]]]:
-        """Asynchronous version of `send_many`."""
-        if in_thread := self.middleware.in_thread:
-            return in_thread(self.send_many)(messages)
-        return self.aio.select_producer(on_commit=_any_on_commit(messages)).enqueue_many(messages)
-
-    def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]:
-        """Return a handle for an existing job."""
-        return JobHandle(job_id, definition, is_new=False, backend=self)
-
-    # HandleBackend
-
     def wait_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str:
         """Return the job's terminal state, or the reason why it has none at the timeout.
 
         A blocking call cannot be interrupted, so once a call fails after the deadline, no further calls are made.
         """
-        self._guard.check("result", "aresult")
+        self.guard.check("result", "aresult")
         now = SYSTEM_CLOCK.monotonic()
         deadline = math.inf if timeout_ms is None else now + timeout_ms / 1000
         try:

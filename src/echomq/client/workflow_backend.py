@@ -16,7 +16,6 @@ from echomq.tasks.jobs.output import Chunk
 from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.registry import TaskRegistry
 from echomq.tasks.serialization.tags import TypeRegistry
-from echomq.tasks.transactions import Transactions
 from echomq.tasks.workflows.empty import EMPTY_WORKFLOW_ID, empty_handle
 from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowRequest
 
@@ -38,15 +37,10 @@ class ClientWorkflowBackend:
         self.aoutput = aoutput
         self.with_handles = cache(self._with_handles)
         self._registry = registry
-        self._middleware = middleware
+        self.middleware = middleware
         self._guard = BlockingCallGuard()
         self.sync = sync
         self.aio = aio
-
-    @property
-    def transactions(self) -> Transactions:
-        """The application's database transactions."""
-        return self._middleware.transactions
 
     def submit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
         """Submit a workflow."""
@@ -55,7 +49,7 @@ class ClientWorkflowBackend:
 
     async def asubmit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
         """Asynchronous version of `submit`."""
-        in_thread = self._middleware.in_thread
+        in_thread = self.middleware.in_thread
         submit = in_thread(self.sync.submit) if in_thread else self.aio.submit
         return WorkflowHandle(await submit(request), request.queue, self)
 
@@ -94,6 +88,6 @@ class ClientWorkflowBackend:
 
     def achildren(self, queue: str, shard: int, job_id: JobId) -> AsyncChildWorkflows:
         """Asynchronous version of `children`."""
-        in_thread = self._middleware.in_thread
+        in_thread = self.middleware.in_thread
         draft = in_thread(self.sync.draft_child) if in_thread else self.aio.draft_child
         return self.aio.children(queue, shard, partial(draft, queue, shard, job_id))

@@ -1,7 +1,7 @@
 """The object returned by `@app.task`."""
 
 import functools
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from inspect import Parameter
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, Unpack, cast
 
@@ -25,6 +25,7 @@ from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.serialization.arguments import ArgumentCodec
 
 if TYPE_CHECKING:
+    from echomq._utils.aio import BlockingCallGuard
     from echomq.tasks.workflows import builder
     from echomq.tasks.workflows.builder import Node
     from echomq.tasks.workflows.handle import WorkflowBackend
@@ -37,6 +38,8 @@ R = TypeVar("R")
 CallP = ParamSpec("CallP")
 CallR = TypeVar("CallR")
 UpgradeT = TypeVar("UpgradeT", bound=Upgrade)
+_One_co = TypeVar("_One_co", covariant=True)
+_Many_co = TypeVar("_Many_co", covariant=True)
 
 _NO_OVERRIDES: Final[Mapping[str, object]] = {}  # Distinguishes a task from the copies that `options()` returns.
 _NODE_OPTIONS: Final = frozenset(
@@ -44,9 +47,18 @@ _NODE_OPTIONS: Final = frozenset(
 )
 
 
-class TaskBackend(Protocol):
-    """Performs the I/O for a `Task`. Internal."""
+class _Producer(Protocol[_One_co, _Many_co]):
+    """The requests of a `Task`, which documents them. The asyncio producer returns awaitables."""
 
+    def enqueue(self, message: Message[Any], /) -> _One_co: ...
+    def enqueue_many(self, messages: Sequence[Message[Any]], /) -> _Many_co: ...
+    def handle(self, definition: TaskDefinition, job_id: JobId, /) -> JobHandle[Any]: ...
+
+
+class TaskBackend(Protocol):
+    """The parts of its application that a `Task` uses. Internal."""
+
+    guard: "BlockingCallGuard"
     middleware: MiddlewareStack
 
     @property
@@ -54,24 +66,14 @@ class TaskBackend(Protocol):
         """Performs the I/O for the workflows that the task is a node of."""
         ...
 
-    def send(self, message: Message[R], /) -> JobHandle[R]:
-        """Enqueue one job."""
+    @property
+    def producer(self) -> _Producer[JobHandle[Any], list[JobHandle[Any]]]:
+        """The synchronous producer."""
         ...
 
-    def send_many(self, messages: Sequence[Message[R]], /) -> list[JobHandle[R]]:
-        """Enqueue jobs and return their handles in order."""
-        ...
-
-    async def asend(self, message: Message[R], /) -> JobHandle[R]:
-        """Asynchronous version of `send`."""
-        ...
-
-    async def asend_many(self, messages: Sequence[Message[R]], /) -> list[JobHandle[R]]:
-        """Asynchronous version of `send_many`."""
-        ...
-
-    def handle(self, definition: TaskDefinition, job_id: JobId, /) -> JobHandle[Any]:
-        """Return a handle for an existing job, without contacting the server."""
+    @property
+    def aproducer(self) -> _Producer[Awaitable[JobHandle[Any]], Awaitable[list[JobHandle[Any]]]]:
+        """The asyncio producer."""
         ...
 
 
@@ -150,11 +152,14 @@ class Task(Generic[P, R]):
             DurabilityError: The server cannot provide the durability level. The job was not enqueued.
             OutcomeUnknownError: The job may have been enqueued. To retry, pass the error's `job_id` as an option.
         """
-        return self._backend.send(self._build_message(args, kwargs))
+        self._backend.guard.check("enqueue", "aenqueue")
+        return self._backend.producer.enqueue(self._build_message(args, kwargs))
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R]:
         """Asynchronous version of `enqueue`."""
-        return await self._backend.asend(self._build_message(args, kwargs))
+        in_thread = self._backend.middleware.in_thread
+        enqueue = in_thread(self._backend.producer.enqueue) if in_thread else self._backend.aproducer.enqueue
+        return await enqueue(self._build_message(args, kwargs))
 
     @blocking
     def enqueue_many(self, items: Iterable[tuple[Any, ...] | Message[R]]) -> list[JobHandle[R]]:
@@ -173,13 +178,14 @@ class Task(Generic[P, R]):
             QueueFullError: No job fits under `max_backlog`. If some do, this is the `cause` of a `PartialEnqueueError`.
             ConnectionFailedError: The server is unreachable. No job was enqueued.
         """
-        batch = self._check_batch(items)
-        return self._backend.send_many([self._to_message(index, item) for index, item in enumerate(batch)])
+        self._backend.guard.check("enqueue_many", "aenqueue_many")
+        return self._backend.producer.enqueue_many(self._to_messages(items))
 
     async def aenqueue_many(self, items: Iterable[tuple[Any, ...] | Message[R]]) -> list[JobHandle[R]]:
         """Asynchronous version of `enqueue_many`."""
-        batch = self._check_batch(items)
-        return await self._backend.asend_many([self._to_message(index, item) for index, item in enumerate(batch)])
+        in_thread = self._backend.middleware.in_thread
+        enqueue = in_thread(self._backend.producer.enqueue_many) if in_thread else self._backend.aproducer.enqueue_many
+        return await enqueue(self._to_messages(items))
 
     def message(self, /, *args: P.args, **kwargs: P.kwargs) -> Message[R]:
         """Validate and serialize a call without sending it, for use with `enqueue_many` or `app.schedule`.
@@ -270,7 +276,7 @@ class Task(Generic[P, R]):
             InvalidNameError: The queue name is invalid.
         """
         definition = self.definition if queue is None else self.definition.on_queue(queue)
-        return self._backend.handle(definition, JobId.parse(job_id))
+        return self._backend.producer.handle(definition, JobId.parse(job_id))
 
     def upgrade(self, *, from_version: int) -> Callable[[UpgradeT], UpgradeT]:
         """Return a decorator that registers a migration for the arguments of older jobs.
@@ -299,7 +305,7 @@ class Task(Generic[P, R]):
             raise unexpected_keyword_error(self.name, min(unknown), codec.names)
         return Message(self.definition, codec.encode(args, kwargs), self.resolved_options)
 
-    def _check_batch(self, items: Iterable[object]) -> list[object]:
+    def _to_messages(self, items: Iterable[object]) -> list[Message[R]]:
         job_id = self.resolved_options.job_id
         if job_id is not None:  # Every job after the first would be dropped as a duplicate.
             hint = "Give each item its own id with `task.options(job_id=...).message(...)`."
@@ -309,7 +315,7 @@ class Task(Generic[P, R]):
         except TypeError:
             reason = f"`enqueue_many` expects an iterable of tuples or messages, got {type(items).__name__}"
             raise InvalidArgumentsError(self.name, reason) from None
-        return list(iterator)
+        return [self._to_message(index, item) for index, item in enumerate(iterator)]
 
     def _to_message(self, index: int, item: object) -> Message[R]:
         if isinstance(item, Message):

@@ -3,7 +3,9 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
+from unittest.mock import AsyncMock, Mock
 
+from echomq._utils.aio import BlockingCallGuard
 from echomq.protocol.ids import JobId
 from echomq.tasks import JobHandle, Message, Task
 from echomq.tasks.decorator import TaskDecorator
@@ -24,19 +26,22 @@ class FakeBackend:
     sent: list[Message[Any]] = field(default_factory=list)
     middleware: MiddlewareStack = field(default_factory=MiddlewareStack)
     workflow_backend: Any = field(default_factory=object)
+    guard: BlockingCallGuard = field(default_factory=BlockingCallGuard)
 
-    async def asend(self, message: Message[R]) -> JobHandle[R]:
-        return self.send(message)
+    @property
+    def producer(self) -> "FakeBackend":
+        return self
 
-    async def asend_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
-        return self.send_many(messages)
+    @property
+    def aproducer(self) -> Any:
+        return Mock(enqueue=AsyncMock(wraps=self.enqueue), enqueue_many=AsyncMock(wraps=self.enqueue_many))
 
-    def send(self, message: Message[R]) -> JobHandle[R]:
+    def enqueue(self, message: Message[R]) -> JobHandle[R]:
         self.sent.append(message)
         return JobHandle(JOB_ID, message.definition)
 
-    def send_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
-        return [self.send(message) for message in messages]
+    def enqueue_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
+        return [self.enqueue(message) for message in messages]
 
     def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]:
         return JobHandle(job_id, definition, False)

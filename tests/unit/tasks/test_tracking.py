@@ -9,7 +9,6 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from echomq import BatchItem, Context, DiscardedJob, EchoMQ, EnqueueRequest, Fail, Middleware, Task
-from echomq.client import AsyncJobs
 from echomq.client._async.queue.enqueue import AsyncEnqueuer
 from echomq.errors import (
     DisconnectedError,
@@ -233,7 +232,7 @@ def test_server_is_down_before_there_is_an_id(
     test: MemoryApp, rows: Tracking, echo: Echo, monkeypatch: pytest.MonkeyPatch, is_node: bool
 ) -> None:
     sends = defer_sends(test)
-    monkeypatch.setattr(AsyncJobs, "mint_many", AsyncMock(side_effect=DisconnectedError("down")))
+    monkeypatch.setattr(AsyncEnqueuer, "mint_many", AsyncMock(side_effect=DisconnectedError("down")))
     call = chain(echo.node("a"), echo.node()).aenqueue() if is_node else echo.aenqueue_many([("a",), ("b",)])
     with pytest.raises(DisconnectedError):
         asyncio.run(call)

@@ -1,15 +1,17 @@
 """Create the clients of an application, and run the requests of job handles."""
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Final, Protocol, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import task_mismatch_error
+from echomq._utils.interrupts import shield
 from echomq.client._async.audit import AsyncAuditLog
 from echomq.client._async.bulk import AsyncBulk
+from echomq.client._async.events import publish_enqueued
 from echomq.client._async.inspection.history import AsyncHistory, find_completed
 from echomq.client._async.inspection.inspector import AsyncInspector
 from echomq.client._async.inspection.status import AsyncStatusReader
@@ -26,8 +28,8 @@ from echomq.client._async.retention import AsyncRetention
 from echomq.client._async.runner import AsyncSessionRunner
 from echomq.client._async.shards import AsyncShardDirectory
 from echomq.client._async.shared import AsyncSharedState
+from echomq.client._async.tasks.deferral import AsyncJobDeferrer
 from echomq.client._async.tasks.graphs import AsyncGraphClient
-from echomq.client._async.tasks.hooks import AsyncHookedProducer
 from echomq.client._async.tasks.producer import AsyncProducer
 from echomq.client._async.tasks.references import AsyncReferenceChecker
 from echomq.client._async.workers import AsyncWorkers
@@ -77,13 +79,10 @@ class _Backend(HandleBackend, Protocol):
     deferred_jobs: DeferredSends[JobStatus]
     deferred_workflows: DeferredSends[WorkflowStatus]
 
+    @property
+    def sync(self) -> Any: ...  # The class that is generated from the one below.
     def get_outbox(self) -> Outbox | None: ...
     async def await_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str: ...
-    def send_deferred(
-        self, messages: Sequence[Message[Any]], originals: Sequence[Message[Any] | None]
-    ) -> list[JobHandle[Any]]: ...
-    def send_deferred_workflow(self, *arguments: Any) -> None: ...
-    def send_deferred_change(self, change: Change) -> None: ...
 
 
 class AsyncClients:
@@ -103,7 +102,7 @@ class AsyncClients:
             max_payload_bytes=max_payload_bytes,
             namespace=namespace,
             directory=directory,
-            publishes_events=settings.publishes_events,
+            publish_enqueued=partial(publish_enqueued, runner) if settings.publishes_events else None,
         )
         self.audit_log = AsyncAuditLog(runner, namespace, sessions.keyring)
         self.shared = AsyncSharedState(runner, namespace)
@@ -124,27 +123,33 @@ class AsyncClients:
         self.references = AsyncReferenceChecker(runner, sessions.namespace, lambda: sessions.current.references_due_at)
         # Unlike the public client, its base class does not check on every call whether it is being awaited.
         enqueuers = cache(partial(AsyncEnqueuer, **self.jobs.keywords))
+        deferrer = AsyncJobDeferrer(
+            settings.middleware,
+            enqueuers,
+            backend,
+            partial(self._send_deferred, lambda sync: sync.producer.send),
+            references=self.references,
+            deferred=backend.deferred_jobs,
+            get_outbox=backend.get_outbox,
+            max_payload_bytes=max_payload_bytes,
+        )
         self.producer = AsyncProducer(
             enqueuers,
             runner,
-            backend,
-            max_payload_bytes=max_payload_bytes,
-            limits=self.limits,
-            references=self.references,
-        )
-        self.hooked_producer = AsyncHookedProducer(
-            self.producer,
             settings.middleware,
-            jobs,
             backend,
-            backend.send_deferred,
-            deferred=backend.deferred_jobs,
-            get_outbox=backend.get_outbox,
+            deferrer=deferrer,
+            declarer=self.limits,
+            check_references=self.references.check,
             subscribed_until=lambda: sessions.current.subscribed_until,
             max_payload_bytes=max_payload_bytes,
         )
         self._changes = AsyncChangeDeferrer(
-            settings.middleware, backend.get_outbox, backend.send_deferred_change, namespace, sessions.keyring
+            settings.middleware,
+            backend.get_outbox,
+            partial(self._send_deferred, lambda sync: sync.apply_change),
+            namespace,
+            sessions.keyring,
         )
         self.graphs = AsyncGraphClient(
             jobs,
@@ -154,16 +159,16 @@ class AsyncClients:
             references=self.references,
             list_queues=self.inspector().queues,
             wait=self._wait_for_workflow,
-            send_deferred=backend.send_deferred_workflow,
+            send_deferred=partial(self._send_deferred, lambda sync: sync.graphs.send),
             deferred=backend.deferred_workflows,
             changes=self._changes,
             get_outbox=backend.get_outbox,
             max_payload_bytes=max_payload_bytes,
         )
 
-    def select_producer(self, *, on_commit: OnCommit) -> AsyncProducer | AsyncHookedProducer:
-        """Return the producer for the next enqueue. The one with hooks rejects `on_commit` if none of them reads it."""
-        return self.hooked_producer if on_commit or self._settings.middleware.has_producer_hooks else self.producer
+    def _send_deferred(self, select: Callable[[Any], Callable[..., Any]], *arguments: object) -> Any:
+        """Call a method of the synchronous clients, which send all that was deferred, even by `aenqueue`."""
+        return shield(select(self._backend.sync))(*arguments)
 
     def schedules(self, queue: str) -> AsyncSchedules:
         """Return a client for the schedules of a queue."""

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
+from echomq.client._async.queue.enqueue import AsyncEnqueuer
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.runner import AsyncCallRunner
 from echomq.client.deferred import DeferredSend, DeferredSends, Outbox, OutboxEntry
@@ -22,7 +23,7 @@ from echomq.tasks.transactions import Deferral, OnCommit, check_on_commit, missi
 T = TypeVar("T")
 
 
-async def mint_ids(jobs: AsyncJobs, count: int, outbox: Outbox | None) -> list[JobId]:
+async def mint_ids(jobs: AsyncEnqueuer, count: int, outbox: Outbox | None) -> list[JobId]:
     """Return new job ids. With an outbox, that works without the server."""
     if count == 1 and (job_id := jobs.try_mint()):  # Faster than `mint_many`.
         return [job_id]

@@ -2,15 +2,17 @@
 """Create the clients of an application, and run the requests of job handles."""
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Final, Protocol, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import task_mismatch_error
+from echomq._utils.interrupts import shield
 from echomq.client._sync.audit import AuditLog
 from echomq.client._sync.bulk import Bulk
+from echomq.client._sync.events import publish_enqueued
 from echomq.client._sync.inspection.history import History, find_completed
 from echomq.client._sync.inspection.inspector import Inspector
 from echomq.client._sync.inspection.status import SyncStatusReader
@@ -27,8 +29,8 @@ from echomq.client._sync.retention import SyncRetention
 from echomq.client._sync.runner import SyncSessionRunner
 from echomq.client._sync.shards import SyncShardDirectory
 from echomq.client._sync.shared import SharedState
+from echomq.client._sync.tasks.deferral import SyncJobDeferrer
 from echomq.client._sync.tasks.graphs import SyncGraphClient
-from echomq.client._sync.tasks.hooks import SyncHookedProducer
 from echomq.client._sync.tasks.producer import SyncProducer
 from echomq.client._sync.tasks.references import SyncReferenceChecker
 from echomq.client._sync.workers import Workers
@@ -78,13 +80,10 @@ class _Backend(HandleBackend, Protocol):
     deferred_jobs: DeferredSends[JobStatus]
     deferred_workflows: DeferredSends[WorkflowStatus]
 
+    @property
+    def sync(self) -> Any: ...  # The class that is generated from the one below.
     def get_outbox(self) -> Outbox | None: ...
     def wait_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str: ...
-    def send_deferred(
-        self, messages: Sequence[Message[Any]], originals: Sequence[Message[Any] | None]
-    ) -> list[JobHandle[Any]]: ...
-    def send_deferred_workflow(self, *arguments: Any) -> None: ...
-    def send_deferred_change(self, change: Change) -> None: ...
 
 
 class SyncClients:
@@ -104,7 +103,7 @@ class SyncClients:
             max_payload_bytes=max_payload_bytes,
             namespace=namespace,
             directory=directory,
-            publishes_events=settings.publishes_events,
+            publish_enqueued=partial(publish_enqueued, runner) if settings.publishes_events else None,
         )
         self.audit_log = AuditLog(runner, namespace, sessions.keyring)
         self.shared = SharedState(runner, namespace)
@@ -125,27 +124,33 @@ class SyncClients:
         self.references = SyncReferenceChecker(runner, sessions.namespace, lambda: sessions.current.references_due_at)
         # Unlike the public client, its base class does not check on every call whether it is being awaited.
         enqueuers = cache(partial(SyncEnqueuer, **self.jobs.keywords))
+        deferrer = SyncJobDeferrer(
+            settings.middleware,
+            enqueuers,
+            backend,
+            partial(self._send_deferred, lambda sync: sync.producer.send),
+            references=self.references,
+            deferred=backend.deferred_jobs,
+            get_outbox=backend.get_outbox,
+            max_payload_bytes=max_payload_bytes,
+        )
         self.producer = SyncProducer(
             enqueuers,
             runner,
-            backend,
-            max_payload_bytes=max_payload_bytes,
-            limits=self.limits,
-            references=self.references,
-        )
-        self.hooked_producer = SyncHookedProducer(
-            self.producer,
             settings.middleware,
-            jobs,
             backend,
-            backend.send_deferred,
-            deferred=backend.deferred_jobs,
-            get_outbox=backend.get_outbox,
+            deferrer=deferrer,
+            declarer=self.limits,
+            check_references=self.references.check,
             subscribed_until=lambda: sessions.current.subscribed_until,
             max_payload_bytes=max_payload_bytes,
         )
         self._changes = SyncChangeDeferrer(
-            settings.middleware, backend.get_outbox, backend.send_deferred_change, namespace, sessions.keyring
+            settings.middleware,
+            backend.get_outbox,
+            partial(self._send_deferred, lambda sync: sync.apply_change),
+            namespace,
+            sessions.keyring,
         )
         self.graphs = SyncGraphClient(
             jobs,
@@ -155,16 +160,16 @@ class SyncClients:
             references=self.references,
             list_queues=self.inspector().queues,
             wait=self._wait_for_workflow,
-            send_deferred=backend.send_deferred_workflow,
+            send_deferred=partial(self._send_deferred, lambda sync: sync.graphs.send),
             deferred=backend.deferred_workflows,
             changes=self._changes,
             get_outbox=backend.get_outbox,
             max_payload_bytes=max_payload_bytes,
         )
 
-    def select_producer(self, *, on_commit: OnCommit) -> SyncProducer | SyncHookedProducer:
-        """Return the producer for the next enqueue. The one with hooks rejects `on_commit` if none of them reads it."""
-        return self.hooked_producer if on_commit or self._settings.middleware.has_producer_hooks else self.producer
+    def _send_deferred(self, select: Callable[[Any], Callable[..., Any]], *arguments: object) -> Any:
+        """Call a method of the synchronous clients, which send all that was deferred, even by `aenqueue`."""
+        return shield(select(self._backend.sync))(*arguments)
 
     def schedules(self, queue: str) -> Schedules:
         """Return a client for the schedules of a queue."""

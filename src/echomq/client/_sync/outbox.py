@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
+from echomq.client._sync.queue.enqueue import SyncEnqueuer
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.runner import SyncCallRunner
 from echomq.client.deferred import DeferredSend, DeferredSends, Outbox, OutboxEntry
@@ -23,7 +24,7 @@ from echomq.tasks.transactions import Deferral, OnCommit, check_on_commit, missi
 T = TypeVar("T")
 
 
-def mint_ids(jobs: Jobs, count: int, outbox: Outbox | None) -> list[JobId]:
+def mint_ids(jobs: SyncEnqueuer, count: int, outbox: Outbox | None) -> list[JobId]:
     """Return new job ids. With an outbox, that works without the server."""
     if count == 1 and (job_id := jobs.try_mint()):  # Faster than `mint_many`.
         return [job_id]

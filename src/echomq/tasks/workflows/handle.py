@@ -16,8 +16,9 @@ from echomq.protocol.output.calls import check_cursor
 from echomq.protocol.workflows.records import NodeState, WorkflowInfo, WorkflowState
 from echomq.tasks.handle import to_keepalive_ms
 from echomq.tasks.jobs.output import Chunk
+from echomq.tasks.middleware import MiddlewareStack
 from echomq.tasks.serialization.tags import TypeRegistry
-from echomq.tasks.transactions import OnCommit, Transactions
+from echomq.tasks.transactions import OnCommit
 from echomq.tasks.workflows.graph import Graph
 
 R_co = TypeVar("R_co", covariant=True)
@@ -280,10 +281,7 @@ class WorkflowHandleBackend(Protocol):
 class WorkflowBackend(Protocol):
     """Performs the I/O for a `Workflow` and for durable steps. Internal."""
 
-    @property
-    def transactions(self) -> Transactions:
-        """The application's database transactions."""
-        ...
+    middleware: MiddlewareStack
 
     def submit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
         """Submit a workflow."""

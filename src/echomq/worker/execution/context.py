@@ -86,7 +86,9 @@ class _StepBackend(ABC):
                     types, policy = job.request.definition.schema.types, job.request.definition.policy
                 policy = replace(policy, max_attempts=job.max_attempts, backoff=policy.backoff or self._backoff)
                 backend, change_output = self._workflow_backend, partial(self._change_output, job)
-                job.replay = Replay(job, backend.with_handles(types), policy, backend.transactions, change_output)
+                job.replay = Replay(
+                    job, backend.with_handles(types), policy, backend.middleware.transactions, change_output
+                )
                 if job.token == 1 and not self._always_loads_journal:
                     job.replay.journal = Journal()  # A first attempt has no stored steps.
             return job.replay

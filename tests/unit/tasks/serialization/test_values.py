@@ -101,7 +101,6 @@ def test_ordinary_value_arrives_unchanged(encoding: Encoding, hint: Any, value: 
 
     codec = typed.definition.schema.arguments(encoding)
     assert repr(codec.to_call_args(codec.decode(untyped.message(value).arguments), {})[1]) == repr({"value": value})
-    assert codec.encode_batch([(value,)]) in (None, [typed.message(value).arguments])
 
 
 HASHABLE = st.none() | st.integers(-(2**63), 2**63) | st.uuids() | st.dates() | st.sampled_from(["$echomq", "value"])

@@ -4,7 +4,6 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from echomq.client._async.events import publish_enqueued
 from echomq.client._async.queue.enqueue import AsyncEnqueuer
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Children, Duplicate, Enqueued, FlowJob, Gone
@@ -57,10 +56,10 @@ class AsyncFlowEnqueuer(AsyncEnqueuer):
                 added = await self._runner.run(select_jobs(call, expected))
                 verdicts.update((verdict.job_id, verdict) for verdict in added)
         ordered = [verdicts.get(each.node.job_id) or Duplicate(each.node.job_id) for each in placements]
-        if self.publishes_events:
+        if self._publish_enqueued:
             pairs = zip(placements, ordered, strict=True)
             jobs = [(each.keys, verdict, each.node.payload, each.node.lane) for each, verdict in pairs]
-            await publish_enqueued(self._runner, jobs)
+            await self._publish_enqueued(jobs)
         return ordered
 
     async def get_children(self, job_id: JobId | str) -> Children | Gone:

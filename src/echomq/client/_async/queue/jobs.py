@@ -55,8 +55,6 @@ from echomq.protocol.limits.records import PausedUntil
 from echomq.protocol.maintenance.calls import promote, purge, reap, repair
 from echomq.protocol.maintenance.records import PromotedMany, Purged, Reaped, Repaired
 from echomq.protocol.monitoring.calls import register_queues, unregister_queue
-from echomq.protocol.notices.calls import take_notices
-from echomq.protocol.notices.records import Subscription
 from echomq.protocol.queries.calls import browse, counts, get_job, get_state, logs, metrics
 from echomq.protocol.queries.records import BrowsedJob, Counts, Logs, Metrics, Page, StoredJob
 from echomq.protocol.queues.calls import is_paused, obliterate, pause, resume
@@ -225,10 +223,6 @@ class AsyncJobs(AsyncFlowEnqueuer):
         if self.publishes_events and isinstance(verdict, Cancelled):  # The worker of an active job publishes its own.
             await publish(self._runner, {keys: [encode_event(EventType.CANCELLED, verdict.job_id)]})
         return verdict
-
-    async def subscribe_to_notices(self, subscription: Subscription) -> None:
-        """Have every shard keep the notices that workers pass to middleware, for a limited time. Internal."""
-        await self._run_on_shards(lambda keys: take_notices(keys, subscription, limit=0))
 
     @audited("retry_job", routine=True)
     async def reprocess(

@@ -11,7 +11,7 @@ from echomq._utils.errors import NoPermissionError, WrongTypeError, invalid_work
 from echomq.client._async.outbox import AsyncChangeDeferrer, check_shard_counts, divert, find_or_send, mint_ids
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.workflows import AsyncWorkflows, find_workflow
-from echomq.client._async.tasks.hooks import subscribe_to_discards
+from echomq.client._async.tasks.producer import subscribe_to_discards
 from echomq.client._async.tasks.references import AsyncReferenceChecker
 from echomq.client.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.client.encryption import encrypt_call

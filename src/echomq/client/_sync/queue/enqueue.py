@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from echomq._utils.errors import NodeLeaseExpiredError, OutOfMemoryError
 from echomq._utils.validation import check_number
 from echomq.client._sync.base import PIPELINE_SIZE, SyncQueueBase
-from echomq.client._sync.events import publish_enqueued
 from echomq.client._sync.runner import SyncCallRunner
 from echomq.client._sync.shards import SyncShardDirectory
 from echomq.client.node_lease import LeaseRequest, LeaseUnreachableError, NodeIdLease
@@ -23,12 +22,15 @@ from echomq.protocol.enqueue.calls import enqueue_job, enqueue_many, select_jobs
 from echomq.protocol.enqueue.records import JobOptions
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
-from echomq.protocol.shards import ShardLayout, placement
+from echomq.protocol.notices.calls import take_notices
+from echomq.protocol.notices.records import Subscription
+from echomq.protocol.shards import ShardLayout, job_shard, placement
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, check_sizes, select_batch_error, split_batches
 from echomq.protocol.validation import check_due
 
 T = TypeVar("T")
 _Verdict = Enqueued | Scheduled | Duplicate
+_Sent = tuple[QueueKeys, _Verdict, bytes, LaneName | None]  # A job's shard, verdict, payload and lane.
 
 MAX_COLLISION_RETRIES: Final = 8
 """Retries for a newly minted id that already exists. Each uses another node id, so one is nearly always enough."""
@@ -55,14 +57,15 @@ class SyncEnqueuer(SyncQueueBase):
         max_payload_bytes: int,
         namespace: str | None = None,
         directory: SyncShardDirectory | None = None,
-        publishes_events: bool = False,
+        publish_enqueued: Callable[[Iterable[_Sent]], None] | None = None,
     ) -> None:
         super().__init__(queue, runner, namespace=namespace, directory=directory)
         self._node_lease = node_lease
         self._max_payload_bytes = max_payload_bytes
         self.declared_shards = 1 if directory is None else directory.declared_count(queue)
         """The application's shard count for this queue, or None if it adopts the stored one."""
-        self.publishes_events = publishes_events
+        self._publish_enqueued = publish_enqueued
+        self.publishes_events = publish_enqueued is not None
         """Whether this client publishes an event for each job that it enqueues or cancels."""
 
     def keys_for(self, job_id: JobId | str, lane: LaneName | None = None, unique: UniqueKey | None = None) -> QueueKeys:
@@ -182,8 +185,8 @@ class SyncEnqueuer(SyncQueueBase):
             if type(verdict) is not Duplicate or verdict.job_id != job.job_id or not retries:
                 break  # A duplicate with another id is the holder of a unique key.
             job, retries = self._replace_collided_id(job), retries - 1
-        if self.publishes_events:
-            publish_enqueued(self._runner, [(keys, verdict, job.payload, job.lane)])
+        if self._publish_enqueued:
+            self._publish_enqueued([(keys, verdict, job.payload, job.lane)])
         return verdict
 
     def send_many(self, jobs: Sequence[NewJob], *, minted: Container[int]) -> list[_Verdict]:
@@ -205,13 +208,13 @@ class SyncEnqueuer(SyncQueueBase):
             for index in collided:
                 jobs[index], verdicts[index] = self._replace_collided_id(jobs[index]), None
             failure = self._run_round_trips(self._plan(layout, jobs, collided), verdicts, jobs)
-        if self.publishes_events:
+        if self._publish_enqueued:
             events = [
                 (layout.route(job), verdict, job.payload, job.lane)
                 for job, verdict in zip(jobs, verdicts, strict=True)
                 if verdict is not None
             ]
-            publish_enqueued(self._runner, events)
+            self._publish_enqueued(events)
         if failure is None:
             return cast("list[_Verdict]", verdicts)
         if not any(verdicts) and not failure.is_outcome_unknown:
@@ -224,6 +227,10 @@ class SyncEnqueuer(SyncQueueBase):
         parsed = JobId.parse(job_id)
         self._node_lease().report_collision(parsed)
         return self.mint()
+
+    def subscribe_to_notices(self, subscription: Subscription) -> None:
+        """Have every shard keep the notices that workers pass to middleware, for a limited time. Internal."""
+        self._run_on_shards(lambda keys: take_notices(keys, subscription, limit=0))
 
     def _check_job(self, payload: bytes, job_id: JobId | str | None) -> JobId | None:
         """Validate the input before any I/O, and return the job's id unless minting it needs the server."""
@@ -317,6 +324,12 @@ class SyncEnqueuer(SyncQueueBase):
         except BaseException as error:
             lease.fail(request, error)
             raise
+
+
+def shard_of(jobs: SyncEnqueuer, job: NewJob, job_id: JobId) -> int | None:
+    """Return the shard for the handle of `job` under this id, or None unless the application shards the queue."""
+    count = jobs.declared_shards or 1
+    return None if count == 1 else job_shard(job_id, placement(job), count, job.unique)
 
 
 def _split_stages(jobs: Sequence[NewJob], positions: Sequence[int]) -> Iterator[Sequence[int]]:

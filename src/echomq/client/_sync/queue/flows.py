@@ -5,7 +5,6 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from echomq.client._sync.events import publish_enqueued
 from echomq.client._sync.queue.enqueue import SyncEnqueuer
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Children, Duplicate, Enqueued, FlowJob, Gone
@@ -58,10 +57,10 @@ class SyncFlowEnqueuer(SyncEnqueuer):
                 added = self._runner.run(select_jobs(call, expected))
                 verdicts.update((verdict.job_id, verdict) for verdict in added)
         ordered = [verdicts.get(each.node.job_id) or Duplicate(each.node.job_id) for each in placements]
-        if self.publishes_events:
+        if self._publish_enqueued:
             pairs = zip(placements, ordered, strict=True)
             jobs = [(each.keys, verdict, each.node.payload, each.node.lane) for each, verdict in pairs]
-            publish_enqueued(self._runner, jobs)
+            self._publish_enqueued(jobs)
         return ordered
 
     def get_children(self, job_id: JobId | str) -> Children | Gone:

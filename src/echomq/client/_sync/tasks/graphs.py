@@ -12,7 +12,7 @@ from echomq._utils.errors import NoPermissionError, WrongTypeError, invalid_work
 from echomq.client._sync.outbox import SyncChangeDeferrer, check_shard_counts, divert, find_or_send, mint_ids
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.workflows import Workflows, find_workflow
-from echomq.client._sync.tasks.hooks import subscribe_to_discards
+from echomq.client._sync.tasks.producer import subscribe_to_discards
 from echomq.client._sync.tasks.references import SyncReferenceChecker
 from echomq.client.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.client.encryption import encrypt_call

@@ -1,19 +1,15 @@
-"""Run the `on_enqueue`, `around_send` and `on_discard` hooks for the jobs that are sent."""
+"""Hold jobs back until their transaction commits, or store them in the outbox."""
 
-import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Any, Final, TypeVar
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
 
-from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._async.outbox import check_shard_counts, divert, mint_ids
-from echomq.client._async.queue.enqueue import MAX_COLLISION_RETRIES
-from echomq.client._async.queue.jobs import AsyncJobs
-from echomq.client._async.tasks.producer import AsyncProducer, shard_of
+from echomq.client._async.queue.enqueue import AsyncEnqueuer, shard_of
+from echomq.client._async.tasks.references import AsyncReferenceChecker
 from echomq.client.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.client.records.outbox import message_row
 from echomq.client.waits import AsyncWaits
-from echomq.errors import EchoMQError
-from echomq.protocol.notices.records import Subscription
+from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import check_sizes
 from echomq.tasks import JobHandle, JobStatus, Message
 from echomq.tasks.handle import DeferredHandle, HandleBackend
@@ -22,110 +18,55 @@ from echomq.tasks.middleware import MiddlewareStack, id_of
 from echomq.tasks.transactions import Deferral
 
 R = TypeVar("R")
-_Handles = list[JobHandle[R]]
-_SendAll = Callable[[Sequence[Message[R]]], Awaitable[_Handles[R]]]
-
-_RESUBSCRIBE_S: Final = 60
-
-_log: Final = logging.getLogger("echomq.middleware")
 
 
-class AsyncHookedProducer:
-    """Wraps a producer for applications that have enqueue hooks, and gives each job its id before they run.
+class AsyncJobDeferrer:
+    """Implements the producer's `AsyncDeferrer`.
 
     Args:
-        producer: Sends the jobs.
         middleware: The application's middleware.
-        get_jobs: Returns the jobs client of a queue.
+        get_jobs: Returns the enqueuer of a queue.
         backend: Serves the handles of deferred jobs.
         send_deferred: The synchronous producer's `send`.
+        references: Checks the jobs that only name their task.
         deferred: Tracks the deferred jobs.
         get_outbox: Returns the transactional outbox, if one is in use.
-        subscribed_until: Returns the session's record of when `subscribe_to_discards` is due for each queue.
         max_payload_bytes: The size limit of each payload.
     """
 
     def __init__(
         self,
-        producer: AsyncProducer,
         middleware: MiddlewareStack,
-        get_jobs: Callable[[str], AsyncJobs],
+        get_jobs: Callable[[str], AsyncEnqueuer],
         backend: HandleBackend,
         send_deferred: Callable[[Sequence[Message[Any]], Sequence[Message[Any] | None]], list[JobHandle[Any]]],
         *,
+        references: AsyncReferenceChecker,
         deferred: DeferredSends[JobStatus],
         get_outbox: Callable[[], Outbox | None],
-        subscribed_until: Callable[[], dict[str, float]],
         max_payload_bytes: int,
     ) -> None:
-        self._producer = producer
+        self._references = references
         self._middleware = middleware
         self._get_jobs = get_jobs
         self._backend = backend
         self._send_deferred = send_deferred
         self._deferred = deferred
         self._get_outbox = get_outbox
-        self._subscribed_until = subscribed_until
         self._max_payload_bytes = max_payload_bytes
 
-    async def enqueue(self, message: Message[R]) -> JobHandle[R]:
-        """Enqueue or defer one job."""
-        return (await self._enqueue([message], None))[0]
+    async def mint_ids(self, queue: str, count: int) -> list[JobId]:
+        """Return new job ids. With an outbox, that works without the server."""
+        return await mint_ids(self._get_jobs(queue), count, self._get_outbox())
 
-    async def enqueue_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
-        """Enqueue or defer several jobs."""
-        return await self._enqueue(messages, self._producer.enqueue_many)
-
-    async def send(
-        self,
-        messages: Sequence[Message[R]],
-        originals: Sequence[Message[R] | None],
-        send_all: _SendAll[R] | None = None,
-        retries: int = MAX_COLLISION_RETRIES,
-    ) -> list[JobHandle[R]]:
-        """Send jobs that have been through `on_enqueue`.
-
-        Args:
-            messages: The jobs, with their ids.
-            originals: For each job whose id was never sent before, its message as the caller passed it.
-            send_all: Sends the final messages.
-            retries: How often a job whose new id turns out to exist starts over with another.
-        """
-        with self._middleware.run_send_hooks(messages) as (final, job_ids):
-            if send_all is None and len(final) == 1:
-                handles = [await self._producer.enqueue(final[0])]
-            else:
-                handles = await (send_all or self._producer.enqueue_many)(final)
-            job_ids += [handle.job_id for handle in handles]
-        for index, (message, original, handle) in enumerate(zip(messages, originals, handles, strict=True)):
-            if not handle.is_new and handle.job_id == id_of(message) and original is not None and retries:
-                # The old id is not discarded: the job that has it will report its own outcome.
-                job_id = await self._get_jobs(message.definition.queue).mint_after_collision(handle.job_id)
-                again, _ = self._middleware.run_enqueue_hooks([original.with_options(job_id=job_id)])
-                [handles[index]] = await self.send(again, [original], retries=retries - 1)
-        if self._middleware.subscription.discards:
-            due_at, now = self._subscribed_until(), SYSTEM_CLOCK.monotonic()
-            queues = {queue for message in messages if due_at.get(queue := message.definition.queue, 0) <= now}
-            due_at.update(dict.fromkeys(queues, now + _RESUBSCRIBE_S))
-            await subscribe_to_discards(map(self._get_jobs, queues))
-        return handles
-
-    async def _enqueue(self, originals: Sequence[Message[R]], send_all: _SendAll[R] | None) -> list[JobHandle[R]]:
-        if not originals:
-            return []
-        unnamed = [message if message.options.job_id is None else None for message in originals]
-        with self._middleware.minting(originals):
-            jobs = self._get_jobs(originals[0].definition.queue)
-            ids = iter(await mint_ids(jobs, len(unnamed) - unnamed.count(None), self._get_outbox()))
-        messages, deferral = self._middleware.run_enqueue_hooks(
-            [message if message.options.job_id else message.with_options(job_id=next(ids)) for message in originals]
-        )
+    async def defer(
+        self, messages: Sequence[Message[R]], originals: Sequence[Message[R] | None], deferral: Deferral | None
+    ) -> list[JobHandle[R]] | None:
+        """Return the handles of jobs that will be sent later, or None if the caller has to send them now."""
         deferral = deferral or await divert(messages, self._get_outbox())
-        if deferral is None:
-            return await self.send(messages, unnamed, send_all)
-        return await self._defer(messages, unnamed, deferral)
+        return None if deferral is None else await self._hand_over(messages, originals, deferral)
 
-    async def _defer(
+    async def _hand_over(
         self, messages: Sequence[Message[R]], originals: Sequence[Message[R] | None], deferral: Deferral
     ) -> list[JobHandle[R]]:
         """Do everything that can fail before the send, then give the hook a function that sends the jobs."""
@@ -178,7 +119,7 @@ class AsyncHookedProducer:
     async def _deferred_handle(self, message: Message[R]) -> DeferredHandle[R]:
         jobs, job = self._get_jobs(message.definition.queue), message.to_job(id_of(message), b"")
         if self._get_outbox() is None:
-            await self._producer.references.check([message.definition])
+            await self._references.check([message.definition])
             await jobs.keys_for(job.job_id, job.lane, job.unique)  # Checks the shard count.
         shard = shard_of(jobs, job, job.job_id)
         return DeferredHandle.expecting(
@@ -198,12 +139,3 @@ def _describe_unsent(message: Message[Any], payload: bytes) -> Unsent[JobStatus]
         awaits_commit=True,
     )
     return Unsent(definition.name, status, payload)
-
-
-async def subscribe_to_discards(queues: Iterable[AsyncJobs]) -> None:
-    """Have queues keep notices of discarded jobs even before a worker has started. Errors are only logged."""
-    for jobs in queues:
-        try:
-            await jobs.subscribe_to_notices(Subscription(discards=True))
-        except EchoMQError as error:
-            _log.debug("Queue %s: failed to subscribe to discarded jobs: %s", jobs.queue, error)
