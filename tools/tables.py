@@ -66,14 +66,11 @@ STATE_CHANGES = [
     (StoredState.DEAD, "reprocess", StoredState.PENDING),
     (StoredState.DEAD, "purge", None),
     *(
-        (state, "begin_move", StoredState.MOVING)
+        (state, "begin_move", StoredState.DEAD)
         for state in (StoredState.PENDING, StoredState.SCHEDULED, StoredState.DEAD)
     ),
     *((None, "accept_move", state) for state in (StoredState.PENDING, StoredState.SCHEDULED, StoredState.DEAD)),
-    *(
-        (StoredState.MOVING, "finish_move", state)
-        for state in (None, StoredState.PENDING, StoredState.SCHEDULED, StoredState.DEAD)
-    ),
+    (StoredState.DEAD, "finish_move", None),
     (StoredState.PENDING, "cancel", None),
     (StoredState.SCHEDULED, "cancel", None),
     (StoredState.SCHEDULED, "cancel", StoredState.PENDING),  # it has steps, and cleans up
@@ -160,10 +157,8 @@ EXTENSION_KEYS = [
     ("notices:ticks", "list", "Ids of the [held jobs](notices.md#ticks) of schedules"),
     ("notices:discards", "list", "The last 100,000 [discarded jobs](notices.md#discards) that no worker has taken"),
     ("subscribed:<kind>", "string", "Exists while [notices](notices.md) of that kind are wanted; in `expiries`"),
-    ("moves", "zset", "The tokens of unfinished [moves](moves.md) to other queues; score 0"),
-    ("moves:<move_id>", "string", "The target and the job ids of an unfinished move"),
-    ("moved_to", "zset", "The last 256 queues that jobs were moved to; score is the time of the last move"),
-    ("moved_in:<move_id>", "string", "The ids of the jobs that a move has brought here; expires"),
+    ("moved_to:<id>", "string", "Names the copy of a job that was [moved](moves.md) away; has a TTL"),
+    ("moved_in:<id>", "string", "Shows that a move has stored this copy here; expires"),
     ("tags", "zset", "The [tag index](search.md#tags): `<tag> <id>`; score 0"),
     ("tags:due", "zset", "`<tags> <id>` of each tagged job; score is when to check whether it still exists"),
     ("tags:done", "zset", "The same for jobs that are gone; score is the last history batch that may have them"),

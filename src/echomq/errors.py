@@ -398,6 +398,8 @@ COMPENSATED: Final = "compensated"
 """Precedes the error of a job that has failed and then cleaned up."""
 UNDO_INCOMPLETE: Final = "undo incomplete"
 """Precedes the error of a job that is dead although it has outstanding undos."""
+UNFINISHED_MOVE: Final = "unfinished move"
+"""Starts the error of a job that is dead until its copy is in another queue."""
 
 _DEAD_SUMMARIES: Final = {CANCELLED: "was cancelled", EXPIRED: "expired before it started"}
 
@@ -502,7 +504,7 @@ class ResultTimeoutError(EchoMQError, TimeoutError):
 
 
 class ResultNotFoundError(EchoMQError):
-    """The job was removed, its result has expired, or it never existed."""
+    """The job was removed or moved, its result has expired, or it never existed."""
 
     def __init__(self, job_id: str, task: str, reason: str | None = None) -> None:
         reason = reason or "it was removed, its result has expired (see `result_ttl`), or it was never sent"

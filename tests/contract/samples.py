@@ -95,7 +95,7 @@ from echomq.protocol.monitoring.calls import (
     unregister_queue,
 )
 from echomq.protocol.moves import calls as moves
-from echomq.protocol.moves.records import JobCopy
+from echomq.protocol.moves.calls import JobCopy
 from echomq.protocol.nodes.calls import lease_node, return_node
 from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
@@ -197,7 +197,6 @@ TOLERATES_CORRUPT_ROWS: Final = frozenset(
         "complete_recorded",
         "extend_many",
         "mark_started",
-        *("begin_move", "accept_move", "finish_move", "read_move"),
         "purge",
         "drop_records",
         "drain",
@@ -232,8 +231,6 @@ ISOLATES_FAILURES: Final = frozenset(
         "promote",
         "reap",
         "greap_group",
-        "begin_move",
-        "accept_move",
         "remove",
         "repair",
         "gclaim",
@@ -349,12 +346,10 @@ _ENQUEUE_NODE: Final = InstructionBatch(
 )
 
 _TARGET: Final = QueueKeys("target")
-_COPY: Final = JobCopy(J1, b"pending", b"0", (b"attempts", b"0", b"payload", b"x"), (b"line",))
 
 
-def _moving(case: Case) -> Seed:
-    seed = case.seed().member(case.keys.moves, b"t", 0).string(case.keys.moves + b":t", b"target " + J1.encode())
-    return seed.row(J1, state=b"moving", moving=b"t dead 0").string(case.keys.job_lock(J1), b"t")
+def _copy(case: Case) -> JobCopy:
+    return JobCopy(case.keys, J1, b"pending", b"0", (b"attempts", b"0", b"payload", b"x"))
 
 
 _THREE = Token(3)
@@ -386,12 +381,13 @@ SAMPLES: Final = (
             ),
         ),
     ),
-    Sample("begin_move", lambda c: (_lanes(c), moves.begin_move(c.keys, "t", _TARGET, StoredState.PENDING, [J1, J4]))),
-    Sample("accept_move", lambda c: (c.seed(), moves.accept_move(c.keys, "t", [_COPY]))),
-    Sample("finish_move", lambda c: (_moving(c), moves.finish_move(c.keys, "t", [J1]))),
-    Sample("finish_move refused", lambda c: (_moving(c), moves.finish_move(c.keys, "t", []))),
-    Sample("read_move", lambda c: (_moving(c), moves.read_move(c.keys))),
-    Sample("list_move_targets", lambda c: (c.seed(), moves.list_move_targets(c.keys))),
+    Sample("begin_move", lambda c: (_lanes(c), moves.begin_move(c.keys, J1, StoredState.PENDING, (_TARGET, J4)))),
+    Sample("accept_move", lambda c: (c.seed(), moves.accept_move(_copy(c)))),
+    Sample(
+        "finish_move",
+        lambda c: (c.seed().dead(J1, moved_to=f"target {J4} dead 0".encode()), moves.finish_move(c.keys, J1, J4)),
+    ),
+    Sample("get_move", lambda c: (c.seed(), moves.get_move(c.keys, J1))),
     Sample("get_children", lambda c: (c.seed().awaiting_children(J2, 1), get_children(c.keys, J2))),
     Sample("enqueue_in", lambda c: (c.seed(), enqueue_in(c.keys, J1, b"x", delay_ms=HOUR))),
     Sample("enqueue_at", lambda c: (c.seed(), enqueue_at(c.keys, J1, b"x", at_ms=c.body.at_ms(3)))),

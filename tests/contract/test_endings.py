@@ -147,9 +147,9 @@ def test_move_only_notifies_a_waiting_caller(case: Case) -> None:
     run(notices)
     case.body.subscribe()
     case.body.published()
-    run(begin_move(keys, "move", QueueKeys("target"), StoredState.PENDING, [J1]))
+    run(begin_move(keys, J1, StoredState.PENDING, (QueueKeys("target"), J2)))
     assert outcomes(case) == []
-    run(finish_move(keys, "move", [J1]))
+    run(finish_move(keys, J1, J2))
     assert outcomes(case) == [Gone]
     assert not run(notices).discards
     assert run(metrics(keys, CountName.COMPLETED)).count == run(metrics(keys, CountName.FAILED)).count == 0

@@ -79,7 +79,7 @@ def test_declared_key_of_wrong_type_is_never_overwritten(case: Case, sample: Sam
                     b"{emq}:tasks:",
                     b"{emq}:bucket:",
                     case.keys.dedup("k"),
-                    case.keys.move_receipt("t"),
+                    case.keys.move_receipt(J1),
                     case.keys.relay_marker("t"),
                     case.keys.resent,
                     case.keys.schedule_handover("s"),

@@ -10,11 +10,11 @@ import pytest
 
 from echomq import EchoMQ, Worker
 from tests.support.topologies import ClusterDeployment, cluster_deployment
-from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker
+from tests.support.workers import eventually, fast_options, running_worker
 
 pytestmark = pytest.mark.slow
 
-JOBS = 130  # Two moves.
+JOBS = 280  # Two batches.
 
 MOVER = """
 import os, signal, sys
@@ -22,15 +22,15 @@ from echomq import EchoMQ
 from echomq.client._sync.runner import SyncSessionRunner
 
 url, source, target, step = sys.argv[1:]
-run = SyncSessionRunner.run
+run = SyncSessionRunner.run_all
 
-def run_and_die(self, call):
-    verdict = run(self, call)
-    if call.transition.name == step and call.args[0]:  # A check has no move id.
+def run_and_die(self, calls):
+    verdict = run(self, calls)
+    if calls and calls[0].transition.name == step and calls[0].args[-1] != b"":  # A check has no target.
         os.kill(os.getpid(), signal.SIGKILL)
     return verdict
 
-SyncSessionRunner.run = run_and_die
+SyncSessionRunner.run_all = run_and_die
 EchoMQ(url).bulk().move(f"queue:{source}", to=target)
 """
 
@@ -41,18 +41,9 @@ def cluster() -> Iterator[ClusterDeployment]:
         yield created
 
 
-@pytest.mark.parametrize(
-    ("step", "recovery"),
-    [
-        ("begin_move", "worker"),
-        ("accept_move", "repeat"),
-        pytest.param("begin_move", "repeat", marks=pytest.mark.extended),
-        pytest.param("accept_move", "worker", marks=pytest.mark.extended),
-        pytest.param("finish_move", "repeat", marks=pytest.mark.extended),
-    ],
-)
-async def test_killed_move_runs_every_job_once(cluster: ClusterDeployment, step: str, recovery: str) -> None:
-    source, target = (cluster.queue_on(node, f"{step}-{recovery}") for node in cluster.primaries[:2])
+@pytest.mark.parametrize("step", ["begin_move", "accept_move", pytest.param("finish_move", marks=pytest.mark.extended)])
+async def test_killed_move_runs_every_job_once(cluster: ClusterDeployment, step: str) -> None:
+    source, target = (cluster.queue_on(node, step) for node in cluster.primaries[:2])
     runs = Counter[int]()
     async with EchoMQ(cluster.url, queue=source) as app:
 
@@ -64,20 +55,14 @@ async def test_killed_move_runs_every_job_once(cluster: ClusterDeployment, step:
         async def has_run(expected: int) -> bool:
             return (await app.ajobs(target).counts())["completed"] == expected
 
-        handles = await count.aenqueue_many([(number,) for number in range(JOBS)])
-        results = asyncio.gather(*(handle.aresult(WAIT_TIMEOUT_S * 4) for handle in handles))
+        await count.aenqueue_many([(number,) for number in range(JOBS)])
         mover = await asyncio.create_subprocess_exec(sys.executable, "-c", MOVER, cluster.url, source, target, step)
         assert await mover.wait() == -signal.SIGKILL
 
         async with running_worker(Worker(app, queues=[target], options=fast_options())):
-            await eventually(lambda: has_run(0 if step == "begin_move" else 100))  # Before the source knows.
-            if recovery == "repeat":
-                assert (await app.abulk().move(f"queue:{source}", to=target)).changed == JOBS - 100
-                assert await results == list(range(JOBS))
-            else:
-                async with running_worker(Worker(app, queues=[source], options=fast_options())):
-                    assert await results == list(range(JOBS))
+            await eventually(lambda: has_run(0 if step == "begin_move" else 250))  # Before the source knows.
+            assert (await app.abulk().move(f"queue:{source}", to=target)).changed == JOBS - 250
+            await eventually(lambda: has_run(JOBS))
 
         assert runs == Counter(range(JOBS))
-        assert await app.ajobs(source).finish_moves() == 0
-        assert await app.ainspector().count("state:pending,active") == 0
+        assert await app.ainspector().count("state:pending,active,dead") == 0

@@ -1,10 +1,13 @@
 """What an operator can do. Each action is named after the public method that it calls."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import NamedTuple
 
 from echomq import EchoMQ, JobFilter
 from echomq.client import AsyncJobs, AsyncLanes
+from echomq.errors import ConnectionFailedError, OutcomeUnknownError
 from tests.simulator.plan import DELAYED, MAIN, OTHER, RAISED_CONCURRENCY, SIGNAL, Event, mark
 
 
@@ -47,6 +50,14 @@ async def _trim_dead(request: Request) -> None:
         await shard.trim_dead(age_ms=request.ms)
 
 
+async def _move(request: Request) -> object:
+    """An operator is told to repeat a move that was interrupted."""
+    while True:
+        with suppress(ConnectionFailedError, OutcomeUnknownError):
+            return await request.app.abulk().move(request.selection, to=OTHER if request.queue == MAIN else MAIN)
+        await asyncio.sleep(0.5)
+
+
 async def _signal(request: Request) -> object:
     options = request.event.options
     value = str(mark(options.get("value", 1)))
@@ -76,7 +87,7 @@ ON_MANY_JOBS: Actions = {
     "bulk.retry": lambda r: r.app.abulk().retry(r.selection, **r.event.options),
     "bulk.rerun": lambda r: r.app.abulk().rerun(r.selection, force="force" in r.event.options),
     "bulk.run_now": lambda r: r.app.abulk().run_now(r.selection),
-    "bulk.move": lambda r: r.app.abulk().move(r.selection, to=OTHER if r.queue == MAIN else MAIN),
+    "bulk.move": _move,
 }
 ON_WORKFLOWS: Actions = {
     "workflows.cancel": lambda r: r.app.workflow_handle(r.target).acancel(),

@@ -285,7 +285,7 @@ class Behavior:
         run = Run(
             start=self.kernel.now,
             serial=self.run_count,
-            job_id=str(ctx.job_id),
+            job_id=self.history.original(str(ctx.job_id)),
             number=self.copies.identify(str(ctx.job_id), number, ctx.headers, place, self.kernel.now),
             worker=current_thread().process.name,
             queue=ctx.queue,

@@ -63,6 +63,7 @@ class Stay(Record, kw_only=True):
     """A period that a job has spent in one state on the server. An active one lasts from a claim to its end.
 
     Attributes:
+        stored_id: The id by which the server orders it, which differs from `job_id` after a move.
         state: "scheduled", "pending", "blocked", "active" or "dead".
         token: That of its latest claim.
         due: The time for which it is scheduled.
@@ -79,6 +80,7 @@ class Stay(Record, kw_only=True):
     """
 
     job_id: str
+    stored_id: str = ""
     state: str
     shard: str = MAIN
     lane: str | None = None
@@ -342,6 +344,15 @@ class History:
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.records: list[Record] = []
+        self.originals: dict[str, str] = {}
+
+    def original(self, job_id: str) -> str:
+        """Return the id that a job had before it was first moved."""
+        return self.originals.get(job_id, job_id)
+
+    def latest(self, job_id: str) -> str:
+        """Return the id that a job has after its last move."""
+        return {original: copy for copy, original in self.originals.items()}.get(job_id, job_id)
 
     def add(self, record: R) -> R:
         self.records.append(record)

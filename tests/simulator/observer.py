@@ -3,6 +3,7 @@
 from typing import Any
 
 from echomq import EchoMQ, JobFilter
+from echomq.errors import UNFINISHED_MOVE
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.steps.records import Record, parse_journal
 from tests.simulator.application import Behavior
@@ -10,7 +11,7 @@ from tests.simulator.history import Blocker, Details, Entry, Listed, Snapshot
 from tests.simulator.plan import DELAYED, TAG
 from tests.simulator.world.kernel import EPOCH
 
-_STATES = ("scheduled", "blocked", "pending", "active", "moving", "dead")
+_STATES = ("scheduled", "blocked", "pending", "active", "dead")
 
 
 class Observer:
@@ -29,6 +30,8 @@ class Observer:
         jobs, copies, now = {}, self._behavior.copies, self._behavior.kernel.now
         for job in found.jobs:
             job_id, listed = str(job.record.job_id), _to_listed(job)
+            if listed.error.startswith(UNFINISHED_MOVE):  # Limit: moves.
+                continue
             if listed.number is not None:
                 place = {"queue": listed.queue, "lane": listed.lane}
                 listed.number = copies.identify(job_id, listed.number, job.record.headers, place, now)
@@ -49,7 +52,9 @@ class Observer:
         if any(TAG in job.tags for job in snapshot.jobs.values()):
             tagged = JobFilter(queues=self._queues, states=_STATES, tags=[TAG])
             found = await self._app.ainspector().jobs(tagged, limit=1000)
-            snapshot.tagged = [str(job.record.job_id) for job in found.jobs]
+            snapshot.tagged = [
+                str(job.record.job_id) for job in found.jobs if not (job.record.error or "").startswith(UNFINISHED_MOVE)
+            ]
         return self._history.add(snapshot)
 
     async def _find_blocker(self, job_id: str, queue: str) -> Blocker | None:
@@ -71,11 +76,13 @@ class Observer:
     async def _count(self, queue: str) -> dict[str, int]:
         inspector = self._app.ainspector()
         info = await inspector.queue_info(queue)
-        names = ("active", "scheduled", "blocked", "moving", "dead", "completed", "dead_lettered")
+        names = ("active", "scheduled", "blocked", "dead", "completed", "dead_lettered")
         counts = {
             name: getattr(info, name)
             for name in (*names, "retrying", "sleeping", "awaiting_signal", "awaiting_children")
         }
+        if self._history.originals:
+            counts["dead"] -= await inspector.count(JobFilter(queues=[queue], states=["dead"], error=UNFINISHED_MOVE))
         counts["pending"] = (await inspector.backlog(queue)).pending
         lanes = (await inspector.lanes(queue)).lanes if info.lanes else ()
         return counts | {"active_in_lanes": sum(lane.active for lane in lanes)}

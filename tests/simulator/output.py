@@ -4,7 +4,9 @@ from contextlib import aclosing
 from typing import Any
 
 from echomq import Context, JobHandle
+from echomq.errors import ResultNotFoundError
 from tests.simulator.history import Emit, History, Read, Run, Seen
+from tests.simulator.moves import handle_of_copy
 from tests.simulator.plan import MARKER
 from tests.simulator.world.kernel import Kernel
 
@@ -29,6 +31,14 @@ class Emitter:
 
 
 async def follow(handle: JobHandle[Any], read: Read, kernel: Kernel) -> None:
+    """Read the output of a job, or of its copy if it is moved."""
+    try:
+        await _read(handle, read, kernel)
+    except ResultNotFoundError as error:
+        await follow(handle_of_copy(handle, error), read, kernel)
+
+
+async def _read(handle: JobHandle[Any], read: Read, kernel: Kernel) -> None:
     """Read the output to its end. A reader that resumes starts again from its cursor after every second chunk."""
     while True:
         async with aclosing(handle.aoutput(after=read.chunks[-1].cursor if read.chunks else None)) as chunks:

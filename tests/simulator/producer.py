@@ -19,6 +19,7 @@ from echomq.contrib.sqlalchemy import outbox_table
 from echomq.workflows import Workflow, WorkflowHandle, chain, group
 from tests.simulator.application import Behavior, Release, schedule_options, task_arguments, to_arguments
 from tests.simulator.history import Enqueue, Read, Wait
+from tests.simulator.moves import handle_of_copy
 from tests.simulator.output import follow
 from tests.simulator.plan import MAIN, SIGNAL, Call, Event, mark, unmark
 from tests.simulator.world.kernel import EPOCH
@@ -176,7 +177,17 @@ class Producer:
 
     def _start_waiting(self, record: Enqueue, handle: JobHandle[Any] | WorkflowHandle[Any]) -> None:
         wait = self._history.add(Wait(start=self._kernel.now, number=record.call.number, job_id=record.job_id))
-        fetch = partial(run_in_thread, handle.result) if record.route == "enqueue_sync" else handle.aresult
+
+        async def fetch() -> object:
+            nonlocal handle
+            while True:
+                try:
+                    return await (run_in_thread(handle.result) if record.route == "enqueue_sync" else handle.aresult())
+                except errors.ResultNotFoundError as error:
+                    if not isinstance(handle, JobHandle):
+                        raise
+                    handle = handle_of_copy(handle, error)
+
         self.waiters.append(asyncio.create_task(self._wait(wait, fetch)))
 
     async def _wait(self, wait: Wait, fetch: _Fetch, *, is_late: bool = False) -> None:

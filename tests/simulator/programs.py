@@ -257,7 +257,7 @@ class Interpreter:
                 await handle()
 
     def _record(self, kind: str, name: str, *, succeeds: bool) -> Effect:
-        stays = [stay for stay in self.history.all(Stay) if stay.job_id == self.attempt.job_id]
+        stays = [stay for stay in self.history.all(Stay) if self.history.original(stay.job_id) == self.attempt.job_id]
         died_at = max((stay.start for stay in stays if stay.state == "dead"), default=0)
         succeeds |= any(not each.succeeds and each.start < died_at for each in self._earlier_calls(kind, name))
         effect = Effect(start=self.kernel.now, serial=self.attempt.serial, kind=kind, name=name, succeeds=succeeds)

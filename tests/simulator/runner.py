@@ -39,6 +39,7 @@ from tests.simulator.history import (
     Read,
     Run,
 )
+from tests.simulator.moves import merge_copies
 from tests.simulator.observer import Observer
 from tests.simulator.output import follow
 from tests.simulator.plan import (
@@ -94,6 +95,7 @@ def simulate(plan: Plan, *, verbose: bool = False) -> History:
     history = History(plan)
     with deferred_collection():
         _Simulation(history, verbose=verbose).run()
+    merge_copies(history)
     return history
 
 
@@ -435,6 +437,8 @@ class _Simulation:
             await asyncio.sleep(4 * _WORKER_OPTIONS.report_interval_ms / 1000 + 1)
             await self._undo("workers.pause")
         await asyncio.sleep(self._faults_end - self._kernel.now)
+        if self._history.originals:  # Any move completes those that were interrupted.
+            await self._app.abulk().move([], to=MAIN)
         progress_at, run_count, was_idle = self._kernel.now, self._behavior.run_count, False
         while self._kernel.now < min(progress_at + _PATIENCE, _MAX_DURATION):
             if run_count != self._behavior.run_count:
@@ -471,7 +475,7 @@ class _Simulation:
         for job_id, run in {run.job_id: run for run in runs if run.serial in emitting}.items():
             task = release.tasks[self._behavior.copies.calls[run.number].task]
             read = self._history.add(Read(start=self._kernel.now, job_id=job_id, kind="fresh"))
-            await follow(task.handle(job_id, queue=run.queue), read, self._kernel)
+            await follow(task.handle(self._history.latest(job_id), queue=run.queue), read, self._kernel)
         await release.app.aclose()
 
     async def _list_children(self) -> None:
@@ -510,7 +514,9 @@ class _Simulation:
 
     def _on_run(self, run: Run) -> None:
         if self._plan.stale_writes:
-            self._kernel.call_at(run.start, self._server.repeat_stale_writes, run.job_id, run.token)
+            self._kernel.call_at(
+                run.start, self._server.repeat_stale_writes, self._history.latest(run.job_id), run.token
+            )
 
     def _look_for_marker(self, command: list[bytes]) -> None:
         if MARKER.encode() in b" ".join(command) and (name := name_command(command)) not in self._exposing:

@@ -79,7 +79,7 @@ OPTIONS: dict[type, tuple[Callable[[], list[Options]], Exclusions]] = {
 CLIENTS: dict[type, Exclusions] = {
     AsyncJobs: {
         READS: "browse counts is_paused locate logs metrics read_history",
-        WORKERS: "finish_move finish_moves promote reap register subscribe_to_notices sweep_unique",
+        WORKERS: "promote reap register sweep_unique",
         LOW_LEVEL: "update_data",
         "Ends every promise about the queue, so it can only end a plan": "obliterate",
     },

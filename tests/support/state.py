@@ -96,7 +96,6 @@ def is_time_scored(key: bytes) -> bool:
                 b"}:outputs",
                 b"}:outputs:written",
                 b"}:tags:due",
-                b"}:moved_to",
                 b"}:workflows:due",
             )
         )

@@ -70,7 +70,9 @@ def record(path: Path, directory: Path) -> Snapshot:
         application.enqueue("expired lease", "crashed", "echo", "crashed")
         app.session.sync.run(claim(queue, lease_ms=1))
         moving = application.enqueue("move", "moved", "echo", "moved", queue=MOVE_SOURCE.queue)
-        app.session.sync.run(begin_move(MOVE_SOURCE, "a" * 24, queue, StoredState.PENDING, [moving.job_id]))
+        copy_id = app.jobs("default").mint()
+        app.session.sync.run(begin_move(MOVE_SOURCE, moving.job_id, StoredState.PENDING, (queue, copy_id)))
+        application.expected["move"] = "echo", str(copy_id), "moved"
         parent, child = (echo.message(text).payload() for text in ("flow parent", "flow child"))
         root, _ = app.jobs("default").enqueue_flow(FlowJob(parent, [FlowJob(child)]))
         application.expected["flow"] = "echo", str(root.job_id), "flow parent"

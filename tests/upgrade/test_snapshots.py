@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from echomq.client._sync.queue.moves import finish_moves
 from tests.upgrade import snapshot
 
 pytestmark = pytest.mark.smoke
@@ -15,9 +14,9 @@ pytestmark = pytest.mark.smoke
 def test_unfinished_work_runs_to_its_end(path: Path, tmp_path: Path) -> None:
     with snapshot.restore(path, tmp_path) as (application, test):
         assert not application.tasks["unique"].enqueue("unique").is_new
-        # Workers do these two in the background, but a drain does not.
+        test.app.bulk().move(f"queue:{snapshot.MOVE_SOURCE.queue} state:pending", to="default")
+        # Workers do this in the background, but a drain does not.
         backend = snapshot.backend_of(application)
-        assert finish_moves(backend.sync.runner, snapshot.MOVE_SOURCE) == 1
         for relay in backend.create_relays():
             relay.step()
             assert relay.pending(10) == []

@@ -230,8 +230,6 @@ class QueueKeys:
         "metrics_completed_data",
         "metrics_failed",
         "metrics_failed_data",
-        "moved_to",
-        "moves",
         "namespace",
         "paused",
         "pending",
@@ -305,8 +303,6 @@ class QueueKeys:
         self.backlog: bytes = base + b"backlog"
         self.resent: bytes = base + b"resent"
         self.barrier: bytes = base + b"barrier"
-        self.moves: bytes = base + b"moves"
-        self.moved_to: bytes = base + b"moved_to"
         self.workflows: bytes = base + b"workflows"
 
     def __repr__(self) -> str:
@@ -389,9 +385,9 @@ class QueueKeys:
         """Return the key that stores a workflow and its nodes."""
         return b"%bworkflow:%b" % (self.base, workflow_id.encode())
 
-    def move_receipt(self, move_id: str) -> bytes:
-        """Return the key that shows that the jobs of a move have arrived."""
-        return b"%bmoved_in:%b" % (self.base, move_id.encode())
+    def move_receipt(self, copy_id: str) -> bytes:
+        """Return the key that shows that the copy of a moved job has arrived."""
+        return b"%bmoved_in:%b" % (self.base, copy_id.encode())
 
     def relay_marker(self, marker_id: str) -> bytes:
         """Return the key that shows that a row of a transactional outbox has been sent."""

@@ -16,7 +16,6 @@ class StoredState(StrEnum):
         BLOCKED: Held back by a limit or a pause of its task or key.
         DEAD: Dead-lettered. It stays until it is reprocessed or deleted.
         AWAITING_CHILDREN: A flow parent whose children have not finished.
-        MOVING: Being moved to another queue. It cannot be claimed or changed until the move has finished.
         UNKNOWN: The job exists, but is in no set or has an unrecognized state.
         ABSENT: The job does not exist.
     """
@@ -27,7 +26,6 @@ class StoredState(StrEnum):
     BLOCKED = "blocked"
     DEAD = "dead"
     AWAITING_CHILDREN = "awaiting_children"
-    MOVING = "moving"
     UNKNOWN = "unknown"
     ABSENT = "absent"
 

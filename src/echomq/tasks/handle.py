@@ -36,7 +36,8 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
 
     Handles are equal if they refer to the same job in the same queue. Methods that contact the server can raise
     `ConnectionFailedError`, `OutcomeUnknownError` and `ServerError`. They raise `ValidationError` if the job belongs
-    to a different task, which can only be detected until the job completes.
+    to a different task, which can only be detected until the job completes. If an operator has moved the job to another
+    queue within the last day, they raise a `ResultNotFoundError` that names its copy.
 
     Attributes:
         job_id: The id of the job.

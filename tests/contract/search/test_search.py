@@ -6,11 +6,8 @@ from echomq.protocol import NewJob, UniqueKey, UniqueRule
 from echomq.protocol.enqueue.calls import enqueue, enqueue_job, enqueue_many
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import remove
-from echomq.protocol.keys import QueueKeys
-from echomq.protocol.moves.calls import begin_move
 from echomq.protocol.search.calls import count_scheduled, estimate_jobs, scan_jobs, sweep_tags
 from echomq.protocol.search.records import JobEstimate, ScanSource, ScheduledCounts
-from echomq.protocol.states import StoredState
 from tests.support.case import Case
 from tests.support.jobs import BLUE, J1, J2, J3, J4, J5, RED
 from tests.support.state import HOUR, NEVER, Seed
@@ -49,15 +46,7 @@ def test_schedule_is_divided_into_retrying_delayed_and_blocked(case: Case, backw
     for source, jobs in expected.items():
         assert walk(case, ScanSource(source), backwards=backwards) == (jobs[::-1] if backwards else jobs)
     case.assert_no_change(count_scheduled(case.keys), ScheduledCounts(retrying=1))
-    case.assert_no_change(estimate_jobs(case.keys), JobEstimate(3, 2, 0, 0, 0, 0, 0))
-
-
-def test_moving_jobs_are_found_move_by_move(case: Case) -> None:
-    case.given(case.seed().pending(J1).pending(J2).pending(J3).pending(J4))
-    for move_id, job_ids in (("b", [J1]), ("a", [J3, J2])):
-        case.body.run(begin_move(case.keys, move_id, QueueKeys("target"), StoredState.PENDING, job_ids))
-    assert walk(case, ScanSource.MOVING) == [J3, J2, J1]
-    case.assert_no_change(estimate_jobs(case.keys), JobEstimate(0, 0, 1, 0, 0, 0, 3))
+    case.assert_no_change(estimate_jobs(case.keys), JobEstimate(3, 2, 0, 0, 0, 0))
 
 
 def test_only_payloads_that_may_match_are_returned(case: Case) -> None:

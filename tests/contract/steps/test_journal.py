@@ -157,5 +157,5 @@ def test_suspension_uses_no_attempt_and_is_not_a_retry(case: Case) -> None:
 
 
 def test_signal_to_a_job_that_is_being_moved_is_refused(case: Case) -> None:
-    case.given(case.seed().fields(case.keys.job(J2), attempts=0, state=b"moving"))
+    case.given(case.seed().fields(case.keys.job(J2), attempts=0, state=b"dead", moved_to=b"x"))
     assert case.body.run(send_signal(case.keys, J2, "go", b"1")) == Locked(J2)

@@ -12,12 +12,9 @@ import pytest
 from echomq import EchoMQ, Unique
 from echomq._utils.errors import NoPermissionError
 from echomq.errors import JobFailedError
-from echomq.protocol import StoredState
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
-from echomq.protocol.moves.calls import begin_move
 from echomq.protocol.states import CountName
-from echomq.protocol.steps.records import SignalSent
 from echomq.tasks.options.limits import LaneLimitOptions
 from tests.faults.runtime.helpers import start_worker
 from tests.integration.acl.tasks import create_app
@@ -121,7 +118,7 @@ def administer(url: str, dead_id: str) -> None:
         job why {job_id}; job errors mail; job remove mail dead --yes; queue list --register mail
         lane list mail; queue limit mail --lane acme; lane why mail acme; queue pause mail --lane acme
         queue resume mail --lane acme
-        job run mail --yes; job move {job_id} --to slow; job move slow --to mail --yes
+        job run mail --yes; job add slow x --lane acme; job move slow --to mail --yes
         queue pause mail --task other; queue limit mail --task other --concurrency 4; task list
         queue resume mail --task other
         queue limit mail --lane acme --concurrency 1 --rate 5/s --max-backlog 9
@@ -179,18 +176,6 @@ def test_producer_follows_redirects_and_waits_for_a_replica() -> None:
             move.finish()
             assert not app.task_by_name("notify").options(job_id=job.job_id).enqueue().is_new
         assert "cmdstat_asking" in move.target.info("commandstats")
-        assert site.denials() == []
-
-
-def test_producer_completes_a_move_to_signal_its_job() -> None:
-    with valkey_server() as server:
-        site = Site([server], server.url, has_module=False)
-        create_users(site.servers, "")
-        with create_app(site.url("producer")) as app:
-            job = app.task_by_name("notify").options(lane="acme", tags=["order:7"]).enqueue()
-            source, target = app.jobs(job.queue).keys, app.jobs("slow").keys
-            app.session.sync.run(begin_move(source, "m", target, StoredState.PENDING, [job.job_id]))
-            assert isinstance(job.signal("go"), SignalSent)
         assert site.denials() == []
 
 

@@ -16,7 +16,6 @@ from echomq.client import AsyncBulk
 from echomq.dashboard import REDACTED, Dashboard
 from echomq.dashboard.bulk import BulkRun, BulkRuns
 from echomq.protocol import NewSchedule, StoredState, Taken, UniqueKey
-from echomq.protocol.moves.calls import begin_move
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.records import Token
 from tests.support.connection import execute
@@ -656,14 +655,3 @@ async def test_priorities_are_shown_only_where_a_job_has_one(app: EchoMQ, client
     assert 'data-label="Priority" class="number">42<' in (await visit(client, "/queues/mail")).response.text
     assert "Priority 42" in (await visit(client, f"/jobs/{urgent.job_id}", queue="mail")).text
     assert "1 with a higher priority" in (await visit(client, f"/jobs/{ordinary}", queue="mail")).text
-
-
-async def test_moving_job_is_listed_and_can_be_cancelled(app: EchoMQ) -> None:
-    source, target = app.ajobs("mail"), app.ajobs("slow")
-    job_id = (await source.enqueue(b"x")).job_id
-    await app.backend.aio.runner.run(begin_move(source.keys, "m", target.keys, StoredState.PENDING, [job_id]))
-    async with dashboard_client(app) as client:
-        assert (await visit(client, "/jobs", q="state:moving")).job_ids == [job_id]
-        page = await visit(client, f"/jobs/{job_id}")
-        assert (await page.click("Cancel job")).had_effect
-    assert [await jobs.get_state(job_id) for jobs in (source, target)] == [StoredState.ABSENT] * 2

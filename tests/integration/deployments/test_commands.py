@@ -80,8 +80,9 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
     run(f"job remove {job.job_id} --yes")
     delayed = run(f"job add {queue} x --delay 1h")["job_id"]
     assert run(f"job move {delayed} --to {queues[0]}")["changed"] == 1
+    (copy,) = run(f"job list {queues[0]} delayed")["jobs"]
     assert run(f"job run {queues[0]} delayed --yes")["changed"] == 1
-    run(f"job cancel {delayed}")
+    run(f"job cancel {copy['job_id']}")
 
     in_lane = run(f"job add {queue} x --lane red")["job_id"]
     run(f"job move {in_lane} --to-lane blue")

@@ -203,9 +203,8 @@ class Tour:
             await inspector.scan_errors(f"queue:{queue}")
             await revive()
         await self.bulk.move([soon], to="target")
-        await self.bulk.move([soon], to=queue)
-        await jobs.finish_moves()
-        await jobs.finish_move(soon)
+        await self.bulk.move("queue:target", to=queue)
+        soon = max(job.record.job_id for job in (await inspector.jobs(f"queue:{queue}")).jobs)  # Its copy.
         target = _Recorded(self, self._app.jobs("target") if self.is_sync else self._app.ajobs("target"))
         await target.pause()
         await self._repeat(target.obliterate)

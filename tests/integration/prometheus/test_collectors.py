@@ -91,7 +91,6 @@ def test_reports_states_settings_and_totals(app: EchoMQ) -> None:
         "awaiting_signal": 0,
         "awaiting_children": 0,
         "blocked": 0,
-        "moving": 0,
         "dead": 1,
     }
     assert metrics.by("state", "queue_jobs", queue="mail") == states

@@ -738,11 +738,11 @@ class Facts:
         return any(since < each.end <= time for each in undos) or any(each.startswith("compensated") for each in errors)
 
     def inspections(self) -> Iterator[tuple[float, Job, Listed, Details]]:
-        """Yield each time at which the details of a job were read, unless it was moving."""
+        """Yield each time at which the details of a job were read."""
         for snapshot in self.snapshots:
             for job_id, details in snapshot.details.items():
                 job, listed = self.jobs.get(job_id), snapshot.jobs[job_id]
-                if job and listed.state != "moving":
+                if job:
                     yield snapshot.start, self.life_at(job, snapshot.start), listed, details
 
     def absorbed_calls(self, job: Job, time: float) -> list[Enqueue]:

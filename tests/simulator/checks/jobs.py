@@ -118,7 +118,7 @@ def finished_jobs_do_not_repeat(facts: Facts) -> Iterator[str]:
                 yield f"{job} ran again after it was {verdict} at {run.end:.3f}"
             for time, listed in job.sightings:
                 is_late = run.end + TRANSIT < time < until and not facts.is_disturbed(run.end, time, run.worker)
-                if is_late and listed.state not in (verdict, "moving"):
+                if is_late and listed.state != verdict:
                     yield f"{job} is {listed.state} at {time:.3f}, although it was {verdict} at {run.end:.3f}"
 
 

@@ -218,7 +218,7 @@ def _was_stored_before(facts: Facts, first: Stay, second: Stay) -> bool:
     """Within one instant, ids show the order in a call, and the records show the order of calls."""
     if first.start != second.start:
         return first.start < second.start
-    return first.job_id < second.job_id and facts.stays.index(first) < facts.stays.index(second)
+    return first.stored_id < second.stored_id and facts.stays.index(first) < facts.stays.index(second)
 
 
 def _backlog(facts: Facts, limit: Setting, lane: str | None) -> list[Stay]:
@@ -305,7 +305,7 @@ def _competes(facts: Facts, run: Run, stay: Stay) -> bool:
 
 def _rank(facts: Facts, stay: Stay, time: float) -> tuple[int, str]:
     duplicates = [call for call in facts.jobs[stay.job_id].enqueues[1:] if stay.start < call.start and call.end < time]
-    return -max([stay.priority, *(option(call, "priority", 0) for call in duplicates)]), stay.job_id
+    return -max([stay.priority, *(option(call, "priority", 0) for call in duplicates)]), stay.stored_id
 
 
 def unblocked_jobs_keep_their_turn(facts: Facts) -> Iterator[str]:

@@ -27,7 +27,7 @@ from tests.simulator.checks.facts import (
     unique_key,
     uniqueness,
 )
-from tests.simulator.history import Action, Hook, Leftovers, Listed, Wait
+from tests.simulator.history import Action, Emit, Hook, Leftovers, Listed, Wait
 from tests.simulator.plan import RERUN, SIGNAL_TIMEOUT, TAG
 
 _HOOKS: dict[str, Verdict] = {"success": "completed", "failure": "dead"}
@@ -46,7 +46,7 @@ _RULE_LIFETIME = 50
 _SETTINGS = re.compile(
     r"\{emq\}:(version|data_version|audit|queues|nodes|node_owners|workers|declarations|releases|declarers)"
     r"|\{emq\}:(markers|continuity):.*"
-    r"|emq:\{.*\}:(meta|metrics:.*|gate_rules|lua_only|g?backlog|glimit|gweight|gdefaults|grate|rota|wake|moved_to"
+    r"|emq:\{.*\}:(meta|metrics:.*|gate_rules|lua_only|g?backlog|glimit|gweight|gdefaults|grate|rota|wake"
     r"|retention|workflows:(sent|received))"
 )
 _SWEPT_LATER = re.compile(
@@ -135,10 +135,8 @@ def counts_equal_listings(facts: Facts) -> Iterator[str]:
             if 0 < listed["blocked"] - counts["blocked_by_limits"] <= without_rule:
                 listed["blocked_by_limits"] = counts["blocked_by_limits"]
             listed["active_in_lanes"] = sum(job.state == "active" and job.lane is not None for job in jobs)
-            # Such a job can be in two queues. Limit: moves.
-            moving = sum(other["moving"] for other in snapshot.counts.values())
             for name, count in counts.items():
-                if name not in ("completed", "dead_lettered") and abs(count - listed[name]) > moving:
+                if name not in ("completed", "dead_lettered") and count != listed[name]:
                     yield f"{queue} counts {count} {name} at {snapshot.start:.3f}, but lists {listed[name]}"
         for job_id, details in snapshot.details.items():
             state, stored = snapshot.jobs[job_id].state, details.state
@@ -168,7 +166,7 @@ def waiting_jobs_are_listed_truthfully(facts: Facts) -> Iterator[str]:
     for job in facts.jobs.values():
         for time, listed in job.sightings:
             run = job.last_run(time)
-            if run is None or job.underwent((*RESCHEDULES, *CANCELS), run.start, time) or listed.state == "moving":
+            if run is None or job.underwent((*RESCHEDULES, *CANCELS), run.start, time):
                 continue
             due, claim = facts.due_after(run), facts.claim_of(run)
             # `RateLimited` pauses the queue or lane instead of scheduling the job.
@@ -196,7 +194,7 @@ def operator_actions_take_effect(facts: Facts) -> Iterator[str]:
         if action.verdict in ("refused", "unknown") or action.event.do.startswith("workflows."):
             continue
         for job_id, before in action.before.items():
-            if job_id not in facts.jobs or not selects(action, job_id, before) or before.state == "moving":
+            if job_id not in facts.jobs or not selects(action, job_id, before):
                 continue
             job, after = facts.jobs[job_id], action.after.get(job_id)
             if not _has_raced(facts, action, job) and not _has_effect(facts, action, job, before, after):
@@ -327,8 +325,10 @@ def _is_moved(facts: Facts, action: Action, job: Job, before: Listed, after: Lis
     if after.queue != before.queue:
         is_waiting = before.state in ("delayed", "retrying", "dead")
         return not is_waiting or (after.state, after.due, after.error) == (before.state, before.due, before.error)
-    has_children = any(step.kind == "wait_for" for run in job.runs for step in facts.steps[run.serial])
-    return before.state in ("active", "blocked") or has_children or _is_bound(facts, job, action.end)
+    serials = {run.serial for run in job.runs if run.start <= action.end}
+    has_steps = any(step.kind not in ("checkpoint", "progress") for serial in serials for step in facts.steps[serial])
+    has_output = any(emit.serial in serials for emit in facts.history.all(Emit))
+    return before.state in ("active", "blocked") or has_steps or has_output or _is_bound(facts, job, action.end)
 
 
 def _is_bound(facts: Facts, job: Job, time: float) -> bool:

@@ -20,7 +20,7 @@ from tests.simulator.plan import MAIN, RERUN, RERUN_HEADER, Options
 def reruns_copy_completed_jobs(facts: Facts) -> Iterator[str]:
     """A rerun copies each completed job that it selects and may copy, into its queue and lane, and no other job."""
     for copy in _copies(facts):
-        original = facts.jobs.get(_original_id(copy))
+        original = facts.jobs.get(_original_id(facts, copy))
         family = [original, *_copies(facts, original.id)] if original else []
         runs = [run for job in family for run in job.runs if run.outcome == "success" and run.end <= copy.origin.end]
         place = option(copy.origin, "queue"), option(copy.origin, "lane")
@@ -66,7 +66,7 @@ def _stands(action: Action, copy: Job) -> bool:
 def reruns_copy_a_job_once(facts: Facts) -> Iterator[str]:
     """A job gets another copy only after the last one was deleted, or has completed and the rerun is forced."""
     for first, second in combinations(sorted(_copies(facts), key=lambda job: job.origin.call.number), 2):
-        if _original_id(first) == _original_id(second) and not (
+        if _original_id(facts, first) == _original_id(facts, second) and not (
             _makes_way(facts, first, second) or _makes_way(facts, second, first)
         ):
             yield f"{second} was created at {second.origin.end:.3f}, although {first} is a copy of the same job"
@@ -97,11 +97,11 @@ def _needs_task(facts: Facts, run: Run) -> bool:
 
 def _copies(facts: Facts, original_id: str | None = None) -> list[Job]:
     copies = [job for job in facts.jobs.values() if job.origin.route == RERUN]
-    return [job for job in copies if original_id in (None, _original_id(job))]
+    return [job for job in copies if original_id in (None, _original_id(facts, job))]
 
 
-def _original_id(copy: Job) -> str:
-    return str(option(copy.origin, "headers")[RERUN_HEADER])
+def _original_id(facts: Facts, copy: Job) -> str:
+    return facts.history.original(option(copy.origin, "headers")[RERUN_HEADER])
 
 
 def _reruns(facts: Facts, copy: Job) -> list[Action]:

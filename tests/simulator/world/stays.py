@@ -27,6 +27,8 @@ class RecordingStore(Store):
             after = self.get(key, SortedSet).scores
             if key.endswith(b"active"):  # A renewed lease is the same claim.
                 after = dict.fromkeys(after, 0)
+            elif key.endswith(b"dead"):
+                after = {job_id: 0 for job_id in after if not self._record_move(key.removesuffix(b"dead"), job_id)}
             if after == before:
                 continue
             self._scores[key] = dict(after)
@@ -41,6 +43,12 @@ class RecordingStore(Store):
             ):
                 stay.cancelled_at = now
 
+    def _record_move(self, prefix: bytes, job_id: bytes) -> bool:
+        """Return whether a dead job is being moved, and so continues as its copy."""
+        if moved_to := self.get(b"%bjob:%b" % (prefix, job_id), dict).get(b"moved_to"):
+            self._history.originals[moved_to.split()[1].decode()] = self._history.original(job_id.decode())
+        return bool(moved_to)
+
     def _create_stay(self, now: float, key: bytes, job_id: bytes, score: float, process: str) -> Stay:
         [(prefix, shard, name)] = _JOB_SET.findall(key)
         row = self.get(b"%bjob:%b" % (prefix, job_id), dict)
@@ -50,6 +58,7 @@ class RecordingStore(Store):
         return Stay(
             start=now,
             job_id=job_id.decode(),
+            stored_id=job_id.decode(),
             state=state,
             shard=shard.decode(),
             lane=row.get(b"group", b"").decode() or None,

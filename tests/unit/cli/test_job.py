@@ -272,8 +272,8 @@ def test_move_takes_ids_and_fails_if_one_stays(app: FakeApp, jobs: Jobs) -> None
     active, pending = active_job(jobs), pending_job(jobs)
     result = cli(f"job move mail {active} {pending} --to slow --yes --json", code=ExitCode.PRECONDITION_FAILED)
     assert result.data == {"selected": 1, "changed": 1, "skipped": {"active": 1}}
-    assert app.jobs("slow").get_state(pending) is StoredState.PENDING
-    assert cli(f"job move {pending} --to slow --json").data["skipped"] == {"same_queue": 1}
+    (copy,) = app.jobs("slow").browse("pending").jobs
+    assert cli(f"job move {copy.job_id} --to slow --json").data["skipped"] == {"same_queue": 1}
 
 
 def test_cancel_by_filter_needs_confirmation(jobs: Jobs) -> None:
@@ -296,9 +296,9 @@ def test_pending_cancellation_is_shown_until_the_job_ends(jobs: Jobs, reason: st
     assert shown() == (False, None, "dead")
 
 
-def test_signal_reaches_a_job_whose_move_was_interrupted(app: FakeApp, jobs: Jobs) -> None:
+def test_job_whose_move_was_interrupted_cannot_be_retried(app: FakeApp, jobs: Jobs) -> None:
     job_id = jobs.enqueue(b"x").job_id
-    jobs._runner.run(begin_move(jobs.keys, "m", app.jobs("slow").keys, StoredState.PENDING, [job_id]))
-    assert cli("queue counts mail --json").data["moving"] == len(cli("job list mail moving --json").data["jobs"]) == 1
-    sent = cli(f"job signal mail {job_id} go --json").data
-    assert (sent["queue"], sent["status"]) == ("slow", "sent")
+    jobs._runner.run(begin_move(jobs.keys, job_id, StoredState.PENDING, (app.jobs("slow").keys, jobs.mint())))
+    cli(f"job retry mail {job_id}", code=ExitCode.PRECONDITION_FAILED)
+    cli("job move mail pending --to slow --yes")
+    assert (jobs.get_state(job_id), app.jobs("slow").counts()["pending"]) == (StoredState.ABSENT, 1)

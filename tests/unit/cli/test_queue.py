@@ -24,7 +24,6 @@ def test_counts(jobs: Jobs) -> None:
         "pending": 1,
         "active": 1,
         "blocked": 0,
-        "moving": 0,
         "delayed": 0,
         "sleeping": 0,
         "awaiting_signal": 0,

@@ -1,17 +1,16 @@
 """Bulk actions, on the in-memory server."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 
-from echomq import EchoMQ, JobHandle, JobId, JobState, Task
+from echomq import EchoMQ, JobId, Task
 from echomq.client.records.bulk import BulkPhase, BulkProgress
 from echomq.errors import OutcomeUnknownError, ResultNotFoundError, ValidationError
-from echomq.protocol import Cancelled, Duplicate, StoredState, Taken
+from echomq.protocol import StoredState, Taken
 from echomq.protocol.call import Call
 from echomq.protocol.moves.calls import begin_move
-from echomq.protocol.steps.records import SignalSent
 from echomq.testing import MemoryApp, memory_app
 from echomq.workflows import chain
 
@@ -174,7 +173,9 @@ def test_invalid_request_is_rejected(app: EchoMQ, action: str, jobs: Any, option
 def test_move_keeps_each_state_and_reports_what_stays(app: EchoMQ, each_state: list[JobId]) -> None:
     result = app.bulk().move("queue:mail", to="wide")
     assert (result.changed, result.skipped) == (4, {"active": 1})
-    assert states(app, each_state, "wide") == ["dead", "scheduled", "scheduled", "absent", "pending"]
+    assert states(app, each_state) == ["absent", "absent", "absent", "active", "absent"]
+    copies = app.inspector().jobs("queue:wide").jobs
+    assert sorted(job.record.state for job in copies) == ["dead", "delayed", "pending", "retrying"]
     assert app.inspector().count("queue:wide state:retrying") == app.lanes("wide").get("acme").depth == 1
     assert app.bulk().move("queue:wide", to="wide").skipped == {"same_queue": 4}
     assert app.bulk().move("queue:wide", to="mail").changed == 4
@@ -197,61 +198,52 @@ def test_move_from_a_mistyped_queue_registers_nothing(app: EchoMQ) -> None:
 
 def test_blocked_jobs_can_be_cancelled_and_moved(memory: MemoryApp, app: EchoMQ, send: Task[[int], int]) -> None:
     app.jobs("mail").pause_task("send")
-    _, moved = send.enqueue_many([(1,), (2,)])
+    send.enqueue_many([(1,), (2,)])
     memory.drain()
     assert app.bulk().cancel("state:blocked order=1").changed == 1
     assert app.bulk().move("state:blocked", to="slow").changed == 1
+    (copy,) = app.inspector().jobs("queue:slow").jobs
     memory.drain("slow")
-    assert moved.result(timeout=5) == 2
+    assert send.handle(copy.record.job_id, queue="slow").result(timeout=5) == 2
     assert app.inspector().queue_info("mail").blocked == 0
 
 
 def test_moved_job_is_found_by_its_tag(app: EchoMQ, send: Task[[int], int]) -> None:
-    job = send.options(tags=["order:7"]).enqueue(7)
+    send.options(tags=["order:7"]).enqueue(7)
     app.bulk().move("tag:order:7", to="slow")
     (found,) = app.inspector().jobs("tag:order:7").jobs
-    assert (found.record.job_id, found.record.queue) == (job.job_id, "slow")
+    assert found.record.queue == "slow"
 
 
-def test_handle_follows_its_job(memory: MemoryApp, app: EchoMQ, send: Task[[int], int]) -> None:
-    kept, cancelled = send.enqueue(1), send.enqueue(2)
+def test_old_handle_names_the_copy(app: EchoMQ, send: Task[[int], int]) -> None:
+    job = send.enqueue(1)
     app.bulk().move("queue:mail", to="wide")
-    app.bulk().move("queue:wide", to="slow")
-    assert (kept.status().state, kept.status().queue) == (JobState.PENDING, "slow")
-    assert cancelled.cancel() == Cancelled(cancelled.job_id)
-    memory.drain("slow")
-    assert kept.result(timeout=5) == 1
-    with pytest.raises(ResultNotFoundError):
-        cancelled.result(timeout=5)
+    (copy,) = app.inspector().jobs("queue:wide").jobs
+    assert copy.record.job_id != job.job_id
+    uses: list[Callable[[], object]] = [
+        job.result,
+        job.status,
+        job.cancel,
+        lambda: job.signal("go"),
+        lambda: list(job.output()),
+    ]
+    for use in uses:
+        with pytest.raises(ResultNotFoundError, match=f"wide.*{copy.record.job_id}"):
+            use()
 
 
-def interrupt_move(app: EchoMQ, handles: list[JobHandle[int]], move_id: str = "m") -> None:
-    job_ids = [handle.job_id for handle in handles]
-    app.session.sync.run(
-        begin_move(app.jobs("mail").keys, move_id, app.jobs("slow").keys, StoredState.PENDING, job_ids)
-    )
+def test_interrupted_move_of_a_failed_job_outlasts_cleanup(memory: MemoryApp, app: EchoMQ) -> None:
+    @app.task(name="fail", max_attempts=1)
+    def fail() -> None:
+        raise ValueError
 
-
-def test_moving_jobs_are_listed_and_counted(app: EchoMQ, send: Task[[int], int]) -> None:
-    handles = [send.enqueue(order) for order in range(6)]
-    interrupt_move(app, handles[:3], "a")
-    interrupt_move(app, handles[3:5], "b")
-    inspector = app.inspector()
-    assert (inspector.queue_info("mail").moving, inspector.count("queue:mail"), inspector.count("order=4")) == (5, 6, 1)
-    first = inspector.jobs("state:moving", limit=2)
-    rest = inspector.jobs("state:moving", cursor=first.cursor)
-    assert [job.record.job_id for job in (*first.jobs, *rest.jobs)] == [handle.job_id for handle in handles[:5]]
-    assert app.bulk().cancel([handles[0].job_id]).skipped == {"moving": 1}
-
-
-def test_signal_and_cancellation_complete_an_interrupted_move(app: EchoMQ, send: Task[[int], int]) -> None:
-    signalled, cancelled = send.enqueue(1), send.enqueue(2)
-    interrupt_move(app, [signalled])
-    assert signalled.signal("go", key="k") == SignalSent(signalled.job_id)
-    assert app.jobs("slow").signal(signalled.job_id, "go", key="k") == Duplicate(signalled.job_id)
-    interrupt_move(app, [cancelled], "other")
-    assert cancelled.cancel() == Cancelled(cancelled.job_id)
-    assert [job.record.job_id for job in app.inspector().jobs("task:send").jobs] == [signalled.job_id]
+    job, jobs = fail.enqueue(), app.jobs("mail")
+    memory.drain(raise_errors=False)
+    app.session.sync.run(begin_move(jobs.keys, job.job_id, StoredState.DEAD, (app.jobs("slow").keys, jobs.mint())))
+    jobs.free_memory("dead")
+    assert app.bulk().retry("queue:mail").skipped == app.bulk().remove("queue:mail").skipped == {"locked": 1}
+    app.bulk().move("queue:mail state:pending", to="wide")
+    assert [job.record.queue for job in app.inspector().jobs("state:dead error:ValueError").jobs] == ["slow"]
 
 
 @pytest.mark.parametrize("lost_reply", ["begin_move", "accept_move", "finish_move"])
@@ -260,19 +252,19 @@ def test_repeating_an_interrupted_move_runs_each_job_once(
 ) -> None:
     send.enqueue(1)
     runner = app.bulk()._runner
-    run = runner.run
+    run = runner.run_all
 
-    def lose_reply(call: Call[Any]) -> Any:
-        verdict = run(call)
-        if call.transition.name == lost_reply and call.args[0]:  # A check has no move id.
-            raise OutcomeUnknownError(call.description, idempotent=True, reason="the connection was closed")
+    def lose_reply(calls: list[Call[Any]]) -> Any:
+        verdict = run(calls)
+        if calls and calls[0].transition.name == lost_reply and calls[0].args[-1] != b"":  # A check has no target.
+            raise OutcomeUnknownError(calls[0].description, idempotent=True, reason="the connection was closed")
         return verdict
 
     with monkeypatch.context() as patch:
-        patch.setattr(runner, "run", lose_reply)
+        patch.setattr(runner, "run_all", lose_reply)
         with pytest.raises(OutcomeUnknownError):
             app.bulk().move("queue:mail", to="slow")
-    memory.drain("slow")
-    app.bulk().move("queue:mail", to="slow")
+    memory.drain("mail", "slow")
+    app.bulk().move("queue:mail state:pending", to="slow")
     memory.drain("mail", "slow")
     assert [app.jobs(queue).counts()["completed"] for queue in ("mail", "slow")] == [0, 1]

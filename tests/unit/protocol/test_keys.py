@@ -35,8 +35,6 @@ FIXED_KEYS = {
     "schedules": b"schedules",
     "dead": b"dead",
     "meta": b"meta",
-    "moved_to": b"moved_to",
-    "moves": b"moves",
     "metrics_completed": b"metrics:completed",
     "metrics_completed_data": b"metrics:completed:data",
     "metrics_failed": b"metrics:failed",

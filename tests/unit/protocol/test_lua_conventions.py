@@ -41,7 +41,7 @@ UNBOUNDED = {
 ALLOWED_UNBOUNDED = {
     "get_children": {"full collection"},  # Rejects hashes with more than 10,000 fields.
     "scan_jobs": {"full collection"},  # likewise
-    "export_job": {"full collection"},  # one row, whose journal plan_record limits
+    "begin_move": {"full collection"},  # one row, whose journal plan_record limits
     "load_journal": {"full collection"},  # one row, whose journal plan_record limits
     "get_job": {"full collection"},  # one row, whose journal plan_record limits
     "get_task_rules": {"full collection"},  # 200 rules of operators, and those in the code of live workers
@@ -250,4 +250,5 @@ def test_only_records_and_hints_can_be_evicted() -> None:
     records.add("mark_resent")  # A mark only has an effect together with a result or a receipt.
     renewed_by_workers = {"lead_sweeps", "report_worker", "take"}
     hints = {"set_control", "discard_job"}  # Without the end of a discarded job's output, its reader gets a gap.
+    hints.add("finish_move")  # Without its note, the error of an old handle does not name the copy.
     assert with_ttl == records | renewed_by_workers | hints

@@ -216,7 +216,7 @@ def test_chunks_are_final_exactly_if_their_checkpoint_was_saved(
     assert run(test, task) == [0, 1, 2, 3]
 
 
-def test_dead_job_keeps_its_output_and_takes_it_to_another_queue(test: MemoryApp) -> None:
+def test_dead_job_keeps_its_output_and_cannot_be_moved(test: MemoryApp) -> None:
     class Report(Middleware):
         def on_failure(self, ctx: Context, error: BaseException) -> None:
             ctx.log("from the hook")
@@ -231,9 +231,9 @@ def test_dead_job_keeps_its_output_and_takes_it_to_another_queue(test: MemoryApp
     test.drain()
     first, *others = job.output()
     assert [chunk.value for chunk in others] == ["b", "from the hook"]
-    test.app.bulk().move("queue:default state:dead", to="other")
+    assert test.app.bulk().move("queue:default state:dead", to="other").skipped == {"output": 1}
     assert list(job.output(after=first.cursor)) == others
-    assert [test.app.inspector().memory(queue).sizes["output"] > 0 for queue in ("default", "other")] == [False, True]
+    assert [test.app.inspector().memory(queue).sizes["output"] > 0 for queue in ("default", "other")] == [True, False]
 
 
 @pytest.mark.parametrize("loss", ["expired", "dropped"])

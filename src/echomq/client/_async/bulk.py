@@ -18,7 +18,7 @@ from echomq.client._async.events import publish
 from echomq.client._async.inspection.history import AsyncHistory
 from echomq.client._async.inspection.inspector import AsyncInspector
 from echomq.client._async.queue.jobs import AsyncJobs
-from echomq.client._async.queue.moves import finish_moves, move_jobs
+from echomq.client._async.queue.moves import move_jobs
 from echomq.client._async.queue.workflows import pump_change
 from echomq.client._async.rerun import AsyncRerun
 from echomq.client._async.runner import AsyncCallRunner
@@ -34,7 +34,7 @@ from echomq.client.records.bulk import (
     parse_selection,
 )
 from echomq.client.records.inspection.search import JobScan, ListedJob
-from echomq.errors import COMPENSATED, EchoMQError
+from echomq.errors import COMPENSATED, UNFINISHED_MOVE, EchoMQError
 from echomq.protocol import AlreadyDead, Cancelled, Compensated, Duplicate, Gone, Locked, NotDead, NotScheduled
 from echomq.protocol.call import Call
 from echomq.protocol.events import EventType, encode_event
@@ -42,7 +42,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel_in_state, promote_now, remove_in_state, reprocess
 from echomq.protocol.jobs.records import StateChanged
 from echomq.protocol.keys import QueueKeys, is_lane_name
-from echomq.protocol.shards import ShardLayout
+from echomq.protocol.moves.calls import MOVABLE, begin_move
 from echomq.protocol.states import StoredState
 from echomq.tasks.jobs.filters import JobFilter
 from echomq.tasks.jobs.history import JobRecord
@@ -60,15 +60,16 @@ _REASONS: Final[dict[type, str]] = {
 
 
 class _Route(NamedTuple):
-    """What the jobs of one batch have in common. `target` is only set for a move."""
+    """What the jobs of one batch have in common."""
 
     source: QueueKeys
     state: StoredState
-    target: QueueKeys | None
 
 
-_Selected = defaultdict[_Route, dict[JobId, JobRecord | None]]
-"""Only a rerun keeps the records, because its own jobs may push them out of the history."""
+_Batch = dict[JobId, JobRecord | str | None]
+"""A move keeps the lane of each job. A rerun keeps its record, which the copies may push out of the history."""
+
+_Selected = defaultdict[_Route, _Batch]
 
 
 class AsyncBulk:
@@ -139,10 +140,13 @@ class AsyncBulk:
         return await self._start(BulkAction.REMOVE, jobs, options)
 
     async def move(self, jobs: JobSelection, *, to: str, **options: Unpack[BulkOptions]) -> BulkProgress:
-        """Move waiting and dead jobs to the queue `to`, with their id, state, lane, priority, attempts and output.
+        """Replace waiting and dead jobs with copies in the queue `to`, which have new ids.
 
-        Active jobs are skipped, and so are those that a workflow, a schedule or a key binds to their queue. Earlier
-        moves out of the same queues are completed if they were interrupted.
+        A copy has the job's state, due time, lane, priority and attempts. Active jobs are skipped, and so are those
+        with steps or output, and those that a workflow, a schedule or a key binds to their queue.
+
+        An interruption can leave jobs dead, with the error `unfinished move`. The next move out of the same queue
+        completes their move first.
         """
         return await self._start(BulkAction.MOVE, jobs, options, to=to)
 
@@ -212,10 +216,9 @@ class AsyncBulk:
         """Add the jobs to change to `selected`, and yield the progress after each batch."""
         progress = BulkProgress(action=request.action, notes=await rerun.survey() if rerun else ())
         tasks: set[str | None] = set()
-        target = None if request.to is None else await self._target_layout(request.to)
         async for scan in self._scan(request):
             jobs = [job for job in scan.jobs if not request.is_too_recent(job)]
-            routes = [self._route(job, target) for job in jobs]
+            routes = [self._route(job) for job in jobs]
             reasons = await self._check(request, jobs, routes, rerun)
             chosen: list[ListedJob] = []
             skipped = [] if isinstance(request.jobs, JobFilter) else ["gone"] * (len(request.jobs) - len(jobs))
@@ -225,7 +228,7 @@ class AsyncBulk:
                 if reason is not None:
                     skipped.append(reason)
                 elif job.record.job_id not in selected[route]:
-                    selected[route][job.record.job_id] = job.record if rerun else None
+                    selected[route][job.record.job_id] = job.record if rerun else request.to and _lane_of(job.record)
                     chosen.append(job)
             progress = progress.after_scan(scan, chosen, skipped)
             tasks.update(job.record.task for job in jobs)
@@ -262,11 +265,8 @@ class AsyncBulk:
                 jobs.append(ListedJob(record, (await client.locate(job_id)).keys.shard))
         yield JobScan(tuple(jobs), len(jobs), len(request.jobs), None)
 
-    def _route(self, job: ListedJob, target: ShardLayout | None) -> _Route:
-        record = job.record
-        lane = record.lane if record.lane is not None and is_lane_name(record.lane) else None
-        to = None if target is None else target.for_job(record.job_id, lane)
-        return _Route(self._keys(record.queue, job.shard), _row_state(record), to)
+    def _route(self, job: ListedJob) -> _Route:
+        return _Route(self._keys(job.record.queue, job.shard), _row_state(job.record))
 
     async def _check(
         self, request: BulkRequest, jobs: list[ListedJob], routes: list[_Route], rerun: AsyncRerun | None
@@ -275,46 +275,52 @@ class AsyncBulk:
         reasons = [request.skip_reason(job) for job in jobs]
         if rerun is not None:
             return [reason or await rerun.select(job.record) for job, reason in zip(jobs, reasons, strict=True)]
-        positions = defaultdict[_Route, list[int]](list)
-        for index, route in enumerate(routes):
-            if reasons[index] is None and route.target is not None:
-                positions[route].append(index)
-        for (source, state, target), indexes in positions.items():
-            assert target is not None
-            job_ids = [jobs[index].record.job_id for index in indexes]
-            checked = await move_jobs(self._runner, source, target, state, job_ids, dry_run=True)
-            for index, reason in zip(indexes, checked, strict=True):
-                reasons[index] = reason
+        if request.to is not None:
+            indexes = [index for index, reason in enumerate(reasons) if reason is None]
+            checks = [begin_move(routes[at].source, jobs[at].record.job_id, routes[at].state) for at in indexes]
+            for index, verdict in zip(indexes, await self._runner.run_all(checks), strict=True):
+                reasons[index] = _reason_for(verdict)
         return reasons
 
     async def _change(
-        self, request: BulkRequest, route: _Route, batch: dict[JobId, JobRecord | None], rerun: AsyncRerun | None
+        self, request: BulkRequest, route: _Route, batch: _Batch, rerun: AsyncRerun | None
     ) -> list[str | None]:
         """Change one batch, and return for each job why it was skipped, or None."""
         if rerun is not None:
             queue = route.source.queue
             client = self._get_jobs(queue).with_layout(await self._inspector.layout(queue))
-            return await rerun.enqueue(client, list(filter(None, batch.values())))
-        job_ids = list(batch)
-        if route.target is not None:
-            return await move_jobs(self._runner, route.source, route.target, route.state, job_ids)
-        verdicts = await self._runner.run_all([_build_call(request, route, job_id) for job_id in job_ids])
+            return await rerun.enqueue(client, [job for job in batch.values() if isinstance(job, JobRecord)])
+        if request.to is not None:
+            return await self._move(route, batch, request.to)
+        verdicts = await self._runner.run_all([_build_call(request, route, job_id) for job_id in batch])
         if self._publishes_events:  # The worker of an active job publishes its own.
             deleted = [verdict.job_id for verdict in verdicts if isinstance(verdict, Cancelled)]
             await publish(self._runner, {route.source: [encode_event(EventType.CANCELLED, id_) for id_ in deleted]})
         return list(map(_reason_for, verdicts))
 
-    async def _target_layout(self, queue: str) -> ShardLayout:
-        """The target may belong to another application, or be a sharded queue that has not been used yet."""
+    async def _move(self, route: _Route, batch: _Batch, queue: str) -> list[str | None]:
+        # The target may belong to another application, or be a sharded queue that has not been used yet.
         if (client := self._get_jobs(queue)).declared_shards not in (None, 1):
             await client.check_shards()
-        return await self._inspector.layout(queue)
+        layout = await self._inspector.layout(queue)
+        copies = {
+            job_id: (layout.for_job(copy_id, lane if isinstance(lane, str) else None), copy_id)
+            for (job_id, lane), copy_id in zip(batch.items(), await client.mint_many(len(batch)), strict=True)
+        }
+        return list(map(_reason_for, await move_jobs(self._runner, *route, copies)))
 
     async def _finish_moves(self, jobs: JobFilter | tuple[JobId, ...]) -> None:
-        """Detached jobs match no filter, and their queue may have no workers."""
-        for queue in (isinstance(jobs, JobFilter) and jobs.queues) or await self._inspector.queues():
-            for keys in (await self._inspector.layout(queue)).shards:
-                await finish_moves(self._runner, keys)
+        """An interrupted move has left its jobs dead, so they may no longer match its filter."""
+        queues = jobs.queues if isinstance(jobs, JobFilter) else ()
+        async for scan in self._inspector.scan(JobFilter(queues=queues, states=[JobState.DEAD], error=UNFINISHED_MOVE)):
+            for job in scan.jobs:
+                (verdict,) = await move_jobs(self._runner, *self._route(job), {job.record.job_id: None})
+                if isinstance(verdict, EchoMQError):
+                    raise verdict
+
+
+def _lane_of(job: JobRecord) -> str | None:
+    return job.lane if job.lane is not None and is_lane_name(job.lane) else None
 
 
 def _row_state(job: JobRecord) -> StoredState:
@@ -336,6 +342,8 @@ def _build_call(request: BulkRequest, route: _Route, job_id: JobId) -> Call[obje
 
 def _reason_for(verdict: object) -> str | None:
     """Return why a job was skipped. Raises an error that is not about this job alone."""
+    if isinstance(verdict, str):
+        return None if verdict == MOVABLE else verdict
     if not isinstance(verdict, EchoMQError):
         return _REASONS.get(type(verdict))
     if isinstance(verdict, WrongTypeError | CorruptCounterError):

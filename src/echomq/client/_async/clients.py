@@ -21,7 +21,6 @@ from echomq.client._async.queue.enqueue import AsyncEnqueuer
 from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.client._async.queue.lanes import AsyncLanes
 from echomq.client._async.queue.limits import AsyncLimitDeclarer
-from echomq.client._async.queue.moves import find_moved
 from echomq.client._async.queue.schedules import AsyncSchedules
 from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.client._async.retention import AsyncRetention
@@ -42,12 +41,13 @@ from echomq.client.records.retention import ServerMemory
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.client.waits import AsyncWaits
-from echomq.errors import EchoMQError, ResultTimeoutError, WorkflowNotFoundError
+from echomq.errors import EchoMQError, ResultNotFoundError, ResultTimeoutError, WorkflowNotFoundError
 from echomq.protocol import Cancelled, Deferred, Finished, Gone, JournalFull, Locked
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel
 from echomq.protocol.jobs.records import Removed
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.moves.calls import get_move
 from echomq.protocol.notices.records import DiscardReason
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.results.calls import get_result
@@ -67,7 +67,6 @@ from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
 
 T = TypeVar("T")
 
-_MAX_HOPS: Final = 4  # Enough to follow two moves and to complete both.
 _OUTBOX_POLL_INTERVAL_MS = 200
 
 _log: Final = logging.getLogger("echomq.outbox")
@@ -226,19 +225,20 @@ class AsyncClients:
         """Return the client for the job's shard if the handle knows it, and otherwise for the whole queue."""
         return self._jobs(handle.queue) if handle.shard is None else self._shard(handle.queue, handle.shard)
 
-    async def follow_move(self, handle: JobHandle[Any]) -> JobHandle[Any] | None:
-        """Return a handle for the queue to which a missing job was moved, or None if it was not."""
-        sources = [shard.keys for shard in await self.jobs_for(handle).shards()]
-        if (keys := await find_moved(self.runner, sources, handle.job_id)) is None:
-            return None
-        return self._handle_on(keys, handle)
+    async def check_not_moved(self, handle: JobHandle[Any]) -> None:
+        """Raise an error that names the copy of a missing job, if it was moved to another queue."""
+        for shard in await self.jobs_for(handle).shards():
+            if copy := await self.runner.run(get_move(shard.keys, handle.job_id)):
+                reason = f"it was moved to queue {copy.target.queue}, where it is job {copy.job_id}"
+                raise ResultNotFoundError(str(handle.job_id), handle.definition.name, reason)
 
     async def _find_missing(
         self, handle: JobHandle[Any], *, cancels: bool = False
     ) -> JobHandle[Any] | RowOutcome | None:
         """Return the handle with which to repeat a request for a missing job, if it is elsewhere or in the outbox."""
-        if (moved := await self.follow_move(handle)) or (outbox := self._backend.get_outbox()) is None:
-            return moved or await self._search_queues(handle)
+        await self.check_not_moved(handle)
+        if (outbox := self._backend.get_outbox()) is None:
+            return await self._search_queues(handle)
         names = handle.definition.names if cancels else ()
         found = await AsyncWaits.for_call(partial(outbox.send_stored, handle.job_id, cancel=names))
         if isinstance(found, RowOutcome):
@@ -276,7 +276,7 @@ class AsyncClients:
         """Return a handle for the queue that has the job, or else the same one."""
         with suppress(EchoMQError):  # The caller's own requests tolerate or report it.
             if await self.read_phase(handle) is None:
-                return await self.follow_move(handle) or await self._search_queues(handle) or handle
+                return await self._search_queues(handle) or handle
         return handle
 
     def output_reader(self, handle: JobHandle[Any] | WorkflowHandle[Any], cursor: str) -> AsyncOutputReader:
@@ -302,9 +302,8 @@ class AsyncClients:
         remaining_ms = await self._backend.deferred_jobs.await_(handle.job_id, timeout_ms)
         started, may_be_unsent = SYSTEM_CLOCK.monotonic(), True
         outcome = await self._backend.await_finished(handle, remaining_ms)
-        while isinstance(outcome, Gone | Removed):
-            find = self._find_missing if may_be_unsent and isinstance(outcome, Gone) else self.follow_move
-            if (found := await find(handle)) is None:
+        while may_be_unsent and isinstance(outcome, Gone):
+            if (found := await self._find_missing(handle)) is None:
                 break
             left_ms = remaining_ms and max(remaining_ms - int((SYSTEM_CLOCK.monotonic() - started) * 1000), 0)
             if isinstance(found, JobHandle):
@@ -313,6 +312,8 @@ class AsyncClients:
                 outcome = "it is waiting in the outbox"
             else:
                 await AsyncWaits.sleep(min(left_ms or _OUTBOX_POLL_INTERVAL_MS, _OUTBOX_POLL_INTERVAL_MS) / 1000)
+        if isinstance(outcome, Gone | Removed):
+            await self.check_not_moved(handle)
         if isinstance(outcome, str):
             assert timeout_ms is not None
             raise ResultTimeoutError(str(handle.job_id), handle.definition.name, timeout_ms, outcome)
@@ -405,6 +406,9 @@ class AsyncClients:
                 verdict = await self._apply_to_job(change)
         except WorkflowNotFoundError as error:
             verdict = error
+        except ResultNotFoundError as error:
+            _log.warning("Did not %s %s. %s", change.action, change.target, error)
+            return
         if isinstance(verdict, Locked | JournalFull):
             problem = "is locked or still in the outbox" if isinstance(verdict, Locked) else "has too many signals"
             raise EchoMQError(f"Cannot {change.action} {change.target}, which {problem}.")
@@ -437,21 +441,11 @@ class AsyncClients:
     async def _change_job(
         self, handle: JobHandle[Any], change: Callable[[AsyncJobs, JobId], Awaitable[T]], *, cancels: bool = False
     ) -> T | RowOutcome:
-        """Change a job wherever it is. If an unfinished move has locked it, that is completed first."""
-        for hop in range(_MAX_HOPS):
-            verdict = await change(self.jobs_for(handle), handle.job_id)
-            if isinstance(verdict, Locked):
-                await self.jobs_for(handle).finish_moves()
-                continue
-            if not isinstance(verdict, Gone):
-                return verdict
-            found = await self.follow_move(handle) if hop else await self._find_missing(handle, cancels=cancels)
-            if found is None:
-                return verdict
-            if isinstance(found, RowOutcome):
-                return found
-            handle = found
-        return await change(self.jobs_for(handle), handle.job_id)
+        """Change a job wherever it is."""
+        verdict = await change(self.jobs_for(handle), handle.job_id)
+        if not isinstance(verdict, Gone) or (found := await self._find_missing(handle, cancels=cancels)) is None:
+            return verdict
+        return found if isinstance(found, RowOutcome) else await change(self.jobs_for(found), found.job_id)
 
     def unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None:
         """Return the status of a job that waits for a commit, or None if the server has the answer."""

@@ -32,8 +32,8 @@ class _Clients(Protocol):
 
     def jobs_for(self, handle: JobHandle[Any]) -> AsyncJobs: ...
     def unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None: ...
+    async def check_not_moved(self, handle: JobHandle[Any]) -> None: ...
     async def check_task(self, handle: JobHandle[Any]) -> None: ...
-    async def follow_move(self, handle: JobHandle[Any]) -> JobHandle[Any] | None: ...
 
 
 class AsyncOutputReader:
@@ -104,7 +104,10 @@ class AsyncOutputReader:
             if page.state != "gone":
                 return page
             self.keys = None
-            found = await (self._find_missing if self._may_be_unsent else clients.follow_move)(self._handle)
+            if not self._may_be_unsent:
+                await clients.check_not_moved(self._handle)
+                return page
+            found = await self._find_missing(self._handle)
             if not isinstance(found, JobHandle):
                 return page if found is None else None
             self._handle, self._may_be_unsent = found, False

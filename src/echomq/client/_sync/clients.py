@@ -22,7 +22,6 @@ from echomq.client._sync.queue.enqueue import SyncEnqueuer
 from echomq.client._sync.queue.jobs import Jobs
 from echomq.client._sync.queue.lanes import Lanes
 from echomq.client._sync.queue.limits import SyncLimitDeclarer
-from echomq.client._sync.queue.moves import find_moved
 from echomq.client._sync.queue.schedules import Schedules
 from echomq.client._sync.queue.workflows import Workflows
 from echomq.client._sync.retention import SyncRetention
@@ -43,12 +42,13 @@ from echomq.client.records.retention import ServerMemory
 from echomq.client.results.common import TerminalState
 from echomq.client.session import ClientSettings, SessionManager
 from echomq.client.waits import SyncWaits
-from echomq.errors import EchoMQError, ResultTimeoutError, WorkflowNotFoundError
+from echomq.errors import EchoMQError, ResultNotFoundError, ResultTimeoutError, WorkflowNotFoundError
 from echomq.protocol import Cancelled, Deferred, Finished, Gone, JournalFull, Locked
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel
 from echomq.protocol.jobs.records import Removed
 from echomq.protocol.keys import QueueKeys
+from echomq.protocol.moves.calls import get_move
 from echomq.protocol.notices.records import DiscardReason
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.results.calls import get_result
@@ -68,7 +68,6 @@ from echomq.tasks.workflows.handle import WorkflowHandle, WorkflowStatus
 
 T = TypeVar("T")
 
-_MAX_HOPS: Final = 4  # Enough to follow two moves and to complete both.
 _OUTBOX_POLL_INTERVAL_MS = 200
 
 _log: Final = logging.getLogger("echomq.outbox")
@@ -227,17 +226,18 @@ class SyncClients:
         """Return the client for the job's shard if the handle knows it, and otherwise for the whole queue."""
         return self._jobs(handle.queue) if handle.shard is None else self._shard(handle.queue, handle.shard)
 
-    def follow_move(self, handle: JobHandle[Any]) -> JobHandle[Any] | None:
-        """Return a handle for the queue to which a missing job was moved, or None if it was not."""
-        sources = [shard.keys for shard in self.jobs_for(handle).shards()]
-        if (keys := find_moved(self.runner, sources, handle.job_id)) is None:
-            return None
-        return self._handle_on(keys, handle)
+    def check_not_moved(self, handle: JobHandle[Any]) -> None:
+        """Raise an error that names the copy of a missing job, if it was moved to another queue."""
+        for shard in self.jobs_for(handle).shards():
+            if copy := self.runner.run(get_move(shard.keys, handle.job_id)):
+                reason = f"it was moved to queue {copy.target.queue}, where it is job {copy.job_id}"
+                raise ResultNotFoundError(str(handle.job_id), handle.definition.name, reason)
 
     def _find_missing(self, handle: JobHandle[Any], *, cancels: bool = False) -> JobHandle[Any] | RowOutcome | None:
         """Return the handle with which to repeat a request for a missing job, if it is elsewhere or in the outbox."""
-        if (moved := self.follow_move(handle)) or (outbox := self._backend.get_outbox()) is None:
-            return moved or self._search_queues(handle)
+        self.check_not_moved(handle)
+        if (outbox := self._backend.get_outbox()) is None:
+            return self._search_queues(handle)
         names = handle.definition.names if cancels else ()
         found = SyncWaits.for_call(partial(outbox.send_stored, handle.job_id, cancel=names))
         if isinstance(found, RowOutcome):
@@ -275,7 +275,7 @@ class SyncClients:
         """Return a handle for the queue that has the job, or else the same one."""
         with suppress(EchoMQError):  # The caller's own requests tolerate or report it.
             if self.read_phase(handle) is None:
-                return self.follow_move(handle) or self._search_queues(handle) or handle
+                return self._search_queues(handle) or handle
         return handle
 
     def output_reader(self, handle: JobHandle[Any] | WorkflowHandle[Any], cursor: str) -> SyncOutputReader:
@@ -301,9 +301,8 @@ class SyncClients:
         remaining_ms = self._backend.deferred_jobs.wait(handle.job_id, timeout_ms)
         started, may_be_unsent = SYSTEM_CLOCK.monotonic(), True
         outcome = self._backend.wait_finished(handle, remaining_ms)
-        while isinstance(outcome, Gone | Removed):
-            find = self._find_missing if may_be_unsent and isinstance(outcome, Gone) else self.follow_move
-            if (found := find(handle)) is None:
+        while may_be_unsent and isinstance(outcome, Gone):
+            if (found := self._find_missing(handle)) is None:
                 break
             left_ms = remaining_ms and max(remaining_ms - int((SYSTEM_CLOCK.monotonic() - started) * 1000), 0)
             if isinstance(found, JobHandle):
@@ -312,6 +311,8 @@ class SyncClients:
                 outcome = "it is waiting in the outbox"
             else:
                 SyncWaits.sleep(min(left_ms or _OUTBOX_POLL_INTERVAL_MS, _OUTBOX_POLL_INTERVAL_MS) / 1000)
+        if isinstance(outcome, Gone | Removed):
+            self.check_not_moved(handle)
         if isinstance(outcome, str):
             assert timeout_ms is not None
             raise ResultTimeoutError(str(handle.job_id), handle.definition.name, timeout_ms, outcome)
@@ -404,6 +405,9 @@ class SyncClients:
                 verdict = self._apply_to_job(change)
         except WorkflowNotFoundError as error:
             verdict = error
+        except ResultNotFoundError as error:
+            _log.warning("Did not %s %s. %s", change.action, change.target, error)
+            return
         if isinstance(verdict, Locked | JournalFull):
             problem = "is locked or still in the outbox" if isinstance(verdict, Locked) else "has too many signals"
             raise EchoMQError(f"Cannot {change.action} {change.target}, which {problem}.")
@@ -436,21 +440,11 @@ class SyncClients:
     def _change_job(
         self, handle: JobHandle[Any], change: Callable[[Jobs, JobId], T], *, cancels: bool = False
     ) -> T | RowOutcome:
-        """Change a job wherever it is. If an unfinished move has locked it, that is completed first."""
-        for hop in range(_MAX_HOPS):
-            verdict = change(self.jobs_for(handle), handle.job_id)
-            if isinstance(verdict, Locked):
-                self.jobs_for(handle).finish_moves()
-                continue
-            if not isinstance(verdict, Gone):
-                return verdict
-            found = self.follow_move(handle) if hop else self._find_missing(handle, cancels=cancels)
-            if found is None:
-                return verdict
-            if isinstance(found, RowOutcome):
-                return found
-            handle = found
-        return change(self.jobs_for(handle), handle.job_id)
+        """Change a job wherever it is."""
+        verdict = change(self.jobs_for(handle), handle.job_id)
+        if not isinstance(verdict, Gone) or (found := self._find_missing(handle, cancels=cancels)) is None:
+            return verdict
+        return found if isinstance(found, RowOutcome) else change(self.jobs_for(found), found.job_id)
 
     def unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None:
         """Return the status of a job that waits for a commit, or None if the server has the answer."""

@@ -33,8 +33,8 @@ class _Clients(Protocol):
 
     def jobs_for(self, handle: JobHandle[Any]) -> Jobs: ...
     def unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None: ...
+    def check_not_moved(self, handle: JobHandle[Any]) -> None: ...
     def check_task(self, handle: JobHandle[Any]) -> None: ...
-    def follow_move(self, handle: JobHandle[Any]) -> JobHandle[Any] | None: ...
 
 
 class SyncOutputReader:
@@ -105,7 +105,10 @@ class SyncOutputReader:
             if page.state != "gone":
                 return page
             self.keys = None
-            found = (self._find_missing if self._may_be_unsent else clients.follow_move)(self._handle)
+            if not self._may_be_unsent:
+                clients.check_not_moved(self._handle)
+                return page
+            found = self._find_missing(self._handle)
             if not isinstance(found, JobHandle):
                 return page if found is None else None
             self._handle, self._may_be_unsent = found, False

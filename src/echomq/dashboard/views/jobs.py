@@ -139,7 +139,7 @@ async def _run_job(request: Request, form: FormData) -> ActionResult:
 
 async def _cancel_job(request: Request, form: FormData) -> ActionResult:
     """Delete a waiting job, or ask the worker to stop an active one."""
-    jobs, job_id = await _target_after_move(request, form)
+    jobs, job_id = _target(request, form)
     verdict = await jobs.cancel(job_id, reason=_CANCEL_REASON)
     if isinstance(verdict, Cancelled):
         return _changed(request, jobs, f"Cancelled job {job_id}. It was deleted and will not run.", state="pending")
@@ -150,7 +150,7 @@ async def _cancel_job(request: Request, form: FormData) -> ActionResult:
 
 async def _signal_job(request: Request, form: FormData) -> ActionResult:
     """Send a signal whose value is given as JSON."""
-    jobs, job_id = await _target_after_move(request, form)
+    jobs, job_id = _target(request, form)
     name = text_param(form, "signal") or ""
     verdict = await jobs.signal(job_id, name, signal_from_json(str(form.get("signal_value", ""))))
     if isinstance(verdict, SignalSent):
@@ -187,12 +187,6 @@ def _select_log_page(lines: Sequence[str], start: int | None) -> _LogPage:
 
 def _target(request: Request, form: FormData) -> tuple[AsyncJobs, JobId]:
     return get_app(request).ajobs(text_param(form, "queue") or ""), JobId.parse(request.path_params["job_id"])
-
-
-async def _target_after_move(request: Request, form: FormData) -> tuple[AsyncJobs, JobId]:
-    """A moving job is locked, so complete its move and return the queue in which it ends up."""
-    jobs, job_id = _target(request, form)
-    return get_app(request).ajobs(await jobs.finish_move(job_id)), job_id
 
 
 def _changed(request: Request, jobs: AsyncJobs, message: str, *, state: str | None = None) -> ActionResult:

@@ -33,7 +33,6 @@ _STATES: Final = (
     "awaiting_signal",
     "awaiting_children",
     "blocked",
-    "moving",
     "dead",
     "completed",
 )

@@ -120,7 +120,7 @@ REPROCESS = Transition(
 
 def reprocess(
     keys: QueueKeys, job_id: JobId, *, reset_attempts: bool = False, force: bool = False
-) -> Call[Reprocessed | Compensated | Duplicate | NotDead | Gone]:
+) -> Call[Reprocessed | Compensated | Duplicate | NotDead | Locked | Gone]:
     """Make a dead job ready again, unless it is unique and another job has replaced it, which returns `Duplicate`.
 
     Without `reset_attempts`, a job that had used all its attempts gets only one more. Without `force`, one that has
@@ -133,7 +133,14 @@ def reprocess(
         (job_id, *options),
         status_decoder(
             job_id,
-            {1: Reprocessed, -1: Gone, "EMQSTATE": NotDead, b"duplicate": Duplicate, b"compensated": Compensated},
+            {
+                1: Reprocessed,
+                -1: Gone,
+                "EMQSTATE": NotDead,
+                b"duplicate": Duplicate,
+                b"compensated": Compensated,
+                b"locked": Locked,
+            },
         ),
     )
 

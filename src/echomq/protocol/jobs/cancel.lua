@@ -15,7 +15,7 @@
 --   `["cancelled"]`: the job was deleted
 --   `["asked"]`: the request was stored; it was published if the job is active, and otherwise the job was woken
 --   `["dead"]`: the job is already dead
---   `["locked"]`: another client has locked the job
+--   `["locked"]`: another client has locked the job, or it is being moved
 --   `["changed"]`: the job is not in `state`
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: a key has the wrong type
@@ -37,7 +37,7 @@ if #reason > 4096 then
   return redis.error_reply('ERR the reason has ' .. #reason .. ' bytes and the limit is 4096')
 end
 local job, rejection = read_row(job_key, 'attempts', 'state', 'group', 'lock', 'parent', 'parent_queue',
-  'parent_policy', 'payload', 'steps')
+  'parent_policy', 'payload', 'steps', 'moved_to')
 if not job then
   return rejection
 end
@@ -52,7 +52,7 @@ if call('ZSCORE', active_key, id) then
   return { 'asked' }
 end
 if call('ZSCORE', dead_key, id) then
-  return { 'dead' }
+  return { job.moved_to and 'locked' or 'dead' }
 end
 if is_locked(job_key, job.lock, function() return false end) then
   return { 'locked' }

@@ -15,7 +15,7 @@
 --   `1`: removed
 --   `-1`: there is no row and no stored result
 --   `["changed"]`: the job has completed, or its row has another state than `state`
---   `EMQLOCK`: another client has locked the job, or it is running and holds back other jobs
+--   `EMQLOCK`: another client has locked the job, it is being moved, or it is running and holds back other jobs
 --
 -- Also deletes corrupt and partial rows. The lane's bookkeeping is updated as far as its keys are valid. A flow
 -- parent treats the job as failed.
@@ -34,7 +34,7 @@
 
 local call = redis.call
 local result_key = job_key .. ':result'
-local job = read_fields(job_key, 'group', 'lock', 'state', 'payload')
+local job = read_fields(job_key, 'group', 'lock', 'state', 'payload', 'moved_to')
 local leased_until = call('ZSCORE', active_key, id)
 local owns_dedup
 if did ~= '' then
@@ -49,7 +49,9 @@ local function leased()
   return leased_until and tonumber(leased_until) > now_ms()
 end
 
-if call('EXISTS', job_key) == 1 and is_locked(job_key, job.lock, leased) then
+if job.moved_to then
+  return redis.error_reply('EMQLOCK ' .. id .. ' is being moved')
+elseif call('EXISTS', job_key) == 1 and is_locked(job_key, job.lock, leased) then
   return redis.error_reply('EMQLOCK a worker holds ' .. id)
 end
 local base = queue_base(job_key, id)

@@ -13,6 +13,7 @@
 --   `-1`: the job does not exist
 --   `["duplicate"]`: another job holds its unique key, or a newer debounced job has had it
 --   `["compensated"]`: it has [cleaned up](steps.md#undos), and has no undos left to run
+--   `["locked"]`: it is being [moved](moves.md)
 --   `EMQSTATE`: the job is not dead
 --   `WRONGTYPE`: a key has the wrong type
 --@use queue_base
@@ -25,7 +26,8 @@
 --@use find_holder
 --@use acquire_key
 
-local job, rejection = read_row(job_key, 'attempts', 'group', 'unique', 'unique_rule', 'stage', 'undo', 'ending')
+local job, rejection = read_row(job_key, 'attempts', 'group', 'unique', 'unique_rule', 'stage', 'undo', 'ending',
+  'moved_to')
 if not job then
   return rejection
 end
@@ -34,6 +36,9 @@ if not job.attempts then
 end
 if not redis.call('ZSCORE', dead_key, id) then
   return redis.error_reply('EMQSTATE ' .. id .. ' is not dead')
+end
+if job.moved_to then
+  return { 'locked' }
 end
 if job.stage == 'compensated' and not (job.ending and job.undo) and force ~= '1' then
   return { 'compensated' }

@@ -11,7 +11,8 @@
 --   `["purged", count, next]`: pass `next` as `after` until it is empty
 --
 -- Without `died_at`, the id's timestamp is used. Ids are in mint order, so the first one that is too recent ends the
--- scan. A job with [outstanding undos](steps.md#undos) is kept until it is retried or removed.
+-- scan. A job with [outstanding undos](steps.md#undos) is kept until it is retried or removed, and one that is being
+-- moved until it has a copy.
 --@use read_fields
 --@use discard_job
 --@use parse_limit
@@ -34,11 +35,11 @@ for i = 1, #ids do
     next_after = ''
     break
   end
-  local job = read_fields(row_prefix .. id, 'attempts', 'died_at', 'state', 'undo')
+  local job = read_fields(row_prefix .. id, 'attempts', 'died_at', 'state', 'undo', 'moved_to')
   local died = job.attempts and job.died_at and parse_counter(job.died_at) or minted
   -- If the row is in another state, this entry is a ghost whose id was enqueued again. Keep the new job.
   local is_alive = job.attempts and job.state and job.state ~= '' and job.state ~= 'dead'
-  if died <= cutoff and not is_alive and not job.undo then
+  if died <= cutoff and not is_alive and not job.undo and not job.moved_to then
     old[#old + 1] = id
   end
 end

@@ -8,7 +8,7 @@
 -- Reply:
 --   `["repaired", cursor, [id, ...]]`: cursor "0" is the end
 --
--- Jobs go to `dead` if their row says so, otherwise to their ready set. Waiting flow parents, moving jobs, partial rows
+-- Jobs go to `dead` if their row says so, otherwise to their ready set. Waiting flow parents, partial rows
 -- and jobs in corrupt lanes are skipped. The ring and the `lanes` registry are corrected for every lane in the batch.
 --@use read_fields
 --@use parse_limit
@@ -50,7 +50,7 @@ for _, key in ipairs(batch[2]) do
     if group then
       lane = load_lane(base, group)
     end
-    if row.attempts and row.state ~= 'awaiting_children' and row.state ~= 'moving' and not is_in_a_set(id, lane) then
+    if row.attempts and row.state ~= 'awaiting_children' and not is_in_a_set(id, lane) then
       orphans[#orphans + 1] = { id = id, key = key, dead = row.state == 'dead', group = group, lane = lane }
     end
   end

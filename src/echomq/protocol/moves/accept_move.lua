@@ -1,16 +1,21 @@
--- accept_move: Store the copies of up to 100 jobs in the target of their move, once.
+-- accept_move: Store the copy of a job in the target of its move, once.
 --
 -- Keys:
---   receipt  the ids that were stored; kept for 30 days (string)
+--   job      the copy's row (hash)
+--   receipt  shows that the copy was stored; kept for 30 days (string)
 --   base     the queue's key prefix
 -- Args:
---   {value}  per job: id, state, due time, options, the row's fields and values, its log and its output; each list follows its length
+--   id       the copy's id
+--   state    `pending`, `scheduled` or `dead`
+--   due      its score if it is scheduled
+--   group    lane name, or empty for the flat set
+--   options  its [tags](jobs.md#options), or empty
+--   {value}  the row's fields and values
 -- Reply:
---   `[id, ...]`: the jobs that were stored, which are all except those whose id is taken or whose lane is corrupt
+--   `1`: stored
+--   `0`: it was stored before, and may have completed since
 --
--- A repeated call only returns the receipt, so a job that has completed in the meantime is not stored again. Backlog
--- limits do not apply.
---@use parse_int
+-- Backlog limits do not apply.
 --@use load_lane
 --@use place_job
 --@use call_in_chunks
@@ -20,67 +25,26 @@
 --@use delete_at
 --@use now_ms
 
-local call, base = redis.call, base_key
-local accepted, receipt = {}, call('GET', receipt_key)
-if receipt then
-  for id in string.gmatch(receipt, '%S+') do
-    accepted[#accepted + 1] = id
-  end
-  return accepted
+local call, base, fields = redis.call, base_key, {}
+for at = more_args_at, #ARGV do
+  fields[#fields + 1] = ARGV[at]
+end
+local is_state = state == 'pending' or state == 'scheduled' or state == 'dead'
+local is_score = string.find(due, '^[%d.e+-]+$') and tonumber(due) or string.find(due, '^%-?inf$')
+if not (is_state and is_score) or #fields == 0 or #fields % 2 == 1 then
+  return redis.error_reply('ERR accept_move takes a copy as returned by begin_move')
+elseif call('GET', receipt_key) then
+  return 0
+elseif call('HLEN', job_key) > 0 then
+  return redis.error_reply('ERR another job has the id ' .. id)
 end
 check_sets(base)
+local lane = group ~= '' and or_raise(load_lane(base, group)) or nil
 
-local at = more_args_at
-local function read_list()
-  local list, count = {}, parse_int('count', ARGV[at] or '', 0, #ARGV - at)
-  for i = 1, count do
-    list[i] = ARGV[at + i]
-  end
-  at = at + count + 1
-  return list
-end
-
-local jobs, count = {}, 0
-while at <= #ARGV do
-  local job = { id = ARGV[at], key = base .. 'job:' .. ARGV[at], state = ARGV[at + 1], due = ARGV[at + 2] }
-  job.options = parse_options(ARGV[at + 3] or '')
-  at, count = at + 4, count + 1
-  job.fields = read_list()
-  job.lines = read_list()
-  job.output = read_list()
-  job.keep_ms = job.output[1] and parse_int('keep_ms', job.output[1], 0)
-  local is_state = job.state == 'pending' or job.state == 'scheduled' or job.state == 'dead'
-  local is_score = string.find(job.due, '^[%d.e+-]+$') and tonumber(job.due) or string.find(job.due, '^%-?inf$')
-  if not (is_state and is_score) or #job.fields % 2 == 1 or count > 100 then
-    return redis.error_reply('ERR accept_move takes at most 100 jobs, as returned by begin_move')
-  end
-  for i = 1, #job.fields, 2 do
-    job.group = job.fields[i] == 'group' and job.fields[i + 1] or job.group
-  end
-  job.lane = job.state == 'pending' and job.group and load_lane(base, job.group)
-  if call('EXISTS', job.key, job.key .. ':logs') == 0 and not (job.lane and job.lane.corruption) then
-    jobs[#jobs + 1], accepted[#jobs + 1] = job, job.id
-  end
-end
-
-call('SET', receipt_key, table.concat(accepted, ' '))
+call('SET', receipt_key, '1')
 delete_at(receipt_key, now_ms() + 2592000000)
-for _, job in ipairs(jobs) do
-  call_in_chunks('HSET', job.key, job.fields)
-  call_in_chunks('RPUSH', job.key .. ':logs', job.lines)
-  if #job.output > 2 then
-    --@use delete_output
-    --@use trim_output
-    delete_output(base, job.id)
-    for i = 2, #job.output - 1, 2 do
-      call('XADD', job.key .. ':output', job.output[i], 'c', job.output[i + 1])
-    end
-    trim_output(base, job.id, math.huge, job.keep_ms)
-    redis.pcall('ZADD', base .. 'outputs', now_ms(), job.id)
-    redis.pcall('ZADD', base .. 'outputs:written', now_ms(), job.id)
-  end
-  place_job(base, job)
-  apply_options(job.key, job.options)
-end
+call_in_chunks('HSET', job_key, fields)
+place_job(base, { id = id, key = job_key, state = state, due = due, group = lane and group, lane = lane })
+apply_options(job_key, parse_options(options))
 flush_lanes(base)
-return accepted
+return 1

@@ -1,128 +1,92 @@
--- begin_move: Detach up to 100 jobs for a move to another queue, and return copies of them.
+-- begin_move: Make a job dead so that it cannot run, and return the copy to store in another queue.
 --
 -- Keys:
---   moves    unfinished moves (zset)
+--   job      job row (hash)
 --   base     the queue's key prefix
 -- Args:
---   move_id  a name that is unique to this move, or empty to only check the jobs
---   target   the wire name of the queue or shard that receives the jobs
---   state    `pending`, `scheduled` or `dead`: the state that the jobs must be in
---   {id}     job id
+--   id       job id
+--   state    `pending`, `scheduled` or `dead`: the state that the job must be in
+--   copy_id  a new job id, or empty to only check the job
+--   target   the wire name of the queue or shard that receives the copy
 -- Reply:
---   `[entry, ...]`: per job, its copy `[id, state, due, [field, value, ...], [line, ...]]` or the reason why it stays
+--   `[moved_to, [field, value, ...]]`: the copy, which is that of the first call if a move has already begun
+--   `reason`: why the job stays, or "movable" after a check
 --
--- The reasons are "gone", "changed", "locked", "corrupt", "workflow", "unique", "schedule" and "limited". A check
--- replies "movable" instead of a copy.
---
--- A detached job is in no set, so it cannot be claimed, and is locked, so it cannot be cancelled or removed. The reply
--- stops after 4 MiB, with at least one entry. Send the other jobs again with a new move id. A repeated call only
--- returns the copies again.
+-- The reasons are "gone", "left_state", "locked", "workflow", "unique", "schedule", "limited", "steps" and "output".
 --@use is_locked
 --@use load_lane
---@use remove_from_ready
---@use load_move
---@use export_job
---@use now_ms
---@use trim_lowest
+--@use unlist_job
+--@use release_key_and_gates
+--@use wait_gate
+--@use set_wait
+--@use place_job
 --@use flush_lanes
---@use read_fields
---@use detach_job
 
--- Row fields that refer to data which stays in this queue, each with its reply.
+-- The fields and subkeys that tie a job to its queue or its id, after the reply for them.
 local TIES = {
-  { 'parent', 'workflow' },
-  { 'workflow', 'workflow' },
-  { 'awaited', 'workflow' },
+  { 'workflow', 'parent', 'workflow', 'awaited', ':dependencies', ':processed', ':failed', ':unsuccessful' },
   { 'unique', 'unique' },
   { 'schedule', 'schedule' },
+  { 'limited', 'gate' },
+  { 'steps', 'steps' },
+  { 'output', 'output_end', ':logs' },
 }
 local SETS = { pending = 'pending', scheduled = 'schedule', dead = 'dead' }
+local NOT_COPIED = { state = true, moved_to = true, watchers = true, lock = true, last_error = true }
 
 local call, base = redis.call, base_key
-if not SETS[state] or string.find(move_id .. target, '%s') or #ARGV - more_args_at >= 100 then
-  return redis.error_reply('ERR begin_move takes at most 100 pending, scheduled or dead jobs, and names without spaces')
-end
-local set_key, record_key, targets_key = base .. SETS[state], base .. 'moves:' .. move_id, base .. 'moved_to'
-call('ZCARD', moves_key) -- type check
-call('ZCARD', targets_key) -- type check
-local has_begun, detached = load_move(base, move_id)
-for _, job in ipairs(detached) do
-  detached[job.id] = job
-end
-local names = { 'attempts', 'group', 'lock', 'gate', 'wait' }
-for _, tie in ipairs(TIES) do
-  names[#names + 1] = tie[1]
+if not SETS[state] or string.find(copy_id .. target, '%s') then
+  return redis.error_reply('ERR begin_move takes a pending, scheduled or dead job, and names without spaces')
 end
 
-local function load_job(id)
-  local key = base .. 'job:' .. id
-  local job, corruption = read_fields(key, unpack(names))
-  if corruption or string.find(id, '%s') then
-    return nil, 'corrupt'
-  elseif not job.attempts then
-    return nil, 'gone'
-  end
-  local lane = state == 'pending' and job.group and load_lane(base, job.group)
-  if lane and lane.corruption then
-    return nil, 'corrupt'
-  end
-  local due = call('ZSCORE', lane and lane.key or set_key, id)
-  if not due then
-    return nil, 'changed'
-  elseif is_locked(key, job.lock, function() return false end) then
-    return nil, 'locked'
-  end
-  for _, tie in ipairs(TIES) do
-    if job[tie[1]] then
-      return nil, tie[2]
+local function read_job()
+  local row, job, copied = call('HGETALL', job_key), {}, {}
+  for i = 1, #row, 2 do
+    job[row[i]] = row[i + 1]
+    if not NOT_COPIED[row[i]] then
+      copied[#copied + 1], copied[#copied + 2] = row[i] == 'moved_error' and 'last_error' or row[i], row[i + 1]
     end
   end
-  if call('EXISTS', key .. ':dependencies', key .. ':processed', key .. ':failed', key .. ':unsuccessful') > 0 then
-    return nil, 'workflow'
-  end
-  if job.gate then
-    return nil, 'limited'
-  end
-  -- A job that an operator's rule has blocked is due at once, and needs `admit` again wherever it ends up.
-  return { id = id, key = key, lane = lane, wait = job.wait, due = wait_gate(job) and '0' or due }
+  return job, { job.moved_to, copied }
 end
 
-local entries, jobs, ids, is_taken, total_bytes = {}, {}, {}, {}, 0
-for at = more_args_at, #ARGV do
-  local id = ARGV[at]
-  local job, entry = load_job(id)
-  if job and (has_begun or is_taken[id]) then
-    job, entry = nil, 'changed'
-  end
-  job = detached[id] or job
-  if job and move_id == '' then
-    entry = 'movable'
-  elseif job then
-    local size
-    entry, size = export_job(job.key, id, state, job.due)
-    jobs[#jobs + 1], ids[#ids + 1], is_taken[id], total_bytes = job, id, true, total_bytes + size
-  end
-  entries[#entries + 1] = entry
-  if total_bytes > 4194304 then
-    break
+local job, copy = read_job()
+if not job.attempts then
+  return 'gone'
+elseif job.moved_to then
+  return copy
+end
+check_sets(base)
+local lane = job.group and or_raise(load_lane(base, job.group))
+local due = call('ZSCORE', state == 'pending' and lane and lane.key or base .. SETS[state], id)
+if not due then
+  return 'left_state'
+elseif is_locked(job_key, job.lock, function() return false end) then
+  return 'locked'
+end
+for _, tie in ipairs(TIES) do
+  for i = 2, #tie do
+    if job[tie[i]] or (string.sub(tie[i], 1, 1) == ':' and call('EXISTS', job_key .. tie[i]) == 1) then
+      return tie[1]
+    end
   end
 end
-if has_begun or #jobs == 0 then
-  return entries
+if copy_id == '' then
+  return 'movable'
 end
 
--- SET first: a server that is too full to accept the copies must not detach the jobs.
-call('SET', record_key, target .. ' ' .. table.concat(ids, ' '))
-call('ZADD', moves_key, 0, move_id)
-call('ZADD', targets_key, now_ms(), target)
-trim_lowest(targets_key, 256)
-for _, job in ipairs(jobs) do
-  if job.lane then
-    remove_from_ready(base, job.id, job.lane.group, job.lane)
-  else
-    call('ZREM', set_key, job.id)
-  end
-  detach_job(base, job, move_id, state)
+-- HSET first: a server that is too full to accept the copy must not stop the job.
+-- The copy of a job that an operator's rule has blocked is due at once, and needs `admit` again.
+call('HSET', job_key, 'moved_to', table.concat({ target, copy_id, state, wait_gate(job) and '0' or due }, ' '),
+  'last_error', 'unfinished move: run `echomq job move` again to continue as job ' .. copy_id .. ' in ' .. target)
+if job.last_error then
+  call('HSET', job_key, 'moved_error', job.last_error)
 end
+unlist_job(base, id, job.group)
+release_key_and_gates(base, id)
+if wait_gate(job) then
+  set_wait(job_key)
+end
+place_job(base, { id = id, key = job_key, state = 'dead' })
 flush_lanes(base)
-return entries
+return (select(2, read_job()))

@@ -1,40 +1,42 @@
-"""The three steps of a move, and the queries that find interrupted moves and moved jobs."""
+"""The three steps of a move, and the query that finds the copy of a moved job."""
 
-from collections.abc import Sequence
-from functools import partial
 from typing import Final
 
-from echomq._utils.validation import check_number
-from echomq.errors import InvalidOptionError
-from echomq.protocol.call import Arg, Call, Reply, Transition
+from msgspec import Struct
+
+from echomq.protocol.call import Call, Reply, Transition
 from echomq.protocol.decoding import (
     MalformedReplyError,
     decode_bytes,
     decode_count_reply,
     decode_job_id,
-    decode_job_ids,
     decode_list,
-    decode_per_job,
     decode_text,
 )
 from echomq.protocol.enqueue.options import encode_options
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.moves.records import JobCopy, Move
 from echomq.protocol.states import StoredState
-
-MAX_MOVE_SIZE: Final = 100
-"""The number of jobs in one move."""
 
 MOVABLE: Final = "movable"
 """The verdict of a check for a job that nothing keeps in its queue."""
 
+
+class JobCopy(Struct, frozen=True):
+    """The job that replaces a moved one in `target`. `fields` alternates between the names and values of its row."""
+
+    target: QueueKeys
+    job_id: JobId
+    state: bytes
+    due: bytes
+    fields: tuple[bytes, ...] = ()
+
+
 # Each step must be as durable as the application's jobs before the next one runs, or a failover could undo only one.
 BEGIN_MOVE = Transition(
     name="begin_move",
-    keys=("moves", "base"),
-    args=("move_id", "target", "state"),
-    more_args=("id",),
+    keys=("job", "base"),
+    args=("id", "state", "copy_id", "target"),
     idempotent=True,
     confirm="always",
     registry="adds",
@@ -42,43 +44,42 @@ BEGIN_MOVE = Transition(
 
 
 def begin_move(
-    keys: QueueKeys, move_id: str, target: QueueKeys, state: StoredState, job_ids: Sequence[JobId]
-) -> Call[tuple[JobCopy | str, ...]]:
-    """Detach those of the jobs that are in `state`, and return for each its copy or the reason why it stays.
+    keys: QueueKeys, job_id: JobId, state: StoredState, to: tuple[QueueKeys, JobId] | None = None
+) -> Call[JobCopy | str]:
+    """Stop a job that is in `state` from running, and return its copy, or else the reason why it stays.
 
-    The reply stops after 4 MiB, with at least one verdict. Safe to retry.
+    Safe to retry: once a move has begun, every call returns the same copy.
 
     Args:
         keys: The queue's keys.
-        move_id: A name that no other move has. If it is empty, nothing is detached and `MOVABLE` replaces the copies.
-        target: The queue or shard that receives the jobs.
+        job_id: The job to move.
         state: Pending, scheduled or dead.
-        job_ids: Up to `MAX_MOVE_SIZE` jobs.
+        to: The shard and the id of the copy. Without them, nothing is changed and `MOVABLE` replaces a new copy.
     """
-    check_number("the number of jobs", len(job_ids), minimum=1, maximum=MAX_MOVE_SIZE)
-    if state not in (StoredState.PENDING, StoredState.SCHEDULED, StoredState.DEAD):
-        raise InvalidOptionError("state", state, "pending, scheduled or dead")
-    args: tuple[Arg, ...] = (move_id.encode(), target.wire_name.encode(), state.encode(), *job_ids)
-    return BEGIN_MOVE.for_queue(keys, args, partial(decode_per_job, _decode_entry, job_ids))
+    copy = (to[1], to[0].wire_name.encode()) if to else (b"", b"")
+    return BEGIN_MOVE.for_job(keys, job_id, (job_id, state.encode(), *copy), _decode_begin_move)
 
 
-def _decode_entry(_job_id: JobId, entry: Reply) -> JobCopy | str:
-    return decode_text(entry) if isinstance(entry, bytes) else _decode_copy(entry)
+def _decode_begin_move(reply: Reply) -> JobCopy | str:
+    match reply:
+        case [moved_to, fields]:
+            return _decode_copy(moved_to, *decode_list(decode_bytes, fields))
+        case _:
+            return decode_text(reply)
 
 
-def _decode_copy(entry: Reply) -> JobCopy:
-    match entry:
-        case [job_id, bytes(state), bytes(due), fields, logs, output]:
-            lists = (tuple(decode_list(decode_bytes, values)) for values in (fields, logs, output))
-            return JobCopy(decode_job_id(job_id), state, due, *lists)
+def _decode_copy(moved_to: Reply, *fields: bytes) -> JobCopy:
+    match decode_bytes(moved_to).split():
+        case [target, job_id, state, due]:
+            return JobCopy(QueueKeys.from_key(b"emq:{%b}:" % target), decode_job_id(job_id), state, due, fields)
         case _:
             raise MalformedReplyError
 
 
 ACCEPT_MOVE = Transition(
     name="accept_move",
-    keys=("receipt", "base"),
-    args=(),
+    keys=("job", "receipt", "base"),
+    args=("id", "state", "due", "group", "options"),
     more_args=("value",),
     idempotent=True,
     retry="resend",
@@ -87,59 +88,26 @@ ACCEPT_MOVE = Transition(
 )
 
 
-def accept_move(keys: QueueKeys, move_id: str, jobs: Sequence[JobCopy]) -> Call[tuple[JobId, ...]]:
-    """Store the jobs of a move in its target, and return those that it has accepted. Safe to retry for 30 days."""
-    args: list[Arg] = []
-    for job in jobs:
-        row = dict(zip(job.fields[::2], job.fields[1::2], strict=False))
-        options = encode_options(row.get(b"payload", b""))
-        args += (job.job_id, job.state, job.due, options, len(job.fields), *job.fields, len(job.logs), *job.logs)
-        args += (len(job.output), *job.output)
-    return ACCEPT_MOVE.for_queue(keys, args, decode_job_ids, receipt=keys.move_receipt(move_id))
+def accept_move(copy: JobCopy) -> Call[int]:
+    """Store a copy in its target. Safe to retry for 30 days: the second call returns 0 instead of 1."""
+    keys, job_id, row = copy.target, copy.job_id, dict(zip(copy.fields[::2], copy.fields[1::2], strict=False))
+    args = (job_id, copy.state, copy.due, row.get(b"group", b""), encode_options(row.get(b"payload", b"")))
+    return ACCEPT_MOVE.for_job(
+        keys, job_id, (*args, *copy.fields), decode_count_reply, receipt=keys.move_receipt(job_id)
+    )
 
 
-FINISH_MOVE = Transition(
-    name="finish_move", keys=("moves", "base"), args=("move_id",), more_args=("id",), idempotent=True
-)
+FINISH_MOVE = Transition(name="finish_move", keys=("job", "dead", "base"), args=("id", "copy_id"), idempotent=True)
 
 
-def finish_move(keys: QueueKeys, move_id: str, accepted: Sequence[JobId]) -> Call[int]:
-    """Delete the detached jobs that the target has accepted, and put the others back. Returns the number deleted.
-
-    Call it only with the verdict of `accept_move`. Safe to retry.
-    """
-    return FINISH_MOVE.for_queue(keys, (move_id.encode(), *accepted), decode_count_reply)
+def finish_move(keys: QueueKeys, job_id: JobId, copy_id: JobId) -> Call[int]:
+    """Delete a job after `accept_move` has stored its copy. Safe to retry: the second call returns 0 instead of 1."""
+    return FINISH_MOVE.for_job(keys, job_id, (job_id, copy_id), decode_count_reply)
 
 
-# Confirmed like a write, because the client that began the move may not have waited for that.
-READ_MOVE = Transition(
-    name="read_move", keys=("moves", "base"), args=("after",), idempotent=True, confirm="always", registry="adds"
-)
+GET_MOVE = Transition(name="get_move", keys=("base",), args=("id",), idempotent=True)
 
 
-def read_move(keys: QueueKeys, *, after: str = "") -> Call[Move | None]:
-    """Return the unfinished move that follows the move id `after`, if there is one. Read-only."""
-    return READ_MOVE.for_queue(keys, (after.encode(),), _decode_move)
-
-
-def _decode_move(reply: Reply) -> Move | None:
-    match reply:
-        case []:
-            return None
-        case [move_id, target, jobs]:
-            keys = _decode_target(target) if target else None
-            return Move(decode_text(move_id), keys, tuple(decode_list(_decode_copy, jobs)))
-        case _:
-            raise MalformedReplyError
-
-
-def _decode_target(reply: Reply) -> QueueKeys:
-    return QueueKeys.from_key(b"emq:{%b}:" % decode_bytes(reply))
-
-
-LIST_MOVE_TARGETS = Transition(name="list_move_targets", keys=("moved_to",), args=(), idempotent=True)
-
-
-def list_move_targets(keys: QueueKeys) -> Call[list[QueueKeys]]:
-    """Return the last 256 queues or shards to which jobs were moved. Read-only."""
-    return LIST_MOVE_TARGETS.for_queue(keys, (), partial(decode_list, _decode_target))
+def get_move(keys: QueueKeys, job_id: JobId) -> Call[JobCopy | None]:
+    """Return the copy of a job that was moved within the last day, without its fields. Read-only."""
+    return GET_MOVE.for_queue(keys, (job_id,), lambda reply: None if reply == b"" else _decode_copy(reply))

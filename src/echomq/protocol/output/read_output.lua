@@ -23,7 +23,7 @@ local after_offset = #after <= 31 and tonumber(string.match(after, '^%d+%-(%d+)$
 if not after_offset then
   return redis.error_reply('ERR after must be the id of a chunk')
 end
-local job, rejection = read_row(job_key, 'attempts', 'state', 'watchers', 'output_end')
+local job, rejection = read_row(job_key, 'attempts', 'state', 'watchers', 'output_end', 'moved_to')
 if rejection then
   return rejection
 end
@@ -37,7 +37,7 @@ end
 
 local state, start = 'ended', entries[1] and output_span(entries[1])
 if job.attempts then
-  state = job.state == 'dead' and 'ended' or 'waiting'
+  state = job.state == 'dead' and not job.moved_to and 'ended' or 'waiting'
   start = start or tonumber(string.match(job.output_end or '', '%d+$') or 0)
 elseif not (is_continued or start) then
   --@use has_completed

@@ -141,7 +141,7 @@ def _decode_get_position(name: SetName, job_id: JobId, reply: Reply) -> Position
 
 OVERVIEW = Transition(name="overview", keys=("base",), args=(), idempotent=True)
 
-_OVERVIEW_COUNTS: Final = 12
+_OVERVIEW_COUNTS: Final = 11
 
 
 def overview(keys: QueueKeys) -> Call[Overview]:

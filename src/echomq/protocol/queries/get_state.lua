@@ -9,7 +9,7 @@
 -- Args:
 --   id        job id
 -- Reply:
---   `state`: "pending", "active", "scheduled", "blocked", "dead", "awaiting_children", "moving", "unknown" or "absent"
+--   `state`: "pending", "active", "scheduled", "blocked", "dead", "awaiting_children", "unknown" or "absent"
 --   `WRONGTYPE`: the row is not a hash
 --
 -- Set membership takes precedence over the row's `state` field. A job waiting in a lane is pending.
@@ -39,4 +39,4 @@ end
 if job.group and redis.call('ZSCORE', queue_base(job_key, id) .. 'g:' .. job.group .. ':pending', id) then
   return 'pending'
 end
-return (job.state == 'awaiting_children' or job.state == 'moving') and job.state or 'unknown'
+return job.state == 'awaiting_children' and job.state or 'unknown'

@@ -6,8 +6,8 @@
 --   `["overview", now, paused, concurrency, since, [count, ...], startable]`: unset values are empty strings
 --
 -- The counts are: pending jobs without a lane, active jobs, expired leases, scheduled jobs, due jobs, dead jobs, the
--- completed and failed totals, registered lanes, due schedules, repeatable jobs and gates, blocked jobs, which are not
--- scheduled, and moving jobs. `since` is the earliest of the times at which a job without a lane became ready (judging
+-- completed and failed totals, registered lanes, due schedules, repeatable jobs and gates, and blocked jobs, which are
+-- not scheduled. `since` is the earliest of the times at which a job without a lane became ready (judging
 -- by the first jobs of each priority), a job became due or a lease expired. `startable` is the number of jobs that the
 -- queue's rate limit or timed pause lets start within a second, and at least 1. Corrupt keys count as empty. The
 -- completed total leaves out superseded jobs.
@@ -17,7 +17,6 @@
 --@use ready_since
 --@use load_queue_throttle
 --@use count_startable
---@use count_moving
 --@use read_fields
 
 local now = now_ms()
@@ -60,5 +59,4 @@ return { 'overview', now, paused and 1 or 0, concurrency > 0 and concurrency or 
   size('lanes'),
   count_due('schedules') + count_due('repeat') + count_due('gates'),
   blocked,
-  count_moving(base_key),
 }, throttle and count_startable(throttle) or '' }

@@ -135,7 +135,6 @@ class Overview(Struct, frozen=True):
         lanes: The number of lanes with waiting or active jobs.
         due_maintenance: The number of schedules, repeatable jobs and gates that are due.
         blocked: The number of jobs that wait at a gate. They are not part of `scheduled`.
-        moving: The number of jobs that a move has detached.
         startable: The number of jobs that the queue's rate limit or timed pause lets start within a second, and at
             least 1. None if it has neither.
     """
@@ -155,5 +154,4 @@ class Overview(Struct, frozen=True):
     lanes: int = 0
     due_maintenance: int = 0
     blocked: int = 0
-    moving: int = 0
     startable: int | None = None

@@ -7,7 +7,7 @@
 --   `["completed", result, attempts, completed_at]`: a result is stored
 --   `["completed", "", attempts, "0"]`: the job has a receipt
 --   `["dead", error, attempts]`: the job is dead
---   `["waiting", state, attempts]`: the job has not finished
+--   `["waiting", state, attempts]`: the job has not finished, or is being moved
 --   `["gone"]`: there is no job, stored result or receipt
 --   `WRONGTYPE`: the row is not a hash
 --
@@ -16,12 +16,12 @@
 --@use find_receipt
 --@use count_attempts
 
-local row, row_err = read_row(job_key, 'attempts', 'state', 'last_error', 'unstarted_claims')
+local row, row_err = read_row(job_key, 'attempts', 'state', 'last_error', 'unstarted_claims', 'moved_to')
 if row_err then
   return row_err
 end
 if row.attempts then
-  if row.state == 'dead' then
+  if row.state == 'dead' and not row.moved_to then
     return { 'dead', row.last_error or '', count_attempts(row.attempts, row.unstarted_claims) }
   end
   return { 'waiting', row.state or '', row.attempts }

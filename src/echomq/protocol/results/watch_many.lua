@@ -38,11 +38,12 @@ end
 
 local function watch(id)
   local row_key = row_prefix .. id
-  local job, row_err = read_fields(row_key, 'attempts', 'state', 'last_error', 'watchers', 'unstarted_claims')
+  local job, row_err = read_fields(row_key, 'attempts', 'state', 'last_error', 'watchers', 'unstarted_claims',
+    'moved_to')
   if row_err then
     return { 'broken' }
   end
-  if job.attempts and job.state == 'dead' then
+  if job.attempts and job.state == 'dead' and not job.moved_to then
     return { 'dead', job.last_error or '', count_attempts(job.attempts, job.unstarted_claims) }
   end
   if job.attempts then

@@ -77,8 +77,8 @@ end
 redis.call('ZCARD', base .. 'dead') -- type check
 local dropped = parse_counter(redis.call('HGET', base .. 'retention', 'dropped_dead') or '0') or 0
 local ids = select_oldest(function(id)
-  local job = read_fields(base .. 'job:' .. id, 'state', 'gate', 'parent', 'steps', 'undo')
-  return (job.state and job.state ~= 'dead') or (job.parent and job.steps) or job.undo
+  local job = read_fields(base .. 'job:' .. id, 'state', 'gate', 'parent', 'steps', 'undo', 'moved_to')
+  return (job.state and job.state ~= 'dead') or (job.parent and job.steps) or job.undo or job.moved_to
     or (job.gate and try_read('ZSCORE', base .. 'gate:line:' .. job.gate, id))
 end, dead_records(base))
 if #ids > 0 then

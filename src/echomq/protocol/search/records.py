@@ -21,7 +21,6 @@ class ScanSource(StrEnum):
     PENDING = "pending"
     ACTIVE = "active"
     DEAD = "dead"
-    MOVING = "moving"
     TAG = "tag"
 
 
@@ -67,7 +66,6 @@ class JobEstimate(NamedTuple):
     active: int
     dead: int
     history: int
-    moving: int
 
 
 class ScheduledCounts(NamedTuple):

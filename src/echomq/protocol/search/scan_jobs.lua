@@ -3,7 +3,7 @@
 -- Keys:
 --   base          the queue's key prefix
 -- Args:
---   source        `pending`, `active`, `dead`, `moving`, `tag`, `blocked`, `schedule` or a part of that
+--   source        `pending`, `active`, `dead`, `tag`, `blocked`, `schedule` or a part of that
 --   tag           the tag to look up if that is the source, or empty
 --   group         only jobs of this lane, or empty; ignored for `tag`
 --   limit         maximum jobs and lanes to examine, 1 to 1000
@@ -18,8 +18,7 @@
 --
 -- `pending` walks the flat set and then the lanes in byte order. `blocked` is the part of the `schedule` set with an
 -- infinite score, and the source `schedule` is the rest, which `retrying`, `sleeping`, `awaiting_signal`,
--- `awaiting_children` and `delayed` divide. `moving` walks the unfinished moves, whose ids take the place of lanes,
--- with a job's index as its score.
+-- `awaiting_children` and `delayed` divide.
 --
 -- `row` is a list of fields and values, which is empty if the job is gone or corrupt. `at` is the job's score in
 -- `schedule` or `active`. A payload that mentions `zlib` may be compressed, and counts as containing everything. The batch
@@ -28,7 +27,6 @@
 --@use try_read
 --@use find_page
 --@use scheduled_kind
---@use load_move
 
 local pcall, find, row_prefix, is_backwards = redis.pcall, string.find, base_key .. 'job:', backwards == '1'
 local jobs_left, bytes_left = parse_limit('limit', limit, 1000), 4194304
@@ -137,28 +135,6 @@ local function scan_lanes()
   return nil
 end
 
-local function scan_moves()
-  local moves = try_read('ZRANGE', base_key .. 'moves', '[' .. after_group, '+', 'BYLEX', 'LIMIT', 0, jobs_left + 1)
-  for _, move_id in ipairs(moves or {}) do
-    if jobs_left <= 0 or bytes_left <= 0 then
-      return { move_id, '', '' }
-    end
-    local _, jobs = load_move(base_key, move_id)
-    jobs_left = jobs_left - (#jobs == 0 and 1 or 0)
-    for i = (move_id == after_group and tonumber(string.match(after_score, '^%d+$') or 0) or 0) + 1, #jobs do
-      local position = { move_id, tostring(i), jobs[i].id }
-      examined, jobs_left = examined + 1, jobs_left - 1
-      if may_match(jobs[i].key) then
-        add_job(position, jobs[i].id)
-      end
-      if jobs_left <= 0 and i < #jobs then
-        return position
-      end
-    end
-  end
-  return nil
-end
-
 local function scan_tag()
   local from, to, order = '[' .. tag .. ' ', '(' .. tag .. '!', {}
   if is_backwards then
@@ -175,8 +151,6 @@ end
 local position
 if source == 'tag' then
   position = scan_tag()
-elseif source == 'moving' then
-  position = scan_moves()
 elseif source == 'active' or source == 'dead' then
   position = scan_set(source, '')
 elseif source ~= 'pending' then

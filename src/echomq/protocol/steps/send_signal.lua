@@ -26,14 +26,14 @@
 
 local preferred, other = string.match(identity, '^(%x+)%+(%x+)$')
 local call, key = redis.call, name .. ' ' .. (preferred or identity)
-local job, row_err = read_row(job_key, 'attempts', 'group', 'state', 'wait', 'signal:' .. key)
+local job, row_err = read_row(job_key, 'attempts', 'group', 'moved_to', 'wait', 'signal:' .. key)
 if row_err then
   return row_err
 elseif not job.attempts then
   return { 'gone' }
 elseif job['signal:' .. key] or (other and call('HEXISTS', job_key, 'signal:' .. name .. ' ' .. other) == 1) then
   return { 'duplicate' }
-elseif job.state == 'moving' then
+elseif job.moved_to then
   return { 'locked' }
 end
 local write = plan_record(job_key, 'signal', key, { kind = 'signal', value = value })

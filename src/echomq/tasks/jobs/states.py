@@ -20,7 +20,6 @@ class JobState(StrEnum):
         PENDING: Ready and waiting for a worker.
         ACTIVE: Leased to a worker.
         AWAITING_CHILDREN: Suspended in `Context.wait_for`. Also the parent of a flow, which is only found by its tags.
-        MOVING: On its way to another queue.
         DEAD: Dead-lettered. It stays until it is retried or deleted.
         COMPLETED: It succeeded, and its result or its record in the history is still stored.
         UNKNOWN: It exists, but is not queued or has an unrecognized state. Filters cannot select it.
@@ -35,7 +34,6 @@ class JobState(StrEnum):
     PENDING = "pending"
     ACTIVE = "active"
     AWAITING_CHILDREN = "awaiting_children"
-    MOVING = "moving"
     DEAD = "dead"
     COMPLETED = "completed"
     UNKNOWN = "unknown"

@@ -9,7 +9,7 @@ import msgspec
 from echomq._utils.clock import format_unix_ms
 from echomq._utils.redaction import ENCRYPTED, redact
 from echomq._utils.text import ellipsize, pluralize
-from echomq.errors import COMPENSATED, UNDO_INCOMPLETE, parse_dead_reason
+from echomq.errors import COMPENSATED, UNDO_INCOMPLETE, UNFINISHED_MOVE, parse_dead_reason
 from echomq.protocol.gates.records import Blocker
 from echomq.protocol.ids import JobId
 from echomq.protocol.steps.records import Journal, Suspension
@@ -275,9 +275,6 @@ def _describe_state(status: JobStatus) -> WaitReason:
     match status.state:
         case JobState.AWAITING_CHILDREN if not status.is_scheduled:
             return WaitReason("awaiting_children", "waiting for its child jobs")
-        case JobState.MOVING:
-            hint = "if the move was interrupted, repeat it, or start a worker on this queue"
-            return WaitReason("moving", "being moved to another queue", hint)
         case JobState.COMPLETED:
             return WaitReason("completed", f"completed on attempt {status.attempts}")
         case JobState.DEAD:
@@ -351,6 +348,8 @@ def _undelivered_signals(status: JobStatus) -> Iterator[WaitReason]:
 
 def _describe_dead(status: JobStatus) -> WaitReason:
     error, hint = status.error or "", None
+    if error.startswith(UNFINISHED_MOVE):
+        return WaitReason("dead", error)
     if error.startswith(UNDO_INCOMPLETE):
         hint = f"run its remaining undos with `echomq job retry {status.job_id}`"
     elif status.journal.stage == COMPENSATED:

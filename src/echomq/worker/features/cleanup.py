@@ -1,4 +1,4 @@
-"""Deletes and repairs what jobs leave behind: dead jobs, unique keys, tags, output, lane data and interrupted moves."""
+"""Deletes and repairs what jobs leave behind: dead jobs, unique keys, tags, output and lane data."""
 
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
@@ -95,7 +95,6 @@ class Cleanup(Feature):
         lanes = LaneReconciler(session, jobs.keys)
         self._at_each_sweep = {
             "lanes": context.periodic("lane recount", lanes.recount),
-            "moves": context.periodic("moves", self._finish_moves),
             "tags": context.periodic("tag sweep", self._sweep_tags),
             "output": context.periodic("output expiry", self._sweep_output),
             "expiries": context.periodic("key expiry", self._sweep_expired),
@@ -124,11 +123,6 @@ class Cleanup(Feature):
         """Leave the rest to other workers."""
         for service in self.services:
             service.stop()
-
-    async def _finish_moves(self) -> BatchResult:
-        if count := await self._jobs.finish_moves():
-            LOG.info("Queue %s: finished moving %s to another queue", self._jobs.queue, pluralize(count, "job"))
-        return BatchResult(moved=False, more=False)
 
     async def _sweep_unique(self) -> BatchResult:
         recheck_ms = min(_KEY_RECHECK_INTERVALS * self._options.cleanup_interval_ms, MAX_HOLD_MS)

@@ -175,8 +175,8 @@ CASES: tuple[CallCase, ...] = (
         ".",
         (),
         (
-            [b"overview", 11, 1, 5, b"", [1, *[0] * 8, 2, 4, 6], 3],
-            Overview(11, paused=True, concurrency=5, pending=1, due_maintenance=2, blocked=4, moving=6, startable=3),
+            [b"overview", 11, 1, 5, b"", [1, *[0] * 8, 2, 4], 3],
+            Overview(11, paused=True, concurrency=5, pending=1, due_maintenance=2, blocked=4, startable=3),
         ),
     ),
     call_case(metrics(KEYS, CountName.FAILED), "metrics:failed metrics:failed:data", (), ([4, 0], Metrics(4, 0))),

@@ -183,7 +183,8 @@ def move(
 ) -> None:
     """Move waiting and dead jobs to another queue, or one pending job from its lane to another.
 
-    In another queue, they keep their id, state, lane and attempts. If the command is interrupted, run it again.
+    In another queue, they get new ids and keep their state, lane and attempts. If the command is interrupted, run it
+    again: until then, some of the jobs may be dead.
     """
     with open_app(url, namespace) as app:
         if to is not None and to_lane is None:
@@ -251,7 +252,7 @@ def _apply(
     if CANCELLED in result.skipped:
         notice("pass --cancelled to retry cancelled jobs too")
     if not isinstance(request.jobs, JobFilter):
-        if result.skipped.keys() - {"same_queue"}:  # Repeating a move is not an error.
+        if result.skipped.keys() - {"same_queue"}:  # Such a job is where it should be.
             raise CommandError(f"not every job could be changed: {skipped}")
     elif not result.selected:
         for queue in request.jobs.queues:
@@ -280,6 +281,8 @@ def _retry_one(app: EchoMQ, jobs: Jobs, job_id: JobId, *, reset_attempts: bool, 
         )
     if isinstance(verdict, Duplicate):
         raise CommandError(f"job {job_id} was replaced by another with the same unique key; enqueue the task instead")
+    if isinstance(verdict, Locked):
+        raise CommandError(f"job {job_id} is being moved; if that was interrupted, repeat `echomq job move`")
     if not isinstance(verdict, Promoted | Reprocessed):
         raise CommandError(f"job {job_id} is {get_state(jobs, job_id)}; only dead and retrying jobs can be retried")
     return {"queue": jobs.queue, "job_id": str(job_id), "retried": True}

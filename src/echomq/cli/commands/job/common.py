@@ -55,10 +55,9 @@ def resolve_target(app: EchoMQ, target: Sequence[str]) -> tuple[str | None, JobI
 
 
 def locate(app: EchoMQ, target: Sequence[str]) -> tuple[Jobs, JobId]:
-    """Return the queue and the id of the job to change. If the job is moving, its move is completed first."""
+    """Return the queue and the id of the job to change."""
     queue, job_id = resolve_target(app, target)
-    jobs = app.jobs(queue or find_job(app, None, job_id).record.queue)
-    return app.jobs(jobs.finish_move(job_id)), job_id
+    return app.jobs(queue or find_job(app, None, job_id).record.queue), job_id
 
 
 def find_job(app: EchoMQ, queue: str | None, job_id: JobId) -> JobDetails:

@@ -11,7 +11,6 @@ from echomq.client._async.events import publish
 from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client._async.queue.flows import AsyncFlowEnqueuer
 from echomq.client._async.queue.limits import AsyncLimitStore
-from echomq.client._async.queue.moves import find_moved, finish_moves
 from echomq.client._async.queue.purge import purge_shard
 from echomq.client._async.queue.reconcile import AsyncLaneIndexer, correct_counts
 from echomq.client._async.retention import shrink
@@ -132,7 +131,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
     async def signal(
         self, job_id: JobId | str, name: str, value: bytes = b"null", *, key: str | None = None
     ) -> SignalResult:
-        """Send a signal whose value is encoded as JSON, like `JobHandle.signal`. A job that is moving is `Locked`."""
+        """Send a signal whose value is encoded as JSON, like `JobHandle.signal`. During a move, it is `Locked`."""
         verdict = await self._run_for_job(send_signal, job_id, name, value, key=key, sender=str(Actor.current()))
         # Without a key, only this call can have sent it before, and lost the reply.
         return SignalSent(verdict.job_id) if key is None and isinstance(verdict, Duplicate) else verdict
@@ -227,7 +226,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
     @audited("retry_job", routine=True)
     async def reprocess(
         self, job_id: JobId | str, *, reset_attempts: bool = False, force: bool = False
-    ) -> Reprocessed | Compensated | Duplicate | NotDead | Gone:
+    ) -> Reprocessed | Compensated | Duplicate | NotDead | Locked | Gone:
         """Make a dead job pending again. With `reset_attempts`, earlier attempts no longer count.
 
         A unique job that another has replaced stays dead, and the verdict is `Duplicate`. Enqueue the task instead.
@@ -269,18 +268,6 @@ class AsyncJobs(AsyncFlowEnqueuer):
             The number of keys checked. Call again if it equals `limit`.
         """
         return await self._run_on_only_shard(sweep_unique, recheck_ms=recheck_ms, limit=limit)
-
-    async def finish_moves(self) -> int:
-        """Complete interrupted moves to other queues, and return the number of jobs. Idempotent. Internal."""
-        return sum([await finish_moves(self._runner, keys) for keys in (await self._layout()).shards])
-
-    async def finish_move(self, job_id: JobId | str) -> str:
-        """Complete the move of a job, which is locked until then, and return the queue that it is in. Internal."""
-        if await self.get_state(job_id) is not StoredState.MOVING:
-            return self.queue
-        await self.finish_moves()
-        target = await find_moved(self._runner, (await self._layout()).shards, JobId.parse(job_id))
-        return self.queue if target is None else target.queue
 
     async def repair(self, *, cursor: str | None = None, budget: int = 1000) -> Repaired:
         """Requeue orphaned jobs, such as those left by deleting keys manually, and correct the lanes' counts.

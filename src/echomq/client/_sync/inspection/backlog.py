@@ -58,7 +58,6 @@ class SyncBacklogReader:
             dead=sum(part.dead for part in parts),
             completed=sum(part.completed for part in parts),
             blocked=sum(part.blocked for part in parts),
-            moving=sum(part.moving for part in parts),
             dead_lettered=sum(part.failed for part in parts),
             lanes=sum(part.lanes for part in parts),
             now=now,

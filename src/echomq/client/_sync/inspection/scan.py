@@ -59,7 +59,6 @@ class _Source(NamedTuple):
 
 # In the order of the life cycle, so that a job that moves on during a scan is still found.
 _SOURCES: Final[Mapping[tuple[JobState, ...], _Source]] = {
-    (JobState.MOVING,): _Source(ScanSource.MOVING, StoredState.MOVING, "moving"),
     SCHEDULED_STATES: _Source(ScanSource.SCHEDULE, StoredState.SCHEDULED, "scheduled", is_newest_first=False),
     (JobState.BLOCKED,): _Source(ScanSource.BLOCKED, StoredState.BLOCKED, "blocked"),
     (JobState.PENDING,): _Source(ScanSource.PENDING, StoredState.PENDING, "pending"),

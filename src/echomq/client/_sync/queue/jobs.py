@@ -12,7 +12,6 @@ from echomq.client._sync.events import publish
 from echomq.client._sync.queue.consumer import ConsumerClient
 from echomq.client._sync.queue.flows import SyncFlowEnqueuer
 from echomq.client._sync.queue.limits import SyncLimitStore
-from echomq.client._sync.queue.moves import find_moved, finish_moves
 from echomq.client._sync.queue.purge import purge_shard
 from echomq.client._sync.queue.reconcile import SyncLaneIndexer, correct_counts
 from echomq.client._sync.retention import shrink
@@ -129,7 +128,7 @@ class Jobs(SyncFlowEnqueuer):
 
     @audited("signal_job", routine=True)
     def signal(self, job_id: JobId | str, name: str, value: bytes = b"null", *, key: str | None = None) -> SignalResult:
-        """Send a signal whose value is encoded as JSON, like `JobHandle.signal`. A job that is moving is `Locked`."""
+        """Send a signal whose value is encoded as JSON, like `JobHandle.signal`. During a move, it is `Locked`."""
         verdict = self._run_for_job(send_signal, job_id, name, value, key=key, sender=str(Actor.current()))
         # Without a key, only this call can have sent it before, and lost the reply.
         return SignalSent(verdict.job_id) if key is None and isinstance(verdict, Duplicate) else verdict
@@ -224,7 +223,7 @@ class Jobs(SyncFlowEnqueuer):
     @audited("retry_job", routine=True)
     def reprocess(
         self, job_id: JobId | str, *, reset_attempts: bool = False, force: bool = False
-    ) -> Reprocessed | Compensated | Duplicate | NotDead | Gone:
+    ) -> Reprocessed | Compensated | Duplicate | NotDead | Locked | Gone:
         """Make a dead job pending again. With `reset_attempts`, earlier attempts no longer count.
 
         A unique job that another has replaced stays dead, and the verdict is `Duplicate`. Enqueue the task instead.
@@ -266,18 +265,6 @@ class Jobs(SyncFlowEnqueuer):
             The number of keys checked. Call again if it equals `limit`.
         """
         return self._run_on_only_shard(sweep_unique, recheck_ms=recheck_ms, limit=limit)
-
-    def finish_moves(self) -> int:
-        """Complete interrupted moves to other queues, and return the number of jobs. Idempotent. Internal."""
-        return sum([finish_moves(self._runner, keys) for keys in (self._layout()).shards])
-
-    def finish_move(self, job_id: JobId | str) -> str:
-        """Complete the move of a job, which is locked until then, and return the queue that it is in. Internal."""
-        if self.get_state(job_id) is not StoredState.MOVING:
-            return self.queue
-        self.finish_moves()
-        target = find_moved(self._runner, (self._layout()).shards, JobId.parse(job_id))
-        return self.queue if target is None else target.queue
 
     def repair(self, *, cursor: str | None = None, budget: int = 1000) -> Repaired:
         """Requeue orphaned jobs, such as those left by deleting keys manually, and correct the lanes' counts.

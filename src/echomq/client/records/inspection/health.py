@@ -161,8 +161,6 @@ def _check_pauses(facts: QueueFacts) -> Iterator[HealthFinding]:
     info = facts.info
     if facts.is_paused:
         yield HealthFinding("paused", "The queue is paused.", f"Run `echomq queue resume {info.name}`.")
-    if info.moving:
-        yield HealthFinding("jobs_moving", f"A move of {pluralize(info.moving, 'job')} has not finished.")
     if facts.backlog.is_all_in_paused_lanes and not info.active:
         yield HealthFinding(
             "lanes_paused", "Every pending job is in a paused lane.", f"See `echomq lane list {info.name}`."

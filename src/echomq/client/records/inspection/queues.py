@@ -40,7 +40,6 @@ class QueueTotals(Struct, frozen=True, kw_only=True):
     scheduled: int
     due: int
     blocked: int = 0
-    moving: int = 0
     dead: int
     completed: int
     dead_lettered: int
@@ -67,7 +66,6 @@ class QueueInfo(QueueTotals, frozen=True, kw_only=True):
         awaiting_children: The number of jobs in `Context.wait_for`.
         due: The part of those five whose time has come. It stays above 0 only if no worker promotes them.
         blocked: The number of jobs that wait because their task is paused or at a limit.
-        moving: The number of jobs on their way to another queue. It stays above 0 only if a move was interrupted.
         dead: The number of dead jobs.
         completed: How many jobs have ever completed.
         dead_lettered: How many times a job has been dead-lettered, even if it was later retried or deleted.
@@ -93,7 +91,7 @@ def add_scheduled(totals: QueueTotals, counts: ScheduledCounts) -> QueueInfo:
 
 def count_by_state(info: QueueInfo, backlog: "Backlog") -> dict[str, int]:
     """Return the numbers of a queue's jobs that have not completed, by the value of their `JobState`."""
-    states = (JobState.ACTIVE, *SCHEDULED_STATES, JobState.BLOCKED, JobState.MOVING, JobState.DEAD)
+    states = (JobState.ACTIVE, *SCHEDULED_STATES, JobState.BLOCKED, JobState.DEAD)
     return {"pending": backlog.pending} | {state.value: getattr(info, state) for state in states}
 
 

@@ -1,4 +1,4 @@
--- Put a job that is in no set back into its state. `job` has `id`, `key`, `state`, `due`, `group` and `lane`.
+-- Put a moved job or its copy into a state. `job` has `id`, `key`, `state`, `due`, `group` and `lane`.
 --
 -- Call check_sets before the first write. Requires flush_lanes.
 --@use or_raise
@@ -16,7 +16,7 @@ end
 local function place_job(base, job)
   if job.state == 'pending' then
     make_ready(base, job.id, job.key, job.group, job.lane)
-  elseif job.state == 'dead' then -- Its dependents were notified when it died.
+  elseif job.state == 'dead' then -- This is no new ending, so nothing is notified or counted.
     redis.call('HSET', job.key, 'state', 'dead')
     redis.call('ZADD', base .. 'dead', 0, job.id)
   else
