@@ -11,7 +11,6 @@ from typing import Any, cast
 
 from echomq import (
     BatchItem,
-    ConnectionOptions,
     Context,
     DiscardedJob,
     EchoMQ,
@@ -60,8 +59,6 @@ from tests.simulator.plan import (
 from tests.simulator.programs import Interpreter, PlannedError
 from tests.simulator.threads import blocking_context, is_in_thread, run_blocking, sleep
 from tests.simulator.world.kernel import Kernel, Thread, current_thread
-
-_CONNECTION = ConnectionOptions(spin_us=0)  # Virtual time does not pass during a busy wait.
 
 OUTCOMES: dict[str, Callable[[], BaseException]] = {
     "error": lambda: ConnectionError(MARKER),
@@ -125,7 +122,6 @@ class Release:
             shards={MAIN: plan.shards},
             history=HistoryOptions(max_jobs=plan.max_history) if plan.history and plan.max_history else plan.history,
             events=plan.hooks,
-            connection=_CONNECTION,
             encryption_keys=None if keys == "none" else _to_setting(keys),
             environ={},
         )

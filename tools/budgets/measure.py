@@ -218,7 +218,7 @@ def measure_scenario(url: str, client: RawConnection, meter: Meter, scenario: st
     """Run one scenario on an empty server, with a new application and worker."""
     client.execute("FLUSHALL", "SYNC")
     stepper = SteppedLoop()
-    connection = ConnectionOptions(connect_timeout=TIMEOUT_S, reply_timeout=TIMEOUT_S, spin_us=0)
+    connection = ConnectionOptions(connect_timeout=TIMEOUT_S, reply_timeout=TIMEOUT_S)
     with (
         closing(stepper.loop),
         patch("time.monotonic", lambda: stepper.now_s),

@@ -133,7 +133,7 @@ class QueueRegistrar:
         try:
             if state.connector is None:
                 options = self._connections.resolve_options()
-                options = replace(options, connect_timeout=_TIMEOUT_S, reply_timeout=_TIMEOUT_S, spin_us=0)
+                options = replace(options, connect_timeout=_TIMEOUT_S, reply_timeout=_TIMEOUT_S)
                 state.connector = SyncConnector(options)
             state.connector.run(register_queues(queues))
         except NoPermissionError as error:

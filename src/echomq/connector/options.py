@@ -56,7 +56,6 @@ class ConnectionOptions:
         reauth_interval: How often an open connection calls `credentials`, and authenticates again if they changed.
         reconnect_delay: Initial delay between connection attempts. Doubles each time, plus up to 50% jitter.
         max_reconnect_delay: Upper bound for that delay, before jitter.
-        spin_us: Microseconds a synchronous call busy-waits for its reply before sleeping. 0 disables busy-waiting.
         max_in_flight: Calls that may await a reply on one connection. Further calls raise `ConnectionFailedError`.
         version: The protocol version to store on a server that has none. An existing version is never overwritten.
             Defaults to `ECHOMQ_PROTOCOL_VERSION`, and then to `echomq:3.0.0`.
@@ -76,7 +75,6 @@ class ConnectionOptions:
     reauth_interval: Duration = 60
     reconnect_delay: Duration = 0.1
     max_reconnect_delay: Duration = 1
-    spin_us: int = 60
     max_in_flight: int = 10_000
     version: str = field(default_factory=lambda: select_version(os.environ))
     accepted_versions: tuple[str, ...] = ("echomq:2.*", "echomq:3.*")
@@ -97,7 +95,6 @@ class ConnectionOptions:
             object.__setattr__(self, f"{name}_s", seconds)
         check_callback(self.credentials)
         check_number("max_in_flight", self.max_in_flight, minimum=1)
-        check_number("spin_us", self.spin_us)
         if self.resp not in (2, 3):
             raise InvalidOptionError("resp", self.resp, "2 or 3")
         if self.max_reconnect_delay_s < self.reconnect_delay_s:

@@ -1,10 +1,8 @@
 """Faults specific to the synchronous connector."""
 
-import socket
 import threading
 import time
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
@@ -97,41 +95,6 @@ def test_interrupted_call_leaves_no_stale_reply(server: RealServer) -> None:
         with pytest.raises(KeyboardInterrupt):
             client.command("ECHO", "theirs")
         assert client.command("ECHO", "mine") == b"mine"
-
-
-def simulate_latency(client: SyncConnector) -> SyncConnection:
-    """Make non-blocking reads and polls find nothing, as with a remote server."""
-    connection = only_connection(client)
-    sock = connection._socket
-
-    def recv(size: int, flags: int = 0) -> bytes:
-        if flags == socket.MSG_DONTWAIT:
-            raise BlockingIOError
-        return sock.recv(size)
-
-    connection._socket = Mock(wraps=sock, recv=recv)
-    connection._poll = lambda *_: []
-    return connection
-
-
-def test_spinning_backs_off_for_a_slow_server(server: RealServer) -> None:
-    with SyncConnector.connect(ConnectionOptions(url=server.url)) as client:
-        connection = simulate_latency(client)
-        spinning_calls = []
-        for index in range(20):
-            if connection._spins_to_skip == 0:
-                spinning_calls.append(index)
-            client.command("PING")
-    assert spinning_calls == [0, 2, 6, 14]
-
-
-def test_spinning_is_skipped_twice_after_an_immediate_reply(server: RealServer) -> None:
-    with SyncConnector.connect(ConnectionOptions(url=server.url)) as client:
-        connection = simulate_latency(client)
-        connection._shared_core_skips = 2
-        for expected_spins in (0, 0, 1):
-            client.command("PING")
-            assert connection._failed_spins == expected_spins
 
 
 def test_connecting_respects_reply_timeout(server: RealServer) -> None:

@@ -16,7 +16,6 @@ from echomq.errors import InvalidOptionError
         {"ping_interval": "1"},
         {"connect_timeout": timedelta(days=8)},
         {"max_in_flight": True},
-        {"spin_us": -1},
         {"resp": 4},
         {"reconnect_delay": 0.5, "max_reconnect_delay": 0.1},
         {"accepted_versions": ()},

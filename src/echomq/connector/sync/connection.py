@@ -23,9 +23,6 @@ from echomq.protocol.call import ErrorReply, Reply, Transition
 _log: Final = logging.getLogger("echomq.connector")
 
 _READ_BYTES: Final = 16384
-_MAX_FAILED_SPINS: Final = 5
-# Spins to skip after detecting that the server shares this thread's CPU core.
-_SHARED_CORE_SKIPS: Final = 2
 _READY: Final = ConnectionState.READY
 _PING: Final = pack((b"PING",))
 
@@ -90,13 +87,9 @@ class SyncConnection:
         self._pushes: list[Reply] = []
         self._timeout_s = 0.0
         self._ping_s = options.ping_interval_s
-        self._spin_s = options.spin_us / 1e6
-        self._failed_spins = 0
-        self._spins_to_skip = 0
-        self._shared_core_skips = 0
         deadline = SYSTEM_CLOCK.monotonic() + options.connect_timeout_s
         self._socket = self._open_socket(deadline, tls)
-        # The sockets of TLS, gevent and eventlet do their own waiting, so they ignore the kernel's timeouts and flags.
+        # The sockets of TLS, gevent and eventlet do their own waiting, so they ignore the kernel's timeouts.
         self._is_plain_socket = type(self._socket).__module__ == "socket"
         self._poll = _create_poller(self._socket)
         try:
@@ -166,7 +159,7 @@ class SyncConnection:
         protocol = self._protocol
         try:
             self._write(data, is_first=True)
-            replies = self._spin_and_receive()
+            replies = self._receive()
             while True:
                 for entry, reply in replies:
                     if type(entry) is int and type(reply) is not ErrorReply:
@@ -359,42 +352,6 @@ class SyncConnection:
                 raise
             self.close()
             raise StaleConnectionError(DisconnectedError(f"Lost connection to {self.address} ({error})")) from error
-
-    def _spin_and_receive(self) -> list[tuple[_Entry | None, Reply]]:
-        """Read once, busy-waiting briefly first: a local server replies faster than a sleeping thread wakes up.
-
-        A reply that is there immediately means that the server shares our CPU core. Spinning would only delay it, so
-        the next few spins are skipped.
-        """
-        if not self._spin_s:
-            return self._receive()
-        if self._is_plain_socket and not self._spins_to_skip:
-            try:
-                data = self._socket.recv(_READ_BYTES, socket.MSG_DONTWAIT)
-            except BlockingIOError:
-                if self._shared_core_skips:
-                    self._shared_core_skips -= 1
-                    return self._receive()
-            else:
-                self._shared_core_skips = _SHARED_CORE_SKIPS
-                self._failed_spins = 0
-                return self._feed(data)
-        self._spin()
-        return self._receive()
-
-    def _spin(self) -> None:
-        """Poll for up to `spin_us`. After each miss, as with a remote server, skip exponentially more spins."""
-        if self._spins_to_skip:
-            self._spins_to_skip -= 1
-            return
-        poll, now = self._poll, SYSTEM_CLOCK.monotonic
-        until = now() + self._spin_s
-        while not poll(0):
-            if now() > until:
-                self._failed_spins = min(self._failed_spins + 1, _MAX_FAILED_SPINS)
-                self._spins_to_skip = (1 << self._failed_spins) - 1
-                return
-        self._failed_spins = 0
 
     def _receive(self) -> list[tuple[_Entry | None, Reply]]:
         """Read once. The caller handles the replies and then calls `_raise_if_failed`."""
