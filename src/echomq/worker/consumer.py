@@ -39,7 +39,7 @@ from echomq.worker.features.cleanup import Cleanup
 from echomq.worker.features.gates import GateServices
 from echomq.worker.features.notices import NoticeReader, NoticeService
 from echomq.worker.features.workflows import WorkflowPump
-from echomq.worker.fetch.slots import JobLimit, SlotAllocation
+from echomq.worker.fetch.slots import JobLimit, QueueSlots
 from echomq.worker.fetch.wakeups import SharedWakeups
 from echomq.worker.fetcher import Fetcher
 from echomq.worker.job import ActiveJob, QueueResources
@@ -102,7 +102,7 @@ class QueueConsumer:
         resources: WorkerResources,
         *,
         clock: Clock,
-        slots: SlotAllocation,
+        slots: QueueSlots,
         tasks: Collection[TaskDefinition],
         heartbeat: Heartbeat,
         leadership: Leadership,
@@ -271,12 +271,6 @@ class QueueConsumer:
         self.executor.stop(job, Event.LOSE_LEASE, job.lease.lost_reason or "")
 
     # `AckListener`
-
-    def acks_sending(self, acks: Sequence[PendingAck]) -> None:
-        """Pipeline a fetch behind acknowledgements that will lead to a new job."""
-        for feature in self._features:
-            if feature.acks_sending(acks):
-                self._fetcher.expect_job()
 
     def acks_flushed(self, acks: Sequence[PendingAck]) -> None:
         """Notify the features, and resume fetching if it was waiting for the acknowledgements."""

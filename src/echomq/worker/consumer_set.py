@@ -9,7 +9,7 @@ from echomq.protocol.records import Token
 from echomq.worker.attempt.state import Phase
 from echomq.worker.consumer import QueueConsumer
 from echomq.worker.fetch.prefetch import PrefetchLimit
-from echomq.worker.fetch.slots import ExclusiveSlots, ShardRotation, ShardSlots, SharedSlots, SlotAllocation, SlotPool
+from echomq.worker.fetch.slots import QueueSlots, ShardRotation, ShardSlots, SlotPool
 from echomq.worker.job import ActiveJob
 from echomq.worker.services.heartbeat import Heartbeat
 from echomq.worker.shutdown import ShutdownPhase, ShutdownReport, log_report, merge_reports
@@ -34,7 +34,7 @@ class ConsumerSet:
     def __init__(
         self,
         weights: Mapping[str, int],
-        new_consumer: Callable[[str, int, SlotAllocation], QueueConsumer],
+        new_consumer: Callable[[str, int, QueueSlots], QueueConsumer],
         heartbeat: Heartbeat,
         *,
         concurrency: int,
@@ -49,12 +49,10 @@ class ConsumerSet:
         self._is_wake_scheduled = False
         self._rotations = {queue: ShardRotation() for queue in weights if shard_counts[queue] > 1}
 
-        def new_slots(queue: str, shard: int) -> SlotAllocation:
+        def new_slots(queue: str, shard: int) -> QueueSlots:
             if queue in self._rotations:
                 return ShardSlots(self._pool, queue, self._rotations[queue], shard)
-            if len(weights) > 1:
-                return SharedSlots(self._pool, queue)
-            return ExclusiveSlots(concurrency, prefetch)
+            return QueueSlots(self._pool, queue)
 
         self._by_queue = {
             queue: [new_consumer(queue, shard, new_slots(queue, shard)) for shard in range(shard_counts[queue])]

@@ -28,10 +28,6 @@ class Feature:
         """Wrap a step of the scheduler."""
         return await fire()
 
-    def acks_sending(self, acks: Sequence[PendingAck]) -> bool:
-        """Return whether these acknowledgements are about to lead to a new job in this queue."""
-        return False
-
     def acks_flushed(self, acks: Sequence[PendingAck]) -> None:
         """React to jobs that this worker has acknowledged."""
 

@@ -23,8 +23,7 @@ from echomq.worker.attempt.outcome import AckAction, DeferAction
 from echomq.worker.attempt.state import Event
 from echomq.worker.execution.batches import Batcher
 from echomq.worker.execution.executor import Executor, WorkerResources
-from echomq.worker.fetch.batching import Capacity
-from echomq.worker.fetch.slots import JobLimit, SlotAllocation
+from echomq.worker.fetch.slots import Capacity, JobLimit, QueueSlots
 from echomq.worker.job import ActiveJob, QueueResources
 from echomq.worker.log import LOG
 from echomq.worker.monitoring.events import EventPublisher
@@ -63,7 +62,7 @@ class RunQueue:
         resources: WorkerResources,
         queue: QueueResources,
         acker: Acker,
-        slots: SlotAllocation,
+        slots: QueueSlots,
         *,
         clock: Clock,
         tasks: Collection[TaskDefinition],
@@ -208,15 +207,8 @@ class RunQueue:
         """Give a slot to the next waiting job, or else offer it to the fetchers."""
         slots = self.slots
         slots.prefetch.finished += 1
-        if slots.is_shared:
-            slots.release()  # This starts a job of any queue, or wakes the right fetchers.
-            return
-        if self.waiting and not slots.is_overdrawn():
-            slots.discard_waiting()
-            self.start_next()
-        else:
-            slots.release()
-        if self.capacity.is_collecting and slots.free():
+        slots.release()  # This starts a waiting job of any queue, or wakes the fetchers of the backlogged queues.
+        if self.capacity.is_collecting and not slots.is_shared:  # A single queue also waits without a backlog.
             self._wake_fetcher_soon()
 
     # Capacity
@@ -225,7 +217,6 @@ class RunQueue:
         """Apply an operator's change. The jobs that were claimed for the former capacity are released."""
         self.concurrency = self.slots.prefetch.concurrency = concurrency
         self._is_paused = is_paused
-        self.slots.resize(concurrency)
         self.capacity.resize(concurrency)
         self.release(self.waiting)
         self.wake_fetcher()

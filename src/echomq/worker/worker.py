@@ -42,7 +42,7 @@ from echomq.worker.execution.process_main import is_task_process
 from echomq.worker.execution.process_pool import ProcessPool, check_process_tasks, locate_app
 from echomq.worker.execution.thread_pool import ThreadPool
 from echomq.worker.fetch.prefetch import PrefetchLimit
-from echomq.worker.fetch.slots import JobLimit, SlotAllocation, check_weights
+from echomq.worker.fetch.slots import JobLimit, QueueSlots, check_weights
 from echomq.worker.fetch.wakeups import SharedWakeups
 from echomq.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.worker.job_table import JobTable
@@ -587,7 +587,7 @@ class Worker:
         table = None if self._supervision is None else self._supervision.table
         prefetch = PrefetchLimit(options.max_prefetch if self._can_prefetch() else 0, concurrency=options.concurrency)
 
-        def new_consumer(queue: str, shard: int, slots: SlotAllocation) -> QueueConsumer:
+        def new_consumer(queue: str, shard: int, slots: QueueSlots) -> QueueConsumer:
             active = ActiveJobSet(table, shards.index((queue, shard)))
             deadlocks.add_queue(app.ajobs(queue), active)
             return QueueConsumer(

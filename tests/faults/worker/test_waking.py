@@ -544,7 +544,7 @@ async def test_stop_ends_a_pipelined_long_poll_without_losing_its_reply(
 
 
 @pytest.mark.slow
-async def test_stopping_lingering_worker_strands_no_job(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
+async def test_worker_that_stops_during_a_stream_strands_no_job(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     jobs, rounds, burst = app.ajobs(queue), 10, 60
 
     async def handler(ctx: Context) -> None: ...
@@ -564,26 +564,6 @@ async def test_stopping_lingering_worker_strands_no_job(app: EchoMQ, queue: str,
             await asyncio.gather(*producing)
             await wait_for_counts(jobs, pending=0, active=0)
     await wait_for_counts(jobs, completed=burst * sum(1 + number % 3 for number in range(rounds)))
-
-
-@pytest.mark.slow
-async def test_stream_needs_less_than_one_fetch_command_per_job(
-    server: RealServer, app: EchoMQ, queue: str, probe: ServerProbe, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # Widen the window so that a slow machine also produces a stream.
-    monkeypatch.setattr("echomq.worker.fetch.batching.MAX_LINGER_MS", 100)
-    jobs, total = app.ajobs(queue), 1_000
-
-    async def handler(ctx: Context) -> None: ...
-
-    options = WorkerOptions(concurrency=100, poll_interval=3600, batch_window=0.1)
-    async with running_worker(Worker.raw(app, queue, handler, options=options)):
-        await probe.wait_for_blocked(1)
-        async with record_commands(server, probe) as sent:
-            for _ in range(total):
-                await jobs.enqueue(b"")
-            await wait_for_counts(jobs, pending=0, active=0)
-    assert sent.count("take") + sent.count("BLPOP") < total
 
 
 async def test_falls_back_to_polling_without_blpop_permission(

@@ -11,7 +11,7 @@ import pytest
 
 from echomq import EchoMQ, JobFailedError, Worker, WorkerOptions
 from echomq.worker import run_queue
-from echomq.worker.fetch.slots import SharedSlots
+from echomq.worker.fetch.slots import QueueSlots
 from tests.integration.worker.helpers import poll_until
 from tests.support.server_probe import open_probe, record_commands
 from tests.support.servers import RealServer, valkey_server
@@ -65,7 +65,7 @@ class Workload:
 @pytest.fixture
 def open_long_poll(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let an idle queue claim a job although all slots are taken, as a long poll can, and keep that job waiting."""
-    monkeypatch.setattr(SharedSlots, "is_full", lambda _: False)
+    monkeypatch.setattr(QueueSlots, "is_full", lambda _: False)
     monkeypatch.setattr(run_queue, "_CHECK_INTERVAL_S", 3600)
 
 

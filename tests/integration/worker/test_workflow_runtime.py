@@ -36,25 +36,6 @@ async def test_nodes_follow_each_other_without_the_periodic_pump(
         assert await handle.aresult(WAIT_TIMEOUT_S) == 10
 
 
-@pytest.mark.slow
-async def test_nodes_of_a_chain_are_fetched_without_a_wakeup_each(
-    server_arguments: tuple[str, ...], queue: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # A timer that fires or a script that is reloaded costs a wake-up, and a slow machine would see more of both.
-    monkeypatch.setattr("echomq.worker.fetch.batching.MAX_LINGER_MS", 600_000)
-    monkeypatch.setattr("echomq.worker.features.workflows._BUSY_INTERVAL_MS", 600_000)
-    with valkey_server(*server_arguments, exclusive=True) as server:
-        async with EchoMQ(server.url) as app:
-            add = define_add(app, queue)
-            async with running_worker(Worker(app, queue, options=fast_options())):  # Loads the scripts.
-                await (await chain(add.node(0, 0), add.node(1)).aenqueue()).aresult(WAIT_TIMEOUT_S)
-            handle = await chain([add.node(0, 0), *[add.node(1) for _ in range(30)]]).aenqueue()
-            worker = Worker(app, queue, options=fast_options(batch_window=600, poll_interval=600))
-            async with running_worker(worker):
-                assert await handle.aresult(WAIT_TIMEOUT_S) == 30
-    assert worker.stats.woken < 10
-
-
 async def test_idle_worker_pumps_an_outbox_that_nobody_else_does(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

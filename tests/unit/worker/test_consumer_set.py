@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from echomq.worker.consumer import QueueConsumer
 from echomq.worker.consumer_set import ConsumerSet
-from echomq.worker.fetch.slots import SlotAllocation
+from echomq.worker.fetch.slots import QueueSlots
 
 CALLBACKS: list[Callable[[], None]] = []
 
@@ -27,7 +27,7 @@ def _simulated_event_loop() -> Iterator[None]:
 class FakeConsumer:
     """Models a consumer, which fetches if it has slots and otherwise sleeps until it is woken."""
 
-    def __init__(self, slots: SlotAllocation) -> None:
+    def __init__(self, slots: QueueSlots) -> None:
         self.slots = slots
         self.run_queue = self
         self.running = self.waiting = self.reserved = 0
@@ -85,7 +85,7 @@ class Simulation:
             shard_counts=dict.fromkeys(queues, 1),
         )
 
-    def _new_consumer(self, _queue: str, _shard: int, slots: SlotAllocation) -> QueueConsumer:
+    def _new_consumer(self, _queue: str, _shard: int, slots: QueueSlots) -> QueueConsumer:
         self.consumers.append(FakeConsumer(slots))
         return cast("QueueConsumer", self.consumers[-1])
 

@@ -55,7 +55,6 @@ from echomq.worker.stats import WorkerStats
 MAX_ACK_BATCH_BYTES: Final = 4 * 1024 * 1024
 """The maximum total size of the results in a batch. A larger result is sent on its own."""
 
-_MAY_WAIT: Final = (DeferAction, RetryAction)
 _INITIAL_BACKOFF_MS: Final = 50
 _MAX_BACKOFF_MS: Final = 5_000
 
@@ -92,9 +91,6 @@ class PendingAck(Struct, eq=False):
 class AckListener(Protocol):
     """Receives notifications about the acknowledgements of a queue."""
 
-    def acks_sending(self, acks: Sequence[PendingAck]) -> None:
-        """A batch is about to be sent."""
-
     def acks_flushed(self, acks: Sequence[PendingAck]) -> None:
         """A batch has been sent, so `Acker.pending_count` may have dropped."""
 
@@ -106,15 +102,6 @@ class AckListener(Protocol):
 
     def job_failed(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> None:
         """A job has been retried or dead-lettered."""
-
-
-def involves_workflow(acks: Sequence[PendingAck]) -> bool:
-    """Return whether any of the acks reports to a workflow or starts one."""
-    for ack in acks:
-        action = ack.action
-        if ack.job.node_link is not None or (isinstance(action, _MAY_WAIT) and action.wait and action.wait.workflows):
-            return True
-    return False
 
 
 class Acker(Service):
@@ -248,7 +235,6 @@ class Acker(Service):
         self._flush_started.set()
         try:
             failed = await self._finish_outputs(batch)
-            self._listener.acks_sending(batch)
             failed += await self._send_batch([ack for ack in batch if ack not in failed] if failed else batch)
         except BaseException:
             # Cancelled during shutdown. Requeue the unconfirmed acks so that they show up in `unacknowledged`.

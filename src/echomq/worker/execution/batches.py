@@ -21,7 +21,7 @@ from echomq.tasks.batch import BatchPolicy
 from echomq.tasks.serialization.envelope import peek_task_name
 from echomq.worker.attempt.state import Event
 from echomq.worker.execution.executor import Executor, WorkerResources
-from echomq.worker.fetch.batching import Capacity
+from echomq.worker.fetch.slots import Capacity
 from echomq.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob
 
 _MAX_OPEN_JOBS: Final = 10_000

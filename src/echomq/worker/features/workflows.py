@@ -16,9 +16,9 @@ from typing import Final
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.errors import EchoMQError
-from echomq.protocol import Completion
 from echomq.protocol.ids import JobId
-from echomq.worker.ack.acker import PendingAck, involves_workflow
+from echomq.worker.ack.acker import PendingAck
+from echomq.worker.attempt.outcome import DeferAction, RetryAction
 from echomq.worker.feature import Feature
 from echomq.worker.service import BatchResult, ServiceContext
 from echomq.worker.services.leadership import Leadership
@@ -29,6 +29,16 @@ _BACKLOG_DELAY_S: Final = 0.05
 """While jobs are waiting anyway, outcomes are collected for this long, so that one pump delivers many."""
 _ACTIVITY_WINDOW_S: Final = 60
 """For this long after it has advanced a workflow, a worker pumps periodically."""
+_MAY_WAIT: Final = (DeferAction, RetryAction)
+
+
+def _involves_workflow(acks: Sequence[PendingAck]) -> bool:
+    """Return whether any of the acks reports to a workflow or starts one."""
+    for ack in acks:
+        action = ack.action
+        if ack.job.node_link is not None or (isinstance(action, _MAY_WAIT) and action.wait and action.wait.workflows):
+            return True
+    return False
 
 
 class WorkflowPump(Feature):
@@ -48,7 +58,6 @@ class WorkflowPump(Feature):
         self._is_due = True  # Whether a job may have reported since the last pump began.
         self._is_urgent = False
         self._is_pumping = False
-        self._is_pipelined = False  # Whether a pump that follows the ack in flight can be expected to find its entry.
         self._active_until = -inf
 
         def is_quiet() -> bool:
@@ -88,17 +97,9 @@ class WorkflowPump(Feature):
         for service in self.services:
             service.trigger()
 
-    def acks_sending(self, acks: Sequence[PendingAck]) -> bool:
-        """Pump without waiting for the reply to the completion of a single node. This saves chains a round trip."""
-        is_chain = len(acks) == 1 and involves_workflow(acks) and type(acks[0].action) is Completion
-        if is_chain and not self._fetch.has_backlog:
-            self._is_pipelined = not self._is_pumping
-            self._pump_service.trigger()
-        return is_chain
-
     def acks_flushed(self, acks: Sequence[PendingAck]) -> None:
         """Pump soon."""
-        self._record_ends(has_nodes=involves_workflow(acks))
+        self._record_ends(has_nodes=_involves_workflow(acks))
 
     def job_reaped(self, job_id: JobId) -> None:
         """Pump at once."""
@@ -108,12 +109,11 @@ class WorkflowPump(Feature):
         """Record that jobs have ended. Pumps soon if one is known to be part of a workflow."""
         self._is_due = True
         self._is_urgent |= has_nodes
-        if has_nodes and not self._is_pipelined:
+        if has_nodes:
             if not self._fetch.has_backlog:
                 self._pump_service.trigger()
             elif self._timer is None:
                 self._timer = asyncio.get_running_loop().call_later(_BACKLOG_DELAY_S, self._pump_service.trigger)
-        self._is_pipelined = False
 
     async def close(self, *, timeout_ms: int) -> None:
         """Stop the services, and enqueue the nodes that follow the last ones that this worker ran."""
@@ -130,10 +130,6 @@ class WorkflowPump(Feature):
             work = await self._workflows.pump()
         finally:
             self._is_pumping = False
-        if not work:  # A pipelined pump has overtaken its ack, for example because the ack's script had to be reloaded.
-            self._is_pipelined = False
-            if self._is_urgent:
-                self._pump_service.trigger()
         return self._record(work)
 
     async def _sweep(self) -> BatchResult:

@@ -18,14 +18,16 @@ from math import inf
 from typing import Final, TypeVar
 
 from echomq._utils.aio import wait_event
+from echomq._utils.clock import SYSTEM_RANDOM, Clock
 from echomq._utils.log_throttle import LogThrottle
+from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.client.session import Session
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.worker.fetch.batching import Capacity
+from echomq.worker.fetch.slots import Capacity
 from echomq.worker.fetch.wakeups import QueueWakeups, SharedWakeups
 from echomq.worker.log import LOG, describe_shard
 from echomq.worker.stats import WorkerStats
@@ -35,6 +37,12 @@ T = TypeVar("T")
 NOT_WOKEN: Final = b"beat"
 """Sent in place of a wake-up count after a wait that ended without a token."""
 
+_FORWARD_TIMEOUT_S: Final = 1.0
+
+# How often a worker with a backlog has the server wake parked workers. This recovers from a lost token, and from
+# clients that push a single token for many jobs.
+_BACKLOG_WAKEUP_INTERVAL_MS: Final = 100
+
 
 def parse_wakeup_count(token: bytes) -> int:
     """Return a token's wake-up count. A non-numeric token counts as 1, as it does in other client implementations."""
@@ -42,11 +50,61 @@ def parse_wakeup_count(token: bytes) -> int:
     return min(max(int(token), 1), MAX_BATCH_SIZE) if is_number else 1
 
 
-def add_wakeups(held: bytes, received: bytes) -> bytes:
-    """Return the sum of two wake-up counts, either of which may be empty."""
-    if not received or held in (b"", NOT_WOKEN):
-        return received or held
-    return b"%d" % min(parse_wakeup_count(held) + parse_wakeup_count(received), MAX_BATCH_SIZE)
+class HeldWakeups:
+    """The wake-ups that a fetcher has received, and must either send with a fetch or pass on to other workers.
+
+    Attributes:
+        count: A wake-up count, `NOT_WOKEN` or empty bytes.
+        watcher_id: The server assigns the next due time to one idle worker, the watcher, and identifies it by this id.
+    """
+
+    def __init__(self, jobs: AsyncConsumerClient, clock: Clock) -> None:
+        self._jobs = jobs
+        self._clock = clock
+        self._backlog_since_ms: int | None = None
+        self.count = b""
+        self.watcher_id = SYSTEM_RANDOM.token_hex(8)
+
+    def add(self, received: bytes) -> None:
+        """Add a wake-up count, which may be empty."""
+        if not received or self.count in (b"", NOT_WOKEN):
+            self.count = received or self.count
+        else:
+            self.count = b"%d" % min(parse_wakeup_count(self.count) + parse_wakeup_count(received), MAX_BATCH_SIZE)
+
+    def for_fetch(self) -> bytes:
+        """Return the count to send. It is kept until `fetch_succeeded`, so that a retry sends it again."""
+        now_ms, since_ms = self._clock.monotonic_ms(), self._backlog_since_ms
+        if not self.count and since_ms is not None and now_ms - since_ms >= _BACKLOG_WAKEUP_INTERVAL_MS:
+            # If a worker finds a backlog without having been woken, the server wakes the parked workers.
+            self.count, self._backlog_since_ms = NOT_WOKEN, now_ms
+        return self.count
+
+    def fetch_succeeded(self, *, has_backlog: bool) -> None:
+        """Record that the server has received the count."""
+        self.count = b""
+        if not has_backlog:
+            self._backlog_since_ms = None
+        elif self._backlog_since_ms is None:
+            self._backlog_since_ms = self._clock.monotonic_ms()
+
+    async def forward(self) -> None:
+        """Pass the wake-ups on. With two tokens, the number of woken workers grows exponentially."""
+        count, self.count = parse_wakeup_count(self.count), b""
+        await self._push_tokens(count - count // 2, count // 2)
+
+    async def hand_over(self, wakeups: bytes = b"") -> None:
+        """Give up the watcher role, and wake at least one worker to take it."""
+        await self._push_tokens(parse_wakeup_count(wakeups), watcher=self.watcher_id)
+
+    async def _push_tokens(self, *counts: int, watcher: str | None = None) -> None:
+        """Push tokens for other workers. A failure delays jobs by at most one poll interval."""
+        try:
+            async with asyncio.timeout(_FORWARD_TIMEOUT_S):
+                for count in filter(None, counts):
+                    await self._jobs.wake(wakeups=count, watcher=watcher)
+        except (EchoMQError, TimeoutError) as error:
+            LOG.debug("Queue %s: failed to forward a wake-up: %r", describe_shard(self._jobs.keys), error)
 
 
 class IdleWaiter:
@@ -175,7 +233,7 @@ class DueTimer:
         self._on_due = on_due
         self._loop = asyncio.get_running_loop()
         self._assigned_s = -inf
-        self._known_to_server_s = inf
+        self._due_s = inf  # Not read from the handle: for very short delays, uvloop returns one that has no `when()`.
         self._added_since_fetch_s = inf
         self._handle: asyncio.Handle | None = None
 
@@ -184,19 +242,13 @@ class DueTimer:
         """The time until the timer fires, or None if it is not set."""
         return None if self._handle is None else max(0.0, (self._due_s - self._loop.time()) * 1000)
 
-    def cap(self, timeout_ms: float) -> float:
-        """Shorten a timeout so that it expires no later than the timer."""
-        remaining_ms = self.remaining_ms
-        return timeout_ms if remaining_ms is None else min(timeout_ms, remaining_ms)
-
     def add(self, delay_ms: float) -> None:
         """Record that this worker has scheduled a job to run after `delay_ms`."""
         self._added_since_fetch_s = min(self._added_since_fetch_s, self._loop.time() + delay_ms / 1000)
-        self._reschedule()
+        self._set(min(self._due_s, self._added_since_fetch_s))
 
     def fetch_started(self) -> None:
         """Record that a fetch is being sent. Its reply will account for all times added so far."""
-        self._known_to_server_s = self._due_s
         self._added_since_fetch_s = inf
 
     def fetch_finished(self, delay_ms: float | None) -> None:
@@ -204,29 +256,23 @@ class DueTimer:
         now = self._loop.time()
         if delay_ms is not None:
             self._assigned_s = now + delay_ms / 1000
-        self._known_to_server_s = self._assigned_s if self._assigned_s >= now else inf
-        self._reschedule()
+        self._set(min(self._assigned_s if self._assigned_s >= now else inf, self._added_since_fetch_s))
 
     def cancel(self) -> None:
         """Forget all due times."""
         self._assigned_s = -inf
-        self._known_to_server_s = self._added_since_fetch_s = inf
-        self._reschedule()
+        self._added_since_fetch_s = inf
+        self._set(inf)
 
-    @property
-    def _due_s(self) -> float:
-        # Not read from the handle: for very short delays, uvloop returns one that has no `when()`.
-        return min(self._known_to_server_s, self._added_since_fetch_s)
-
-    def _reschedule(self) -> None:
+    def _set(self, due_s: float) -> None:
         if self._handle is not None:
             self._handle.cancel()
-        due_s = self._due_s
+        self._due_s = due_s
         self._handle = None if due_s == inf else self._loop.call_at(due_s, self._fire)
 
     def _fire(self) -> None:
         if self._assigned_s <= self._due_s:  # A timer can fire slightly early.
             self._assigned_s = -inf
-        self._known_to_server_s = self._added_since_fetch_s = inf
+        self._due_s = self._added_since_fetch_s = inf
         self._handle = None
         self._on_due()

@@ -7,20 +7,21 @@ queue earns no credit while it is empty. With strict priority, the first backlog
 
 A queue that is not backlogged may fetch one job even if it has no share. If that job arrives when no slot is free, it
 waits in the run queue. Once all are taken, the queue counts as backlogged instead, so that it claims nothing until it
-is given one.
+is given one. The only queue of a worker has nobody to share with, and may fetch for exactly the free slots.
 
 While jobs are short, the backlogged queues also divide the `PrefetchLimit` among them, in the same way as free slots.
 
 A sharded queue counts as one queue. Its shards take turns at using its share; see `ShardRotation`.
 """
 
-from abc import ABC, abstractmethod
+import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from heapq import heapify, heapreplace
 from typing import ClassVar, Final
 
+from echomq._utils.aio import wait_event
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
@@ -34,6 +35,9 @@ MAX_WORKER_SHARDS: Final = 512
 """The limit on the shards of all queues together. In a cluster, an idle worker has a connection for each."""
 
 _TURN_MS: Final = 20
+
+# With fewer slots than this, fetching half of them at a time would make the batches too small.
+_MIN_SLOTS_TO_SPLIT: Final = 64
 
 
 def check_weights(weights: Mapping[str, int]) -> dict[str, int]:
@@ -66,9 +70,9 @@ class _QueueState:
 
 
 class SlotPool:
-    """Tracks the slots shared by several queues and decides how many jobs each may fetch. Does no I/O.
+    """Divides a worker's slots among its queues, each of which takes and returns them through `QueueSlots`. No I/O.
 
-    The consumers' views of the pool call `on_change` whenever slots may have become available.
+    Calls `on_change` whenever slots may have become available to a waiting job or a backlogged queue.
     """
 
     def __init__(
@@ -80,112 +84,68 @@ class SlotPool:
         prefetch: PrefetchLimit | None = None,
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
-        self._queues = {name: _QueueState(weight) for name, weight in check_weights(weights).items()}
+        self.queues = {name: _QueueState(weight) for name, weight in check_weights(weights).items()}
         self._strict = strict
-        self.on_change = on_change
+        self._on_change = on_change
         self.prefetch = prefetch or PrefetchLimit()
-        self._cached_shares: dict[str, int] | None = None
-        self._reserved = 0
-        self._waiting = 0
+        self.cached_shares: dict[str, int] | None = None
+        self.reserved = 0
+        self.waiting = 0
         self.concurrency = concurrency
         self.running = 0
 
     @property
     def free(self) -> int:
         """The number of slots that are neither in use nor reserved."""
-        return self.concurrency - self.running - self._reserved
-
-    def is_backlogged(self, name: str) -> bool:
-        """Return whether the queue's last fetch left jobs behind."""
-        return self._queues[name].is_backlogged
-
-    def is_prefetching(self, name: str) -> bool:
-        """Return whether the queue's fetch limit includes jobs that would have to wait for a slot."""
-        return self._queues[name].is_backlogged and self.prefetch.available(self._waiting) > 0
-
-    def fetch_limit(self, name: str) -> int:
-        """Return how many jobs the queue may fetch now, not counting a fetch in flight."""
-        queue = self._queues[name]
-        if queue.waiting and not self.is_prefetching(name):
-            return 0
-        if queue.is_backlogged:
-            return self.shares()[name]
-        return max(1, self._share_if_backlogged(name))
+        return self.concurrency - self.running - self.reserved
 
     def shares(self) -> dict[str, int]:
         """Return each backlogged queue's share of the free slots."""
-        if self._cached_shares is None:
-            times = {name: queue.virtual_time for name, queue in self._queues.items() if queue.is_backlogged}
-            self._cached_shares = self._divide(max(0, self.free) + self.prefetch.available(self._waiting), times)
-        return self._cached_shares
-
-    def reserve(self, name: str, size: int) -> None:
-        """Reserve up to `size` free slots for a non-blocking fetch."""
-        self._set_reserved(self._queues[name], min(size, max(0, self.free)))
-
-    def fetch_finished(self, name: str, *, is_backlogged: bool) -> None:
-        """Release the queue's unused reservation and record whether it has more jobs."""
-        queue = self._queues[name]
-        self._set_reserved(queue, 0)
-        self.prefetch.update()
-        if is_backlogged and not queue.is_backlogged:
-            queue.virtual_time = self._rejoin_time(queue)
-        queue.is_backlogged = is_backlogged
-
-    def acquire(self, name: str) -> bool:
-        """Take a reserved or free slot for a job. If there is none, count the job as waiting and return False."""
-        queue = self._queues[name]
-        queue.virtual_time += 1 / queue.weight
-        self._cached_shares = None
-        if queue.reserved:
-            self._set_reserved(queue, queue.reserved - 1)
-        elif self.free <= 0:
-            queue.waiting += 1
-            self._waiting += 1
-            return False
-        self.running += 1
-        return True
+        if self.cached_shares is None:
+            times = {name: queue.virtual_time for name, queue in self.queues.items() if queue.is_backlogged}
+            self.cached_shares = self._divide(max(0, self.free) + self.prefetch.available(self.waiting), times)
+        return self.cached_shares
 
     def resize(self, concurrency: int) -> None:
         """Change the number of slots. `free` is negative while more than that are in use."""
         self.concurrency = concurrency
-        self._cached_shares = None
+        self.cached_shares = None
 
-    def release(self) -> None:
-        """Return a slot to the pool."""
-        self.running -= 1
-        self._cached_shares = None
+    def offer_slots(self) -> None:
+        """Report that slots have been returned, if anything is waiting for them."""
+        self.cached_shares = None
+        if self.waiting or any(queue.is_backlogged for queue in self.queues.values()):
+            self._on_change()
 
     def next_waiting(self) -> str | None:
         """Assign a free slot to a waiting job and return its queue, or None if there is no such slot or job."""
-        if not self._waiting or self.free <= 0:
+        if not self.waiting or self.free <= 0:
             return None
-        times = {name: queue.next_start_time() for name, queue in self._queues.items() if queue.waiting}
-        name = next(iter(times)) if self._strict else min(times, key=times.__getitem__)
+        names = [name for name, queue in self.queues.items() if queue.waiting]
+        if self._strict or len(names) == 1:
+            name = names[0]
+        else:
+            name = min(names, key=lambda name: self.queues[name].next_start_time())
         self.discard_waiting(name)
         self.running += 1
         return name
 
     def discard_waiting(self, name: str) -> None:
         """Record that one of the queue's jobs is no longer waiting for a slot."""
-        self._queues[name].waiting -= 1
-        self._waiting -= 1
-        self._cached_shares = None
+        self.queues[name].waiting -= 1
+        self.waiting -= 1
+        self.cached_shares = None
 
-    def _set_reserved(self, queue: _QueueState, slots: int) -> None:
-        self._reserved += slots - queue.reserved
-        queue.reserved = slots
-        self._cached_shares = None
-
-    def _rejoin_time(self, queue: _QueueState) -> float:
+    def rejoin_time(self, queue: _QueueState) -> float:
         """Return the virtual time at which an idle queue resumes, with neither credit nor debt for its past."""
-        others = [other.virtual_time for other in self._queues.values() if other.is_backlogged] or [queue.virtual_time]
+        others = [other.virtual_time for other in self.queues.values() if other.is_backlogged] or [queue.virtual_time]
         return min(max(queue.virtual_time, min(others)), max(others) + 1 / queue.weight)
 
-    def _share_if_backlogged(self, idle_name: str) -> int:
+    def share_if_backlogged(self, idle_name: str) -> int:
+        """Return the share of the free slots that an idle queue would have."""
         times = {
-            name: queue.virtual_time if queue.is_backlogged else self._rejoin_time(queue)
-            for name, queue in self._queues.items()
+            name: queue.virtual_time if queue.is_backlogged else self.rejoin_time(queue)
+            for name, queue in self.queues.items()
             if queue.is_backlogged or name == idle_name
         }
         return self._divide(max(0, self.free), times)[idle_name]
@@ -196,7 +156,7 @@ class SlotPool:
             return dict.fromkeys(times, 0)
         if self._strict or len(times) == 1:
             return dict.fromkeys(times, 0) | {next(iter(times)): free}
-        return _weighted_shares({name: self._queues[name].weight for name in times}, times, free)
+        return _weighted_shares({name: self.queues[name].weight for name in times}, times, free)
 
 
 def _weighted_shares(weights: dict[str, int], times: dict[str, float], free: int) -> dict[str, int]:
@@ -224,181 +184,105 @@ def _water_fill(weights: dict[str, int], times: dict[str, float], free: int) -> 
     return {name: max(0, int((level - times[name]) * weight)) for name, weight in weights.items()}
 
 
-class SlotAllocation(ABC):
-    """One consumer's view of the worker's slots."""
+class QueueSlots:
+    """One queue's share of a `SlotPool`.
 
-    prefetch: PrefetchLimit
-
-    is_shared: ClassVar[bool]
-    """Whether other consumers use the same slots. If so, `release` wakes the fetchers that can use the slot."""
+    Attributes:
+        prefetch: The pool's prefetch limit.
+        is_shared: Whether other queues or shards use the same slots.
+    """
 
     takes_turns: ClassVar[bool] = False
     """Whether `free` is 0 except between `request_turn` and the end of that turn."""
 
-    max_unreserved_size: ClassVar[int]
-    """The maximum size of a fetch that reserves no slots."""
+    def __init__(self, pool: SlotPool, queue: str) -> None:
+        self._pool = pool
+        self._queue = queue
+        self._state = pool.queues[queue]
+        self.prefetch = pool.prefetch
+        self.is_shared = self.takes_turns or len(pool.queues) > 1
 
-    @abstractmethod
     def free(self) -> int:
-        """Return how many jobs the queue may fetch now."""
-
-    @abstractmethod
-    def is_prefetching(self) -> bool:
-        """Return whether `free` includes jobs that would have to wait for a slot."""
+        """Return how many jobs the queue may fetch now, not counting a fetch in flight."""
+        if self._state.waiting and not self.is_prefetching():
+            return 0
+        if self._state.is_backlogged:
+            return self._pool.shares()[self._queue]
+        return max(1, self._pool.share_if_backlogged(self._queue)) if self.is_shared else self._pool.free
 
     def free_for_queue(self) -> int:
         """Like `free`, but regardless of whose turn it is."""
         return self.free()
 
+    def is_prefetching(self) -> bool:
+        """Return whether `free` includes jobs that would have to wait for a slot."""
+        return self._state.is_backlogged and self.prefetch.available(self._pool.waiting) > 0
+
     def is_full(self) -> bool:
         """Return whether a claimed job would have no slot, because the queue has no share and all slots are taken."""
-        return False
+        return self._pool.free <= 0 and not self._state.is_backlogged
 
     def is_used_by_others(self) -> bool:
         """Return whether more slots will become free for this consumer even if it is running no jobs."""
         return False
 
-    def request_turn(self) -> None:  # noqa: B027 - only shards take turns
-        """Request a turn to fetch. Does not wait for it. Idempotent."""
-
-    def is_waiting_for_turn(self) -> bool:
-        """Return whether slots are free, but another queue or shard gets to fetch first."""
-        return False
-
-    @abstractmethod
-    def reserve(self, size: int) -> None:
-        """Reserve slots for a non-blocking fetch."""
-
-    @abstractmethod
-    def fetch_finished(self, *, is_backlogged: bool) -> None:
-        """Release the unused reservation after a fetch has returned or failed."""
-
-    def yield_share(self) -> None:
-        """Let other queues use this queue's share until it fetches again."""
-        self.fetch_finished(is_backlogged=False)
-
-    def resize(self, concurrency: int) -> None:  # noqa: B027 - shared slots follow their pool
-        """Change the worker's number of slots."""
-
-    def is_overdrawn(self) -> bool:
-        """Return whether a slot must not be passed on, because there are now fewer than are in use."""
-        return False
-
-    @abstractmethod
-    def acquire(self) -> bool:
-        """Take a slot for a job. Return False if the job has to wait for one."""
-
-    @abstractmethod
-    def release(self) -> None:
-        """Free a slot."""
-
-    @abstractmethod
-    def discard_waiting(self) -> None:
-        """Record that a job is no longer waiting for a slot."""
-
-
-class ExclusiveSlots(SlotAllocation):
-    """The slots of a single-queue worker: a counter without the overhead of a `SlotPool`."""
-
-    is_shared = False
-    max_unreserved_size = MAX_BATCH_SIZE
-
-    def __init__(self, concurrency: int, prefetch: PrefetchLimit | None = None) -> None:
-        self._free = self._concurrency = concurrency
-        self.prefetch = prefetch or PrefetchLimit()
-        self._waiting = 0
-        self._is_backlogged = False
-
-    def free(self) -> int:
-        """Return the number of unused slots, plus the jobs that may be prefetched."""
-        return self._free + self.prefetch.available(self._waiting) if self._is_backlogged else self._free
-
-    def is_prefetching(self) -> bool:
-        """Return whether more jobs may be fetched than there are unused slots."""
-        return self.free() > self._free
-
-    def reserve(self, size: int) -> None:
-        """Do nothing, since no other queue competes for the slots."""
-
-    def fetch_finished(self, *, is_backlogged: bool) -> None:
-        """Record whether the queue has more jobs."""
-        self._is_backlogged = is_backlogged
-        self.prefetch.update()
-
-    def resize(self, concurrency: int) -> None:
-        """Change the number of slots."""
-        self._free += concurrency - self._concurrency
-        self._concurrency = concurrency
-
-    def is_overdrawn(self) -> bool:
-        """Return whether more slots are in use than there are."""
-        return self._free < 0
-
-    def acquire(self) -> bool:
-        """Take a slot, or count the job as waiting."""
-        if self._free <= 0:
-            self._waiting += 1
-            return False
-        self._free -= 1
-        return True
-
-    def release(self) -> None:
-        """Free a slot."""
-        self._free += 1
-
-    def discard_waiting(self) -> None:
-        """Stop counting a job as waiting."""
-        self._waiting -= 1
-
-
-class SharedSlots(SlotAllocation):
-    """One queue's share of a `SlotPool`."""
-
-    is_shared = True
-    max_unreserved_size = 1  # Every job that such a fetch returns might have to wait for a slot.
-
-    def __init__(self, pool: SlotPool, queue: str) -> None:
-        self._pool = pool
-        self.prefetch = pool.prefetch
-        self._queue = queue
-
-    def free(self) -> int:
-        """Return the queue's current fetch limit."""
-        return self._pool.fetch_limit(self._queue)
-
-    def is_prefetching(self) -> bool:
-        """Return whether the queue's share includes prefetched jobs."""
-        return self._pool.is_prefetching(self._queue)
+    def request_turn(self) -> None:
+        """Request a turn to fetch, which only shards need. Does not wait for it. Idempotent."""
 
     def is_waiting_for_turn(self) -> bool:
         """Return whether the free slots are reserved for another queue's fetch, which may not need them."""
         return self._pool.free <= 0 < self._pool.concurrency - self._pool.running
 
-    def is_full(self) -> bool:
-        """Return whether the pool is full and the queue is not backlogged."""
-        return self._pool.free <= 0 and not self._pool.is_backlogged(self._queue)
-
     def reserve(self, size: int) -> None:
-        """Reserve slots in the pool."""
-        self._pool.reserve(self._queue, size)
+        """Reserve up to `size` free slots for a non-blocking fetch."""
+        self._set_reserved(min(size, max(0, self._pool.free)))
 
     def fetch_finished(self, *, is_backlogged: bool) -> None:
-        """Return the unused reservation to the pool."""
-        self._pool.fetch_finished(self._queue, is_backlogged=is_backlogged)
-        self._pool.on_change()
+        """Release the unused reservation after a fetch has returned or failed, and record whether jobs remain."""
+        self._set_backlogged(is_backlogged=is_backlogged)
+        self._pool.offer_slots()
+
+    def yield_share(self) -> None:
+        """Let other queues use this queue's share until it fetches again."""
+        self.fetch_finished(is_backlogged=False)
 
     def acquire(self) -> bool:
-        """Take a slot from the pool, or count the job as waiting."""
-        return self._pool.acquire(self._queue)
+        """Take a reserved or free slot for a job. If there is none, count the job as waiting and return False."""
+        pool, state = self._pool, self._state
+        state.virtual_time += 1 / state.weight
+        pool.cached_shares = None
+        if state.reserved:
+            self._set_reserved(state.reserved - 1)
+        elif pool.free <= 0:
+            state.waiting += 1
+            pool.waiting += 1
+            return False
+        pool.running += 1
+        return True
 
     def release(self) -> None:
         """Return a slot to the pool."""
-        self._pool.release()
-        self._pool.on_change()
+        self._pool.running -= 1
+        self._pool.offer_slots()
 
     def discard_waiting(self) -> None:
-        """Stop counting a job as waiting."""
+        """Record that a job is no longer waiting for a slot."""
         self._pool.discard_waiting(self._queue)
+
+    def _set_backlogged(self, *, is_backlogged: bool) -> None:
+        state = self._state
+        if state.reserved:
+            self._set_reserved(0)
+        self.prefetch.update()
+        if is_backlogged and not state.is_backlogged:
+            state.virtual_time = self._pool.rejoin_time(state)
+        state.is_backlogged = is_backlogged
+        self._pool.cached_shares = None
+
+    def _set_reserved(self, slots: int) -> None:
+        self._pool.reserved += slots - self._state.reserved
+        self._state.reserved = slots
+        self._pool.cached_shares = None
 
 
 class ShardRotation:
@@ -441,7 +325,7 @@ class ShardRotation:
         self._turn_ends_ms = self._clock.monotonic_ms() + _TURN_MS
 
 
-class ShardSlots(SharedSlots):
+class ShardSlots(QueueSlots):
     """One shard's view of its queue's share. The queue is backlogged while any shard is in the rotation.
 
     Unlike an unsharded queue, a shard claims no job without a free slot, except to prefetch. A busy worker would
@@ -457,12 +341,12 @@ class ShardSlots(SharedSlots):
 
     def free(self) -> int:
         """Return the queue's share during this shard's turn, and otherwise 0."""
-        is_ready = self._rotation.current == self._shard and self._pool.is_backlogged(self._queue)
-        return self._pool.fetch_limit(self._queue) if is_ready else 0
+        is_ready = self._rotation.current == self._shard and self._state.is_backlogged
+        return super().free() if is_ready else 0
 
     def free_for_queue(self) -> int:
         """Return the share that the queue has, or would have if a shard asked for it."""
-        return min(self._pool.free, self._pool.fetch_limit(self._queue))
+        return min(self._pool.free, super().free())
 
     def is_used_by_others(self) -> bool:
         """Return whether jobs are running, which at the start of a turn are usually the previous shard's."""
@@ -471,8 +355,8 @@ class ShardSlots(SharedSlots):
     def request_turn(self) -> None:
         """Join the rotation."""
         self._rotation.join(self._shard)
-        if self._rotation.current == self._shard and not self._pool.is_backlogged(self._queue):
-            self._pool.fetch_finished(self._queue, is_backlogged=True)
+        if self._rotation.current == self._shard and not self._state.is_backlogged:
+            self._set_backlogged(is_backlogged=True)
 
     def is_waiting_for_turn(self) -> bool:
         """Return whether another shard has the turn and not all slots are running jobs."""
@@ -491,7 +375,7 @@ class ShardSlots(SharedSlots):
 
     def acquire(self) -> bool:
         """Take a slot from the pool, or put the job in line behind those of all shards."""
-        has_slot = self._pool.acquire(self._queue)
+        has_slot = super().acquire()
         if not has_slot:
             self._rotation.waiting.append(self._shard)
         return has_slot
@@ -500,6 +384,69 @@ class ShardSlots(SharedSlots):
         """Stop counting a job as waiting."""
         super().discard_waiting()
         self._rotation.waiting.remove(self._shard)
+
+
+class Capacity:
+    """Waits until enough slots are free to make a fetch worthwhile.
+
+    Attributes:
+        free: Returns how many more jobs the consumer can accept.
+        min_batch: The number of free slots at which to fetch without delay.
+        max_batch: The maximum size of a fetch. A large worker requests half of its slots at a time, so that the server
+            processes the second fetch while the worker runs the jobs of the first.
+        is_collecting: Whether the fetcher is waiting for slots. Otherwise `slot_freed` has no effect.
+    """
+
+    def __init__(
+        self, free: Callable[[], int], *, concurrency: int, batch_window_ms: int, max_batch: int | None = None
+    ) -> None:
+        self.free = free
+        self._fixed_max_batch = max_batch
+        self.resize(concurrency)
+        self._batch_window_s = batch_window_ms / 1000
+        self._changed = asyncio.Event()
+        self._batch_ready = asyncio.Event()
+        self.is_collecting = False
+
+    def resize(self, concurrency: int) -> None:
+        """Derive the batch sizes from the worker's number of slots."""
+        self.min_batch = max(1, concurrency // 4)
+        self.max_batch = self._fixed_max_batch or min(
+            MAX_BATCH_SIZE, concurrency if concurrency < _MIN_SLOTS_TO_SPLIT else concurrency // 2
+        )
+
+    def slot_freed(self, *, is_last: bool) -> None:
+        """Record a freed slot. `is_last` means that no job is running, so no more slots will follow."""
+        if not self.is_collecting:
+            return
+        self._changed.set()
+        if is_last or self.free() >= self.min_batch:
+            self._batch_ready.set()
+
+    def notify(self) -> None:
+        """Make `wait_for_change` return."""
+        self._changed.set()
+
+    def interrupt(self) -> None:
+        """Make both `wait_for_change` and `wait_for_batch` return."""
+        self._changed.set()
+        self._batch_ready.set()
+
+    def start_batch(self) -> None:
+        """Start collecting free slots. Must be called before waiting."""
+        self._batch_ready.clear()
+        self.is_collecting = True
+
+    async def wait_for_change(self, timeout_s: float | None = None) -> None:
+        """Wait until a slot is freed, `notify` is called or the timeout expires."""
+        self._changed.clear()
+        await (self._changed.wait() if timeout_s is None else wait_event(self._changed, timeout_s))
+
+    async def wait_for_batch(self) -> None:
+        """Wait until `min_batch` slots are free, no job is running, or the batch window has elapsed."""
+        if self._batch_window_s:
+            await wait_event(self._batch_ready, self._batch_window_s)
+        self.is_collecting = False
 
 
 class JobLimit:

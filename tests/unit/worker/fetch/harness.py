@@ -14,8 +14,7 @@ from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token
-from echomq.worker.fetch.batching import Capacity
-from echomq.worker.fetch.slots import ExclusiveSlots
+from echomq.worker.fetch.slots import Capacity, QueueSlots, SlotPool
 from echomq.worker.fetcher import Fetcher
 from echomq.worker.job import ActiveJob
 from echomq.worker.options import WorkerOptions
@@ -127,7 +126,7 @@ class FetchHarness:
             self.stats,
             cast("maintenance.Maintenance", self.maintenance),
             Mock(
-                slots=ExclusiveSlots(slots),
+                slots=QueueSlots(SlotPool({"q": 1}, concurrency=slots), "q"),
                 capacity=self.capacity,
                 is_blocked=False,
                 add=self._on_claimed,

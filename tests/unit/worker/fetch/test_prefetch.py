@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from echomq.worker.fetch.prefetch import PrefetchLimit
-from echomq.worker.fetch.slots import ExclusiveSlots, SlotPool
+from echomq.worker.fetch.slots import QueueSlots, SlotPool
 
 
 class Measured:
@@ -55,7 +55,7 @@ def test_resumes_after_suspension() -> None:
 
 
 def test_prefetches_only_from_backlog() -> None:
-    slots = ExclusiveSlots(10, Measured().run(jobs=5_000))
+    slots = QueueSlots(SlotPool({"q": 1}, concurrency=10, prefetch=Measured().run(jobs=5_000)), "q")
     assert (slots.free(), slots.is_prefetching()) == (10, False)
     slots.fetch_finished(is_backlogged=True)
     assert (slots.free(), slots.is_prefetching()) == (110, True)
@@ -65,16 +65,16 @@ def test_prefetches_only_from_backlog() -> None:
 
 def test_queues_divide_prefetched_jobs_and_start_them_by_weight() -> None:
     pool = SlotPool({"a": 3, "b": 1, "idle": 1}, concurrency=1, prefetch=Measured().run(jobs=5_000))
-    pool.acquire("idle")
+    QueueSlots(pool, "idle").acquire()
     for name in "ab":
-        pool.fetch_finished(name, is_backlogged=True)
+        QueueSlots(pool, name).fetch_finished(is_backlogged=True)
     shares = pool.shares()
     assert shares == {"a": 75, "b": 25}
-    assert (pool.fetch_limit("idle"), pool.is_prefetching("idle")) == (1, False)
+    assert (QueueSlots(pool, "idle").free(), QueueSlots(pool, "idle").is_prefetching()) == (1, False)
     for name in Counter(shares).elements():
-        assert not pool.acquire(name)
+        assert not QueueSlots(pool, name).acquire()
     started = []
     for _ in range(20):
-        pool.release()
+        QueueSlots(pool, "a").release()
         started.append(pool.next_waiting())
     assert Counter(started) == {"a": 15, "b": 5}

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from echomq.errors import InvalidNameError, InvalidOptionError
-from echomq.worker.fetch.slots import ShardRotation, ShardSlots, SlotPool, check_weights
+from echomq.worker.fetch.slots import QueueSlots, ShardRotation, ShardSlots, SlotPool, check_weights
 from tests.support.fakes import FakeClock
 
 WEIGHTS = {"critical": 6, "default": 3, "low": 1}
@@ -15,31 +15,31 @@ WEIGHTS = {"critical": 6, "default": 3, "low": 1}
 
 def mark_backlogged(slots: SlotPool, *queues: str) -> None:
     for queue in queues:
-        slots.fetch_finished(queue, is_backlogged=True)
+        QueueSlots(slots, queue).fetch_finished(is_backlogged=True)
 
 
 def run_one_by_one(slots: SlotPool, queues: list[str], starts: int) -> Counter[str]:
     """Run jobs one at a time. Queues are tried in reverse, so that polling order cannot explain the result."""
     started: Counter[str] = Counter()
     for _ in range(starts):
-        queue = next(queue for queue in reversed(queues) if slots.fetch_limit(queue))
-        assert slots.acquire(queue)
-        slots.release()
+        queue = next(queue for queue in reversed(queues) if QueueSlots(slots, queue).free())
+        assert QueueSlots(slots, queue).acquire()
+        QueueSlots(slots, queue).release()
         started[queue] += 1
     return started
 
 
 def test_single_queue_gets_all_slots() -> None:
     slots = SlotPool({"mail": 1}, concurrency=100)
-    assert slots.fetch_limit("mail") == 100
+    assert QueueSlots(slots, "mail").free() == 100
     mark_backlogged(slots, "mail")
-    assert slots.fetch_limit("mail") == 100
+    assert QueueSlots(slots, "mail").free() == 100
 
 
 def test_free_slots_are_divided_by_weight() -> None:
     slots = SlotPool(WEIGHTS, concurrency=100)
     mark_backlogged(slots, *WEIGHTS)
-    assert {queue: slots.fetch_limit(queue) for queue in WEIGHTS} == {"critical": 60, "default": 30, "low": 10}
+    assert {queue: QueueSlots(slots, queue).free() for queue in WEIGHTS} == {"critical": 60, "default": 30, "low": 10}
 
 
 def test_single_slot_rotates_by_weight() -> None:
@@ -51,18 +51,18 @@ def test_single_slot_rotates_by_weight() -> None:
 def test_unused_share_goes_to_other_queues() -> None:
     slots = SlotPool(WEIGHTS, concurrency=90)
     mark_backlogged(slots, "critical", "default")
-    assert (slots.fetch_limit("critical"), slots.fetch_limit("default")) == (60, 30)
-    slots.fetch_finished("critical", is_backlogged=False)
-    assert slots.fetch_limit("default") == 90
+    assert (QueueSlots(slots, "critical").free(), QueueSlots(slots, "default").free()) == (60, 30)
+    QueueSlots(slots, "critical").fetch_finished(is_backlogged=False)
+    assert QueueSlots(slots, "default").free() == 90
 
 
 def test_reserved_slots_are_unavailable_to_other_queues() -> None:
     slots = SlotPool({"a": 1, "b": 1}, concurrency=10)
-    slots.reserve("a", 10)
+    QueueSlots(slots, "a").reserve(10)
     mark_backlogged(slots, "b")
-    assert slots.fetch_limit("b") == 0
-    slots.fetch_finished("a", is_backlogged=False)
-    assert slots.fetch_limit("b") == 10
+    assert QueueSlots(slots, "b").free() == 0
+    QueueSlots(slots, "a").fetch_finished(is_backlogged=False)
+    assert QueueSlots(slots, "b").free() == 10
 
 
 def test_idle_queue_earns_no_credit() -> None:
@@ -77,14 +77,14 @@ def test_idle_queue_earns_no_credit() -> None:
 def test_idle_queue_may_fetch_one_job_without_free_slot() -> None:
     slots = SlotPool({"busy": 1, "idle": 1}, concurrency=2)
     mark_backlogged(slots, "busy")
-    assert slots.acquire("busy")
-    assert slots.acquire("busy")
-    assert slots.fetch_limit("busy") == 0
-    assert slots.fetch_limit("idle") == 1
-    assert not slots.acquire("idle"), "the job has to wait for a slot"
-    assert slots.fetch_limit("idle") == 0, "only one job may wait"
+    assert QueueSlots(slots, "busy").acquire()
+    assert QueueSlots(slots, "busy").acquire()
+    assert QueueSlots(slots, "busy").free() == 0
+    assert QueueSlots(slots, "idle").free() == 1
+    assert not QueueSlots(slots, "idle").acquire(), "the job has to wait for a slot"
+    assert QueueSlots(slots, "idle").free() == 0, "only one job may wait"
     assert slots.next_waiting() is None
-    slots.release()
+    QueueSlots(slots, "busy").release()
     assert slots.next_waiting() == "idle"
     assert slots.running == 2
     assert slots.next_waiting() is None
@@ -92,56 +92,56 @@ def test_idle_queue_may_fetch_one_job_without_free_slot() -> None:
 
 def test_discarding_waiting_job_allows_next_fetch() -> None:
     slots = SlotPool({"busy": 1, "idle": 1}, concurrency=1)
-    assert slots.acquire("busy")
-    assert not slots.acquire("idle")
+    assert QueueSlots(slots, "busy").acquire()
+    assert not QueueSlots(slots, "idle").acquire()
     slots.discard_waiting("idle")
-    assert slots.fetch_limit("idle") == 1
-    slots.release()
+    assert QueueSlots(slots, "idle").free() == 1
+    QueueSlots(slots, "busy").release()
     assert slots.next_waiting() is None
 
 
 def test_long_polled_job_cannot_take_reserved_slot() -> None:
     slots = SlotPool({"a": 1, "b": 1, "c": 1}, concurrency=3)
-    slots.reserve("a", 3)
-    assert not slots.acquire("b"), "a long poll has no reservation"
-    assert not slots.acquire("c")
+    QueueSlots(slots, "a").reserve(3)
+    assert not QueueSlots(slots, "b").acquire(), "a long poll has no reservation"
+    assert not QueueSlots(slots, "c").acquire()
     assert slots.next_waiting() is None
-    assert [slots.acquire("a") for _ in range(2)] == [True, True]
-    slots.fetch_finished("a", is_backlogged=False)
+    assert [QueueSlots(slots, "a").acquire() for _ in range(2)] == [True, True]
+    QueueSlots(slots, "a").fetch_finished(is_backlogged=False)
     assert slots.next_waiting() == "b", "the unused reservation was released"
     assert slots.next_waiting() is None
-    slots.release()
+    QueueSlots(slots, "a").release()
     assert slots.next_waiting() == "c"
     assert slots.running == 3
 
 
 def test_reservation_is_limited_to_free_slots() -> None:
     slots = SlotPool({"busy": 1, "idle": 1}, concurrency=1)
-    assert slots.acquire("busy")
-    slots.reserve("idle", slots.fetch_limit("idle"))
-    assert not slots.acquire("idle")
-    slots.fetch_finished("idle", is_backlogged=False)
+    assert QueueSlots(slots, "busy").acquire()
+    QueueSlots(slots, "idle").reserve(QueueSlots(slots, "idle").free())
+    assert not QueueSlots(slots, "idle").acquire()
+    QueueSlots(slots, "idle").fetch_finished(is_backlogged=False)
     assert slots.running == 1
 
 
 def test_tracks_several_waiting_jobs_per_queue() -> None:
     slots = SlotPool({"a": 1, "b": 1}, concurrency=1)
-    assert slots.acquire("a")
-    assert [slots.acquire("b") for _ in range(3)] == [False, False, False]
+    assert QueueSlots(slots, "a").acquire()
+    assert [QueueSlots(slots, "b").acquire() for _ in range(3)] == [False, False, False]
     slots.discard_waiting("b")
     for _ in range(2):
-        slots.release()
+        QueueSlots(slots, "b").release()
         assert slots.next_waiting() == "b"
-    slots.release()
+    QueueSlots(slots, "b").release()
     assert slots.next_waiting() is None
 
 
 def test_strict_priority_gives_all_slots_to_first_backlogged_queue() -> None:
     slots = SlotPool(WEIGHTS, concurrency=10, strict=True)
     mark_backlogged(slots, *WEIGHTS)
-    assert {queue: slots.fetch_limit(queue) for queue in WEIGHTS} == {"critical": 10, "default": 0, "low": 0}
-    slots.fetch_finished("critical", is_backlogged=False)
-    assert {queue: slots.fetch_limit(queue) for queue in WEIGHTS} == {"critical": 10, "default": 10, "low": 0}
+    assert {queue: QueueSlots(slots, queue).free() for queue in WEIGHTS} == {"critical": 10, "default": 0, "low": 0}
+    QueueSlots(slots, "critical").fetch_finished(is_backlogged=False)
+    assert {queue: QueueSlots(slots, queue).free() for queue in WEIGHTS} == {"critical": 10, "default": 10, "low": 0}
 
 
 @given(
@@ -153,9 +153,9 @@ def test_shares_add_up_to_free_slots(weights: dict[str, int], concurrency: int, 
     slots = SlotPool(weights, concurrency=concurrency)
     mark_backlogged(slots, *weights)
     for queue in starts:
-        if queue in weights and slots.fetch_limit(queue):
-            slots.acquire(queue)
-    assert sum(slots.fetch_limit(queue) for queue in weights) == slots.free
+        if queue in weights and QueueSlots(slots, queue).free():
+            QueueSlots(slots, queue).acquire()
+    assert sum(QueueSlots(slots, queue).free() for queue in weights) == slots.free
 
 
 @given(st.dictionaries(st.sampled_from("abcd"), st.integers(1, 20), min_size=2), st.integers(1, 7))
@@ -197,7 +197,7 @@ def test_shard_that_caught_up_gets_no_turn_until_it_asks() -> None:
     for shard in queue.shards:
         shard.fetch_finished(is_backlogged=False)
     assert queue.free() == [0, 0, 0]
-    assert not queue.pool.is_backlogged("q")
+    assert not queue.pool.queues["q"].is_backlogged
     queue.shards[2].request_turn()
     assert queue.free() == [0, 0, 10]
 
@@ -215,7 +215,7 @@ def test_late_reply_does_not_release_the_reservation_of_another_shard() -> None:
 def test_shard_keeps_its_turn_while_the_whole_queue_is_limited() -> None:
     queue = ShardedQueue()
     queue.shards[0].yield_share()
-    assert not queue.pool.is_backlogged("q")
+    assert not queue.pool.queues["q"].is_backlogged
     for shard in reversed(queue.shards):
         shard.request_turn()
     assert queue.free() == [10, 0, 0]
