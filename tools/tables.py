@@ -31,7 +31,7 @@ STATE_CHANGES = [
     (None, "run_schedule", StoredState.PENDING),
     (None, "fire_repeats", StoredState.PENDING),
     (StoredState.PENDING, "claim", StoredState.ACTIVE),
-    (StoredState.PENDING, "claim_many", StoredState.ACTIVE),
+    (StoredState.PENDING, "take", StoredState.ACTIVE),
     (StoredState.PENDING, "complete", None),  # a late ack of a reaped job that is still unclaimed
     (StoredState.PENDING, "complete_many", None),
     (StoredState.PENDING, "complete_recorded", None),

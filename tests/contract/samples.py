@@ -20,7 +20,7 @@ from echomq.protocol.attempt.calls import (
     update_progress,
 )
 from echomq.protocol.call import Call
-from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
+from echomq.protocol.claim.calls import claim, gbclaim, gclaim, gwclaim, take, wake
 from echomq.protocol.declarations.calls import declare
 from echomq.protocol.enqueue.calls import (
     enqueue,
@@ -190,7 +190,6 @@ UNCHECKED_KEYS: Final[dict[str, frozenset[str]]] = {
 
 TOLERATES_CORRUPT_ROWS: Final = frozenset(
     {
-        "claim_many",
         "promote",
         "reap",
         "complete_many",
@@ -403,10 +402,6 @@ SAMPLES: Final = (
     ),
     Sample("claim", lambda c: (c.seed().pending(J1).pending(J2), claim(c.keys, lease_ms=HOUR))),
     Sample("is_paused", lambda c: (c.seed().paused(), is_paused(c.keys))),
-    Sample(
-        "claim_many",
-        lambda c: (c.seed().pending(J1).pending(J2).pending(J3), claim_many(c.keys, lease_ms=HOUR, size=2)),
-    ),
     Sample(
         "complete", lambda c: (_with_subkeys(_child(c)), complete(c.keys, J1, _ONE, result=b"r", result_ttl_ms=HOUR))
     ),

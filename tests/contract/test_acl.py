@@ -18,7 +18,7 @@ from echomq.protocol import CancelRequested, Claimed, Completed
 from echomq.protocol.attempt.calls import update_progress
 from echomq.protocol.call import Call, ErrorReply, Reply, Transition, reply_error
 from echomq.protocol.catalog import TRANSITIONS
-from echomq.protocol.claim.calls import claim_many
+from echomq.protocol.claim.calls import take
 from echomq.protocol.enqueue.calls import ENQUEUE
 from echomq.protocol.jobs.calls import cancel
 from echomq.protocol.maintenance.calls import reap
@@ -37,7 +37,7 @@ SOURCE = Path(echomq.__file__).parent
 # The transitions that need more than the producer role.
 ADMIN_TRANSITIONS = {"obliterate", "repair"}
 WORKER_TRANSITIONS = {
-    *("claim", "claim_many", "gclaim", "gbclaim", "gwclaim", "take"),
+    *("claim", "gclaim", "gbclaim", "gwclaim", "take"),
     *("complete", "complete_many", "complete_recorded", "retry", "reap", "greap_group", "gpause", "pause_for"),
     "finish_relay",
     *("report_worker", "record_series", "set_control", "campaign", "lead_sweeps"),
@@ -167,7 +167,7 @@ def test_denied_read_is_not_mistaken_for_corruption(case: Case, user_connection:
     seed = case.seed().pending(J1).active(J2, 1, expires=-1)
     case.given(seed)
     revoke(case, "-hmget")
-    for call in (claim_many(case.keys, lease_ms=HOUR, size=5), reap(case.keys)):
+    for call in (take(case.keys, lease_ms=HOUR, size=5), reap(case.keys)):
         reply = send(user_connection, call)
         assert isinstance(reply, ErrorReply)
         assert isinstance(reply_error(call.transition, "q", reply), NoPermissionError)

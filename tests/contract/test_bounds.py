@@ -7,7 +7,7 @@ import pytest
 from echomq.protocol.ack.calls import complete, retry
 from echomq.protocol.attempt.calls import mark_started
 from echomq.protocol.call import Call
-from echomq.protocol.claim.calls import claim, claim_many, take
+from echomq.protocol.claim.calls import claim, take
 from echomq.protocol.jobs.calls import cancel, remove
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import promote, purge, reap, repair
@@ -47,7 +47,7 @@ def populate(seed: Seed, state: str, count: int) -> Seed:
 BULK: list[tuple[str, str, Callable[[QueueKeys], Call[object]]]] = [
     ("drain", "pending", drain),
     ("drain", "scheduled", lambda keys: drain(keys, schedule=True)),
-    ("claim_many", "pending", lambda keys: claim_many(keys, lease_ms=HOUR, size=1000)),
+    ("take", "pending", lambda keys: take(keys, lease_ms=HOUR, size=1000)),
     ("promote", "scheduled", lambda keys: promote(keys, limit=1000)),
     ("reap", "active", lambda keys: reap(keys, limit=1000, max_attempts=1)),
     ("purge", "dead", lambda keys: purge(keys, age_ms=0, limit=1000)),

@@ -9,8 +9,8 @@ from echomq._utils.errors import CorruptCounterError
 from echomq.protocol import Completed, Completion, Corrupt, Stale
 from echomq.protocol.ack.calls import complete, complete_many, delay, release, retry
 from echomq.protocol.call import ErrorReply
-from echomq.protocol.claim.calls import claim, claim_many
-from echomq.protocol.claim.records import ClaimedMany
+from echomq.protocol.claim.calls import claim, take
+from echomq.protocol.claim.records import Taken
 from echomq.protocol.jobs.calls import promote_now, remove, reprocess
 from echomq.protocol.jobs.records import Removed
 from echomq.protocol.maintenance.calls import promote, purge, reap, repair
@@ -212,12 +212,12 @@ def test_reap_dead_letters_job_with_invalid_counter(case: Case, field: str, valu
 
 
 @invalid_integers
-def test_claim_many_dead_letters_job_with_invalid_attempts(case: Case, value: bytes) -> None:
+def test_take_dead_letters_job_with_invalid_attempts(case: Case, value: bytes) -> None:
     seed = case.seed().pending(J1, value).pending(J2)
     case.given(seed)
     text = b"ERR the field attempts of %b is not a valid integer" % case.keys.job(J1)
-    verdict = case.body.run(claim_many(case.keys, lease_ms=HOUR, size=5))
-    assert isinstance(verdict, ClaimedMany)
+    verdict = case.body.run(take(case.keys, lease_ms=HOUR, size=5))
+    assert isinstance(verdict, Taken)
     assert [item.job_id for item in verdict.jobs] == [J2]
     assert verdict.corrupt == (J1,)
     case.assert_state(seed.copy().dead(J1, last_error=text, died_at=0).active(J2, 1, expires=1))

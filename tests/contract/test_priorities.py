@@ -8,7 +8,7 @@ import pytest
 from echomq.protocol import Claimed, Completion, NewJob, NewSchedule
 from echomq.protocol.ack.calls import complete, complete_many, delay, release, retry
 from echomq.protocol.call import Call
-from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, take
+from echomq.protocol.claim.calls import claim, gbclaim, gclaim, take
 from echomq.protocol.enqueue.calls import enqueue, enqueue_in, enqueue_many, genqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import promote_now, reprocess
@@ -105,7 +105,7 @@ def test_claims_serve_higher_priorities_first_and_equal_ones_by_id(case: Case, l
     first = case.body.run(single)
     assert isinstance(first, Claimed)
     assert first.job_id == J5
-    case.body.run(claim_many(keys, lease_ms=HOUR, size=3) if lane is None else gbclaim(keys, lease_ms=HOUR, size=3))
+    case.body.run(take(keys, lease_ms=HOUR, size=3) if lane is None else gbclaim(keys, lease_ms=HOUR, size=3))
     assert scores(case, lane) == {J4.encode(): 0, J1.encode(): 1}
 
 

@@ -7,7 +7,7 @@ import pytest
 from echomq.protocol import Completion, NewJob, Scheduled
 from echomq.protocol.ack.calls import complete, complete_many, delay, release, retry
 from echomq.protocol.call import Call
-from echomq.protocol.claim.calls import claim, claim_many, gclaim
+from echomq.protocol.claim.calls import claim, gclaim, take
 from echomq.protocol.enqueue.calls import enqueue, enqueue_at, enqueue_in, enqueue_many, genqueue
 from echomq.protocol.jobs.calls import promote_now, remove, reprocess
 from echomq.protocol.lanes.calls import glimit, gresume
@@ -68,7 +68,7 @@ NO_WAKEUP: dict[str, Build] = {
     "delay": lambda c: (c.seed().active(J1, 1, expires=1), delay(c.keys, J1, ONE, delay_ms=HOUR)),
     "remove": lambda c: (c.seed().pending(J1).pending(J2), remove(c.keys, J1)),
     "claim": lambda c: (c.seed().pending(J1).pending(J2), claim(c.keys, lease_ms=HOUR)),
-    "claim_many": lambda c: (c.seed().pending(J1).pending(J2), claim_many(c.keys, lease_ms=HOUR, size=1)),
+    "take": lambda c: (c.seed().pending(J1).pending(J2), take(c.keys, lease_ms=HOUR, size=1)),
     "gclaim": lambda c: (c.seed().pending(J1, group=red).pending(J2, group=red), gclaim(c.keys, lease_ms=HOUR)),
     "promote ghosts": lambda c: (c.seed().member(c.keys.schedule, J1, -1), promote(c.keys)),
     "a parent not yet released": lambda c: (

@@ -11,8 +11,7 @@ from echomq.protocol.ack.calls import complete, complete_many, complete_recorded
 from echomq.protocol.ack.records import Retention
 from echomq.protocol.attempt.calls import extend, extend_many
 from echomq.protocol.call import Call
-from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
-from echomq.protocol.claim.records import ClaimedMany
+from echomq.protocol.claim.calls import claim, gbclaim, gclaim, gwclaim, take, wake
 from echomq.protocol.enqueue.calls import enqueue, enqueue_many, genqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import reprocess
@@ -56,7 +55,7 @@ class Workload:
                 self.take,
                 self.claim,
             ],
-            *[self.claim_many, self.complete, self.complete, self.complete_many, self.fail, self.release],
+            *[self.take, self.complete, self.complete, self.complete_many, self.fail, self.release],
             *[self.extend, self.run_maintenance, self.claim_lanes, self.wake],
         )
 
@@ -152,11 +151,6 @@ class Workload:
     def claim(self) -> None:
         verdict = self.client.run(claim(self.keys, lease_ms=self._lease_ms()))
         self._record_leases([verdict] if isinstance(verdict, Claimed) else [])
-
-    def claim_many(self) -> None:
-        verdict = self.client.run(claim_many(self.keys, lease_ms=self._lease_ms(), size=3))
-        assert isinstance(verdict, ClaimedMany)
-        self._record_leases(verdict.jobs)
 
     def claim_lanes(self) -> None:
         verdict = self.client.run(gclaim(self.keys, lease_ms=self._lease_ms()))

@@ -27,8 +27,8 @@ from echomq.protocol.ack.records import Delayed
 from echomq.protocol.attempt.calls import add_log, extend, extend_many, update_progress
 from echomq.protocol.attempt.records import Extended, Logged, NotExtended
 from echomq.protocol.call import ErrorReply
-from echomq.protocol.claim.calls import claim, claim_many
-from echomq.protocol.claim.records import ClaimedMany
+from echomq.protocol.claim.calls import claim, take
+from echomq.protocol.claim.records import Taken
 from echomq.protocol.enqueue.calls import enqueue, enqueue_in
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import remove, reprocess, update_data
@@ -188,7 +188,7 @@ def test_queue_pause(case: Case) -> None:
     enqueue_all(case, J1)
     case.body.run(pause(case.keys))
     assert case.body.run(is_paused(case.keys)) is True
-    case.assert_no_change(claim_many(case.keys, lease_ms=HOUR, size=9), Paused())
+    case.assert_no_change(take(case.keys, lease_ms=HOUR, size=9), Paused())
     case.body.run(resume(case.keys))
     assert case.body.run(claim(case.keys, lease_ms=HOUR)) == Claimed(J1, b"p", ONE)
 
@@ -270,24 +270,26 @@ def test_extend_locks_batch(case: Case) -> None:
 
 def test_batch_claim(case: Case) -> None:
     enqueue_all(case, J3, J1, J2)
-    verdict = case.body.run(claim_many(case.keys, lease_ms=HOUR, size=2))
-    assert verdict == ClaimedMany((Claimed(J1, b"p", ONE), Claimed(J2, b"p", ONE)), remaining=1)
+    verdict = case.body.run(take(case.keys, lease_ms=HOUR, size=2))
+    assert verdict == Taken(
+        (Claimed(J1, b"p", ONE), Claimed(J2, b"p", ONE)), more=True, full=False, due=False, wait_ms=0
+    )
     assert len({job.at_ms for job in case.body.run_exact(browse(case.keys, SetName.ACTIVE)).jobs}) == 1
 
 
 def test_batch_claim_short(case: Case) -> None:
-    call = claim_many(case.keys, lease_ms=HOUR, size=9)
-    case.assert_no_change(call, ClaimedMany((), remaining=0))
+    call = take(case.keys, lease_ms=HOUR, size=9)
+    case.assert_no_change(call, Taken((), more=False, full=False, due=False, wait_ms=0))
     enqueue_all(case, J1)
     case.body.run(pause(case.keys))
     case.assert_no_change(call, Paused())
     case.body.run(resume(case.keys))
-    assert case.body.run(call) == ClaimedMany((Claimed(J1, b"p", ONE),), remaining=0)
+    assert case.body.run(call) == Taken((Claimed(J1, b"p", ONE),), more=False, full=False, due=False, wait_ms=0)
 
 
 def test_batch_partial_failure(case: Case) -> None:
     enqueue_all(case, J1, J2, J3)
-    case.body.run(claim_many(case.keys, lease_ms=HOUR, size=3))
+    case.body.run(take(case.keys, lease_ms=HOUR, size=3))
     case.body.run(retry(case.keys, J2, ONE, delay_ms=HOUR, max_attempts=3, error="e"))
     assert case.body.run(complete(case.keys, J1, ONE)) == Completed(J1)
     assert case.body.run(complete(case.keys, J3, ONE)) == Completed(J3)
@@ -296,7 +298,7 @@ def test_batch_partial_failure(case: Case) -> None:
 
 def test_batch_delay(case: Case) -> None:
     enqueue_all(case, J1)
-    case.body.run(claim_many(case.keys, lease_ms=HOUR, size=1))
+    case.body.run(take(case.keys, lease_ms=HOUR, size=1))
     assert case.body.run(delay(case.keys, J1, ONE, delay_ms=HOUR)) == Delayed(J1)
     case.assert_state(case.seed().scheduled(J1, 1, due=1))
     case.body.advance(1)

@@ -7,8 +7,7 @@ from echomq.protocol.ack.calls import complete, delay, release, retry
 from echomq.protocol.ack.records import Delayed, Released
 from echomq.protocol.attempt.calls import extend
 from echomq.protocol.attempt.records import Extended
-from echomq.protocol.claim.calls import claim, claim_many, take
-from echomq.protocol.claim.records import ClaimedMany
+from echomq.protocol.claim.calls import claim, take
 from echomq.protocol.enqueue.calls import enqueue, enqueue_at, enqueue_in, enqueue_many, genqueue
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import remove, reprocess
@@ -206,7 +205,7 @@ def test_pause_applies_to_both_clients(echo: Case, foreign: ForeignClient) -> No
     foreign.connection.execute("HDEL", foreign.key("meta"), "paused")
     foreign.connection.execute("HSET", foreign.key("meta"), "paused", "1")
     assert echo.body.run(is_paused(echo.keys)) is True
-    assert not isinstance(echo.body.run(claim_many(echo.keys, lease_ms=HOUR, size=1)), ClaimedMany)
+    assert not isinstance(echo.body.run(take(echo.keys, lease_ms=HOUR, size=1)), Taken)
 
 
 def test_foreign_lock_key_blocks_remove(echo: Case, foreign: ForeignClient) -> None:
@@ -247,7 +246,7 @@ def test_unknown_fields_survive_every_transition(echo: Case, foreign: ForeignCli
         lambda: body.run(claim(keys, lease_ms=HOUR)),
         lambda: body.run(extend(keys, J1, ONE, lease_ms=HOUR)),
         lambda: body.run(release(keys, J1, ONE)),
-        lambda: body.run(claim_many(keys, lease_ms=HOUR, size=1)),
+        lambda: body.run(take(keys, lease_ms=HOUR, size=1)),
         lambda: body.run(retry(keys, J1, TWO, delay_ms=0, max_attempts=9, error="e")),
         lambda: body.run(promote(keys)),
         lambda: body.run(claim(keys, lease_ms=HOUR)),
@@ -400,6 +399,8 @@ def test_partial_row_created_from_ghost_is_never_served(echo: Case, foreign: For
     foreign.connection.execute("DEL", foreign.row(J1))
     assert foreign.promote() == 1, "the foreign promote creates a partial row"
     assert foreign.fields(J1) == {b"state": b"pending"}
-    assert echo.body.run(claim_many(echo.keys, lease_ms=HOUR, size=5)) == ClaimedMany((), remaining=0)
+    assert echo.body.run(take(echo.keys, lease_ms=HOUR, size=5)) == Taken(
+        (), more=False, full=False, due=False, wait_ms=0
+    )
     assert echo.body.run(enqueue(echo.keys, J1, b"again")) == Enqueued(J1)
     echo.assert_state_except_wakeups(echo.seed().pending(J1, payload=b"again"))

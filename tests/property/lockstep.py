@@ -21,8 +21,8 @@ from echomq.protocol.attempt.calls import (
     update_progress,
 )
 from echomq.protocol.call import Call
-from echomq.protocol.claim.calls import claim, claim_many
-from echomq.protocol.claim.records import ClaimedMany
+from echomq.protocol.claim.calls import claim, take
+from echomq.protocol.claim.records import Taken
 from echomq.protocol.enqueue.calls import enqueue, enqueue_at, enqueue_in, enqueue_many
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule, update_data
@@ -119,10 +119,10 @@ class LockStep(CombinationRules, ScheduleRules):
             )
 
     @rule(lease=leases, size=st.sampled_from([1, 2, 5]))
-    def claim_many(self, lease: int, size: int) -> None:
+    def claim_batch(self, lease: int, size: int) -> None:
         before, leased = QueueView(self.keys, self.state), self.members(self.keys.active)
-        verdict = self.step(claim_many(self.keys, lease_ms=lease * HOUR, size=size))
-        if isinstance(verdict, ClaimedMany):
+        verdict = self.step(take(self.keys, lease_ms=lease * HOUR, size=size))
+        if isinstance(verdict, Taken):
             self.check_concurrency_limit(before, len(verdict.jobs))
             for claimed in verdict.jobs:
                 assert claimed.job_id.encode() not in leased or claimed.job_id.encode() in self.reused_ids, (
@@ -180,7 +180,7 @@ class LockStep(CombinationRules, ScheduleRules):
         job, token = self.holder(choice)
         self.step(retry(self.keys, job, token, delay_ms=0, max_attempts=0, error="fatal"))
         self.step(reprocess(self.keys, job, reset_attempts=fresh))
-        self.step(claim_many(self.keys, lease_ms=HOUR, size=5))
+        self.step(take(self.keys, lease_ms=HOUR, size=5))
 
     @rule(choice=holders, unstarted=st.booleans())
     def release(self, choice: tuple[int, int], unstarted: bool) -> None:

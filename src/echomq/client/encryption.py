@@ -105,7 +105,7 @@ ENCRYPTED_ARGS: Final[Mapping[str, Mapping[str, Callable[[Keyring, bytes], bytes
 # A move leaves jobs encrypted. Long polls and result waiters have no runner, so their callers decrypt.
 _DECRYPTED_REPLIES: Final = frozenset(
     {
-        *("claim", "claim_many", "gclaim", "gwclaim", "gbclaim", "take", "take_notices"),
+        *("claim", "gclaim", "gwclaim", "gbclaim", "take", "take_notices"),
         *("get_job", "get_attempt_info", "get_result", "get_children", "load_journal", "logs", "read_output"),
         *("get_workflow", "get_workflow_nodes", "list_workflows", "list_schedules", "read_history", "scan_jobs"),
     }

@@ -7,7 +7,7 @@ import pytest
 from echomq.protocol import Claimed, NewJob, Taken
 from echomq.protocol.ack.calls import complete, release
 from echomq.protocol.call import Call
-from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
+from echomq.protocol.claim.calls import claim, gbclaim, gclaim, gwclaim, take, wake
 from echomq.protocol.enqueue.calls import enqueue_many, genqueue
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import gdrain, gpause, gresume
@@ -26,7 +26,6 @@ PAIR = RateLimit(1, HOUR, burst=2)
 
 FLAT_CLAIMS: dict[str, Callable[[QueueKeys], Call[object]]] = {
     "claim": lambda keys: claim(keys, lease_ms=9 * HOUR),
-    "claim_many": lambda keys: claim_many(keys, lease_ms=9 * HOUR, size=5),
     "take": lambda keys: take(keys, lease_ms=9 * HOUR, size=5),
 }
 LANE_CLAIMS: dict[str, Callable[[QueueKeys], Call[object]]] = {

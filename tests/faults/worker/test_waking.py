@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from echomq import Backoff, Context, EchoMQ, Worker
 from echomq.errors import ServerError
 from echomq.protocol import NewJob
-from echomq.protocol.claim.calls import claim_many
-from echomq.protocol.claim.records import ClaimedMany
+from echomq.protocol.claim.calls import take
+from echomq.protocol.claim.records import Claimed, Taken
 from echomq.protocol.enqueue.calls import enqueue
 from echomq.worker import WorkerOptions
 from tests.support.server_probe import ServerProbe, open_probe, record_commands
@@ -83,17 +83,17 @@ class Arrival:
 
     async def trigger(self) -> None: ...
 
-    async def claim_elsewhere(self, count: int = K, *, lane: str | None = None) -> ClaimedMany:
+    async def claim_elsewhere(self, count: int = K, *, lane: str | None = None) -> tuple[Claimed, ...]:
         """Enqueue jobs and claim them on behalf of another client."""
         for _ in range(count):
             await self.jobs.enqueue(b"held", lane=lane)
         if lane is not None:
             await self.lanes.claim_lane(lease_ms=HOUR_MS)
-            return ClaimedMany((), 0)
-        verdict = await self.session.aio.run(claim_many(self.jobs.keys, lease_ms=HOUR_MS, size=count))
-        assert isinstance(verdict, ClaimedMany)
+            return ()
+        verdict = await self.session.aio.run(take(self.jobs.keys, lease_ms=HOUR_MS, size=count))
+        assert isinstance(verdict, Taken)
         assert len(verdict.jobs) == count
-        return verdict
+        return verdict.jobs
 
 
 class Flat(Arrival):
@@ -143,7 +143,7 @@ class Promotion(Arrival):
 
 class Recovery(Arrival):
     async def prepare(self) -> None:
-        self.claimed = (await self.claim_elsewhere()).jobs
+        self.claimed = await self.claim_elsewhere()
 
     async def trigger(self) -> None:
         for claimed in self.claimed:
@@ -155,7 +155,7 @@ class Recovery(Arrival):
 
 class Release(Arrival):
     async def prepare(self) -> None:
-        self.claimed = (await self.claim_elsewhere()).jobs
+        self.claimed = await self.claim_elsewhere()
 
     async def trigger(self) -> None:
         for claimed in self.claimed:

@@ -19,7 +19,7 @@ from echomq.protocol.attempt.calls import (
     update_progress,
 )
 from echomq.protocol.call import Call
-from echomq.protocol.claim.calls import claim, claim_many, gbclaim, gclaim, gwclaim, take, wake
+from echomq.protocol.claim.calls import claim, gbclaim, gclaim, gwclaim, take, wake
 from echomq.protocol.enqueue.calls import enqueue, enqueue_at, enqueue_in, enqueue_many, genqueue
 from echomq.protocol.ids import MAX_ID_TIMESTAMP_MS, BrandedId, JobId
 from echomq.protocol.jobs.calls import MAX_REASON_BYTES, cancel, remove, reschedule, update_data
@@ -102,8 +102,6 @@ NUMBERS: dict[str, tuple[CallBuilder, int, int]] = {
     "add_log keep": (lambda n: add_log(KEYS, JOB, b"", keep=n), 1, MAX_INT),
     "browse limit": (lambda n: browse(KEYS, SetName.DEAD, limit=n), 1, MAX_BATCH_SIZE),
     "claim lease": (lambda n: claim(KEYS, lease_ms=n), 1, MAX_LEASE_MS),
-    "claim_many lease": (lambda n: claim_many(KEYS, lease_ms=n, size=1), 1, MAX_LEASE_MS),
-    "claim_many size": (lambda n: claim_many(KEYS, lease_ms=1, size=n), 1, MAX_BATCH_SIZE),
     "complete ttl": (lambda n: complete(KEYS, JOB, TOKEN, result_ttl_ms=n), 0, MAX_INT),
     "complete_many ttl": (lambda n: complete_many(KEYS, [Completion(JOB, TOKEN, b"", n)]), 0, MAX_INT),
     "delay in": (lambda n: delay(KEYS, JOB, TOKEN, delay_ms=n), 0, MAX_INT),

@@ -11,11 +11,10 @@ from msgspec.structs import replace
 from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Arg, Call, Reply, Transition
-from echomq.protocol.claim.records import Claimed, ClaimedMany, Empty, Taken
+from echomq.protocol.claim.records import Claimed, Empty, Taken
 from echomq.protocol.decoding import (
     MalformedReplyError,
     decode_int,
-    decode_job_id,
     decode_job_ids,
     decode_text,
     fixed_decoder,
@@ -49,39 +48,6 @@ def _decode_claim(reply: Reply) -> Claimed | Empty:
             return Claimed(JobId.from_server(job_id), payload, Token(token))
         case []:
             return Empty()
-        case _:
-            raise MalformedReplyError
-
-
-CLAIM_MANY = Transition(
-    name="claim_many",
-    keys=("pending", "active", "meta", "dead", "base"),
-    args=("lease_ms", "size"),
-    idempotent=False,
-)
-
-
-def claim_many(keys: QueueKeys, *, lease_ms: int, size: int) -> Call[ClaimedMany | Paused]:
-    """Lease up to `size` of the first jobs in the flat set. Not safe to retry."""
-    return CLAIM_MANY.for_queue(
-        keys, (check_lease(lease_ms), check_number("size", size, minimum=1, maximum=MAX_BATCH_SIZE)), _decode_claim_many
-    )
-
-
-def _decode_claim_many(reply: Reply) -> ClaimedMany | Paused:
-    match reply:
-        case [b"claimed" | b"empty", int(remaining), corrupt, list(jobs)]:
-            return ClaimedMany(tuple([_decode_flat_claim(job) for job in jobs]), remaining, decode_job_ids(corrupt))
-        case [b"paused"]:
-            return Paused()
-        case _:
-            raise MalformedReplyError
-
-
-def _decode_flat_claim(reply: Reply) -> Claimed:
-    match reply:
-        case [job_id, (bytes() | None) as payload, token]:
-            return Claimed(decode_job_id(job_id), payload, Token(decode_int(token)))
         case _:
             raise MalformedReplyError
 

@@ -25,20 +25,6 @@ class Empty(Struct, frozen=True):
     """No job is ready."""
 
 
-class ClaimedMany(Struct, frozen=True):
-    """The verdict of `claim_many`.
-
-    Attributes:
-        jobs: The claimed jobs in id order, possibly none. They share one lease deadline.
-        remaining: The number of jobs left in the flat set.
-        corrupt: Corrupt jobs that were dead-lettered instead.
-    """
-
-    jobs: tuple[Claimed, ...]
-    remaining: int
-    corrupt: tuple[JobId, ...] = ()
-
-
 class Taken(Struct, frozen=True):
     """The verdict of `take`.
 

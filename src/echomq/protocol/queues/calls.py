@@ -63,7 +63,7 @@ SET_CONCURRENCY = Transition(
 def set_concurrency(keys: QueueKeys, limit: int | None) -> Call[ConcurrencyUpdated]:
     """Set the maximum number of active jobs in the queue, or remove the limit with None.
 
-    `take` and `claim_many` enforce it. Jobs that are already active keep running. Safe to retry.
+    `take` enforces it. Jobs that are already active keep running. Safe to retry.
     """
     return SET_CONCURRENCY.for_queue(
         keys, (check_concurrency_limit("queue", limit),), fixed_decoder((1, ConcurrencyUpdated(limit)))

@@ -5,6 +5,6 @@
 -- Reply:
 --   `value`: any string if paused, otherwise null
 --
--- Call this before `claim`. `claim_many` and `take` check the flag themselves.
+-- Call this before `claim`. `take` checks the flag itself.
 
 return redis.call('HGET', meta_key, 'paused')

@@ -11,8 +11,7 @@ from echomq.protocol.attempt.calls import (
     mark_started,
 )
 from echomq.protocol.attempt.records import AttemptInfo, Extended, NotExtended
-from echomq.protocol.claim.calls import claim, claim_many, take, wake
-from echomq.protocol.claim.records import ClaimedMany
+from echomq.protocol.claim.calls import claim, take, wake
 from echomq.protocol.records import Token
 from tests.unit.protocol.cases.base import BASE, JOB, JOB_GONE, KEYS, OTHER_JOB, STALE, TOKEN, CallCase, call_case
 
@@ -26,15 +25,6 @@ CASES: tuple[CallCase, ...] = (
         ([], Empty()),
         ([JOB, b"p", 3], Claimed(JOB, b"p", TOKEN)),
         ([JOB, None, 3], Claimed(JOB, None, TOKEN)),
-    ),
-    call_case(
-        claim_many(KEYS, lease_ms=5, size=2),
-        "pending active meta dead .",
-        (5, 2),
-        ([b"paused"], Paused()),
-        ([b"empty", 4, [OTHER_JOB], []], ClaimedMany((), 4, (OTHER_JOB,))),
-        ([b"claimed", 0, [], [[JOB, b"p", 3]]], ClaimedMany((Claimed(JOB, b"p", TOKEN),), 0)),
-        ([b"claimed", 0, [], [[JOB, None, b"3"]]], ClaimedMany((Claimed(JOB, None, TOKEN),), 0)),
     ),
     call_case(
         complete(KEYS, JOB, TOKEN),

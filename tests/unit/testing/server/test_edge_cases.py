@@ -58,17 +58,6 @@ def test_claim_rejects_corrupt_row_without_consuming_jobs(client: RawClient) -> 
     assert client.members(client.keys.pending) == [client.job(1), client.job(2), client.job(3)]
 
 
-def test_claim_many_dead_letters_corrupt_row(client: RawClient) -> None:
-    client.database.execute("SET", client.job_key(client.job(1)), b"x")
-    client.database.execute("ZADD", client.keys.pending, 0, client.job(1))
-    client.enqueue(client.job(2))
-    client.enqueue(client.job(3))
-    keys = {name: getattr(client.keys, name) for name in ("pending", "active", "meta", "dead", "base")}
-    served = [[client.job(2), b"p", 1]]
-    assert client.send("claim_many", keys, {"lease_ms": 9, "size": 1}) == [b"claimed", 1, [client.job(1)], served]
-    assert client.members(client.keys.dead) == [client.job(1)]
-
-
 def test_child_completed_after_reap_counts_for_parent(client: RawClient) -> None:
     add_child(client, client.job(1), client.job(9))
     client.claim()
@@ -234,16 +223,6 @@ def test_claim_skips_ghosts(client: RawClient) -> None:
         client.database.execute("ZADD", client.keys.pending, 0, client.job(number))
     client.enqueue(client.job(99))
     assert client.claim() == [client.job(99), b"p", 1]
-
-
-def test_claim_many_respects_pause(client: RawClient) -> None:
-    client.enqueue(client.job(1))
-    assert client.send("pause", {"meta": client.keys.meta}, {}) == 1
-    before = client.database.snapshot()
-    keys = {name: getattr(client.keys, name) for name in ("pending", "active", "meta", "dead", "base")}
-    assert client.send("claim_many", keys, {"lease_ms": 9, "size": 1}) == [b"paused"]
-    assert client.send("is_paused", {"meta": client.keys.meta}, {}) == b"1"
-    assert client.database.snapshot() == before
 
 
 @pytest.mark.parametrize("lock", ["string", "field with a TTL", "field without a TTL, leased"])
