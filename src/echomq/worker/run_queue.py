@@ -207,7 +207,10 @@ class RunQueue:
         """Give a slot to the next waiting job, or else offer it to the fetchers."""
         slots = self.slots
         slots.prefetch.finished += 1
-        slots.release()  # This starts a waiting job of any queue, or wakes the fetchers of the backlogged queues.
+        if self.waiting and slots.pass_on():
+            self.start_next()
+        else:
+            slots.release()  # This starts a waiting job of any queue, or wakes the fetchers of the backlogged queues.
         if self.capacity.is_collecting and not slots.is_shared:  # A single queue also waits without a backlog.
             self._wake_fetcher_soon()
 

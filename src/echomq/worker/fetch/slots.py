@@ -260,6 +260,13 @@ class QueueSlots:
         pool.running += 1
         return True
 
+    def pass_on(self) -> bool:
+        """Give a finished job's slot to a waiting job, unless the pool has to choose one or has shrunk."""
+        if self.is_shared or self._pool.free < 0:
+            return False
+        self._pool.discard_waiting(self._queue)
+        return True
+
     def release(self) -> None:
         """Return a slot to the pool."""
         self._pool.running -= 1
