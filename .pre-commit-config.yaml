@@ -16,5 +16,5 @@ repos:
         name: generate the sync client
         entry: .venv/bin/python tools/generate_sync.py
         language: system
-        files: ^src/echomq/client/_a?sync/
+        files: ^src/echomq/.*[/_](aio|sync)\.py$
         pass_filenames: false

@@ -85,8 +85,8 @@ async def async_noop(user_id: int, subject: str) -> None: ...
 
 if __name__ == "__main__":  # What `echomq worker` runs. It has no flag for `record_metrics`.
     from echomq.cli import metrics_supervisor
-    from echomq.worker.runtime.config import RuntimeConfig
-    from echomq.worker.runtime.main import main, run_supervisor
+    from echomq.supervisor.config import RuntimeConfig
+    from echomq.supervisor.main import main, run_supervisor
 
     port = int(os.environ["PORT"]) or None
     tuning = {"concurrency": 1000} if os.environ["KIND"] == "async" else {}

@@ -153,7 +153,7 @@ def mentioned(module: str, code: str) -> list[Definition]:
 
 def own_members(definition: Definition) -> list[Definition]:
     """Return the members to list. Those of a generated sync client are listed with its async twin."""
-    if not isinstance(definition.node, ast.ClassDef) or "._sync." in definition.module:
+    if not isinstance(definition.node, ast.ClassDef) or definition.module.endswith("sync"):
         return []
     return [member for member, is_public in members(definition.module, definition.node) if is_public]
 
@@ -169,7 +169,9 @@ def find_returned(named: set[Definition]) -> list[Definition]:
                     seen.add(found)
                     pending.append(found)
     classes = [each for each in seen - named if isinstance(each.node, ast.ClassDef) and each.name[0] != "_"]
-    return sorted((each for each in classes if "._sync." not in each.module), key=lambda each: (each.name, each.module))
+    return sorted(
+        (each for each in classes if not each.module.endswith("sync")), key=lambda each: (each.name, each.module)
+    )
 
 
 def is_internal(definition: Definition) -> bool:

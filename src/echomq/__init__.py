@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from echomq._utils.lazy import lazy_exports
 from echomq.app import EchoMQ
 from echomq.connector.options import ConnectionOptions, Durability
+from echomq.engine.tasks.states import JobState
 from echomq.errors import (
     ConnectionFailedError,
     EchoMQError,
@@ -23,9 +24,11 @@ from echomq.errors import (
     ResultNotFoundError,
     ResultTimeoutError,
 )
+from echomq.limits.options import Limit, Rate
 from echomq.protocol.ids import JobId
 from echomq.protocol.timing.misfire import MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, Every
+from echomq.serialization.secrets import Secret
 from echomq.tasks import (
     Backoff,
     BatchItem,
@@ -45,22 +48,19 @@ from echomq.tasks import (
     Task,
     Unique,
 )
-from echomq.tasks.jobs.states import JobState
-from echomq.tasks.options.limits import Limit, Rate
-from echomq.tasks.serialization.secrets import Secret
 
 if TYPE_CHECKING:
-    from echomq.tasks.jobs.filters import JobFilter
-    from echomq.tasks.jobs.history import HistoryOptions, JobRecord
-    from echomq.tasks.jobs.status import JobStatus
+    from echomq.admin.search.filters import JobFilter
+    from echomq.engine.tasks.status import JobStatus
+    from echomq.history.record import HistoryOptions, JobRecord
     from echomq.worker import ShutdownReport, Worker, WorkerOptions, current_job
 else:
     __getattr__, __dir__ = lazy_exports(
         __name__,
         {
-            "echomq.tasks.jobs.filters": ["JobFilter"],
-            "echomq.tasks.jobs.history": ["HistoryOptions", "JobRecord"],
-            "echomq.tasks.jobs.status": ["JobStatus"],
+            "echomq.admin.search.filters": ["JobFilter"],
+            "echomq.history.record": ["HistoryOptions", "JobRecord"],
+            "echomq.engine.tasks.status": ["JobStatus"],
             "echomq.worker": ["ShutdownReport", "Worker", "WorkerOptions", "current_job"],
         },
     )

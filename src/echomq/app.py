@@ -1,6 +1,6 @@
 """The application object.
 
-Defining an application and its tasks does not import `echomq.client`, and with it asyncio and the connectors. Many
+Defining an application and its tasks does not import the clients, and with them asyncio and the connectors. Many
 processes import task modules without ever contacting the server, so that happens on first use.
 """
 
@@ -26,19 +26,21 @@ from echomq._utils.validation import Duration, check_number, read_flag, to_ms
 from echomq.connector.address import select_url
 from echomq.connector.credentials import CredentialsCallback, select_callback
 from echomq.connector.options import ConnectionOptions, Durability, DurabilityLevel, select_version
+from echomq.engine.tasks.decorator import BatchTaskDecorator, TaskDecorator
+from echomq.engine.tasks.definition import TaskDefaults
+from echomq.engine.tasks.message import Message
+from echomq.engine.tasks.middleware import Middleware, MiddlewareStack
+from echomq.engine.tasks.registry import TaskRegistry, check_import_path
+from echomq.engine.tasks.task import Task, TaskBackend
 from echomq.errors import InvalidOptionError
+from echomq.limits.options import DeclaredLimits, LaneLimitOptions, LimitOptions
 from echomq.protocol import Deferred, NewSchedule
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys, check_namespace, check_queue
 from echomq.protocol.schedules.records import ScheduleRegistered
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, DstFoldPolicy, DstGapPolicy, MisfirePolicy
-from echomq.tasks import Message, Middleware, Task
-from echomq.tasks.decorator import BatchTaskDecorator, TaskDecorator
-from echomq.tasks.definition import TaskDefaults
-from echomq.tasks.middleware import MiddlewareStack
-from echomq.tasks.options.limits import DeclaredLimits, LaneLimitOptions, LimitOptions
-from echomq.tasks.periodic import (
+from echomq.schedules.decorators import (
     PeriodicRegistry,
     ScheduleDecorator,
     ScheduleOptions,
@@ -46,39 +48,35 @@ from echomq.tasks.periodic import (
     build_schedule,
     build_trigger,
 )
-from echomq.tasks.registry import TaskRegistry, check_import_path
-from echomq.tasks.serialization.encryption import Keyring
-from echomq.tasks.serialization.secrets import check_registered_class
-from echomq.tasks.task import TaskBackend
+from echomq.serialization.encryption import Keyring
+from echomq.serialization.secrets import check_registered_class
 
 if TYPE_CHECKING:
-    from echomq.client import (
-        AsyncAuditLog,
-        AsyncBulk,
-        AsyncInspector,
-        AsyncJobs,
-        AsyncLanes,
-        AsyncSchedules,
-        AsyncWorkers,
-        AuditLog,
-        Bulk,
-        Inspector,
-        Jobs,
-        Lanes,
-        Schedules,
-        Workers,
-    )
-    from echomq.client._async.inspection.history import AsyncHistory
-    from echomq.client._async.queue.workflows import AsyncWorkflows
-    from echomq.client._async.shared import AsyncSharedState
-    from echomq.client._sync.inspection.history import History
-    from echomq.client._sync.queue.workflows import Workflows
-    from echomq.client._sync.shared import SharedState
-    from echomq.client.backend import ClientBackend
-    from echomq.client.events import AsyncSubscription, EventGap, Subscription
-    from echomq.client.session import Session, SessionManager
-    from echomq.tasks import HistoryOptions
-    from echomq.tasks.workflows.handle import WorkflowHandle
+    from echomq.admin.bulk.aio import AsyncBulk
+    from echomq.admin.bulk.sync import Bulk
+    from echomq.admin.inspection.inspector_aio import AsyncInspector
+    from echomq.admin.inspection.inspector_sync import Inspector
+    from echomq.admin.shared_state_aio import AsyncSharedState
+    from echomq.admin.shared_state_sync import SharedState
+    from echomq.admin.workers.control_aio import AsyncWorkers
+    from echomq.admin.workers.control_sync import Workers
+    from echomq.audit.aio import AsyncAuditLog
+    from echomq.audit.sync import AuditLog
+    from echomq.engine.session.session import Session, SessionManager
+    from echomq.events.subscription import AsyncSubscription, EventGap, Subscription
+    from echomq.history.lookup_aio import AsyncHistory
+    from echomq.history.lookup_sync import History
+    from echomq.history.record import HistoryOptions
+    from echomq.queues.jobs_aio import AsyncJobs
+    from echomq.queues.jobs_sync import Jobs
+    from echomq.queues.lanes_aio import AsyncLanes
+    from echomq.queues.lanes_sync import Lanes
+    from echomq.schedules.aio import AsyncSchedules
+    from echomq.schedules.sync import Schedules
+    from echomq.wiring.backend import ClientBackend
+    from echomq.workflows.handle import WorkflowHandle
+    from echomq.workflows.queue_aio import AsyncWorkflows
+    from echomq.workflows.queue_sync import Workflows
 
 
 _Manager = AbstractAsyncContextManager[object] | AbstractContextManager[object]
@@ -89,7 +87,7 @@ Lifespan = Callable[[], _Manager]
 T = TypeVar("T")
 L = TypeVar("L", bound=Callable[[], _Manager | AsyncIterator[object] | Iterator[object]])
 
-import_before_fork("echomq.client.backend")
+import_before_fork("echomq.wiring.backend")
 
 
 class _LazyBackend:
@@ -222,9 +220,9 @@ class EchoMQ:
         self._limit_declarations: dict[str, Declaration] = {}
 
         def create_backend() -> ClientBackend:
-            from echomq.client.backend import ClientBackend  # noqa: PLC0415 - see the module docstring
-            from echomq.client.connections import ServerAddress  # noqa: PLC0415
-            from echomq.client.session import ClientSettings, EnqueuePolicy, SessionManager  # noqa: PLC0415
+            from echomq.engine.session.connections import ServerAddress  # noqa: PLC0415
+            from echomq.engine.session.session import ClientSettings, EnqueuePolicy, SessionManager  # noqa: PLC0415
+            from echomq.wiring.backend import ClientBackend  # noqa: PLC0415 - see the module docstring
 
             sessions = SessionManager(
                 partial(ServerAddress, url, home=home, environ=environ, is_fallback=is_fallback),

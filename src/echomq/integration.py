@@ -7,11 +7,11 @@ Besides the names in this module, it consists of:
 * The task option `outlive_lease`, for an attempt that cannot be interrupted.
 """
 
-from echomq.client._async.shared import AsyncSharedState
-from echomq.client._sync.shared import SharedState
+from echomq.admin.shared_state_aio import AsyncSharedState
+from echomq.admin.shared_state_sync import SharedState
+from echomq.engine.tasks.retry import ControlFlow
+from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.scripts import load_script
-from echomq.tasks.retry import ControlFlow
-from echomq.worker.shutdown import ShutdownPhase
 
 __all__ = ["TRANSITIONS", "AsyncSharedState", "ControlFlow", "SharedState", "ShutdownPhase", "load_script"]

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from echomq import ConnectionOptions, Context, EchoMQ, Fail, HistoryOptions, Retry
-from echomq.worker.job import CURRENT_JOB
+from echomq.engine.worker.job import CURRENT_JOB
 from echomq.workflows import NodeFailure, Workflow
 from tests.chaos.graphs import DOOMED, SHAPES, build_children, node_number, workflow_of
 from tests.chaos.history import Attempt, History, Received, Started

@@ -16,11 +16,11 @@ from typing import Any
 import psutil
 
 from echomq.cli.main import run
-from echomq.client._sync.queue.workflows import Workflows
 from echomq.errors import EchoMQError
 from echomq.protocol import sizes
-from echomq.worker.runtime import main as runtime
+from echomq.supervisor import main as runtime
 from echomq.workflows import Workflow
+from echomq.workflows.queue_sync import Workflows
 from tests.chaos.application import Application, Settings
 from tests.chaos.history import Accepted, Rejected, Submitted, Submitting
 

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from echomq.client._async.queue import workflows
-from echomq.client.records import pump
 from echomq.protocol import scripts
 from echomq.protocol.workflows.calls import deliver
+from echomq.workflows import delivery as pump
+from echomq.workflows import queue_aio as workflows
 
 
 def remove_lua_fencing() -> None:

@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
-from echomq.client._async.queue.consumer import AsyncConsumerClient
 from echomq.protocol import Completed, Completion
+from echomq.queues.consumer_aio import AsyncConsumerClient
 from tests.chaos.application import SETTINGS_VARIABLE, Application, Settings
 from tests.chaos.history import Attempt, Confirmed
 from tests.chaos.sabotage import SABOTAGES

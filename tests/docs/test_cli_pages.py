@@ -7,7 +7,7 @@ import pytest
 
 from echomq.cli.doctor.server_checks import TESTED_SERVERS
 from echomq.cli.exit_codes import ExitCode
-from echomq.worker.runtime.exit import WorkerExitCode
+from echomq.supervisor.exit import WorkerExitCode
 from tests.docs.pages import PAGES, page
 from tests.support.cli import ROOT_COMMAND
 

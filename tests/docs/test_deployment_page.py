@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 import yaml
 
-from echomq.worker.options import WorkerOptions
-from echomq.worker.runtime.child import _HEALTH_TIMEOUT_S
-from echomq.worker.runtime.config import RuntimeConfig, parse_size
-from echomq.worker.shutdown import ShutdownPhase
+from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.shutdown import ShutdownPhase
+from echomq.supervisor.child import _HEALTH_TIMEOUT_S
+from echomq.supervisor.config import RuntimeConfig, parse_size
 from tests.docs.pages import ROOT, page
 from tests.faults.runtime.helpers import start_worker
 from tests.support.cli import ROOT_COMMAND

@@ -7,9 +7,9 @@ from xml.etree import ElementTree
 import pytest
 
 from echomq import EchoMQ
-from echomq.client._sync.queue.jobs import Jobs
 from echomq.protocol import Claimed, Taken
 from echomq.protocol.keys import QueueKeys
+from echomq.queues.jobs_sync import Jobs
 from tests.docs.pages import ROOT
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer

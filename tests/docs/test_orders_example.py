@@ -27,7 +27,7 @@ import os, signal
 from pathlib import Path
 
 import services
-from echomq.client._sync.queue.consumer import ConsumerClient
+from echomq.queues.consumer_sync import ConsumerClient
 
 def log(event):
     with open("events", "a") as file:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from echomq import EchoMQ
-from echomq.tasks.serialization.envelope import Envelope, decode_envelope
+from echomq.serialization.envelope import Envelope, decode_envelope
 
 ROOT = Path(__file__).parents[2]
 ENVELOPE_PAGE = (ROOT / "docs" / "protocol" / "envelope.md").read_text(encoding="utf-8")

@@ -4,10 +4,10 @@ import inspect
 import re
 
 from echomq import EchoMQ, Task, WorkerOptions, errors
+from echomq.engine.tasks.decorator import TaskDecorator
+from echomq.engine.tasks.definition import define_task
+from echomq.serialization.envelope import CompressingWriter, Envelope, decode_envelope
 from echomq.tasks import EnqueueOptions, TaskOptions
-from echomq.tasks.decorator import TaskDecorator
-from echomq.tasks.definition import define_task
-from echomq.tasks.serialization.envelope import CompressingWriter, Envelope, decode_envelope
 from tests.docs.pages import page
 
 PAGE = page("docs/reference/tasks.md")

@@ -5,7 +5,7 @@ from dataclasses import fields
 from pathlib import Path
 
 from echomq import WorkerOptions
-from echomq.worker.stats import WorkerStats
+from echomq.engine.worker.stats import WorkerStats
 
 ROOT = Path(__file__).parents[2]
 
@@ -30,7 +30,7 @@ def test_reference_lists_every_counter() -> None:
 
 
 def test_documented_log_messages_exist() -> None:
-    source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "src/echomq/worker").rglob("*.py"))
+    source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "src/echomq").rglob("*.py"))
     rows = read_table("reference/monitoring.md", "Log messages")
     assert rows
     assert [message for row in rows for message in row.split("`, `") if message not in source] == []

@@ -19,7 +19,7 @@ JOBS = 280  # Two batches.
 MOVER = """
 import os, signal, sys
 from echomq import EchoMQ
-from echomq.client._sync.runner import SyncSessionRunner
+from echomq.engine.session.runner_sync import SyncSessionRunner
 
 url, source, target, step = sys.argv[1:]
 run = SyncSessionRunner.run_all

@@ -8,10 +8,10 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from echomq import EchoMQ, Worker
+from echomq.engine.worker.maintenance import maintenance
 from echomq.errors import QueueFullError
 from echomq.observability.prometheus import QueueCollector
 from echomq.protocol.keys import QueueKeys
-from echomq.worker.services import maintenance
 from tests.interop.foreign_client import ForeignClient
 from tests.support.blocked_clients import wait_for_blocked
 from tests.support.cli import cli

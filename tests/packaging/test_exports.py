@@ -18,8 +18,8 @@ from echomq.client import (
     Lanes,
     Schedules,
 )
-from echomq.client._async.queue.workflows import AsyncWorkflows
-from echomq.client._sync.queue.workflows import Workflows
+from echomq.workflows.queue_aio import AsyncWorkflows
+from echomq.workflows.queue_sync import Workflows
 
 TOP_LEVEL_NAMES = [
     "EchoMQ", "ConnectionOptions", "DiscardReason", "DiscardedJob", "Durability",

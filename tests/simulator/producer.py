@@ -13,8 +13,8 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from echomq import JobHandle, Task, errors
-from echomq._utils.aio import run_in_thread
 from echomq._utils.errors import OutOfMemoryError
+from echomq._utils.event_loop import run_in_thread
 from echomq.contrib.sqlalchemy import outbox_table
 from echomq.workflows import Workflow, WorkflowHandle, chain, group
 from tests.simulator.application import Behavior, Release, schedule_options, task_arguments, to_arguments

@@ -13,7 +13,7 @@ from random import Random
 from typing import Any
 
 from echomq import Context, Fail, Snooze, Task
-from echomq.tasks.retry import DeadLetter
+from echomq.engine.tasks.retry import DeadLetter
 from tests.simulator.history import Effect, History, Run, Stay, Step
 from tests.simulator.output import Emitter
 from tests.simulator.plan import (

@@ -12,12 +12,12 @@ from random import Random
 from typing import Any, TypeVar
 
 from echomq import Backoff, ConnectionFailedError, JobFilter, OutcomeUnknownError, Worker, WorkerOptions
-from echomq._utils.aio import run_in_thread, wait_event
 from echomq._utils.errors import OutOfMemoryError
+from echomq._utils.event_loop import run_in_thread, wait_event
 from echomq.contrib.sqlalchemy import install
+from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.errors import PartialEnqueueError, QueueFullError, ValidationError, WorkflowNotFoundError
 from echomq.protocol import MoreToObliterate
-from echomq.worker.shutdown import ShutdownPhase
 from echomq.workflows import WorkflowState
 from tests.simulator import actions
 from tests.simulator.application import Behavior, Release

@@ -8,14 +8,14 @@ import msgspec
 import pytest
 
 from echomq import Context, Limit, Unique
+from echomq.admin.bulk.selection import BulkAction
 from echomq.client import AsyncBulk, AsyncJobs, AsyncLanes, AsyncSchedules, AsyncWorkers
-from echomq.client._async.queue.workflows import AsyncWorkflows
-from echomq.client.records.bulk import BulkAction
-from echomq.tasks.decorator import BatchTaskOptions
-from echomq.tasks.message import EnqueueOptions
-from echomq.tasks.options.limits import LaneLimitOptions, LimitOptions, TaskLimitOptions
-from echomq.tasks.periodic import TriggerOptions
+from echomq.engine.tasks.decorator import BatchTaskOptions
+from echomq.engine.tasks.message import EnqueueOptions
+from echomq.limits.options import LaneLimitOptions, LimitOptions, TaskLimitOptions
+from echomq.schedules.decorators import TriggerOptions
 from echomq.workflows import Workflow
+from echomq.workflows.queue_aio import AsyncWorkflows
 from tests.simulator.actions import ACTIONS
 from tests.simulator.application import OUTCOMES
 from tests.simulator.generator import generate

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from echomq._utils import interrupts
-from echomq.client._async.retry import AsyncRetrier
+from echomq.engine.session.retry_aio import AsyncRetrier
 from tests.simulator.checker import check
 from tests.simulator.generator import generate
 from tests.simulator.history import Enqueue, Interrupt, Run, Step, Wait

@@ -5,9 +5,9 @@ from typing import Any, cast
 
 from echomq import JobId
 from echomq.client import Jobs
+from echomq.output.chunks import Chunk, encode_chunk_value
 from echomq.protocol.output.records import LOG, pack_chunk
-from echomq.tasks.jobs.output import Chunk, encode_chunk_value
-from echomq.tasks.serialization.tags import TypeRegistry
+from echomq.serialization.tags import TypeRegistry
 
 
 def shown(chunks: Iterable[Chunk]) -> list[Any]:

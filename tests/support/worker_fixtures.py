@@ -7,8 +7,8 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.connector.aio import long_poll
-from echomq.worker import consumer, consumer_set
-from echomq.worker.services import declarations
+from echomq.engine.worker import consumer, consumer_set
+from echomq.wiring import declarations
 from tests.support.server_probe import ServerProbe, open_probe
 from tests.support.servers import RealServer, built_module, valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S
@@ -45,7 +45,7 @@ def long_shutdown_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(consumer_set, "_HEARTBEAT_STOP_TIMEOUT_MS", int(WAIT_TIMEOUT_S * 1000))
     monkeypatch.setattr(declarations, "_STOP_TIMEOUT_MS", int(WAIT_TIMEOUT_S * 1000))
     monkeypatch.setattr(long_poll, "_CLOSE_TIMEOUT_S", WAIT_TIMEOUT_S)
-    monkeypatch.setattr("echomq.worker.fetch.idle._FORWARD_TIMEOUT_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr("echomq.engine.worker.fetch.idle._FORWARD_TIMEOUT_S", WAIT_TIMEOUT_S)
 
 
 @pytest.fixture

@@ -12,9 +12,9 @@ from typing import Any, Final
 import pytest
 
 from echomq import EchoMQ, Worker
-from echomq.client._async.queue.jobs import AsyncJobs
-from echomq.client.records.inspection.queues import JobDetails
+from echomq.admin.inspection.queues import JobDetails
 from echomq.protocol.ids import JobId
+from echomq.queues.jobs_aio import AsyncJobs
 from echomq.worker import ShutdownReport, WorkerOptions
 from tests.support.subprocesses import WAIT_TIMEOUT_S, Subprocess
 

@@ -8,8 +8,8 @@ import pytest
 
 from echomq import errors
 from echomq._utils import errors as internal
+from echomq.engine.tasks.retry import ControlFlow, Fail, RateLimited, Retry, Snooze
 from echomq.errors import DurabilityError, EchoMQError, HandshakeError
-from echomq.tasks.retry import ControlFlow, Fail, RateLimited, Retry, Snooze
 
 PUBLIC = {cls for _, cls in inspect.getmembers(errors, inspect.isclass) if issubclass(cls, BaseException)}
 

@@ -16,8 +16,6 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from echomq.client.backend import ClientBackend
-from echomq.client.outbox import producer
 from echomq.protocol import StoredState
 from echomq.protocol.claim.calls import claim
 from echomq.protocol.enqueue.records import FlowJob
@@ -27,6 +25,8 @@ from echomq.testing import MemoryApp, memory_app
 from echomq.testing.clock import ManualClock
 from echomq.testing.fakes import MemorySyncConnector
 from echomq.testing.server.store import SortedSet, Store, Stream, Value
+from echomq.transactions import producer
+from echomq.wiring.backend import ClientBackend
 from tests.upgrade.application import Application
 
 DIRECTORY = Path(__file__).with_name("snapshots")

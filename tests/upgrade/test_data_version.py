@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from echomq import EchoMQ
-from echomq.client.outbox import sender
-from echomq.client.records import outbox
 from echomq.connector import handshake
 from echomq.errors import ProtocolVersionError
 from echomq.protocol.keys import DATA_VERSION_KEY
+from echomq.transactions import rows as outbox
+from echomq.transactions import sender
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer
 from tests.upgrade.application import Application

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from echomq.tasks.jobs.filters import JobFilter
+from echomq.admin.search.filters import JobFilter
 
 FilterArgument = Annotated[
     list[str] | None,

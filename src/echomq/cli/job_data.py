@@ -9,16 +9,16 @@ import msgspec
 from echomq._utils.redaction import ENCRYPTED, REDACTED, Redactor, redact
 from echomq.cli.output import JsonValue, Record, bytes_fields
 from echomq.errors import DecodeError
-from echomq.tasks.serialization.encryption import is_encrypted
-from echomq.tasks.serialization.envelope import (
+from echomq.serialization.encryption import is_encrypted
+from echomq.serialization.envelope import (
     MAX_DISPLAYED_BYTES,
     decode_envelope,
     decompress_payload,
     find_undecrypted,
 )
-from echomq.tasks.serialization.results import decode_stored_result
-from echomq.tasks.serialization.secrets import redactor_for
-from echomq.tasks.serialization.values import decode_stored_arguments, decode_stored_value
+from echomq.serialization.results import decode_stored_result
+from echomq.serialization.secrets import redactor_for
+from echomq.serialization.values import decode_stored_arguments, decode_stored_value
 
 _MAX_DEPTH: Final = 100
 

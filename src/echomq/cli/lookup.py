@@ -11,13 +11,13 @@ from itertools import islice
 from typing import Final
 
 from echomq.app import EchoMQ
+from echomq.audit.entries import Actor, acting_as
 from echomq.cli.exit_codes import CommandError
 from echomq.cli.output import notice
-from echomq.client.records.audit import Actor, acting_as
+from echomq.engine.tasks.states import LISTED_STATES
 from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
 from echomq.protocol.lanes.records import LaneInfo
-from echomq.tasks.jobs.states import LISTED_STATES
 
 _MAX_COMPARED_LANES: Final = 5_000  # Reading and comparing this many takes about 250 ms.
 

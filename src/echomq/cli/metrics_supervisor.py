@@ -9,9 +9,9 @@ from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.registry import Collector
 
 from echomq.observability.prometheus import worker_families
-from echomq.worker.runtime.log_config import LOG
-from echomq.worker.runtime.main import main as supervise
-from echomq.worker.runtime.metrics_report import MetricsReport
+from echomq.supervisor.log_config import LOG
+from echomq.supervisor.main import main as supervise
+from echomq.supervisor.metrics_report import MetricsReport
 
 
 def main(config_json: str) -> int:

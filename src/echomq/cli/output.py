@@ -23,7 +23,7 @@ from echomq.protocol.ids import JobId
 if TYPE_CHECKING:
     from rich.progress import Progress
 
-    from echomq.tasks.jobs.status import WaitReason
+    from echomq.engine.tasks.status import WaitReason
 
 
 JsonValue: TypeAlias = "str | int | float | bool | Sequence[JsonValue] | Mapping[str, JsonValue] | None"

@@ -91,7 +91,7 @@ class SentryMiddleware(Middleware):
 
 @contextmanager
 def _job_scope(ctx: Context) -> Iterator[sentry_sdk.Scope]:
-    from echomq.worker.log import current_secrets  # noqa: PLC0415 - producers must not import the worker
+    from echomq.engine.worker.log import current_secrets  # noqa: PLC0415 - producers must not import the worker
 
     with sentry_sdk.isolation_scope() as scope:
         scope.clear_breadcrumbs()

@@ -11,11 +11,11 @@ from typing import Final, Literal
 
 import msgspec
 
-from echomq._utils.aio import allow_abandoning, wait_event
 from echomq._utils.clock import SYSTEM_RANDOM
 from echomq._utils.errors import OutOfMemoryError
+from echomq._utils.event_loop import allow_abandoning, wait_event
+from echomq.admin.bulk.selection import BulkAction, BulkPhase, BulkProgress, BulkRequest
 from echomq.app import EchoMQ
-from echomq.client.records.bulk import BulkAction, BulkPhase, BulkProgress, BulkRequest
 from echomq.dashboard.formatting import clip
 from echomq.dashboard.scans import Scans
 from echomq.errors import EchoMQError

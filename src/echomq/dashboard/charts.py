@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, NotRequired, TypedDict
 
-from echomq.client.records.inspection.activity import MinuteStats, Timing
+from echomq.admin.workers.activity import MinuteStats, Timing
 from echomq.dashboard.web import choice_param
 from echomq.protocol.monitoring.calls import Mark
 

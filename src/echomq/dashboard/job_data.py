@@ -6,12 +6,12 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from echomq._utils.redaction import ENCRYPTED, Redactor
-from echomq.client.records.inspection.stored_output import StoredOutput
 from echomq.dashboard.formatting import clip, size
 from echomq.errors import DecodeError
+from echomq.output.snapshot import StoredOutput
+from echomq.serialization.envelope import decode_envelope, find_undecrypted
+from echomq.serialization.results import decode_stored_result
 from echomq.tasks import JobRecord
-from echomq.tasks.serialization.envelope import decode_envelope, find_undecrypted
-from echomq.tasks.serialization.results import decode_stored_result
 
 _MAX_LENGTH: Final = 20_000
 _MAX_STRING_LENGTH: Final = 2_000

@@ -8,20 +8,20 @@ from typing import Final, NamedTuple, TypeVar
 from starlette.requests import Request
 
 from echomq._utils.redaction import Redactor
+from echomq.admin.inspection.queues import QueueInfo, add_scheduled
+from echomq.admin.search.filters import JobFilter
+from echomq.admin.search.results import ErrorSummary
 from echomq.client import ListedJob
-from echomq.client.records.inspection.queues import QueueInfo, add_scheduled
-from echomq.client.records.inspection.search import ErrorSummary
 from echomq.dashboard.formatting import clip
 from echomq.dashboard.job_data import summarize_arguments
 from echomq.dashboard.scans import Scans
 from echomq.dashboard.web import get_app, text_param
+from echomq.engine.tasks.states import JobState
 from echomq.protocol.ids import JobId
 from echomq.protocol.search.records import ScheduledCounts
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.tags import MAX_TAG_LENGTH, MAX_TAGS
-from echomq.tasks.jobs.filters import JobFilter
-from echomq.tasks.jobs.states import JobState
-from echomq.tasks.serialization.secrets import redactor_for
+from echomq.serialization.secrets import redactor_for
 
 _PAGE_SIZE: Final = 50
 _MAX_CURSOR_LENGTH: Final = 20_000  # It has a position for each shard.

@@ -5,8 +5,8 @@ from typing import TypeVar
 
 from starlette.requests import Request
 
+from echomq.admin.workers.activity import WorkerInfo
 from echomq.app import EchoMQ
-from echomq.client.records.inspection.activity import WorkerInfo
 from echomq.errors import ConnectionFailedError, OutcomeUnknownError
 
 T = TypeVar("T")

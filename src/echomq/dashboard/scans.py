@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator, Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from echomq._utils.aio import allow_abandoning, create_lazy_task, wait_event
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.event_loop import allow_abandoning, create_lazy_task, wait_event
 
 _PAUSE_FACTOR: Final = 2  # Between batches, as a multiple of the time that the last batch took.
 _MAX_PAUSE_S: Final = 0.5

@@ -20,15 +20,15 @@ from starlette.staticfiles import StaticFiles
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import UnexpectedReplyError
+from echomq.admin.bulk.selection import suitable_actions
+from echomq.admin.inspection.queues import Backlog
 from echomq.app import EchoMQ
-from echomq.client.records.audit import MAX_TARGET_FIELDS, within_action
-from echomq.client.records.bulk import suitable_actions
-from echomq.client.records.inspection.queues import Backlog
+from echomq.audit.entries import MAX_TARGET_FIELDS, within_action
 from echomq.dashboard import audit
 from echomq.dashboard.formatting import FILTERS, clip
 from echomq.dashboard.scans import Scans
+from echomq.engine.tasks.states import SUSPENDED_STATES
 from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ValidationError
-from echomq.tasks.jobs.states import SUSPENDED_STATES
 
 T = TypeVar("T")
 

@@ -13,9 +13,9 @@ from opentelemetry import context, propagate, trace
 from opentelemetry.propagators.textmap import TextMapPropagator
 from opentelemetry.trace import Link, Span, SpanKind, StatusCode, TracerProvider
 
+from echomq.engine.tasks.retry import DeadLetter, Suspend, find_control_flow
 from echomq.errors import CANCELLED, TIMED_OUT, InvalidOptionError, JobTimeoutError
 from echomq.tasks import Context, EnqueueRequest, Fail, Middleware, Retry, Snooze
-from echomq.tasks.retry import DeadLetter, Suspend, find_control_flow
 
 __all__ = ["OpenTelemetryMiddleware"]
 
@@ -218,7 +218,7 @@ def _record_outcome(span: Span, ctx: Context, error: BaseException) -> None:
 def _record_error(span: Span, error: BaseException) -> None:
     if not span.is_recording():
         return
-    from echomq.worker.log import current_secrets  # noqa: PLC0415 - keeps the worker out of a producer's start-up
+    from echomq.engine.worker.log import current_secrets  # noqa: PLC0415 - keeps the worker out of a producer's start-up
 
     cls = type(error)
     error_type = cls.__qualname__ if cls.__module__ == "builtins" else f"{cls.__module__}.{cls.__qualname__}"

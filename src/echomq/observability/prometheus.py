@@ -14,17 +14,17 @@ from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
 from echomq._utils.validation import Duration, check_number, to_ms
+from echomq.admin.inspection.queues import count_by_state
+from echomq.admin.workers.activity import OutboxStatus
 from echomq.app import EchoMQ
-from echomq.client.records.inspection.activity import OutboxStatus
-from echomq.client.records.inspection.queues import count_by_state
+from echomq.engine.worker.metrics import Histogram
 from echomq.errors import InvalidOptionError
 from echomq.observability.queue_reader import QueueReader, QueueReading, Reading
 from echomq.protocol.keys import check_queue
 from echomq.protocol.retention.records import RETAINED_KINDS
 from echomq.protocol.series import BUCKET_BOUNDS
+from echomq.supervisor.metrics_report import MetricsReport
 from echomq.worker import Worker
-from echomq.worker.monitoring.metrics import Histogram
-from echomq.worker.runtime.metrics_report import MetricsReport
 
 __all__ = ["QueueCollector", "WorkerCollector"]
 

@@ -16,10 +16,10 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.locks import ForkSafeLock
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.loop_thread import LoopThread
+from echomq.admin.inspection.health import HealthFinding
+from echomq.admin.inspection.queues import Backlog, QueueInfo, add_scheduled
+from echomq.admin.workers.activity import WorkerInfo
 from echomq.app import EchoMQ
-from echomq.client.records.inspection.activity import WorkerInfo
-from echomq.client.records.inspection.health import HealthFinding
-from echomq.client.records.inspection.queues import Backlog, QueueInfo, add_scheduled
 from echomq.errors import DisconnectedError, EchoMQError
 from echomq.protocol.retention.records import QueueMemory
 from echomq.protocol.search.records import ScheduledCounts

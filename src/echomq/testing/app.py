@@ -4,22 +4,22 @@ import contextlib
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
-from echomq._utils.aio import run_coroutine
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
 from echomq._utils.errors import DrainLimitError, not_under_test_error
+from echomq._utils.event_loop import run_coroutine
 from echomq._utils.validation import Duration, to_ms
 from echomq.app import EchoMQ
 from echomq.connector.isolation import allow_test_server
+from echomq.engine.tasks.context import DependencyOverrides
+from echomq.engine.worker.options import WorkerOptions
 from echomq.errors import InvalidTaskError
 from echomq.protocol.states import SetName
 from echomq.tasks import Task
-from echomq.tasks.context import DependencyOverrides
 from echomq.testing.assertions import EnqueuedJob, JobMatcher, list_enqueued
 from echomq.testing.clock import NO_JITTER, ManualClock
 from echomq.testing.drain import Drain, DrainReport
 from echomq.testing.fakes import MemoryAsyncConnector, MemorySyncConnector
 from echomq.testing.server.memory import MemoryServer
-from echomq.worker.options import WorkerOptions
 
 DEFAULT_DRAIN_LIMIT: Final = 1_000
 """The default maximum number of attempts in one drain."""

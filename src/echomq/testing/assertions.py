@@ -9,15 +9,15 @@ from msgspec import UNSET
 from msgspec.structs import asdict
 
 from echomq.app import EchoMQ
-from echomq.client._sync.tasks.graphs import load_inputs
+from echomq.engine.tasks.arguments import Arguments
+from echomq.engine.tasks.registry import TaskRegistry, TaskRequest
 from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import BrowsedJob, StoredJob
 from echomq.protocol.states import SetName
+from echomq.serialization.envelope import peek_node_link, peek_task_name
 from echomq.tasks import Task
-from echomq.tasks.registry import TaskRegistry, TaskRequest
-from echomq.tasks.serialization.arguments import Arguments
-from echomq.tasks.serialization.envelope import peek_node_link, peek_task_name
+from echomq.workflows.submission_sync import load_inputs
 
 _MAX_JOBS_SHOWN: Final = 20
 _PAGE_SIZE: Final = 1_000

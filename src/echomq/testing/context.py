@@ -11,17 +11,17 @@ import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.app import EchoMQ
-from echomq.client.records.tasks.iteration import check_iterable
-from echomq.client.waits import AsyncWaits
+from echomq.engine.session.waits import AsyncWaits
+from echomq.engine.tasks.context import Context, Signal, StepRunner
+from echomq.engine.tasks.retry import Fail, Retry
 from echomq.errors import InvalidOptionError, StepFailedError
+from echomq.output.chunks import decode_chunk_value, encode_chunk_value
 from echomq.protocol.ids import JobId
 from echomq.protocol.output.records import LOG
 from echomq.protocol.validation import check_step_name
-from echomq.tasks.context import Context, Signal, StepRunner
-from echomq.tasks.jobs.output import decode_chunk_value, encode_chunk_value
-from echomq.tasks.retry import Fail, Retry
-from echomq.tasks.serialization.tags import TypeRegistry
-from echomq.tasks.workflows.builder import Workflow, build_graph
+from echomq.serialization.tags import TypeRegistry
+from echomq.steps.iteration import check_iterable
+from echomq.workflows.builder import Workflow, build_graph
 
 _DEFAULT_JOB_ID: Final = JobId.from_snowflake(0)
 

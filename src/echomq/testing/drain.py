@@ -20,32 +20,32 @@ from typing import Any, Final, TypeVar
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.errors import DrainLimitError
 from echomq.app import EchoMQ
-from echomq.client._async.queue.jobs import AsyncJobs
+from echomq.engine.tasks.retry import ControlFlow
+from echomq.engine.worker.ack.acker import AckVerdict, PendingAck, send_ack
+from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction, DeferAction, RetryAction
+from echomq.engine.worker.attempt.state import Event
+from echomq.engine.worker.cancellation import CancellationListener, CancellationTracker
+from echomq.engine.worker.execution.dependencies import enter_lifespans
+from echomq.engine.worker.execution.executor import Executor, WorkerResources
+from echomq.engine.worker.execution.invoke import TaskResolver
+from echomq.engine.worker.execution.thread_pool import ThreadPool
+from echomq.engine.worker.fetch.batch_tasks import Batcher
+from echomq.engine.worker.job import ActiveJob, ActiveJobSet, QueueResources
+from echomq.engine.worker.maintenance.notices import NoticeReader
+from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import EchoMQError
+from echomq.events.worker import EventPublisher
+from echomq.history.recorder import HistoryWriter
 from echomq.protocol import Claimed, Completed, Completion, Dead, Paused, Scheduled
 from echomq.protocol.ack.records import Delayed, Released
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 from echomq.protocol.validation import MAX_LEASE_MS
+from echomq.queues.jobs_aio import AsyncJobs
+from echomq.schedules.scheduler import ScheduleFilter, Scheduler
+from echomq.serialization.envelope import peek_task_name
 from echomq.tasks import Task
-from echomq.tasks.retry import ControlFlow
-from echomq.tasks.serialization.envelope import peek_task_name
-from echomq.worker.ack.acker import AckVerdict, PendingAck, send_ack
-from echomq.worker.ack.history import HistoryWriter
-from echomq.worker.attempt.outcome import AckAction, BlockAction, BuryAction, DeferAction, RetryAction
-from echomq.worker.attempt.state import Event
-from echomq.worker.execution.batches import Batcher
-from echomq.worker.execution.dependencies import enter_lifespans
-from echomq.worker.execution.executor import Executor, WorkerResources
-from echomq.worker.execution.invoke import TaskResolver
-from echomq.worker.execution.thread_pool import ThreadPool
-from echomq.worker.features.notices import NoticeReader
-from echomq.worker.job import ActiveJob, ActiveJobSet, QueueResources
-from echomq.worker.monitoring.events import EventPublisher
-from echomq.worker.options import WorkerOptions
-from echomq.worker.services.cancellation import CancellationListener, CancellationTracker
-from echomq.worker.services.scheduler import ScheduleFilter, Scheduler
-from echomq.worker.stats import WorkerStats
 
 A = TypeVar("A")
 R = TypeVar("R")
@@ -503,6 +503,6 @@ def _describe_attempt(
 def _strip_worker_frames(traceback: TracebackType | None) -> TracebackType | None:
     """Drop the leading frames that belong to the worker, unless no others would remain."""
     first = traceback
-    while first is not None and first.tb_frame.f_globals.get("__name__", "").startswith("echomq.worker."):
+    while first is not None and first.tb_frame.f_globals.get("__name__", "").startswith("echomq.engine.worker."):
         first = first.tb_next
     return first or traceback

@@ -3,8 +3,8 @@
 import pytest
 
 from echomq import JobId
-from echomq.client.records.tasks.output import OutputPosition
 from echomq.errors import ServerError
+from echomq.output.owners import OutputPosition
 from echomq.protocol import Gone, Stale
 from echomq.protocol.call import Call
 from echomq.protocol.jobs.calls import remove
@@ -14,7 +14,7 @@ from echomq.protocol.output.records import START, OutputPage, StoredChunk
 from echomq.protocol.records import Token, Updated
 from echomq.protocol.retention.calls import drop_records, measure_records
 from echomq.protocol.retention.records import Dropped
-from echomq.tasks.serialization.tags import TypeRegistry
+from echomq.serialization.tags import TypeRegistry
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3
 from tests.support.state import HOUR, Seed

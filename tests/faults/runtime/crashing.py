@@ -9,8 +9,8 @@ import time
 from pathlib import Path
 
 from echomq import Context, EchoMQ, Fail
+from echomq.engine.worker.ack.acker import Acker
 from echomq.tasks import BatchItem
-from echomq.worker.ack.acker import Acker
 
 app = EchoMQ()
 

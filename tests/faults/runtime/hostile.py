@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 
 from echomq import Context, EchoMQ, JobTimeoutError, Middleware
-from echomq.client.results import diagnostics
+from echomq.engine.session.results import diagnostics
 from echomq.tasks import BatchItem
 
 diagnostics.DEADLOCK_CHECK_INTERVAL_S = float(os.environ.get("DEADLOCK_CHECK_INTERVAL", "5"))  # type: ignore[misc]

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 from echomq import BatchItem, Context, EchoMQ, Fail
-from echomq.worker import programs
+from echomq.engine.worker.execution import programs
 
 if "SIGNAL_WAIT" in os.environ:  # On a busy machine, signalling the whole tree can take any amount of time.
     vars(programs).update(dict.fromkeys(["_SHORT_WAIT_S", "_LONG_WAIT_S"], float(os.environ["SIGNAL_WAIT"])))

@@ -9,8 +9,8 @@ from types import ModuleType
 import pytest
 
 from echomq import EchoMQ
-from echomq.client.records.inspection.activity import WorkerInfo
-from echomq.client.records.inspection.control import ControlOutcome
+from echomq.admin.workers.activity import WorkerInfo
+from echomq.admin.workers.control import ControlOutcome
 from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, start_signalled_worker
 from tests.support.connection import execute
 from tests.support.servers import RealServer

@@ -15,10 +15,10 @@ import psutil
 import pytest
 
 from echomq import JobFailedError
-from echomq.worker.subprocesses import available_cpus
+from echomq.processes.subprocesses import available_cpus
 from tests.faults.runtime.helpers import WAIT_TIMEOUT_S, children_of, parse_report, pid_in, start_worker
 from tests.support.servers import RealServer
-from tests.unit.worker.execution.pool_helpers import wait_for_exit
+from tests.unit.engine.worker.execution.pool_helpers import wait_for_exit
 
 pytestmark = pytest.mark.slow
 

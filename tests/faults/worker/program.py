@@ -13,7 +13,7 @@ import time
 from unittest.mock import patch
 
 from echomq import Context, EchoMQ, Worker
-from echomq.client._async.queue.schedules import AsyncSchedules
+from echomq.schedules.aio import AsyncSchedules
 from echomq.worker import WorkerOptions, arun_until_signal
 
 

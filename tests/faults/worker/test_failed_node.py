@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from echomq import ConnectionOptions, Context, EchoMQ, Worker, WorkerOptions
+from echomq.engine.worker import consumer
 from echomq.protocol.keys import VERSION_KEY, QueueKeys
-from echomq.worker import consumer
-from echomq.worker.runtime.health import HealthMonitor
+from echomq.supervisor.health import HealthMonitor
 from tests.faults.runtime import sharded
 from tests.faults.runtime.helpers import start_worker
 from tests.integration.worker.helpers import poll_until

@@ -12,9 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from echomq import Context, EchoMQ, Worker
-from echomq.client._async.queue.jobs import AsyncJobs
 from echomq.connector.dispatch import MODULE_VERSION
 from echomq.protocol.queries.records import StoredJob
+from echomq.queues.jobs_aio import AsyncJobs
 from echomq.worker import WorkerOptions
 from tests.support.connection import RawConnection
 from tests.support.server_probe import ServerProbe, open_probe

@@ -10,11 +10,10 @@ from typing import Any
 import pytest
 
 from echomq import Context, EchoMQ, JobId, RateLimited, Worker
-from echomq.worker import run_queue
-from echomq.worker.attempt.outcome import AckAction
-from echomq.worker.fetch import prefetch
-from echomq.worker.job import ActiveJob
-from echomq.worker.run_queue import RunQueue
+from echomq.engine.worker.attempt.outcome import AckAction
+from echomq.engine.worker.fetch import prefetch, run_queue
+from echomq.engine.worker.fetch.run_queue import RunQueue
+from echomq.engine.worker.job import ActiveJob
 from tests.integration.worker.helpers import poll_until
 from tests.support.search import afind_jobs
 from tests.support.servers import RealServer
@@ -27,7 +26,7 @@ VICTIM = f"""
 import asyncio, sys
 from echomq import EchoMQ, Worker, WorkerOptions
 from echomq.worker import run_queue
-from echomq.worker.fetch import prefetch
+from echomq.engine.worker.fetch import prefetch
 
 prefetch._BUFFER_S, prefetch._SAMPLE_S, run_queue._CHECK_INTERVAL_S = 3600, 1e-9, 3600
 app = EchoMQ(sys.argv[1])

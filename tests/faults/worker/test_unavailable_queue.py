@@ -10,12 +10,12 @@ import pytest
 
 from echomq import Context, EchoMQ, Worker
 from echomq.connector.options import ConnectionOptions
+from echomq.engine.worker.job_table import JobTable
 from echomq.protocol import Taken
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.worker.job_table import JobTable
-from echomq.worker.runtime.control import WorkerReady
-from echomq.worker.runtime.watchdog import Watchdog
+from echomq.supervisor.control import WorkerReady
+from echomq.supervisor.watchdog import Watchdog
 from tests.support.servers import built_module
 from tests.support.topologies import ClusterDeployment, Node, cluster_deployment, sentinel_deployment, wait_until
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts

@@ -12,10 +12,10 @@ import pytest
 from echomq import EchoMQ, Unique
 from echomq._utils.errors import NoPermissionError
 from echomq.errors import JobFailedError
+from echomq.limits.options import LaneLimitOptions
 from echomq.protocol.call import ErrorReply
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
 from echomq.protocol.states import CountName
-from echomq.tasks.options.limits import LaneLimitOptions
 from tests.faults.runtime.helpers import start_worker
 from tests.integration.acl.tasks import create_app
 from tests.support.acl import SERVER_NAME

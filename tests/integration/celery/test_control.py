@@ -9,7 +9,7 @@ from celery import chain, chord
 from celery.exceptions import ChordError, TaskRevokedError
 
 from echomq import JobId
-from echomq.client.records.inspection.activity import WorkerInfo
+from echomq.admin.workers.activity import WorkerInfo
 from echomq.contrib.celery.revocation import EXPORTED
 from echomq.protocol.notices.records import Subscription
 from tests.support.celery import CeleryProject, celery_project

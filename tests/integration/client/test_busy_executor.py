@@ -7,9 +7,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ
-from echomq._utils.aio import run_in_thread
-from echomq.client import connections
-from echomq.client.connections import AsyncConnectionManager
+from echomq._utils.event_loop import run_in_thread
+from echomq.engine.session import connections
+from echomq.engine.session.connections import AsyncConnectionManager
 from echomq.errors import DisconnectedError
 from echomq.protocol import Enqueued
 from tests.support.executor import saturated_executor

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from echomq import ConnectionOptions, Context, Durability, EchoMQ, OutcomeUnknownError, Worker
-from echomq.client import registrar
+from echomq.engine.session import registrar
 from echomq.errors import DurabilityError, InvalidOptionError
 from echomq.protocol import Completed, Finished, Gone, Stale
 from echomq.protocol.queries.records import StoredJob

@@ -12,12 +12,12 @@ import pytest
 from echomq import Context, EchoMQ, Fail, Limit, Unique
 from echomq._utils.errors import DrainLimitError
 from echomq.protocol import Duplicate
-from echomq.tasks.serialization.encryption import NO_KEYS
+from echomq.serialization.encryption import NO_KEYS
 from echomq.testing import AppUnderTest, MemoryApp, server_app
 from echomq.testing.clock import ManualClock
 from echomq.testing.fakes import MemoryAsyncConnector, MemorySyncConnector
 from echomq.testing.server.memory import MemoryServer
-from echomq.worker.services.declarations import _declare_schedule
+from echomq.wiring.declarations import _declare_schedule
 from echomq.workflows import chain
 from tests.support.connection import RawConnection
 from tests.support.encryption_stages import STAGES, adjacent_stages

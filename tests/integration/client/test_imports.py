@@ -32,7 +32,14 @@ def run(server: RealServer, *parts: str) -> set[str]:
 
 @pytest.mark.smoke
 def test_defining_tasks_imports_neither_client_nor_worker(server: RealServer) -> None:
-    assert not run(server, APP) & {"echomq.client", "echomq.worker", "echomq.embedded", "asyncio", "ssl", "psutil"}
+    assert not run(server, APP) & {
+        "echomq.engine.session",
+        "echomq.engine.worker",
+        "echomq.embedded",
+        "asyncio",
+        "ssl",
+        "psutil",
+    }
 
 
 def test_producer_does_not_import_worker(server: RealServer) -> None:
@@ -42,7 +49,7 @@ def test_producer_does_not_import_worker(server: RealServer) -> None:
         asyncio.run(ping.aenqueue())
         echomq.workflows.chain(ping.node()).enqueue()
     """
-    assert not run(server, APP, program) & {"echomq.worker", "psutil"}
+    assert not run(server, APP, program) & {"echomq.engine.worker", "psutil"}
 
 
 def test_django_producer_does_not_import_worker(server: RealServer) -> None:
@@ -54,10 +61,10 @@ def test_django_producer_does_not_import_worker(server: RealServer) -> None:
         from echomq.contrib.django import task
         @task(name="ping")
         def ping() -> None: ...
-        assert "echomq.client" not in sys.modules
+        assert "echomq.engine.session" not in sys.modules
         ping.enqueue()
     """
-    assert "echomq.worker" not in run(server, program)
+    assert "echomq.engine.worker" not in run(server, program)
 
 
 def test_threads_that_race_to_first_use_share_one_session(server: RealServer) -> None:
@@ -82,7 +89,7 @@ def test_child_forked_during_first_use_can_enqueue(server: RealServer) -> None:
         importing, forking = threading.Event(), threading.Event()
 
         def pause_import(event, args):
-            if event == "import" and args[0] == "echomq.client.session":
+            if event == "import" and args[0] == "echomq.engine.session.session":
                 importing.set()
                 forking.wait()
 

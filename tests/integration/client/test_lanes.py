@@ -6,8 +6,7 @@ from functools import cache
 import pytest
 
 from echomq import EchoMQ, JobId
-from echomq.client._sync.queue.jobs import Jobs
-from echomq.client._sync.runner import SyncSessionRunner
+from echomq.engine.session.runner_sync import SyncSessionRunner
 from echomq.errors import ClosedError, InvalidNameError, InvalidOptionError, PayloadTooLargeError
 from echomq.protocol import (
     AlreadyInLane,
@@ -26,6 +25,7 @@ from echomq.protocol import (
 )
 from echomq.protocol.lanes.records import LaneInfo, LaneUpdated, Reassigned
 from echomq.protocol.queries.records import StoredJob
+from echomq.queues.jobs_sync import Jobs
 from tests.support.fakes import OfflineLease
 from tests.support.servers import RealServer
 

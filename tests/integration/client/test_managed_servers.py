@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ
-from echomq.client import job_stream
 from echomq.connector.dispatch import AnyCall
 from echomq.connector.sync.connection import SyncConnection
 from echomq.errors import ConnectionFailedError, DisconnectedError, ValidationError
+from echomq.events import job_stream
 from echomq.protocol import Cancelled, Enqueued
 from tests.support.servers import RealServer, valkey_server
 from tests.support.topologies import wait_until
@@ -42,7 +42,7 @@ def test_eight_threads_enqueue_in_two_round_trips(
 @pytest.mark.slow
 @pytest.mark.parametrize("is_sync", [True, False])
 async def test_enqueues_fail_at_once_after_the_first_failure(is_sync: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("echomq.client.breaker._PROBE_WAIT_S", 60)
+    monkeypatch.setattr("echomq.engine.session.breaker._PROBE_WAIT_S", 60)
     with valkey_server(exclusive=True) as server:
         async with EchoMQ(server.url, connection=ConnectionOptions(reply_timeout=0.5), enqueue_retry_timeout=0) as app:
 

@@ -12,8 +12,8 @@ from itertools import pairwise
 import pytest
 
 from echomq import EchoMQ
-from echomq.client._sync.queue.jobs import Jobs
 from echomq.protocol import Completed, Completion, Finished, Taken
+from echomq.queues.jobs_sync import Jobs
 from echomq.worker import Worker, WorkerOptions
 from tests.support.connection import execute
 from tests.support.servers import RealServer, valkey_server

@@ -6,10 +6,10 @@ from collections.abc import Callable
 import pytest
 
 from echomq import EchoMQ
-from echomq.client import waits
-from echomq.client.connections import ServerAddress
-from echomq.client.node_lease import NodeIdLease
 from echomq.connector.sync.connection import SyncConnection
+from echomq.engine.session import waits
+from echomq.engine.session.connections import ServerAddress
+from echomq.engine.session.node_lease import NodeIdLease
 from echomq.errors import UsageError
 from echomq.protocol import Enqueued
 from echomq.protocol.ids import Minter

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, Task
-from echomq.client.connections import AsyncConnectionManager, SyncConnectionManager
-from echomq.client.results import async_waiter, sync_waiter
-from echomq.client.results.async_waiter import AsyncResultWaiter
-from echomq.client.results.sync_waiter import SyncResultWaiter
+from echomq.engine.session.connections import AsyncConnectionManager, SyncConnectionManager
+from echomq.engine.session.results import async_waiter, sync_waiter
+from echomq.engine.session.results.async_waiter import AsyncResultWaiter
+from echomq.engine.session.results.sync_waiter import SyncResultWaiter
 from echomq.errors import ResultNotFoundError, ResultTimeoutError
 from echomq.protocol import Finished
 from echomq.protocol.queries.records import StoredJob

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, Worker
-from echomq.client._async.inspection.status import AsyncStatusReader
-from echomq.client._sync.inspection.status import SyncStatusReader
-from echomq.client.results import diagnostics
+from echomq.admin.inspection.status_aio import AsyncStatusReader
+from echomq.admin.inspection.status_sync import SyncStatusReader
 from echomq.connector.sync.connector import SyncConnector
+from echomq.engine.session.results import diagnostics
 from echomq.errors import ClosedError, DecodeError, JobFailedError, ResultNotFoundError, ResultTimeoutError
 from echomq.tasks import JobHandle, JobStatus
 from echomq.workflows import chain

@@ -13,9 +13,7 @@ import pytest
 
 from echomq import ConnectionOptions, Cron, EchoMQ, Every, JobId, MisfirePolicy
 from echomq._utils.errors import WrongTypeError
-from echomq.client._sync.queue.jobs import Jobs
-from echomq.client._sync.queue.schedules import Schedules
-from echomq.client._sync.runner import SyncSessionRunner
+from echomq.engine.session.runner_sync import SyncSessionRunner
 from echomq.errors import InvalidNameError, PayloadTooLargeError
 from echomq.protocol import Duplicate, NewSchedule, ScheduleGone
 from echomq.protocol.queries.records import StoredJob
@@ -34,6 +32,8 @@ from echomq.protocol.schedules.records import (
     StoredSchedule,
 )
 from echomq.protocol.timing import plan_firing
+from echomq.queues.jobs_sync import Jobs
+from echomq.schedules.sync import Schedules
 from tests.support.fakes import OfflineLease
 from tests.support.lua_body import _DATABASE, LuaBody
 from tests.support.servers import RealServer

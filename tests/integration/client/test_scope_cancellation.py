@@ -6,8 +6,8 @@ import threading
 import pytest
 
 from echomq import EchoMQ
-from echomq.client.connections import ServerAddress
 from echomq.connector.aio.connector import AsyncConnector
+from echomq.engine.session.connections import ServerAddress
 from echomq.errors import ClosedError
 from tests.support.servers import RealServer
 

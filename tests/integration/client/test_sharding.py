@@ -9,7 +9,9 @@ import pytest
 
 from echomq import EchoMQ, JobState, PartialEnqueueError
 from echomq._utils.errors import ShardCountError, WrongTypeError
-from echomq.client import Jobs, registrar
+from echomq.client import Jobs
+from echomq.engine.session import registrar
+from echomq.engine.tasks.middleware import EnqueueRequest, Middleware
 from echomq.errors import InvalidOptionError
 from echomq.protocol import (
     Absent,
@@ -31,7 +33,6 @@ from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.queues.records import Obliterated
 from echomq.protocol.shards import job_shard
 from echomq.protocol.timing import Every
-from echomq.tasks.middleware import EnqueueRequest, Middleware
 from echomq.testing import memory_app, server_app
 from tests.support.cli import cli
 from tests.support.servers import RealServer

@@ -6,10 +6,10 @@ import time
 import pytest
 
 from echomq import EchoMQ
-from echomq.client.results import sync_waiter
-from echomq.client.results.sync_waiter import SyncResultWaiter, WaitingThread
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
+from echomq.engine.session.results import sync_waiter
+from echomq.engine.session.results.sync_waiter import SyncResultWaiter, WaitingThread
 from echomq.errors import ResultNotFoundError
 from echomq.tasks import JobHandle
 from tests.integration.client.helpers import define_double, run_ready_jobs

@@ -13,10 +13,10 @@ import pytest
 
 from echomq import EchoMQ, Worker
 from echomq._utils.errors import InvalidUrlError
+from echomq.engine.worker.maintenance.maintenance import warn_about_eviction
 from echomq.errors import DisconnectedError, HandshakeError, InvalidOptionError, ProtocolVersionError
 from echomq.protocol import NewSchedule
 from echomq.protocol.timing import Cron
-from echomq.worker.services.maintenance import warn_about_eviction
 from tests.faults.embedded.harness import StateDir
 from tests.support.errors import raises
 from tests.support.servers import valkey_server

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ
-from echomq.client._sync.queue.enqueue import SyncEnqueuer
-from echomq.client.connections import AsyncConnectionManager
+from echomq.engine.session.connections import AsyncConnectionManager
 from echomq.errors import InvalidArgumentsError, InvalidOptionError, OutcomeUnknownError, PayloadTooLargeError
 from echomq.protocol.call import Call
 from echomq.protocol.queries.records import StoredJob
+from echomq.queues.enqueue_sync import SyncEnqueuer
 from echomq.tasks import JobHandle, Task
 from tests.support.servers import RealServer, valkey_server
 

@@ -9,9 +9,9 @@ from unittest.mock import patch
 import pytest
 
 from echomq import Context, EchoMQ, Secret, Worker
-from echomq.client.events import Subscription
 from echomq.dashboard import REDACTED, Dashboard
 from echomq.errors import JobFailedError, WorkflowFailedError
+from echomq.events.subscription import Subscription
 from echomq.protocol import Claimed
 from echomq.protocol.events import QueueEvent
 from echomq.testing import server_app

@@ -14,11 +14,11 @@ from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
 from echomq import EchoMQ
-from echomq.client import session
-from echomq.client.records import audit
+from echomq.audit import entries as audit
 from echomq.dashboard import BasicAuth, Dashboard, User
 from echomq.dashboard.security import CSRF_COOKIE, MAX_BODY_BYTES
 from echomq.dashboard.views import routes
+from echomq.engine.session import session
 from echomq.errors import ValidationError
 from echomq.testing import memory_app
 from tests.support.connection import execute

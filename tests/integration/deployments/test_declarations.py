@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from echomq.worker.services import declarations
+from echomq.wiring import declarations
 from tests.support.releases import Releases
 from tests.support.topologies import ClusterDeployment, sentinel_deployment
 from tests.support.workers import eventually

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from echomq import EchoMQ, Worker
-from echomq.client import registrar
+from echomq.engine.session import registrar
 from echomq.protocol.keys import QUEUES_KEY
 from tests.support.subprocesses import WAIT_TIMEOUT_S, run_python
 from tests.support.topologies import ClusterDeployment, sentinel_deployment
@@ -33,9 +33,10 @@ def test_script_that_enqueues_once_registers_its_queue(cluster: ClusterDeploymen
     other = cluster.other_primary(QUEUES_KEY)
     queue = cluster.queue_on(other)
     setup = (
-        f"import asyncio, echomq.client.registrar; app = echomq.EchoMQ({cluster.node_url(other)!r}); queue = {queue!r}"
+        "import asyncio, echomq.engine.session.registrar; "
+        f"app = echomq.EchoMQ({cluster.node_url(other)!r}); queue = {queue!r}"
     )
-    run_python("-c", f"{setup}; echomq.client.registrar._TIMEOUT_S = {WAIT_TIMEOUT_S}; {enqueue}")
+    run_python("-c", f"{setup}; echomq.engine.session.registrar._TIMEOUT_S = {WAIT_TIMEOUT_S}; {enqueue}")
     assert cluster.owner(QUEUES_KEY).call("ZRANGE", QUEUES_KEY, 0, -1) == [queue.encode()]
 
 
@@ -45,8 +46,8 @@ def test_process_exits_while_a_daemon_thread_enqueues_and_the_registry_does_not_
 ) -> None:
     node, other = cluster.owner(QUEUES_KEY), cluster.other_primary(QUEUES_KEY)
     script = f"""
-import threading, time, echomq.client.registrar
-echomq.client.registrar._INTERVAL_S, echomq.client.registrar._TIMEOUT_S = 0.1, 0.5
+import threading, time, echomq.engine.session.registrar
+echomq.engine.session.registrar._INTERVAL_S, echomq.engine.session.registrar._TIMEOUT_S = 0.1, 0.5
 jobs = echomq.EchoMQ({cluster.node_url(other)!r}).jobs({cluster.queue_on(other)!r})
 
 def produce():

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from echomq import Context, EchoMQ, JobHandle, JobState, Worker
-from echomq.client.results import async_waiter, sync_waiter
+from echomq.engine.session.results import async_waiter, sync_waiter
 from echomq.protocol import Claimed
 from echomq.protocol.keys import QueueKeys
 from echomq.tasks import JobChanged, JobProgressed

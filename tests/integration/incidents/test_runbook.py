@@ -14,9 +14,9 @@ import pytest
 from echomq import EchoMQ, Task, Worker
 from echomq._utils.errors import OutOfMemoryError
 from echomq.client import AsyncConsumerClient
+from echomq.engine.worker.fetch.idle import IdleWaiter
+from echomq.engine.worker.fetch.run_queue import RunQueue
 from echomq.errors import EchoMQError, JobFailedError
-from echomq.worker.fetch.idle import IdleWaiter
-from echomq.worker.run_queue import RunQueue
 from echomq.workflows import chain
 from tests.support.cli import cli
 from tests.support.servers import RealServer, valkey_server

@@ -11,12 +11,12 @@ import pytest
 
 from echomq import Context, EchoMQ, JobState, Snooze, Task, Worker
 from echomq.cli.permissions import Role
-from echomq.client.events import AsyncSubscription, EventGap, Subscription
 from echomq.errors import ServerError
+from echomq.events import worker as worker_events
+from echomq.events.subscription import AsyncSubscription, EventGap, Subscription
 from echomq.protocol import Claimed
 from echomq.protocol.events import QueueEvent
 from echomq.protocol.keys import QueueKeys
-from echomq.worker.monitoring import events as worker_events
 from tests.support.acl import role_rules
 from tests.support.connection import execute
 from tests.support.jobs import J1

@@ -9,8 +9,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
-from echomq.client.outbox import producer
 from echomq.contrib.sqlalchemy import install
+from echomq.transactions import producer
 from tests.integration.outbox.shop import OpenShop, Shop, create_engine
 from tests.support.mariadb import mariadb_server
 from tests.support.postgres import postgres_cluster

@@ -23,13 +23,13 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from echomq import EchoMQ
-from echomq.client.outbox import producer, relay
-from echomq.client.outbox.sender import RowSender
-from echomq.client.outbox.table import OutboxTable
 from echomq.contrib.sqlalchemy import install, outbox_table
 from echomq.errors import EchoMQError
 from echomq.protocol.outbox.calls import RELAY
 from echomq.protocol.scripts import load_script
+from echomq.transactions import producer, relay
+from echomq.transactions.sender import RowSender
+from echomq.transactions.table import OutboxTable
 from echomq.workflows import chain
 
 PRODUCERS = RELAYS = 2

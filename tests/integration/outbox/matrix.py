@@ -28,9 +28,9 @@ from fastapi import BackgroundTasks, Depends, FastAPI
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from echomq.client.outbox import producer
 from echomq.contrib.sqlalchemy import install
 from echomq.errors import InvalidOptionError
+from echomq.transactions import producer
 from tests.integration.outbox.shop import Order, Shop, create_engine
 
 SERVER, URL = sys.argv[1], sa.make_url(sys.argv[2])

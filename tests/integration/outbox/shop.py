@@ -10,11 +10,11 @@ import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from echomq import DiscardedJob, EchoMQ, EnqueueRequest, Middleware
-from echomq.client.outbox.producer import OutboxProducer
 from echomq.contrib.sqlalchemy import install, outbox_table
 from echomq.protocol import Claimed
-from echomq.tasks.serialization.envelope import decode_envelope
-from echomq.tasks.serialization.values import decode_stored_arguments
+from echomq.serialization.envelope import decode_envelope
+from echomq.serialization.values import decode_stored_arguments
+from echomq.transactions.producer import OutboxProducer
 
 
 class Base(DeclarativeBase):

@@ -12,12 +12,12 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
 from echomq import JobHandle, Limit
-from echomq.client.outbox import database as guard
-from echomq.client.outbox.producer import OutboxProducer
 from echomq.errors import InvalidNameError
 from echomq.protocol import Deferred
 from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.steps.records import SignalSent
+from echomq.transactions import database as guard
+from echomq.transactions.producer import OutboxProducer
 from tests.integration.outbox.shop import OpenShop, Shop, sqlite_only, with_async_driver
 
 Request = tuple[Callable[[], object], Callable[[], object]]
@@ -81,7 +81,7 @@ def test_change_follows_its_transaction(open_shop: OpenShop, change: str, has_ou
 @with_async_driver
 def test_signal_that_is_committed_while_the_server_is_down_arrives_later(shop: Shop, open_shop: OpenShop) -> None:
     job, cut_off = shop.ship.enqueue(1), open_shop("valkey://localhost:1")
-    with mock.patch("echomq.client.outbox.producer.MAX_WAIT_S", 0.05), cut_off.transaction():
+    with mock.patch("echomq.transactions.producer.MAX_WAIT_S", 0.05), cut_off.transaction():
         cut_off.ship.handle(job.job_id).signal("approved", 1)
     assert cut_off.ship.handle(job.job_id).signal("approved", 2) == Deferred()
     assert job.signal("approved", 3) == Deferred()  # It must not overtake those.

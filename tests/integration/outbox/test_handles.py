@@ -8,10 +8,10 @@ from unittest import mock
 import pytest
 
 from echomq import JobHandle, Unique, Worker
-from echomq.client.outbox.table import OutboxTable
 from echomq.errors import ResultNotFoundError, ResultTimeoutError, ValidationError
 from echomq.protocol import Cancelled, Gone, Locked
 from echomq.protocol.steps.records import SignalSent
+from echomq.transactions.table import OutboxTable
 from echomq.workflows import chain
 from tests.integration.outbox.shop import OpenShop, Order, Recorder, Shop, sqlite_only
 

@@ -22,10 +22,6 @@ from prometheus_client import CollectorRegistry
 from echomq import EchoMQ, Limit, Unique, Worker, WorkerOptions
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import ShardCountError
-from echomq.client.outbox import producer, table
-from echomq.client.outbox.sender import RowSender
-from echomq.client.outbox.table import OutboxTable
-from echomq.client.records.outbox import RowData
 from echomq.connector.options import ConnectionOptions
 from echomq.contrib.sqlalchemy import install
 from echomq.errors import ConnectionFailedError, InvalidOptionError
@@ -36,7 +32,11 @@ from echomq.protocol.keys import shared_key
 from echomq.protocol.outbox.calls import RELAY, SEND_WINDOW_MS
 from echomq.protocol.outbox.records import NotRelayed
 from echomq.protocol.queries.records import StoredJob
-from echomq.worker.services import outbox as outbox_service
+from echomq.transactions import producer, table
+from echomq.transactions import worker as outbox_service
+from echomq.transactions.rows import RowData
+from echomq.transactions.sender import RowSender
+from echomq.transactions.table import OutboxTable
 from echomq.workflows import chain
 from tests.integration.outbox.shop import ROWS, Base, OpenShop, Order, Recorder, Shop, sqlite_only
 from tests.support.cli import cli
@@ -216,7 +216,7 @@ def test_producer_with_another_shard_count_stores_no_row(open_shop: OpenShop, de
 def test_row_for_a_shard_that_does_not_exist_is_kept(open_shop: OpenShop) -> None:
     (correct := open_shop()).ship.enqueue(0)
     wrong = open_shop(shards={"default": 2})
-    server_unavailable = mock.patch("echomq.client.outbox.producer.OutboxProducer._is_paused", return_value=True)
+    server_unavailable = mock.patch("echomq.transactions.producer.OutboxProducer._is_paused", return_value=True)
     with server_unavailable, wrong.transaction():
         jobs = wrong.ship.enqueue_many([wrong.ship.message(number) for number in range(40)])
 

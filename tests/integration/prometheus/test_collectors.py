@@ -17,15 +17,15 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from echomq import EchoMQ, Worker
+from echomq.admin.workers.activity import OutboxStatus
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.permissions import Role
-from echomq.client.records.inspection.activity import OutboxStatus
 from echomq.errors import ValidationError
 from echomq.observability import queue_reader
 from echomq.observability.prometheus import QueueCollector, WorkerCollector, _outbox_families, worker_families
 from echomq.protocol import Claimed
 from echomq.protocol.retention.calls import measure_records
-from echomq.worker.runtime.metrics_report import MetricsAggregator, MetricsReport
+from echomq.supervisor.metrics_report import MetricsAggregator, MetricsReport
 from tests.integration.prometheus.helpers import REFERENCE, start_exporter
 from tests.support.acl import role_rules
 from tests.support.cli import cli

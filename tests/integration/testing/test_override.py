@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from echomq import EchoMQ, JobState, Worker
-from echomq.client._sync.queue.jobs import Jobs
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import EchoMQError
+from echomq.queues.jobs_sync import Jobs
 from echomq.tasks import Task
 from echomq.testing import memory_app, private_server, server_app
 from tests.faults.embedded.harness import StateDir

@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 
 from echomq import Context, EchoMQ
+from echomq.engine.tasks.status import JobEvent
 from echomq.protocol.ids import JobId
-from echomq.tasks.jobs.status import JobEvent
 from echomq.testing import AppUnderTest, memory_app, server_app
 from echomq.worker import WorkerOptions
 from tests.support.servers import RealServer

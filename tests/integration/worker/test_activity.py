@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 
 from echomq import Backoff, EchoMQ, Worker
-from echomq.client import registrar
-from echomq.client.records.inspection.activity import WorkerInfo
+from echomq.admin.reporting import reporter
+from echomq.admin.workers.activity import WorkerInfo
+from echomq.engine.session import registrar
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Every, MoreToObliterate
 from echomq.protocol.keys import QUEUES_KEY, QueueKeys
 from echomq.protocol.monitoring.calls import record_series
-from echomq.worker.monitoring import reporter
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer, valkey_server
 from tests.support.subprocesses import WAIT_TIMEOUT_S

@@ -8,18 +8,18 @@ from typing import Any
 import pytest
 
 from echomq import Context, EchoMQ, JobFailedError, Snooze
+from echomq.engine.worker.attempt.state import Event
+from echomq.engine.worker.cancellation import CancellationTracker
+from echomq.engine.worker.job import ActiveJob
 from echomq.errors import JobTimeoutError
 from echomq.protocol import CancelRequested, Claimed, Failed
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 from echomq.worker import Worker
-from echomq.worker.attempt.state import Event
-from echomq.worker.job import ActiveJob
-from echomq.worker.services.cancellation import CancellationTracker
 from tests.integration.worker.helpers import poll_until, wait_for_result
 from tests.support.jobs import J1, J2
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
-from tests.unit.worker.helpers import make_resources
+from tests.unit.engine.worker.helpers import make_resources
 
 
 class FakeExecutor:

@@ -13,15 +13,16 @@ import pytest
 
 from echomq import ConnectionOptions, EchoMQ, Worker, WorkerOptions
 from echomq._utils.errors import NoPermissionError
+from echomq.admin.workers.activity import WorkerInfo
+from echomq.admin.workers.control import ControlOutcome
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.permissions import Role
-from echomq.client.records.inspection.activity import WorkerInfo
-from echomq.client.records.inspection.control import ControlOutcome
+from echomq.engine.worker import cancellation
+from echomq.engine.worker.leases import heartbeat
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import worker_key
 from echomq.protocol.monitoring.calls import read_control, report_worker
 from echomq.testing import memory_app
-from echomq.worker.services import cancellation, heartbeat
 from tests.support.acl import role_rules
 from tests.support.cli import cli
 from tests.support.connection import execute

@@ -12,7 +12,7 @@ from echomq import EchoMQ
 from echomq.cli.permissions import Role
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.schedules.records import StoredSchedule
-from echomq.worker.services import declarations
+from echomq.wiring import declarations
 from tests.support.acl import role_rules
 from tests.support.releases import PERIOD_MS, Releases, until
 from tests.support.servers import RealServer, valkey_server

@@ -5,12 +5,12 @@ import json
 import pytest
 
 from echomq import EchoMQ
-from echomq.client.server_clock import ServerClock
+from echomq.engine.session.server_clock import ServerClock
+from echomq.engine.worker.shutdown import ShutdownPhase
+from echomq.processes.process_pool import ProcessPool
 from echomq.protocol import Failed
 from echomq.protocol.ids import JobId
 from echomq.worker import Worker
-from echomq.worker.execution.process_pool import ProcessPool
-from echomq.worker.shutdown import ShutdownPhase
 from tests.faults.worker import task_samples as samples
 from tests.integration.worker.helpers import wait_for_result
 from tests.support.workers import fast_options, running_worker

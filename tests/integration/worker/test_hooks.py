@@ -29,9 +29,9 @@ from echomq import (
 )
 from echomq._utils.declaration import Declaration
 from echomq.errors import DecodeError, InvalidTaskError, TaskProcessExitedError
+from echomq.processes import process_pool
 from echomq.protocol import Failed, Finished
 from echomq.protocol.schedules.records import StoredSchedule
-from echomq.worker.execution import process_pool
 from tests.integration.worker import hook_setup, hook_tasks
 from tests.integration.worker.helpers import enqueue, poll_until, wait_for_result
 from tests.integration.worker.hook_tasks import FileRecorder, PaymentError

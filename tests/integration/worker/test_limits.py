@@ -14,10 +14,10 @@ from dataclasses import replace
 import pytest
 
 from echomq import EchoMQ, Rate, RateLimited, Task, Worker, WorkerOptions
-from echomq.worker.execution.invoke import Invoker
-from echomq.worker.execution.prepare import JobPreparer
-from echomq.worker.job import ActiveJob
-from echomq.worker.services import declarations
+from echomq.engine.worker.execution.invoke import Invoker
+from echomq.engine.worker.execution.prepare import JobPreparer
+from echomq.engine.worker.job import ActiveJob
+from echomq.wiring import declarations
 from tests.faults.worker import task_samples
 from tests.integration.worker.helpers import enqueue, poll_until
 from tests.support.servers import RealServer

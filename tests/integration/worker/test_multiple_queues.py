@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, JobFailedError, Worker, WorkerOptions
-from echomq.worker import run_queue
-from echomq.worker.fetch.slots import QueueSlots
+from echomq.engine.worker.fetch import run_queue
+from echomq.engine.worker.fetch.slots import QueueSlots
 from tests.integration.worker.helpers import poll_until
 from tests.support.server_probe import open_probe, record_commands
 from tests.support.servers import RealServer, valkey_server

@@ -12,8 +12,8 @@ import pytest
 
 from echomq import Context, EchoMQ, Fail, Limit, Unique, Worker, WorkerOptions
 from echomq._utils.errors import OutOfMemoryError
-from echomq.client._async.retention import AsyncRetention
-from echomq.client.records.retention import ServerMemory, plan_for_budget
+from echomq.history.budget import ServerMemory, plan_for_budget
+from echomq.history.retention_aio import AsyncRetention
 from echomq.protocol import Finished, Gone
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import record_series

@@ -10,10 +10,11 @@ import pytest
 
 from echomq import Context, EchoMQ, JobId, Worker, WorkerOptions
 from echomq._utils.errors import ShardCountError
+from echomq.engine.worker.fetch import slots
+from echomq.engine.worker.maintenance import maintenance
 from echomq.errors import InvalidOptionError
 from echomq.protocol.keys import QueueKeys
-from echomq.worker.fetch import slots
-from echomq.worker.services import declarations, maintenance
+from echomq.wiring import declarations
 from tests.integration.worker.helpers import poll_until
 from tests.support.server_probe import ServerProbe, record_commands
 from tests.support.servers import RealServer
@@ -180,7 +181,7 @@ async def test_shard_that_cannot_acknowledge_does_not_block_the_others(
         return await complete(jobs, *args)
 
     monkeypatch.setattr(type(workload.jobs.consumer), "complete_recorded", hang_on_first_shard)
-    monkeypatch.setattr("echomq.worker.run_queue.MAX_PENDING_ACKS", 3)
+    monkeypatch.setattr("echomq.engine.worker.fetch.run_queue.MAX_PENDING_ACKS", 3)
     await workload.add(0, 20)
     async with running_worker(Worker(app, options=WorkerOptions(concurrency=2, **NO_POLLING))):
         await workload.wait_for_starts(5)

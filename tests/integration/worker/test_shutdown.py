@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from echomq import Context, EchoMQ, Worker
+from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.errors import ClosedError, UsageError
 from echomq.protocol import Failed, StoredState
 from echomq.protocol.queries.records import StoredJob
 from echomq.worker import ShutdownReport, WorkerOptions
-from echomq.worker.shutdown import ShutdownPhase
 from tests.support.servers import RealServer
 from tests.support.workers import (
     WAIT_TIMEOUT_S,

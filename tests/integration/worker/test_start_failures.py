@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ
+from echomq.engine.worker.execution import thread_pool
 from echomq.protocol import Failed, Finished
 from echomq.tasks import Backoff, Context, Middleware
 from echomq.worker import Worker
-from echomq.worker.execution import thread_pool
 from tests.integration.worker.helpers import enqueue, poll_until, wait_for_result
 from tests.support.workers import fast_options, running_worker
 

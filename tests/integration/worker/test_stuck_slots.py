@@ -8,7 +8,7 @@ import pytest
 from echomq import EchoMQ, JobState
 from echomq.worker import Worker
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
-from tests.unit.worker.helpers import wait_until
+from tests.unit.engine.worker.helpers import wait_until
 
 pytestmark = pytest.mark.slow
 

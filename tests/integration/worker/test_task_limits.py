@@ -8,7 +8,7 @@ import pytest
 
 from echomq import EchoMQ, Fail, Limit, Worker
 from echomq._utils.errors import DeadlockError
-from echomq.client.results import diagnostics
+from echomq.engine.session.results import diagnostics
 from echomq.errors import InvalidTaskError
 from tests.integration.worker.helpers import poll_until
 from tests.integration.worker.test_limits import server_ms, without_polling

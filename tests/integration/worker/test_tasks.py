@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from echomq import Context, EchoMQ, JobFailedError, Snooze
+from echomq.engine.worker import cancellation
+from echomq.engine.worker.attempt.outcome import MAX_UNKNOWN_TASK_ATTEMPTS
 from echomq.errors import ServerError
 from echomq.protocol import Claimed, Failed, Finished, StoredState
 from echomq.protocol.queries.records import StoredJob
 from echomq.tasks import Fail, Task
 from echomq.worker import Worker
-from echomq.worker.attempt.outcome import MAX_UNKNOWN_TASK_ATTEMPTS
-from echomq.worker.services import cancellation
 from tests.faults.worker import task_samples as samples
 from tests.integration.worker.helpers import enqueue, poll_until, wait_for_result
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker

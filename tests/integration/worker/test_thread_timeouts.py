@@ -23,7 +23,7 @@ from echomq.worker import Worker
 from echomq.workflows import chain
 from tests.support.server_probe import ServerProbe
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker, wait_for_counts
-from tests.unit.worker.helpers import wait_until
+from tests.unit.engine.worker.helpers import wait_until
 
 PACKAGE = str(Path(echomq.__file__).parent)
 BOUNDARIES = {blocking.__file__, interrupts.__file__}

@@ -28,7 +28,7 @@ def define_add(app: EchoMQ, queue: str, **options: Any) -> Task[[int, int], int]
 async def test_nodes_follow_each_other_without_the_periodic_pump(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("echomq.worker.features.workflows._BUSY_INTERVAL_MS", 10**7)
+    monkeypatch.setattr("echomq.workflows.worker._BUSY_INTERVAL_MS", 10**7)
     add, other = define_add(app, queue, result_ttl=None), f"{queue}-other"
     nodes = [add.options(queue=[queue, other][number % 2], lane="a").node(1) for number in range(10)]
     async with running_worker(Worker(app, [queue, other], options=fast_options(poll_interval=600))):
@@ -39,8 +39,8 @@ async def test_nodes_follow_each_other_without_the_periodic_pump(
 async def test_idle_worker_pumps_an_outbox_that_nobody_else_does(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("echomq.worker.features.workflows._BUSY_INTERVAL_MS", 10**7)
-    monkeypatch.setattr("echomq.worker.services.maintenance._SWEEP_INTERVAL_MS", 20)
+    monkeypatch.setattr("echomq.workflows.worker._BUSY_INTERVAL_MS", 10**7)
+    monkeypatch.setattr("echomq.engine.worker.maintenance.maintenance._SWEEP_INTERVAL_MS", 20)
     define_add(app, queue)
     outbox = app.ajobs(queue).keys.flow_outbox
 

@@ -27,9 +27,9 @@ from echomq._utils import interrupts
 from echomq._utils.clock import use_sources
 from echomq.connector.aio.connection import AsyncConnection
 from echomq.connector.sync import connection as sync_connection
-from echomq.tasks.serialization.steps import codec_for
-from echomq.worker.ack.acker import PendingAck
-from echomq.worker.job import ActiveJob
+from echomq.engine.worker.ack.acker import PendingAck
+from echomq.engine.worker.job import ActiveJob
+from echomq.steps.values import codec_for
 from tests.simulator.world.kernel import EPOCH, Kernel, Thread, WaitQueue, current_thread, is_simulated
 from tests.simulator.world.network import EventLoop, Network, Socket
 
@@ -128,9 +128,10 @@ class _LogHandler(logging.Handler):
 @cache
 def import_product() -> None:
     """Import what echomq imports lazily, so that no module keeps a simulated lock."""
-    for package in ("client", "connector", "protocol", "tasks", "worker"):
-        for module in pkgutil.walk_packages([f"{echomq.__path__[0]}/{package}"], f"echomq.{package}."):
-            if ".runtime." not in module.name:
+    unused = {"cli", "contrib", "dashboard", "embedded", "observability", "supervisor", "testing"}
+    for package in pkgutil.iter_modules(echomq.__path__):
+        if package.name not in unused:
+            for module in pkgutil.walk_packages([f"{echomq.__path__[0]}/{package.name}"], f"echomq.{package.name}."):
                 importlib.import_module(module.name)
 
 

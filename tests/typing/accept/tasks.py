@@ -6,6 +6,8 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, assert_never, assert_type
 
 from echomq import EchoMQ, JobState, MisfirePolicy
+from echomq.engine.tasks.decorator import TaskDecorator
+from echomq.engine.tasks.handle import CancelResult
 from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Deferred, Gone, Locked
 from echomq.protocol.schedules.records import ScheduleRegistered
 from echomq.tasks import (
@@ -21,8 +23,6 @@ from echomq.tasks import (
     Retry,
     Task,
 )
-from echomq.tasks.decorator import TaskDecorator
-from echomq.tasks.handle import CancelResult
 
 
 def strategy(error: BaseException, attempt: int) -> Retry | Fail | None:

@@ -1,7 +1,7 @@
 """Misuse of tasks and job handles."""
 
+from echomq.engine.tasks.decorator import BatchTaskDecorator, TaskDecorator
 from echomq.tasks import BatchItem, Context, JobHandle, Task
-from echomq.tasks.decorator import BatchTaskDecorator, TaskDecorator
 
 
 async def misuse(task: TaskDecorator, context: Context) -> None:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from echomq.client._sync.queue.jobs import Jobs
-from echomq.client._sync.queue.lanes import Lanes
+from echomq.queues.jobs_sync import Jobs
+from echomq.queues.lanes_sync import Lanes
 from tests.unit.cli.helpers import FakeApp
 
 

@@ -7,19 +7,16 @@ from typing import Any, Self, TypeVar
 
 from echomq import EchoMQ
 from echomq._utils.errors import NoPermissionError
+from echomq.admin.inspection.inspector_sync import Inspector
+from echomq.admin.inspection.status_sync import SyncStatusReader
+from echomq.audit.sync import AuditLog
 from echomq.client import Bulk
-from echomq.client._sync.audit import AuditLog
-from echomq.client._sync.inspection.history import History
-from echomq.client._sync.inspection.inspector import Inspector
-from echomq.client._sync.inspection.status import SyncStatusReader
-from echomq.client._sync.output import read_stored_output
-from echomq.client._sync.queue.jobs import Jobs
-from echomq.client._sync.queue.lanes import Lanes
-from echomq.client._sync.queue.schedules import Schedules
-from echomq.client._sync.tasks.references import SyncReferenceChecker
-from echomq.client.node_lease import NodeIdLease
-from echomq.client.records.inspection.stored_output import StoredOutput
+from echomq.engine.session.node_lease import NodeIdLease
 from echomq.errors import EchoMQError, OutcomeUnknownError
+from echomq.history.lookup_sync import History
+from echomq.limits.references_sync import SyncReferenceChecker
+from echomq.output.snapshot import StoredOutput
+from echomq.output.sync import read_stored_output
 from echomq.protocol import Claimed, Taken
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
@@ -27,6 +24,9 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import register_queues
 from echomq.protocol.records import Token
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
+from echomq.queues.jobs_sync import Jobs
+from echomq.queues.lanes_sync import Lanes
+from echomq.schedules.sync import Schedules
 from tests.support.fakes import OfflineLease
 from tests.support.memory_body import MemoryBody
 

@@ -13,8 +13,8 @@ import pytest
 from echomq.cli import main
 from echomq.cli.base import run_command
 from echomq.cli.exit_codes import ExitCode
+from echomq.engine.worker.options import WorkerOptions
 from echomq.errors import DisconnectedError, InvalidOptionError
-from echomq.worker.options import WorkerOptions
 from tests.support.cli import ROOT_COMMAND, cli
 
 

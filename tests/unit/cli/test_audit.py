@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from echomq._utils.errors import NoPermissionError
-from echomq.client._sync.queue.jobs import Jobs
-from echomq.client._sync.queue.lanes import Lanes
 from echomq.errors import InvalidOptionError, OutcomeUnknownError
+from echomq.queues.jobs_sync import Jobs
+from echomq.queues.lanes_sync import Lanes
 from echomq.testing import memory_app
 from tests.support.cli import cli
 from tests.unit.cli.helpers import UNKNOWN_ID, FakeApp, dead_job, pending_job

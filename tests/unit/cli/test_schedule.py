@@ -7,13 +7,13 @@ import pytest
 from echomq._utils.validation import parse_duration_ms
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.timing import parse_timestamp_ms
-from echomq.client._sync.queue.schedules import Schedules
 from echomq.errors import InvalidOptionError
+from echomq.limits.options import declare_limited_task
 from echomq.protocol import NewSchedule
 from echomq.protocol.declarations.calls import declare
 from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every
-from echomq.tasks.options.limits import declare_limited_task
+from echomq.schedules.sync import Schedules
 from tests.support.cli import cli
 from tests.support.memory_body import START_MS
 from tests.unit.cli.helpers import SERVER_NAME, FakeApp, column

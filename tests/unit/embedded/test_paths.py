@@ -8,8 +8,8 @@ from pathlib import Path
 import platformdirs
 import pytest
 
-from echomq.client.connections import ServerAddress
 from echomq.embedded.paths import MAX_SOCKET_PATH_BYTES, ServerPaths, default_state_dir, private_dir_error, socket_url
+from echomq.engine.session.connections import ServerAddress
 from echomq.errors import EmbeddedServerError
 
 

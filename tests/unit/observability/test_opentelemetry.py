@@ -107,8 +107,8 @@ def test_spans_follow_the_messaging_conventions(traced: Traced) -> None:
     [
         ("raise", ["KeyError", "KeyError"]),
         ("unprintable", [f"{__name__}.UnprintableError"] * 2),
-        ("retry", [None, "echomq.tasks.retry.Retry"]),
-        ("fail", ["echomq.tasks.retry.Fail"]),
+        ("retry", [None, "echomq.engine.tasks.retry.Retry"]),
+        ("fail", ["echomq.engine.tasks.retry.Fail"]),
         ("snooze", [None]),
         ("cancel", [None]),
         ("hang", ["echomq.errors.JobTimeoutError"] * 2),

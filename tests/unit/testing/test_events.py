@@ -8,8 +8,8 @@ import pytest
 
 from echomq import Context, EchoMQ, Fail, Snooze
 from echomq.client import EventType
-from echomq.client.events import EventGap, Subscription
 from echomq.errors import ClosedError, InvalidOptionError
+from echomq.events.subscription import EventGap, Subscription
 from echomq.protocol import Claimed, NewJob
 from echomq.protocol.events import QueueEvent
 from echomq.protocol.schedules.records import Occurrence

@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 
 from echomq import Context, EchoMQ, Fail, JobHandle, JobId, Middleware, Retry
-from echomq.client._sync.tasks.steps import SyncStepRunner
-from echomq.client.records.tasks.output import OutputOwners
 from echomq.errors import InvalidOptionError, PayloadTooLargeError, ValidationError
+from echomq.output.chunks import Chunk
+from echomq.output.owners import OutputOwners
 from echomq.protocol.output.calls import sweep_output
-from echomq.tasks.jobs.output import Chunk
+from echomq.steps.sync import SyncStepRunner
 from echomq.testing import FakeJob, MemoryApp, memory_app
 from echomq.workflows import chain, group
 from tests.support.output import shown

@@ -9,10 +9,10 @@ import pytest
 
 from echomq._utils import redaction
 from echomq._utils.redaction import REDACTED, HeuristicLogFilter, Redactor, redact
+from echomq.engine.worker.job import ActiveJob
+from echomq.engine.worker.log import log_job_event
 from echomq.errors import InvalidOptionError
 from echomq.protocol.records import Token
-from echomq.worker.job import ActiveJob
-from echomq.worker.log import log_job_event
 from tests.support.state import make_job_id
 
 

@@ -30,11 +30,11 @@ from echomq.cli.exit_codes import ExitCode
 from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
 from echomq.cli.output import notice, print_json, print_lines, terminal_width
 from echomq.cli.permissions import Role
-from echomq.client.connections import ServerAddress
 from echomq.connector.address import parse_endpoint
 from echomq.connector.credentials import select_callback
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
+from echomq.engine.session.connections import ServerAddress
 from echomq.errors import EchoMQError, ValidationError
 from echomq.protocol.keys import QueueKeys, check_namespace
 

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from echomq._utils.text import pluralize
+from echomq.admin.search.filters import JobFilter
 from echomq.app import EchoMQ
 from echomq.cli.base import command, command_group
 from echomq.cli.exit_codes import CommandError
@@ -31,14 +32,13 @@ from echomq.cli.output import (
     print_record,
     print_table,
 )
-from echomq.client._sync.queue.lanes import Lanes
-from echomq.client.records.limits import LaneLimitInfo
 from echomq.errors import ValidationError
+from echomq.limits.options import check_lane_limits
+from echomq.limits.reports import LaneLimitInfo
 from echomq.protocol.keys import is_lane_name
 from echomq.protocol.lanes.records import LaneInfo
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.tasks.jobs.filters import JobFilter
-from echomq.tasks.options.limits import check_lane_limits
+from echomq.queues.lanes_sync import Lanes
 
 group = command_group("lane", "Inspect lanes. To change one, pass --lane to a queue command.")
 

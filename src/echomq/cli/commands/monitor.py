@@ -11,6 +11,9 @@ import typer
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.text import ellipsize, pluralize
+from echomq.admin.inspection.health import HealthFinding, group_problems
+from echomq.admin.inspection.queues import count_by_state
+from echomq.admin.workers.activity import RunningJob, WorkerInfo
 from echomq.app import EchoMQ
 from echomq.cli.commands.workers import format_age, server_time, worker_fields, worker_row
 from echomq.cli.exit_codes import ExitCode
@@ -23,9 +26,6 @@ from echomq.cli.output import (
     print_json,
     terminal_width,
 )
-from echomq.client.records.inspection.activity import RunningJob, WorkerInfo
-from echomq.client.records.inspection.health import HealthFinding, group_problems
-from echomq.client.records.inspection.queues import count_by_state
 from echomq.errors import EchoMQError, ValidationError
 
 TOP_EXAMPLES: Final = ["echomq top", "echomq top mail reports --once"]

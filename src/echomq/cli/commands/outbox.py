@@ -12,10 +12,10 @@ from echomq.cli.base import command, command_group
 from echomq.cli.exit_codes import CommandError, ExitCode
 from echomq.cli.options import JsonOption, LimitOption, YesOption
 from echomq.cli.output import Record, confirm, format_timestamp, notice, notice_truncated, print_record, print_table
-from echomq.client.outbox.relay import Relay
 from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
-from echomq.worker.runtime.loader import load_app
+from echomq.supervisor.loader import load_app
+from echomq.transactions.relay import Relay
 
 group = command_group("outbox", "Inspect the transactional outbox, and retry or drop the jobs that cannot leave it.")
 

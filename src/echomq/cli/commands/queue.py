@@ -7,6 +7,7 @@ from typing import Annotated, Final
 import typer
 
 from echomq._utils.text import format_bytes, pluralize
+from echomq.admin.inspection.queues import Backlog, QueueInfo, count_by_state
 from echomq.app import EchoMQ
 from echomq.cli.base import command, command_group
 from echomq.cli.commands import lane as lane_commands
@@ -31,13 +32,12 @@ from echomq.cli.output import (
     print_record,
     print_table,
 )
-from echomq.client.records.inspection.queues import Backlog, QueueInfo, count_by_state
+from echomq.engine.tasks.states import SUSPENDED_STATES
 from echomq.errors import InvalidOptionError, ValidationError
+from echomq.limits.options import check_queue_limits
 from echomq.protocol import HasActiveJobs, MoreToObliterate, NotPaused
 from echomq.protocol.retention.records import RETAINED_KINDS
 from echomq.protocol.states import CountName
-from echomq.tasks.jobs.states import SUSPENDED_STATES
-from echomq.tasks.options.limits import check_queue_limits
 
 group = command_group("queue", "Inspect, pause, limit, purge and delete queues, or one lane or task of a queue.")
 

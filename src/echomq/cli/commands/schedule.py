@@ -38,7 +38,6 @@ from echomq.cli.output import (
     print_table,
 )
 from echomq.cli.timing import describe_policies, describe_runs, parse_timestamp_ms
-from echomq.client._sync.queue.schedules import Schedules
 from echomq.errors import DecodeError, InvalidOptionError, ValidationError
 from echomq.protocol import Deferred, Duplicate, NewSchedule, ScheduleGone
 from echomq.protocol.ids import JobId
@@ -46,7 +45,8 @@ from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.timing.misfire import MisfireMode, MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
-from echomq.tasks.serialization.envelope import decode_envelope, peek_task_name
+from echomq.schedules.sync import Schedules
+from echomq.serialization.envelope import decode_envelope, peek_task_name
 
 group = command_group("schedule", "Manage cron and interval schedules.")
 

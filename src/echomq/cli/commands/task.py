@@ -10,9 +10,9 @@ from echomq.cli.limits import format_limit_value
 from echomq.cli.lookup import open_app, suggestion, warn_if_queue_unknown
 from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
 from echomq.cli.output import Record, notice, print_record, print_table
-from echomq.client.records.limits import TaskLimitInfo
-from echomq.tasks.options.limits import check_task_limits
-from echomq.tasks.options.naming import check_task_name
+from echomq.engine.tasks.options.naming import check_task_name
+from echomq.limits.options import check_task_limits
+from echomq.limits.reports import TaskLimitInfo
 
 group = command_group("task", "Inspect tasks. To pause or limit one, pass --task to a queue command.")
 

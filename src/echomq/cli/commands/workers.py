@@ -12,6 +12,8 @@ from typer.core import TyperGroup
 
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
+from echomq.admin.workers.activity import WorkerInfo
+from echomq.admin.workers.control import ControlOutcome, StackDump, describe_outcomes
 from echomq.app import EchoMQ
 from echomq.cli.base import command, command_group
 from echomq.cli.exit_codes import CommandError, ExitCode
@@ -28,8 +30,6 @@ from echomq.cli.output import (
     print_table,
 )
 from echomq.client import Workers
-from echomq.client.records.inspection.activity import WorkerInfo
-from echomq.client.records.inspection.control import ControlOutcome, StackDump, describe_outcomes
 from echomq.errors import InvalidOptionError
 
 

@@ -11,12 +11,12 @@ from echomq.cli.exit_codes import CommandError
 from echomq.cli.lookup import open_app, warn_if_queue_unknown
 from echomq.cli.options import JsonOption, LimitOption, NamespaceOption, UrlOption, YesOption
 from echomq.cli.output import Record, confirm, format_timestamp, notice, notice_truncated, print_record, print_table
-from echomq.client.records.inspection.outline import Stage
 from echomq.errors import ValidationError
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.workflows.records import NodeState, Trigger, WorkflowInfo, WorkflowState
-from echomq.tasks.workflows.handle import WorkflowStatus
+from echomq.workflows.handle import WorkflowStatus
+from echomq.workflows.outline import Stage
 
 group = command_group("workflow", "Inspect, cancel, delete and retry workflows.")
 

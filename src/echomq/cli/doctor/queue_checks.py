@@ -6,14 +6,14 @@ from itertools import islice
 from typing import Final
 
 from echomq._utils.text import ellipsize, format_bytes, format_rough_duration, pluralize
+from echomq.admin.inspection.health import MAX_OUTBOX_LAG_S, group_findings
 from echomq.app import EchoMQ
 from echomq.cli.doctor.snapshot import Finding, Level, Permission, note, ok, problem
-from echomq.client.outbox.producer import USE_MARKER
-from echomq.client.records.inspection.health import MAX_OUTBOX_LAG_S, group_findings
-from echomq.client.records.retention import WARNING_SHARE, ServerMemory
 from echomq.connector.address import Address
+from echomq.history.budget import WARNING_SHARE, ServerMemory
 from echomq.protocol.retention.calls import measure_records
 from echomq.protocol.retention.records import QueueMemory, RetainedKind
+from echomq.transactions.producer import USE_MARKER
 
 _OUTBOX_IDLE_AFTER_S: Final = 3_600
 _OUTBOX_UNUSED_AFTER_S: Final = 7 * 86_400

@@ -5,8 +5,8 @@ import contextvars
 from collections.abc import Callable
 from contextlib import closing, suppress
 
-from echomq._utils.aio import allow_abandoning, wait_event
 from echomq._utils.errors import ConnectTimeoutError
+from echomq._utils.event_loop import allow_abandoning, wait_event
 from echomq.connector.address import Address
 from echomq.connector.aio.connection import AsyncConnection, PendingCall
 from echomq.connector.aio.reconnect import ReconnectingConnection

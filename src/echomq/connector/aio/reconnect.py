@@ -9,9 +9,9 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, Protocol
 
-from echomq._utils.aio import allow_abandoning, run_in_thread
 from echomq._utils.clock import RandomSource
 from echomq._utils.errors import ConnectTimeoutError, CredentialsError, OverloadedError
+from echomq._utils.event_loop import allow_abandoning, run_in_thread
 from echomq.connector.address import Address, no_reply_hint, timeout_hint, tls_error_hint
 from echomq.connector.aio.connection import AsyncConnection
 from echomq.connector.aio.durable import AsyncDurableConnection

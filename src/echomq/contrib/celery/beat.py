@@ -28,7 +28,7 @@ from echomq.contrib.celery import internals
 from echomq.contrib.celery.broker import BrokerOptions, get_app
 from echomq.contrib.celery.jobs import deduplicate, safe_name
 from echomq.errors import EchoMQError
-from echomq.tasks.serialization.celery_calls import BEAT_INDEX, BeatEntry, read_beat_entries, write_beat_entries
+from echomq.serialization.celery_calls import BEAT_INDEX, BeatEntry, read_beat_entries, write_beat_entries
 
 _LOG: Final = logging.getLogger("echomq.celery.beat")
 _TERM_S: Final = 10

@@ -15,7 +15,7 @@ from kombu.utils import json
 
 from echomq._utils.errors import MissingKeyError
 from echomq.contrib.celery.jobs import RawMessage
-from echomq.tasks.serialization.encryption import Keyring, undecrypted_error
+from echomq.serialization.encryption import Keyring, undecrypted_error
 
 _LOG: Final = logging.getLogger("echomq.celery")
 _CONTENT_TYPE: Final = "application/x-echomq-encrypted"

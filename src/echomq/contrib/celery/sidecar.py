@@ -43,7 +43,7 @@ from echomq import (
     Worker,
     WorkerOptions,
 )
-from echomq._utils.aio import new_event_loop
+from echomq._utils.event_loop import new_event_loop
 from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
 from echomq._utils.remote_errors import ExceptionInfo, rebuild_exception
 from echomq.contrib.celery import exit_guard

@@ -40,7 +40,7 @@ from echomq.contrib.celery.control import store_revocation
 from echomq.contrib.celery.encryption import EncryptingChannel
 from echomq.contrib.celery.jobs import RawMessage, prepare_job, safe_name
 from echomq.errors import InvalidOptionError, InvalidTaskError, ValidationError
-from echomq.tasks.serialization.secrets import find_secret_parameters
+from echomq.serialization.secrets import find_secret_parameters
 
 _CONTROL_SUFFIX: Final = ".pidbox"
 _HASH_TAG: Final = "{celery}"

@@ -25,11 +25,11 @@ from django.utils import timezone
 from echomq._utils.errors import InvalidIdError
 from echomq._utils.introspection import get_signature
 from echomq.contrib.django.conf import APP_NAME, get_app
+from echomq.engine.tasks.middleware import EnqueueRequest
+from echomq.engine.tasks.states import JobState
 from echomq.protocol.ids import JobId
+from echomq.serialization.secrets import find_secret_parameters, stored_paths
 from echomq.tasks import Context, JobRecord, Middleware, Task
-from echomq.tasks.jobs.states import JobState
-from echomq.tasks.middleware import EnqueueRequest
-from echomq.tasks.serialization.secrets import find_secret_parameters, stored_paths
 
 if TYPE_CHECKING or django.VERSION < (6,) or "django_tasks" in settings.INSTALLED_APPS:
     from django_tasks import base, exceptions, signals, task_backends

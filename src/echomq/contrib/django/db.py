@@ -18,14 +18,14 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import shielded
 from echomq.app import EchoMQ
 from echomq.contrib.django.isolation import is_under_test
+from echomq.engine.tasks.context import Context
+from echomq.engine.tasks.middleware import Middleware
 from echomq.errors import InvalidOptionError, PartialEnqueueError, QueueFullError
-from echomq.tasks.context import Context
-from echomq.tasks.middleware import Middleware
-from echomq.tasks.transactions import Deferral, Transaction, TransactionSource, ambiguity_error, is_write
+from echomq.transactions.selection import Deferral, Transaction, TransactionSource, ambiguity_error, is_write
 
 if TYPE_CHECKING:
-    from echomq.client.deferred import DeferredSend
-    from echomq.client.outbox.database import Execute
+    from echomq.transactions.database import Execute
+    from echomq.transactions.deferred import DeferredSend
 
 
 T = TypeVar("T")
@@ -334,7 +334,7 @@ class _RelayDatabase:
         self._alias = alias
 
     def run(self, work: "Callable[[Execute, str], T]") -> T:
-        from echomq.client.outbox.database import limit_idle_time  # noqa: PLC0415 - `django.setup` must stay fast
+        from echomq.transactions.database import limit_idle_time  # noqa: PLC0415 - `django.setup` must stay fast
 
         connection = connections[self._alias]
         reset_queries()  # With DEBUG, Django records every query.

@@ -5,8 +5,8 @@ from contextlib import contextmanager
 
 from django.utils import timezone, translation
 
-from echomq.tasks.context import Context
-from echomq.tasks.middleware import Middleware
+from echomq.engine.tasks.context import Context
+from echomq.engine.tasks.middleware import Middleware
 
 
 class LocaleMiddleware(Middleware):

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 from echomq.app import EchoMQ
 from echomq.connector.isolation import ACTIVE_OVERRIDES, block_real_servers_when
-from echomq.tasks.middleware import Middleware
+from echomq.engine.tasks.middleware import Middleware
 
 
 def is_under_test() -> bool:

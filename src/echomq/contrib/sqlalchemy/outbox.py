@@ -9,8 +9,8 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 from sqlalchemy.util import greenlet_spawn
 
-from echomq.client.outbox.database import Execute, limit_idle_time
-from echomq.client.outbox.table import TABLE_NAME
+from echomq.transactions.database import Execute, limit_idle_time
+from echomq.transactions.table import TABLE_NAME
 
 T = TypeVar("T")
 

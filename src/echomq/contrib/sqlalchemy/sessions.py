@@ -17,9 +17,9 @@ from echomq.contrib.sqlalchemy.transactions import (
     follow,
     used_transactions,
 )
+from echomq.engine.tasks.middleware import Middleware
 from echomq.errors import InvalidOptionError
-from echomq.tasks.middleware import Middleware
-from echomq.tasks.transactions import Deferral, Transaction, TransactionSource, ambiguity_error
+from echomq.transactions.selection import Deferral, Transaction, TransactionSource, ambiguity_error
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine

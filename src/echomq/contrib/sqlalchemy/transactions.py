@@ -20,14 +20,14 @@ from sqlalchemy.exc import DBAPIError, UnboundExecutionError
 from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction, SessionTransactionOrigin
 from sqlalchemy.util import await_only
 
-from echomq._utils.aio import run_in_thread, running_task
+from echomq._utils.event_loop import run_in_thread, running_task
 from echomq._utils.interrupts import shielded
 from echomq.app import EchoMQ
 from echomq.contrib.sqlalchemy.outbox import execute
-from echomq.tasks.transactions import is_write
+from echomq.transactions.selection import is_write
 
 if TYPE_CHECKING:
-    from echomq.client.deferred import DeferredSend
+    from echomq.transactions.deferred import DeferredSend
 
 
 _KEY: Final = "echomq.transaction"

@@ -6,7 +6,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from echomq.client.records.audit import MAX_ENTRIES
+from echomq.audit.entries import MAX_ENTRIES
 from echomq.dashboard.web import get_app, int_param, render
 
 _PAGE_SIZE: Final = 50

@@ -13,11 +13,11 @@ from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.validation import MAX_SAFE_INTEGER
-from echomq.client.records.bulk import BulkAction, BulkPhase, BulkProgress, BulkRequest, parse_selection
+from echomq.admin.bulk.selection import BulkAction, BulkPhase, BulkProgress, BulkRequest, parse_selection
 from echomq.dashboard.web import ActionResult, action, choice_param, get_app, int_param, render, text_param, url
+from echomq.history.record import summarize_error
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import MAX_TIMESTAMP_MS
-from echomq.tasks.jobs.history import summarize_error
 
 
 class _Preview(NamedTuple):

@@ -12,14 +12,16 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
+from echomq.admin.inspection.queues import JobDetails
 from echomq.client import AsyncJobs
-from echomq.client.records.inspection.queues import JobDetails
-from echomq.client.records.inspection.stored_output import StoredOutput
-from echomq.client.records.inspection.timeline import describe_journal
 from echomq.dashboard.formatting import split_error
 from echomq.dashboard.job_data import format_value, job_data, output_data
 from echomq.dashboard.web import ActionResult, action, get_app, int_param, render, text_param, url
+from echomq.engine.tasks.states import JobState
+from echomq.engine.tasks.status import parse_progress
 from echomq.errors import COMPENSATED, EXPIRED, ServerError, parse_dead_reason
+from echomq.history.record import error_group, summarize_error
+from echomq.output.snapshot import StoredOutput
 from echomq.protocol import (
     AlreadyDead,
     Cancelled,
@@ -37,11 +39,9 @@ from echomq.protocol.jobs.calls import remove_in_state
 from echomq.protocol.jobs.records import Promoted, Removed, Reprocessed, StateChanged
 from echomq.protocol.states import StoredState
 from echomq.protocol.steps.records import SignalSent
-from echomq.tasks.jobs.history import error_group, summarize_error
-from echomq.tasks.jobs.states import JobState
-from echomq.tasks.jobs.status import parse_progress
-from echomq.tasks.serialization.secrets import redactor_for
-from echomq.tasks.serialization.steps import signal_from_json
+from echomq.serialization.secrets import redactor_for
+from echomq.steps.timeline import describe_journal
+from echomq.steps.values import signal_from_json
 
 _LOG_PAGE_SIZE: Final = 100
 _MAX_LOG_START: Final = 10**9

@@ -9,8 +9,8 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
+from echomq.admin.inspection.queues import LaneStats
 from echomq.client import AsyncInspector
-from echomq.client.records.inspection.queues import LaneStats
 from echomq.dashboard.limits import LIMIT_LABELS, describe_limits, limit_params
 from echomq.dashboard.web import (
     ActionResult,
@@ -24,9 +24,9 @@ from echomq.dashboard.web import (
     text_param,
     url,
 )
+from echomq.limits.options import LaneLimitOptions
 from echomq.protocol.keys import is_lane_name, lane_name
 from echomq.protocol.validation import MAX_LANE_WEIGHT
-from echomq.tasks.options.limits import LaneLimitOptions
 
 _ORDERS: Final = ("largest", "slowest", "name")
 _PAGE_SIZE: Final = 50

@@ -10,12 +10,12 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq.client.records.inspection.health import HealthFinding, group_problems
-from echomq.client.records.inspection.queues import Backlog, QueueInfo
+from echomq.admin.inspection.health import HealthFinding, group_problems
+from echomq.admin.inspection.queues import Backlog, QueueInfo
 from echomq.dashboard.charts import PERIODS, activity_charts, period_param, rate_chart
 from echomq.dashboard.listing import read_queue_info
 from echomq.dashboard.web import get_app, paginate, read_backlog, read_each, render
-from echomq.tasks.jobs.states import SUSPENDED_STATES
+from echomq.engine.tasks.states import SUSPENDED_STATES
 
 _QUEUES_PER_PAGE: Final = 50
 

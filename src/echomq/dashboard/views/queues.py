@@ -21,8 +21,8 @@ from echomq.dashboard.web import (
     text_param,
     url,
 )
+from echomq.limits.options import LimitOptions
 from echomq.tasks import JobFilter
-from echomq.tasks.options.limits import LimitOptions
 
 _STATES: Final = (
     "pending",

@@ -9,16 +9,16 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
+from echomq.admin.inspection.health import assess_schedule
 from echomq.app import EchoMQ
 from echomq.client import AsyncSchedules
-from echomq.client.records.inspection.health import assess_schedule
 from echomq.dashboard.registry import tolerate_outage
 from echomq.dashboard.web import ActionResult, action, get_app, paginate, read_each, render, text_param, url
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Duplicate, ScheduleGone
 from echomq.protocol.schedules.records import ScheduleCursor, SchedulePage
-from echomq.tasks.serialization.celery_calls import BEAT_INDEX, BeatEntry, read_beat_entries
-from echomq.tasks.serialization.envelope import peek_task_name
+from echomq.serialization.celery_calls import BEAT_INDEX, BeatEntry, read_beat_entries
+from echomq.serialization.envelope import peek_task_name
 
 _QUEUES_PER_PAGE: Final = 50
 _SCHEDULES_PER_QUEUE: Final = 25

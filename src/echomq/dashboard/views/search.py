@@ -10,13 +10,13 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
-from echomq.client.records.inspection.search import ErrorGroup
+from echomq.admin.search.filters import JobFilter
+from echomq.admin.search.results import ErrorGroup
 from echomq.dashboard.listing import read_errors, read_jobs
 from echomq.dashboard.web import get_app, paginate, read_each, render, text_param, url
 from echomq.errors import ValidationError
 from echomq.protocol.ids import JobId
-from echomq.tasks.jobs.filters import JobFilter
-from echomq.tasks.serialization.celery_calls import is_celery_id
+from echomq.serialization.celery_calls import is_celery_id
 
 _GROUPS_PER_PAGE: Final = 50
 

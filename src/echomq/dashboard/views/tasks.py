@@ -8,7 +8,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from echomq.client.records.inspection.activity import TaskStats
+from echomq.admin.workers.activity import TaskStats
 from echomq.dashboard.charts import PERIODS, activity_charts, period_param
 from echomq.dashboard.limits import LIMIT_LABELS, describe_limits, limit_params
 from echomq.dashboard.web import (
@@ -22,8 +22,8 @@ from echomq.dashboard.web import (
     text_param,
     url,
 )
-from echomq.tasks.options.limits import TaskLimitOptions
-from echomq.tasks.options.naming import check_task_name
+from echomq.engine.tasks.options.naming import check_task_name
+from echomq.limits.options import TaskLimitOptions
 
 _TASKS_PER_PAGE: Final = 100
 

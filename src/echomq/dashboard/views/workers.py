@@ -11,8 +11,8 @@ from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.validation import MAX_CONCURRENCY
+from echomq.admin.workers.control import ControlOutcome, describe_outcomes
 from echomq.client import AsyncWorkers
-from echomq.client.records.inspection.control import ControlOutcome, describe_outcomes
 from echomq.dashboard.web import ActionResult, action, get_app, int_param, paginate, render, text_param, url
 
 _WORKERS_PER_PAGE: Final = 50

@@ -10,7 +10,6 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
-from echomq.client._async.queue.workflows import AsyncWorkflows
 from echomq.dashboard.formatting import split_error
 from echomq.dashboard.graph import draw
 from echomq.dashboard.web import (
@@ -26,7 +25,8 @@ from echomq.dashboard.web import (
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.workflows.records import WorkflowPage, WorkflowState
-from echomq.tasks.workflows.handle import WorkflowStatus
+from echomq.workflows.handle import WorkflowStatus
+from echomq.workflows.queue_aio import AsyncWorkflows
 
 _PAGE_SIZE: Final = 50
 _MAX_QUEUES: Final = 100

@@ -16,12 +16,12 @@ import pytest
 from echomq import Backoff, Context, Fail, JobHandle, JobState, Middleware, Retry
 from echomq.errors import StepFailedError
 from echomq.protocol import Compensated
-from echomq.tasks.serialization.exceptions import FailedCalls
-from echomq.tasks.serialization.steps import codec_for
-from echomq.tasks.serialization.tags import TypeRegistry
+from echomq.serialization.tags import TypeRegistry
+from echomq.steps.exceptions import FailedCalls
+from echomq.steps.values import codec_for
 from echomq.testing import MemoryApp
 from tests.support.durable import DAY, Service, Start, enqueue
-from tests.unit.worker.execution.hostile_tasks import NamelessError
+from tests.unit.engine.worker.execution.hostile_tasks import NamelessError
 
 
 class DeclinedError(ValueError):
@@ -337,7 +337,7 @@ def test_checkpoint_that_keeps_changing_does_not_retry_forever(
         ctx.checkpoint(ctx.attempt)
         raise OSError
 
-    monkeypatch.setattr("echomq.client._sync.tasks.steps._MAX_CHECKPOINT_RESETS", 5)
+    monkeypatch.setattr("echomq.steps.sync._MAX_CHECKPOINT_RESETS", 5)
     enqueue(jobs, body, max_attempts=2)
     assert len(jobs.drain(raise_errors=False)) == 6
 

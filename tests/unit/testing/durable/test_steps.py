@@ -14,15 +14,15 @@ from typing import Any
 import pytest
 
 from echomq import BatchItem, Context, EchoMQ, Fail, HistoryOptions, JobHandle, JobState, Limit, Signal, Snooze
-from echomq.client._sync.queue.workflows import Workflows
-from echomq.client.records.audit import Actor, acting_as
-from echomq.client.records.inspection.timeline import describe_journal
+from echomq.audit.entries import Actor, acting_as
+from echomq.engine.tasks.handle import DeferredHandle
 from echomq.errors import DisconnectedError, InvalidNameError, InvalidOptionError, InvalidTaskError, WorkflowFailedError
 from echomq.protocol import Duplicate, Gone
 from echomq.protocol.steps.calls import load_journal
 from echomq.protocol.steps.records import SignalSent
-from echomq.tasks.handle import DeferredHandle
+from echomq.steps.timeline import describe_journal
 from echomq.testing import FakeJob, MemoryApp, memory_app
+from echomq.workflows.queue_sync import Workflows
 from tests.support.durable import DAY, each_join, enqueue
 
 

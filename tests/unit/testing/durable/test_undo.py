@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from echomq import Context, Depends, EchoMQ, Fail, JobHandle, JobState, Limit, Middleware
-from echomq.client.records.inspection.timeline import describe_journal
-from echomq.client.records.tasks import undo
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Compensated
 from echomq.protocol.maintenance.calls import purge
+from echomq.steps import undo
+from echomq.steps.timeline import describe_journal
 from echomq.testing import FakeJob, MemoryApp, memory_app
 from tests.support.durable import DAY, Service, Start, each_join, enqueue
 from tests.support.workers import eventually

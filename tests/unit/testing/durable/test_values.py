@@ -16,10 +16,10 @@ import pydantic
 import pytest
 
 from echomq import Context, JobHandle, JobState, Secret
-from echomq.tasks.serialization.codecs import InvalidValueError
-from echomq.tasks.serialization.exceptions import FailedCalls
-from echomq.tasks.serialization.steps import codec_for, return_hint
-from echomq.tasks.serialization.tags import TypeRegistry
+from echomq.serialization.codecs import InvalidValueError
+from echomq.serialization.tags import TypeRegistry
+from echomq.steps.exceptions import FailedCalls
+from echomq.steps.values import codec_for, return_hint
 from echomq.testing import MemoryApp
 from tests.support.durable import enqueue
 

@@ -8,6 +8,8 @@ import typer
 
 from echomq._utils.errors import InvalidIdError
 from echomq._utils.text import pluralize
+from echomq.admin.bulk.selection import BulkAction, BulkPhase, BulkProgress, BulkRequest, parse_selection
+from echomq.admin.search.filters import JobFilter
 from echomq.app import EchoMQ
 from echomq.cli.base import command
 from echomq.cli.commands.job.common import find_job, get_state, group, has_completed, locate, resolve_target
@@ -16,8 +18,7 @@ from echomq.cli.filters import is_condition, parse_filter
 from echomq.cli.lookup import job_not_found, open_app, warn_if_queue_unknown
 from echomq.cli.options import JsonOption, NamespaceOption, UrlOption, YesOption
 from echomq.cli.output import Record, confirm, notice, print_record, progress_bar
-from echomq.client._sync.queue.jobs import Jobs
-from echomq.client.records.bulk import BulkAction, BulkPhase, BulkProgress, BulkRequest, parse_selection
+from echomq.engine.tasks.states import JobState
 from echomq.errors import CANCELLED, ValidationError
 from echomq.protocol import (
     AlreadyDead,
@@ -33,9 +34,8 @@ from echomq.protocol import (
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.records import Promoted, Reprocessed
 from echomq.protocol.lanes.records import Reassigned
-from echomq.tasks.jobs.filters import JobFilter
-from echomq.tasks.jobs.states import JobState
-from echomq.tasks.serialization.celery_calls import is_celery_id
+from echomq.queues.jobs_sync import Jobs
+from echomq.serialization.celery_calls import is_celery_id
 
 _Selection = Annotated[
     list[str],

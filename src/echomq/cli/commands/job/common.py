@@ -2,21 +2,21 @@
 
 from collections.abc import Sequence
 
+from echomq.admin.inspection.queues import JobDetails
 from echomq.app import EchoMQ
 from echomq.cli.base import command_group
 from echomq.cli.lookup import job_not_found
-from echomq.client._sync.inspection.history import find_completed
-from echomq.client._sync.queue.jobs import Jobs
-from echomq.client.records.inspection.queues import JobDetails
+from echomq.engine.tasks.states import JobState, to_job_state
 from echomq.errors import ValidationError
+from echomq.history.lookup_sync import find_completed
+from echomq.history.record import Attempt
 from echomq.protocol import Finished
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.states import StoredState
+from echomq.queues.jobs_sync import Jobs
+from echomq.serialization.celery_calls import is_celery_id
 from echomq.tasks import JobFilter
-from echomq.tasks.jobs.history import Attempt
-from echomq.tasks.jobs.states import JobState, to_job_state
-from echomq.tasks.serialization.celery_calls import is_celery_id
 
 group = command_group("job", "Enqueue, inspect, cancel and retry jobs.")
 

@@ -25,14 +25,14 @@ from echomq.cli.output import (
     print_reasons,
     print_record,
 )
-from echomq.client.records.inspection.timeline import TimelineEntry, describe_journal
+from echomq.engine.tasks.states import JobState
+from echomq.history.record import Attempt
 from echomq.protocol import Gone
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import StoredJob
+from echomq.serialization.secrets import redactor_for
+from echomq.steps.timeline import TimelineEntry, describe_journal
 from echomq.tasks import JobRecord
-from echomq.tasks.jobs.history import Attempt
-from echomq.tasks.jobs.states import JobState
-from echomq.tasks.serialization.secrets import redactor_for
 
 _MAX_OUTPUT_LENGTH: Final = 4 * 1024 * 1024
 

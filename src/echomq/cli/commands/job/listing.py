@@ -8,6 +8,8 @@ import typer
 
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import ellipsize, pluralize
+from echomq.admin.search.filters import JobFilter
+from echomq.admin.search.results import ErrorGroup, ErrorSummary, JobScan
 from echomq.app import EchoMQ
 from echomq.cli.base import command
 from echomq.cli.commands.job.common import duration_s, group
@@ -28,11 +30,9 @@ from echomq.cli.output import (
     progress_bar,
 )
 from echomq.client import ListedJob
-from echomq.client.records.inspection.search import ErrorGroup, ErrorSummary, JobScan
+from echomq.engine.tasks.states import JobState
 from echomq.protocol.keys import is_lane_name
-from echomq.tasks.jobs.filters import JobFilter
-from echomq.tasks.jobs.states import JobState
-from echomq.tasks.serialization.secrets import redactor_for
+from echomq.serialization.secrets import redactor_for
 
 T = TypeVar("T", JobScan, ErrorSummary)
 

@@ -14,7 +14,7 @@ from echomq.cli.base import require_extra
 from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
 from echomq.cli.output import notice, print_url
 from echomq.errors import InvalidOptionError, ValidationError
-from echomq.worker.runtime.loader import load_app
+from echomq.supervisor.loader import load_app
 
 EXAMPLES: Final = ("echomq dashboard", "echomq dashboard shop.tasks:app --read-only --port 9000")
 

@@ -9,15 +9,15 @@ from typing import Annotated, Final
 
 import typer
 
-from echomq._utils.aio import run_in_thread
+from echomq._utils.event_loop import run_in_thread
 from echomq._utils.signals import STOP_SIGNALS, respect_nohup
 from echomq.app import EchoMQ
 from echomq.cli.base import require_extra
 from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
 from echomq.cli.output import print_json
 from echomq.errors import ValidationError
-from echomq.worker.runtime.config import parse_queues
-from echomq.worker.runtime.metrics import serve_metrics
+from echomq.supervisor.config import parse_queues
+from echomq.supervisor.metrics import serve_metrics
 
 EXAMPLES: Final = ("echomq exporter", "echomq exporter --queues default,mail --host 0.0.0.0")
 

@@ -12,10 +12,10 @@ import typer
 from echomq.cli.base import require_extra
 from echomq.cli.options import JsonOption, NamespaceOption, UrlOption
 from echomq.cli.output import notice, print_url
-from echomq.client.connections import ServerAddress
 from echomq.connector.credentials import select_callback
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
+from echomq.engine.session.connections import ServerAddress
 from echomq.protocol.keys import check_namespace
 
 EXAMPLES: Final = ("echomq tour", "echomq tour --url valkey://localhost:6379 --port 9000 --no-open")

@@ -1,4 +1,4 @@
-"""The `echomq worker` command. It builds a `RuntimeConfig` and hands it to `echomq.worker.runtime`."""
+"""The `echomq worker` command. It builds a `RuntimeConfig` and hands it to `echomq.supervisor`."""
 
 from typing import Annotated, Final
 
@@ -7,10 +7,10 @@ import typer
 from echomq.cli.base import require_extra, run_command
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.output import notice
-from echomq.worker.options import DEFAULT_DEAD_TTL, WorkerOptions
-from echomq.worker.runtime.config import RuntimeConfig, parse_queues, parse_size
-from echomq.worker.runtime.log_config import LEVELS, LogFormat
-from echomq.worker.runtime.main import run_single_process, run_supervisor
+from echomq.engine.worker.options import DEFAULT_DEAD_TTL, WorkerOptions
+from echomq.supervisor.config import RuntimeConfig, parse_queues, parse_size
+from echomq.supervisor.log_config import LEVELS, LogFormat
+from echomq.supervisor.main import run_single_process, run_supervisor
 
 EXAMPLES: Final = (
     "echomq worker myapp.tasks:app --concurrency 100",

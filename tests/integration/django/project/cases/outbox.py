@@ -12,11 +12,11 @@ from django.db import DatabaseError, connections, transaction
 
 from demo import standard, tasks
 from demo.models import Note
-from echomq.client.outbox import producer
 from echomq.contrib.django import app
 from echomq.contrib.django.outbox.models import Row
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Cancelled
+from echomq.transactions import producer
 from echomq.workflows import chain
 
 

@@ -1,0 +1,1 @@
+"""What operators use to inspect and change jobs, queues and workers."""

@@ -1,0 +1,345 @@
+# Generated from aio.py by tools/generate_sync.py. Do not edit.
+"""Change all jobs that match a filter.
+
+An action first collects the ids and then changes those jobs, each in its own atomic transition. It therefore ends even
+if the jobs that it has changed fail again and match once more, and a confirmation covers exactly the jobs it counted.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import cache
+from itertools import product
+from typing import Any, Final, NamedTuple, Unpack
+
+from echomq._utils.errors import CorruptCounterError, WrongTypeError
+from echomq._utils.paths import parse_path
+from echomq.admin.bulk.rerun_sync import SyncRerun
+from echomq.admin.bulk.selection import (
+    LEFT_STATE,
+    BulkAction,
+    BulkOptions,
+    BulkPhase,
+    BulkProgress,
+    BulkRequest,
+    JobSelection,
+    parse_selection,
+)
+from echomq.admin.inspection.inspector_sync import Inspector
+from echomq.admin.search.filters import JobFilter
+from echomq.admin.search.results import JobScan, ListedJob
+from echomq.audit.sync import AuditLog
+from echomq.engine.session.runner_sync import SyncCallRunner
+from echomq.engine.tasks.registry import TaskRegistry
+from echomq.engine.tasks.states import LISTED_STATES, JobState
+from echomq.errors import COMPENSATED, UNFINISHED_MOVE, EchoMQError
+from echomq.events.publisher_sync import publish
+from echomq.history.lookup_sync import History
+from echomq.history.record import JobRecord
+from echomq.limits.references_sync import SyncReferenceChecker
+from echomq.protocol import AlreadyDead, Cancelled, Compensated, Duplicate, Gone, Locked, NotDead, NotScheduled
+from echomq.protocol.call import Call
+from echomq.protocol.events import EventType, encode_event
+from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import cancel_in_state, promote_now, remove_in_state, reprocess
+from echomq.protocol.jobs.records import StateChanged
+from echomq.protocol.keys import QueueKeys, is_lane_name
+from echomq.protocol.moves.calls import MOVABLE, begin_move
+from echomq.protocol.states import StoredState
+from echomq.queues.jobs_sync import Jobs
+from echomq.queues.moves_sync import move_jobs
+from echomq.workflows.queue_sync import pump_change
+
+_BATCH_SIZE: Final = 250
+_REASONS: Final[dict[type, str]] = {
+    Gone: "gone",
+    Duplicate: "replaced",
+    Locked: "locked",
+    Compensated: COMPENSATED,
+    **dict.fromkeys((StateChanged, NotDead, NotScheduled, AlreadyDead), LEFT_STATE),
+}
+
+
+class _Route(NamedTuple):
+    """What the jobs of one batch have in common."""
+
+    source: QueueKeys
+    state: StoredState
+
+
+_Batch = dict[JobId, JobRecord | str | None]
+"""A move keeps the lane of each job. A rerun keeps its record, which the copies may push out of the history."""
+
+_Selected = defaultdict[_Route, _Batch]
+
+
+class Bulk:
+    """Changes many jobs at once. Returned by `EchoMQ.abulk` (asyncio) or `EchoMQ.bulk`.
+
+    Every method takes a `JobFilter`, the text of one, or a list of job ids, and the `BulkOptions`. It returns the final
+    `BulkProgress`. A job that has left the state in which it matched is skipped.
+
+    An action is not atomic as a whole. If it is interrupted, every job is intact and it can simply be repeated.
+    Methods raise a `ValidationError` before any change, and `ConnectionFailedError`, `OutcomeUnknownError` or
+    `ServerError` at any time.
+    """
+
+    def __init__(
+        self,
+        runner: SyncCallRunner,
+        get_jobs: Callable[[str], Jobs],
+        inspector: Inspector,
+        history: History,
+        *,
+        references: SyncReferenceChecker,
+        registry: TaskRegistry,
+        namespace: str | None,
+        publishes_events: bool,
+    ) -> None:
+        self._runner = runner
+        self._get_jobs = get_jobs
+        self._inspector = inspector
+        self._history = history
+        self._references = references
+        self._registry = registry
+        self._audit_log = AuditLog(runner, namespace)
+        self._keys = cache(lambda queue, shard: QueueKeys(queue, namespace, shard))
+        self._publishes_events = publishes_events
+
+    def run_now(self, jobs: JobSelection, **options: Unpack[BulkOptions]) -> BulkProgress:
+        """Make delayed and retrying jobs pending immediately."""
+        return self._start(BulkAction.RUN, jobs, options)
+
+    def retry(
+        self,
+        jobs: JobSelection,
+        *,
+        reset_attempts: bool = False,
+        cancelled: bool = False,
+        force: bool = False,
+        **options: Unpack[BulkOptions],
+    ) -> BulkProgress:
+        """Make dead and retrying jobs pending. A filter skips dead jobs that have expired or were cancelled.
+
+        Args:
+            jobs: The jobs to retry.
+            reset_attempts: Give dead jobs their full number of attempts. Otherwise those that have none left get one.
+            cancelled: Also retry cancelled jobs.
+            force: Also retry jobs that have cleaned up, for example with the undo of a step.
+            **options: See `BulkOptions`.
+        """
+        return self._start(
+            BulkAction.RETRY, jobs, options, reset_attempts=reset_attempts, cancelled=cancelled, force=force
+        )
+
+    def cancel(self, jobs: JobSelection, *, reason: str = "", **options: Unpack[BulkOptions]) -> BulkProgress:
+        """Delete waiting jobs, and ask workers to stop active ones, which become dead with `reason` in their error."""
+        return self._start(BulkAction.CANCEL, jobs, options, reason=reason)
+
+    def remove(self, jobs: JobSelection, **options: Unpack[BulkOptions]) -> BulkProgress:
+        """Delete jobs with their output. A filter that names no state only selects dead jobs."""
+        return self._start(BulkAction.REMOVE, jobs, options)
+
+    def move(self, jobs: JobSelection, *, to: str, **options: Unpack[BulkOptions]) -> BulkProgress:
+        """Replace waiting and dead jobs with copies in the queue `to`, which have new ids.
+
+        A copy has the job's state, due time, lane, priority and attempts. Active jobs are skipped, and so are those
+        with steps or output, and those that a workflow, a schedule or a key binds to their queue.
+
+        An interruption can leave jobs dead, with the error `unfinished move`. The next move out of the same queue
+        completes their move first.
+        """
+        return self._start(BulkAction.MOVE, jobs, options, to=to)
+
+    def rerun(self, jobs: JobSelection, *, force: bool = False, **options: Unpack[BulkOptions]) -> BulkProgress:
+        """Enqueue a copy of each completed job from the history, unless it has one. Read the `notes` of the result.
+
+        Args:
+            jobs: The jobs to run again.
+            force: Also run the jobs whose earlier copies have completed.
+            **options: See `BulkOptions`.
+        """
+        return self._start(BulkAction.RERUN, jobs, options, force=force)
+
+    def preview(self, request: BulkRequest) -> Iterator[BulkProgress]:
+        """Yield the progress of a dry run. Internal."""
+        selected = _Selected(dict)
+        for progress in self._select(request, selected, self._new_rerun(request)):
+            selected.clear()
+            yield progress
+
+    def apply(
+        self,
+        request: BulkRequest,
+        *,
+        dry_run: bool = False,
+        confirm: Callable[[BulkProgress], bool] | None = None,
+        on_progress: Callable[[BulkProgress], None] | None = None,
+    ) -> BulkProgress:
+        """Carry out a request. Internal."""
+        report, selected = on_progress or (lambda _: None), _Selected(dict)
+        if request.action is BulkAction.MOVE and not dry_run:
+            self._finish_moves(request.jobs)
+        rerun = self._new_rerun(request)
+        for progress in self._select(request, selected, rerun):
+            report(progress)
+        if dry_run or (progress.selected and confirm is not None and not confirm(progress)):
+            return progress
+        deletes = request.action in (BulkAction.CANCEL, BulkAction.REMOVE)
+        with self._audit_log.action(f"bulk_{request.action}", **request.audit_target) as action:
+            for route, records in selected.items():
+                # Workers run meanwhile. Release the oldest job first, and delete it last, as that unblocks the next.
+                job_ids = sorted(records, reverse=deletes)
+                for start in range(0, len(job_ids), _BATCH_SIZE):
+                    batch = {job_id: records[job_id] for job_id in job_ids[start : start + _BATCH_SIZE]}
+                    reasons = self._change(request, route, batch, rerun)
+                    progress = progress.after_changes(reasons)
+                    report(progress)
+                if deletes:  # Workflows may have lost nodes.
+                    pump_change(self._runner, route.source, len(job_ids))
+            action.message, action.outcome = f"{progress.summary}.", "done" if progress.changed else "no effect"
+        return replace(progress, phase=BulkPhase.DONE)
+
+    def _start(self, action: BulkAction, jobs: JobSelection, options: BulkOptions, **arguments: Any) -> BulkProgress:
+        limit = options.pop("limit", None)
+        request = BulkRequest(action=action, jobs=parse_selection(action, jobs), limit=limit, **arguments)
+        return self.apply(request, **options)  # type: ignore[misc]  # `limit` was removed
+
+    def _new_rerun(self, request: BulkRequest) -> SyncRerun | None:
+        is_rerun = request.action is BulkAction.RERUN
+        return SyncRerun(request, self._inspector, self._references, self._registry) if is_rerun else None
+
+    def _select(self, request: BulkRequest, selected: _Selected, rerun: SyncRerun | None) -> Iterator[BulkProgress]:
+        """Add the jobs to change to `selected`, and yield the progress after each batch."""
+        progress = BulkProgress(action=request.action, notes=rerun.survey() if rerun else ())
+        tasks: set[str | None] = set()
+        for scan in self._scan(request):
+            jobs = [job for job in scan.jobs if not request.is_too_recent(job)]
+            routes = [self._route(job) for job in jobs]
+            reasons = self._check(request, jobs, routes, rerun)
+            chosen: list[ListedJob] = []
+            skipped = [] if isinstance(request.jobs, JobFilter) else ["gone"] * (len(request.jobs) - len(jobs))
+            for job, route, reason in zip(jobs, routes, reasons, strict=True):
+                if progress.selected + len(chosen) == request.limit:
+                    break
+                if reason is not None:
+                    skipped.append(reason)
+                elif job.record.job_id not in selected[route]:
+                    selected[route][job.record.job_id] = job.record if rerun else request.to and _lane_of(job.record)
+                    chosen.append(job)
+            progress = progress.after_scan(scan, chosen, skipped)
+            tasks.update(job.record.task for job in jobs)
+            if scan.is_complete or progress.selected == request.limit:
+                if scan.is_complete and (count := self._count_without_arguments(request, tasks)):
+                    progress = replace(progress, skipped={**progress.skipped, "no_argument": count})
+                yield replace(progress, phase=BulkPhase.FOUND)
+                return
+            yield progress
+
+    def _count_without_arguments(self, request: BulkRequest, matched_tasks: set[str | None]) -> int:
+        """Count the jobs that a default could make match, among the tasks that have matched, or else among all."""
+        if not isinstance(wanted := request.jobs, JobFilter) or wanted.without is not None:
+            return 0
+        names, job_ids = {path: parse_path(path)[0] for path in wanted.args}, set[JobId]()
+        for name, task in product(set(names.values()), matched_tasks or [wanted.task]):
+            others = {path: value for path, value in wanted.args.items() if names[path] != name}
+            lacking = replace(wanted, task=task, args=others, without=name)
+            for scan in self._inspector.scan(lacking, newest_first=True, redactor=request.redactor):
+                job_ids.update(job.record.job_id for job in scan.jobs)
+        return len(job_ids)
+
+    def _scan(self, request: BulkRequest) -> Iterator[JobScan]:
+        if isinstance(request.jobs, JobFilter):
+            # In that order, arrivals cannot keep the scan from ending. The history can only be read that way.
+            newest_first = request.limit is None or request.action is BulkAction.RERUN
+            yield from self._inspector.scan(request.jobs, newest_first=newest_first, redactor=request.redactor)
+            return
+        jobs = []
+        for job_id in request.jobs:
+            if (record := self._history.get(job_id)) is not None and record.state in LISTED_STATES:
+                client = self._get_jobs(record.queue).with_layout(self._inspector.layout(record.queue))
+                jobs.append(ListedJob(record, (client.locate(job_id)).keys.shard))
+        yield JobScan(tuple(jobs), len(jobs), len(request.jobs), None)
+
+    def _route(self, job: ListedJob) -> _Route:
+        return _Route(self._keys(job.record.queue, job.shard), _row_state(job.record))
+
+    def _check(
+        self, request: BulkRequest, jobs: list[ListedJob], routes: list[_Route], rerun: SyncRerun | None
+    ) -> list[str | None]:
+        """Return why each job cannot be changed. Only the server knows what keeps a job from being moved."""
+        reasons = [request.skip_reason(job) for job in jobs]
+        if rerun is not None:
+            return [reason or rerun.select(job.record) for job, reason in zip(jobs, reasons, strict=True)]
+        if request.to is not None:
+            indexes = [index for index, reason in enumerate(reasons) if reason is None]
+            checks = [begin_move(routes[at].source, jobs[at].record.job_id, routes[at].state) for at in indexes]
+            for index, verdict in zip(indexes, self._runner.run_all(checks), strict=True):
+                reasons[index] = _reason_for(verdict)
+        return reasons
+
+    def _change(self, request: BulkRequest, route: _Route, batch: _Batch, rerun: SyncRerun | None) -> list[str | None]:
+        """Change one batch, and return for each job why it was skipped, or None."""
+        if rerun is not None:
+            queue = route.source.queue
+            client = self._get_jobs(queue).with_layout(self._inspector.layout(queue))
+            return rerun.enqueue(client, [job for job in batch.values() if isinstance(job, JobRecord)])
+        if request.to is not None:
+            return self._move(route, batch, request.to)
+        verdicts = self._runner.run_all([_build_call(request, route, job_id) for job_id in batch])
+        if self._publishes_events:  # The worker of an active job publishes its own.
+            deleted = [verdict.job_id for verdict in verdicts if isinstance(verdict, Cancelled)]
+            publish(self._runner, {route.source: [encode_event(EventType.CANCELLED, id_) for id_ in deleted]})
+        return list(map(_reason_for, verdicts))
+
+    def _move(self, route: _Route, batch: _Batch, queue: str) -> list[str | None]:
+        # The target may belong to another application, or be a sharded queue that has not been used yet.
+        if (client := self._get_jobs(queue)).declared_shards not in (None, 1):
+            client.check_shards()
+        layout = self._inspector.layout(queue)
+        copies = {
+            job_id: (layout.for_job(copy_id, lane if isinstance(lane, str) else None), copy_id)
+            for (job_id, lane), copy_id in zip(batch.items(), client.mint_many(len(batch)), strict=True)
+        }
+        return list(map(_reason_for, move_jobs(self._runner, *route, copies)))
+
+    def _finish_moves(self, jobs: JobFilter | tuple[JobId, ...]) -> None:
+        """An interrupted move has left its jobs dead, so they may no longer match its filter."""
+        queues = jobs.queues if isinstance(jobs, JobFilter) else ()
+        for scan in self._inspector.scan(JobFilter(queues=queues, states=[JobState.DEAD], error=UNFINISHED_MOVE)):
+            for job in scan.jobs:
+                (verdict,) = move_jobs(self._runner, *self._route(job), {job.record.job_id: None})
+                if isinstance(verdict, EchoMQError):
+                    raise verdict
+
+
+def _lane_of(job: JobRecord) -> str | None:
+    return job.lane if job.lane is not None and is_lane_name(job.lane) else None
+
+
+def _row_state(job: JobRecord) -> StoredState:
+    """Return the state that the job's row must still have when it is changed."""
+    if job.is_scheduled or job.state is JobState.BLOCKED:
+        return StoredState.SCHEDULED
+    return StoredState.ABSENT if job.state is JobState.COMPLETED else StoredState(job.state)
+
+
+def _build_call(request: BulkRequest, route: _Route, job_id: JobId) -> Call[object]:
+    if request.action is BulkAction.CANCEL:
+        return cancel_in_state(route.source, job_id, route.state, reason=request.reason)
+    if request.action is BulkAction.REMOVE:
+        return remove_in_state(route.source, job_id, route.state)
+    if route.state is StoredState.DEAD:
+        return reprocess(route.source, job_id, reset_attempts=request.reset_attempts, force=request.force)
+    return promote_now(route.source, job_id)
+
+
+def _reason_for(verdict: object) -> str | None:
+    """Return why a job was skipped. Raises an error that is not about this job alone."""
+    if isinstance(verdict, str):
+        return None if verdict == MOVABLE else verdict
+    if not isinstance(verdict, EchoMQError):
+        return _REASONS.get(type(verdict))
+    if isinstance(verdict, WrongTypeError | CorruptCounterError):
+        return "corrupt"
+    raise verdict

@@ -1,0 +1,1 @@
+"""The sizes, health and details of queues, lanes and jobs."""

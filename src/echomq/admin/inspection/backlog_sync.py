@@ -1,0 +1,190 @@
+# Generated from backlog_aio.py by tools/generate_sync.py. Do not edit.
+"""Read the sizes of a queue and of its lanes, over all of its shards."""
+
+import heapq
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from echomq._utils.clock import from_unix_ms
+from echomq.admin.inspection.queues import (
+    MAX_RANKED_LANES,
+    Backlog,
+    LaneStats,
+    LaneStatsPage,
+    QueueTotals,
+    earliest,
+    enqueued_at_ms,
+    lane_stats,
+    seconds_since,
+)
+from echomq.engine.session.runner_sync import SyncCallRunner, run_or_raise
+from echomq.errors import InvalidOptionError, ServerError
+from echomq.protocol.keys import LaneName, QueueKeys, check_lane
+from echomq.protocol.lanes.calls import IDLE_LANES, get_lane, lanes, waiting
+from echomq.protocol.lanes.records import LaneInfo, WaitingLane
+from echomq.protocol.queries.calls import overview
+from echomq.protocol.queries.records import Overview
+from echomq.protocol.shards import ShardLayout
+from echomq.queues.reconcile_sync import SyncLaneIndexer
+
+_LANES_PER_BATCH: Final = 500  # Blocks the server for about 5 ms, and an exporter pipelines several batches.
+_MIN_LANES_PER_SHARD: Final = 100
+_MAX_IDLE_REQUESTS: Final = 20
+
+
+class SyncBacklogReader:
+    """Implements the inspector's methods for one queue. They are documented there."""
+
+    def __init__(self, runner: SyncCallRunner, layout: ShardLayout) -> None:
+        self._runner = runner
+        self._layout = layout
+
+    def queue_totals(self) -> QueueTotals:
+        """Add up the overviews of the shards."""
+        self.update_index()
+        parts = self._overviews()
+        now = from_unix_ms(parts[0].now_ms)
+        assert now is not None
+        return QueueTotals(
+            name=self._layout.shards[0].queue,
+            paused=all(part.paused for part in parts),
+            concurrency=sum(part.concurrency or 0 for part in parts) or None,
+            shards=len(parts),
+            active=sum(part.active for part in parts),
+            scheduled=sum(part.scheduled for part in parts),
+            due=sum(part.due for part in parts),
+            dead=sum(part.dead for part in parts),
+            completed=sum(part.completed for part in parts),
+            blocked=sum(part.blocked for part in parts),
+            dead_lettered=sum(part.failed for part in parts),
+            lanes=sum(part.lanes for part in parts),
+            now=now,
+        )
+
+    def update_index(self) -> None:
+        """Take in the lanes that base clients have filled or emptied, without reading every lane of a large queue."""
+        SyncLaneIndexer(self._runner, self._layout.shards).advance()
+
+    def scan(self) -> Iterator[Backlog]:
+        """Yield a cumulative snapshot after each batch of lanes."""
+        indexer = SyncLaneIndexer(self._runner, self._layout.shards)
+        indexer.advance()
+        for snapshot in self._scan_index():
+            if indexer.is_done:
+                yield snapshot
+                continue
+            yield replace(snapshot, is_complete=False)  # The first snapshot does not wait for a whole pass.
+            if indexer.finish() or snapshot.is_complete:
+                yield from self._scan_index()
+                return
+
+    def _scan_index(self) -> Iterator[Backlog]:
+        parts = dict(zip(self._layout.shards, self._overviews(), strict=True))
+        now_ms = max(part.now_ms for part in parts.values())
+        flat, total = sum(part.pending for part in parts.values()), sum(part.lanes for part in parts.values())
+        ready = {keys: part.pending + part.due + part.expired + part.due_maintenance for keys, part in parts.items()}
+        since_ms = earliest(part.since_ms for part in parts.values())
+        in_lanes = paused = scanned = 0
+        ranked: list[WaitingLane] = []
+        cursors: dict[QueueKeys, bytes | None] = {keys: None for keys, part in parts.items() if part.lanes}
+        while True:
+            limit = max(_LANES_PER_BATCH // max(len(cursors), 1), _MIN_LANES_PER_SHARD)
+            calls = [waiting(keys, after=after, limit=limit, top=MAX_RANKED_LANES) for keys, after in cursors.items()]
+            batches = dict(zip(cursors, run_or_raise(self._runner, calls), strict=True))
+            for keys, batch in batches.items():
+                in_lanes += batch.count
+                paused += batch.paused
+                scanned += batch.lanes
+                ready[keys] += batch.count - batch.paused - batch.limited
+                since_ms = earliest([since_ms, batch.since_ms])
+                ranked += (lane for lane in batch.top if lane.info.depth)
+            cursors = {keys: batch.after for keys, batch in batches.items() if batch.after is not None}
+            ranked.sort(key=lambda lane: lane.info.lane)
+            largest = heapq.nlargest(MAX_RANKED_LANES, ranked, key=lambda lane: lane.info.depth)
+            slowest = heapq.nsmallest(MAX_RANKED_LANES, ranked, key=lambda lane: lane.since_ms or now_ms)
+            ranked = [*{lane.info.lane: lane for lane in largest + slowest}.values()]
+            yield Backlog(
+                pending=flat + in_lanes,
+                pending_in_lanes=in_lanes,
+                pending_in_paused_lanes=paused,
+                runnable=sum(_count_runnable(parts[keys], count) for keys, count in ready.items()),
+                oldest_wait=seconds_since(since_ms, now_ms),
+                lanes_scanned=scanned,
+                lanes_total=max(total, scanned) if cursors else scanned,
+                largest_lanes=tuple(lane_stats(lane, now_ms) for lane in largest),
+                slowest_lanes=tuple(lane_stats(lane, now_ms) for lane in slowest),
+                is_complete=not cursors,
+            )
+            if not cursors:
+                return
+
+    def lane(self, name: LaneName, now_ms: int) -> LaneStats:
+        """Read one lane from its shard."""
+        keys, after = self._layout.for_lane(name), _just_before(check_lane(name))
+        info = self.lane_info(name)
+        batch = self._runner.run(waiting(keys, after=after, limit=1, top=1))
+        since_ms = earliest(lane.since_ms for lane in batch.top if lane.info.lane == info.lane)
+        return lane_stats(WaitingLane(info, since_ms or enqueued_at_ms(info)), now_ms)
+
+    def lane_info(self, name: LaneName) -> LaneInfo:
+        """Return a lane's counts, settings and first job."""
+        return self._runner.run(get_lane(self._layout.for_lane(name), name))
+
+    def lanes(self, prefix: str, cursor: str | None, limit: int, now_ms: int) -> LaneStatsPage:
+        """List the lanes with jobs, and then the others. A cursor is `live:<name>` or `<shard>:<its cursor>`."""
+        section, separator, position = ("live:" if cursor is None else str(cursor)).partition(":")
+        if not separator or section not in ("live", *map(str, range(len(self._layout.shards)))):
+            raise InvalidOptionError("cursor", cursor, "the `cursor` of the previous page")
+        if cursor is None:
+            self.update_index()
+        found: list[LaneStats] = []
+        if section == "live":
+            live, following = self.live_lanes(max(prefix, position), limit)
+            live = [lane for lane in live if lane.info.depth or lane.info.in_flight]
+            found = [lane_stats(lane, now_ms) for lane in live if lane.info.lane.startswith(prefix)]
+            if following is not None and following.startswith(prefix):
+                return LaneStatsPage(tuple(found), f"live:{following}")
+            section, position = "0", IDLE_LANES
+        shard, shard_count = int(section), len(self._layout.shards)
+        for _ in range(_MAX_IDLE_REQUESTS + shard_count):
+            keys = self._layout.shards[shard]
+            # With a full page, look ahead to find out whether another one follows.
+            try:
+                page = self._runner.run(lanes(keys, cursor=position, limit=max(limit - len(found), 1)))
+            except ServerError as error:
+                if "the cursor must be" in str(error):
+                    raise InvalidOptionError("cursor", cursor, "the `cursor` of the previous page") from error
+                raise
+            matching = [info for info in page.lanes if info.lane.startswith(prefix)]
+            idle = [lane_stats(WaitingLane(info, enqueued_at_ms(info)), now_ms) for info in matching]
+            if len(found) + len(idle) > limit:
+                break
+            found += idle
+            shard, position = (shard + 1, IDLE_LANES) if page.cursor is None else (shard, page.cursor)
+            if shard == shard_count:
+                return LaneStatsPage(tuple(found), None)
+        return LaneStatsPage(tuple(found), f"{shard}:{position}")
+
+    def live_lanes(self, first: str, limit: int) -> tuple[list[WaitingLane], str | None]:
+        """Return up to `limit` (at most 999) lanes with jobs from the name `first` on, and the name of the next."""
+        after = _just_before(first.encode(errors="replace"))
+        calls = [waiting(keys, after=after, limit=limit + 1, top=limit + 1) for keys in self._layout.shards]
+        found = [lane for batch in run_or_raise(self._runner, calls) for lane in batch.top]
+        found.sort(key=lambda lane: lane.info.lane)
+        return found[:limit], found[limit].info.lane if len(found) > limit else None
+
+    def _overviews(self) -> list[Overview]:
+        return run_or_raise(self._runner, [overview(keys) for keys in self._layout.shards])
+
+
+def _count_runnable(shard: Overview, ready: int) -> int:
+    return 0 if shard.paused else min(ready, shard.startable or ready)
+
+
+def _just_before(name: bytes) -> bytes | None:
+    """Return an exclusive lower bound that admits `name` and no UTF-8 string before it."""
+    if not name or not name[-1]:
+        return name[:-1] or None
+    return name[:-1] + bytes([name[-1] - 1, 0xFF])

@@ -1,0 +1,384 @@
+# Generated from inspector_aio.py by tools/generate_sync.py. Do not edit.
+"""The inspection API, which the CLI, the dashboard and the exporter share.
+
+Producers register their queues and workers report themselves, so nothing here scans keys.
+"""
+
+import dataclasses
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import pairwise
+from typing import Final
+
+from msgspec.structs import replace
+
+from echomq._utils.errors import InvalidIdError
+from echomq._utils.redaction import Redactor
+from echomq._utils.validation import check_number
+from echomq.admin.inspection.backlog_sync import SyncBacklogReader
+from echomq.admin.inspection.health import RECENT_MINUTES, HealthFinding, QueueFacts, assess, long_jobs
+from echomq.admin.inspection.queues import (
+    Backlog,
+    JobDetails,
+    LaneStats,
+    LaneStatsPage,
+    QueueInfo,
+    QueueTotals,
+    add_scheduled,
+    describe_backlog,
+    describe_job,
+)
+from echomq.admin.inspection.status_sync import SyncStatusReader
+from echomq.admin.search.filters import FilterMatcher, JobFilter
+from echomq.admin.search.results import ErrorGrouper, ErrorSummary, JobScan, ListedJob, ScanCursor
+from echomq.admin.search.sync import SyncJobScanner
+from echomq.admin.workers.activity import WorkerInfo
+from echomq.admin.workers.activity_sync import SyncActivityReader
+from echomq.engine.session.runner_sync import SyncCallRunner, run_or_raise
+from echomq.engine.tasks.states import JobState
+from echomq.engine.tasks.status import JobStatus, WaitReason
+from echomq.errors import EchoMQError
+from echomq.history.budget import ServerMemory
+from echomq.history.lookup_sync import History, find_job
+from echomq.history.record import decode_journal, summarize_error
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import LaneName, QueueKeys
+from echomq.protocol.maintenance.records import MiscountedLane
+from echomq.protocol.retention.calls import measure_records
+from echomq.protocol.retention.records import QueueMemory
+from echomq.protocol.schedules.calls import list_schedules
+from echomq.protocol.search.calls import count_scheduled, estimate_jobs
+from echomq.protocol.search.records import ScheduledCounts
+from echomq.protocol.series import MAX_MINUTES
+from echomq.protocol.shards import ShardLayout
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.workflows.records import WorkflowInfo
+from echomq.queues.jobs_sync import Jobs
+from echomq.queues.reconcile_sync import find_miscounts
+from echomq.sharding.directory_sync import SyncShardDirectory
+from echomq.workflows.outline import OutlineBuilder, WorkflowOutline
+from echomq.workflows.queue_sync import Workflows, find_workflow
+
+_ASSESSED_SCHEDULES: Final = 200  # Per shard. Those that are due soonest come first.
+_WORKFLOW_NODES_PER_BATCH: Final = 500
+_MAX_LANES_PER_PAGE: Final = 500
+
+
+class Inspector(SyncActivityReader):
+    """Reads the state of queues, workers and jobs. Returned by `EchoMQ.ainspector` (asyncio) or `EchoMQ.inspector`.
+
+    The methods change no jobs or settings, and work for any queue of the namespace, whether or not the application
+    declares it. They make several small requests, so they never block the server for long, and their results are not
+    atomic snapshots.
+    They can raise `InvalidNameError`, `ConnectionFailedError`, `OutcomeUnknownError` and `ServerError`.
+    """
+
+    def __init__(
+        self,
+        runner: SyncCallRunner,
+        *,
+        get_jobs: Callable[[str], Jobs],
+        known_queues: Callable[[], Iterable[str]],
+        now_ms: Callable[[], int],
+        status_reader: SyncStatusReader,
+        read_servers: Callable[[ShardLayout], list[ServerMemory]],
+        namespace: str | None = None,
+        directory: SyncShardDirectory | None = None,
+    ) -> None:
+        super().__init__(runner, now_ms, namespace=namespace)
+        self._get_jobs = get_jobs
+        self._known_queues = known_queues
+        self._status_reader = status_reader
+        self._read_servers = read_servers
+        self._directory = directory
+
+    def layout(self, queue: str) -> ShardLayout:
+        """Return the shards that a queue has on the server, whatever the application declares."""
+        if self._directory is None:
+            return ShardLayout([QueueKeys(queue, self._namespace)])
+        return self._directory.load_stored(queue)
+
+    # Queues and lanes
+
+    def queue_info(self, queue: str) -> QueueInfo:
+        """Return a queue's settings and job counts, at a bounded cost. An unknown queue is empty."""
+        totals = self.queue_totals(queue)
+        return add_scheduled(totals, self.count_scheduled(queue) if totals.scheduled else ScheduledCounts())
+
+    def queue_totals(self, queue: str) -> QueueTotals:
+        """Return the part of `queue_info` that takes two requests per shard. Internal."""
+        return (self._backlog_reader(queue)).queue_totals()
+
+    def health(self, queue: str) -> list[HealthFinding]:
+        """Return what keeps a queue from working normally, most important first. A healthy queue has no findings."""
+        info, backlog = self.queue_info(queue), self.backlog(queue)
+        return self.assess(info, backlog, self.workers())
+
+    def assess(self, info: QueueInfo, backlog: Backlog, workers: Sequence[WorkerInfo] | None) -> list[HealthFinding]:
+        """Like `health`, for a caller that has read these already. None means that the registry is down. Internal."""
+        queue, layout = info.name, self.layout(info.name)
+        pages = run_or_raise(self._runner, [list_schedules(keys, limit=_ASSESSED_SCHEDULES) for keys in layout.shards])
+        tasks = self.task_stats(queue, minutes=MAX_MINUTES) if long_jobs(info, workers or ()) else []
+        facts = QueueFacts(
+            info=info,
+            backlog=backlog,
+            limits=self._get_jobs(queue).with_layout(layout).get_limits(),
+            workers=None if workers is None else [worker for worker in workers if queue in worker.queues],
+            servers=self._read_servers(layout),
+            marks=[] if workers is None else self.marks(),
+            schedules=[schedule for page in pages for schedule in page.schedules],
+            recent=self.series(queue, minutes=RECENT_MINUTES),
+            longest_runs={each.task: each.run.max for each in tasks if each.run is not None},
+            oldest_blocked=self._oldest_blocked(info) if info.blocked else None,
+        )
+        return assess(facts)
+
+    def _oldest_blocked(self, info: QueueInfo) -> JobDetails | None:
+        found = self.jobs(JobFilter(queues=[info.name], states=["blocked"]), limit=1, newest_first=False)
+        return self.job(found.jobs[0].record.job_id, queue=info.name) if found.jobs else None
+
+    def memory(self, queue: str) -> QueueMemory:
+        """Estimate the memory that a queue's history, charts, finished workflows, results and dead jobs take."""
+        calls = [measure_records(keys) for keys in (self.layout(queue)).shards]
+        return QueueMemory.merge(run_or_raise(self._runner, calls))
+
+    def backlog(self, queue: str) -> Backlog:
+        """Measure the work that is waiting in a queue. Takes two round trips per 500 lanes."""
+        last = None
+        for snapshot in self.scan_backlog(queue):
+            last = snapshot
+        assert last is not None
+        return last
+
+    def scan_backlog(self, queue: str) -> Iterator[Backlog]:
+        """Measure the work that is waiting in a queue, reading about 500 lanes at a time. Internal.
+
+        Yields:
+            A cumulative snapshot after each batch, and at least one. The last has `is_complete` set.
+        """
+        yield from (self._backlog_reader(queue)).scan()
+
+    def lanes(self, queue: str, *, prefix: str = "", cursor: str | None = None, limit: int = 50) -> LaneStatsPage:
+        """List lanes: first those with pending or active jobs, by name, and then those that only have settings.
+
+        Args:
+            queue: The queue name.
+            prefix: Only list the lanes whose names start with this.
+            cursor: The `cursor` of the previous page.
+            limit: The page size, from 1 to 500.
+
+        Raises:
+            InvalidOptionError: The limit or the cursor is invalid.
+        """
+        check_number("limit", limit, minimum=1, maximum=_MAX_LANES_PER_PAGE)
+        return (self._backlog_reader(queue)).lanes(prefix, cursor, limit, self._now_ms())
+
+    def lane(self, queue: str, name: LaneName) -> LaneStats:
+        """Return a lane's jobs and settings. An unknown lane has no jobs and the default settings."""
+        return (self._backlog_reader(queue)).lane(name, self._now_ms())
+
+    def why_lane(self, queue: str, name: LaneName) -> list[WaitReason]:
+        """Explain why a lane's jobs are late.
+
+        Returns:
+            Whatever holds back the lane's next job, as in `why`, followed by a description of its backlog. The code of
+            that is `lane_backlog`, or `lane_empty` if the lane has no pending jobs.
+        """
+        reader = self._backlog_reader(queue)
+        lane, obstacles = reader.lane_info(name), []
+        with suppress(InvalidIdError):  # Other implementations can store any id.
+            details = None if lane.oldest is None else self.job(str(lane.oldest), queue=queue)
+            if details is not None and details.status.state is JobState.PENDING:
+                obstacles = [reason for reason in details.reasons if reason.hint]
+        return [*obstacles, describe_backlog(reader.queue_totals(), lane, has_obstacles=bool(obstacles))]
+
+    def miscounted_lanes(self, queue: str) -> list[MiscountedLane]:
+        """Return lanes whose count of active jobs is wrong, which other client implementations can cause. Internal.
+
+        Workers and `repair` correct the counts. This returns at most 500 lanes per shard, and skips shards with more
+        than 10,000 active jobs.
+        """
+        return find_miscounts(self._runner, (self.layout(queue)).shards)
+
+    # Workflows
+
+    def workflow(self, workflow_id: JobId | str, *, queue: str | None = None) -> WorkflowInfo | None:
+        """Return the summary of a workflow, or None if it does not exist or has expired.
+
+        Args:
+            workflow_id: The id of the workflow.
+            queue: The queue that stores it. By default, all queues are searched.
+        """
+
+        def get_from(name: str) -> WorkflowInfo | None:
+            return (self._workflows(name)).get(workflow_id)
+
+        if queue is None:
+            return find_workflow(get_from, self._known_queues(), self.queues)
+        return get_from(queue)
+
+    def scan_workflow(self, info: WorkflowInfo) -> Iterator[WorkflowOutline]:
+        """Summarize the graph of a workflow, reading 500 nodes at a time. Internal.
+
+        Yields:
+            A cumulative snapshot after each batch. The last has `is_complete` set.
+        """
+        workflows, builder = self._workflows(info.queue), OutlineBuilder(info)
+        for start in range(0, info.size, _WORKFLOW_NODES_PER_BATCH):
+            stop = min(start + _WORKFLOW_NODES_PER_BATCH, info.size)
+            for node in workflows.nodes(info.workflow_id, range(start, stop)):
+                builder.add(node)
+            yield builder.snapshot(is_complete=stop == info.size)
+
+    def _workflows(self, queue: str) -> Workflows:
+        return Workflows(queue, self._runner, namespace=self._namespace).with_layout(self.layout(queue))
+
+    # Jobs
+
+    def scan(
+        self,
+        job_filter: JobFilter | str = "",
+        *,
+        cursor: str | None = None,
+        limit: int | None = None,
+        newest_first: bool | None = None,
+        redactor: Redactor | None = None,
+    ) -> Iterator[JobScan]:
+        """Find the jobs that a filter selects, examining about 1,000 at a time. Leave the loop to stop.
+
+        States are visited in the order of `JobState`, and queues by name within each. A job that changes state
+        meanwhile can appear twice, or be missed if it returns to an earlier one. Pending jobs without a lane precede
+        those of each lane. A filter with tags only examines the jobs that have its first tag, by queue and id.
+
+        Args:
+            job_filter: A filter or its text.
+            cursor: The `cursor` of an earlier result, after which to continue.
+            limit: Stop after this many matches.
+            newest_first: The sort order. By default, delayed, retrying and active jobs come soonest first, and the
+                others newest first. Completed jobs have only that order. For pending jobs, False is the order in which
+                they run. With True, a scan ends however fast jobs are added or rescheduled.
+            redactor: Decides which values are hidden, and so cannot match. By default, those that the CLI hides. The
+                records themselves are not redacted.
+
+        Yields:
+            The matches of each batch, and at least one result.
+
+        Raises:
+            ValidationError: The filter, the cursor, the limit or the order is invalid.
+        """
+        wanted, start = JobFilter.parse(job_filter), ScanCursor.parse(cursor)
+        max_jobs = math.inf if limit is None else check_number("limit", limit, minimum=1)
+        matcher = FilterMatcher(wanted, now_ms=self._now_ms(), redactor=redactor or Redactor())
+        shards = {queue: (self.layout(queue)).shards for queue in wanted.queues or self.queues()}
+        scanner = SyncJobScanner(self._runner, shards, matcher, newest_first=newest_first)
+        yield from scanner.scan(start, max_jobs)
+
+    def jobs(
+        self,
+        job_filter: JobFilter | str = "",
+        *,
+        cursor: str | None = None,
+        limit: int = 50,
+        newest_first: bool | None = None,
+    ) -> JobScan:
+        """Return the next `limit` matches of `scan`, or all that are left. Use `scan` to show progress."""
+        found: list[ListedJob] = []
+        for batch in self.scan(job_filter, cursor=cursor, limit=limit, newest_first=newest_first):
+            found += batch.jobs
+        return replace(batch, jobs=tuple(found))
+
+    def count(self, job_filter: JobFilter | str = "") -> int:
+        """Return the number of jobs that `scan` finds. `queue_info` and `backlog` have the totals without a scan."""
+        return sum([len(batch.jobs) for batch in self.scan(job_filter, newest_first=True)])
+
+    def scan_errors(
+        self, job_filter: JobFilter | str = "", *, redactor: Redactor | None = None
+    ) -> Iterator[ErrorSummary]:
+        """Group the jobs that `scan` finds by task and error. The states default to retrying and dead.
+
+        Yields:
+            A cumulative snapshot after each batch, and at least one. The last has `is_complete` set.
+        """
+        wanted, redactor = JobFilter.parse(job_filter), redactor or Redactor()
+        wanted = dataclasses.replace(wanted, states=wanted.states or ["failed"])
+        grouper, matched = ErrorGrouper(partial(summarize_error, redactor=redactor)), 0
+        for batch in self.scan(wanted, newest_first=True, redactor=redactor):
+            grouper.add(batch.jobs)
+            matched += len(batch.jobs)
+            yield ErrorSummary(
+                groups=grouper.groups(),
+                matched=matched,
+                scanned=batch.scanned,
+                total=batch.total,
+                is_complete=batch.is_complete,
+            )
+
+    def count_scheduled(self, queue: str, *, max_exact: int = 10_000) -> ScheduledCounts:
+        """Return how many of a queue's scheduled jobs are retrying, sleeping or awaiting. Internal.
+
+        Args:
+            queue: The queue name.
+            max_exact: The number of scheduled jobs to examine in each shard, soonest first. If more than 1,000 others
+                follow, their share is estimated from a sample. `count` is always exact.
+        """
+        check_number("max_exact", max_exact)
+        shards = (self.layout(queue)).shards
+        sizes = run_or_raise(self._runner, [estimate_jobs(keys) for keys in shards])
+        calls = []
+        for keys, size in zip(shards, sizes, strict=True):
+            bounds = sorted({*range(0, min(size.scheduled, max_exact + 1), MAX_BATCH_SIZE), size.scheduled})
+            calls += [count_scheduled(keys, start=start, count=stop - start) for start, stop in pairwise(bounds)]
+        counts = run_or_raise(self._runner, calls, pipeline_size=len(shards))
+        return ScheduledCounts(*map(sum, zip(*counts, strict=True)))
+
+    def job(self, job_id: JobId | str, *, queue: str | None = None) -> JobDetails | None:
+        """Return a job in any state, with its status.
+
+        Args:
+            job_id: The id of the job.
+            queue: The job's queue. By default, all queues are searched.
+
+        Returns:
+            The job, or None if it was removed, has been dropped from the history or never existed.
+
+        Raises:
+            ValidationError: The id is malformed.
+        """
+        job_id = JobId.parse(job_id)
+        if queue is None:
+            record = History(self._get_jobs, self, self._known_queues).get(job_id)
+        else:
+            record = find_job(job_id, [self._client(queue)])
+        if record is None:
+            return None
+        jobs = self._client(record.queue)
+        status = self._status_reader.status(jobs, job_id)
+        if status.state.is_terminal and status.state is not record.state:  # It ended between the two reads.
+            record = find_job(job_id, [jobs])
+        if record is None or status.state is JobState.ABSENT:
+            return None
+        if record.state is JobState.COMPLETED:
+            status = dataclasses.replace(status, task=record.task, journal=decode_journal(record.stored_steps))
+        workers: list[WorkerInfo] = []
+        if not status.state.is_terminal:
+            with suppress(EchoMQError):  # The registry may be on a failed cluster node, or closed to this user.
+                workers = self.workers(record.queue)
+        return describe_job(record, status, workers)
+
+    def why(self, job_id: JobId | str, *, queue: str | None = None) -> list[WaitReason]:
+        """Explain why a job is or is not running. Takes the same arguments as `job`.
+
+        Returns:
+            At least one reason, most important first. For an unknown job, its code is `not_found`.
+        """
+        details = self.job(job_id, queue=queue)
+        return list((details or JobStatus(job_id=JobId.parse(job_id), state=JobState.ABSENT)).reasons)
+
+    def _client(self, queue: str) -> Jobs:
+        """Return a client that follows the server's shard count, since the queue may be another application's."""
+        return self._get_jobs(queue).with_layout(self.layout(queue))
+
+    def _backlog_reader(self, queue: str) -> SyncBacklogReader:
+        return SyncBacklogReader(self._runner, self.layout(queue))

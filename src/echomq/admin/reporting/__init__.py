@@ -1,0 +1,1 @@
+"""The part that runs in a worker: it reports to the registry, and applies what operators ask."""

@@ -1,0 +1,1 @@
+"""Filters, and the scan that finds their jobs."""

@@ -1,0 +1,292 @@
+"""`JobFilter`, which selects jobs for listing, counting and bulk actions, and its text form."""
+
+import json
+import math
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from echomq._utils.paths import get_path, parse_path
+from echomq._utils.redaction import REDACTED, Redactor, is_sensitive
+from echomq._utils.text import did_you_mean, format_duration_ms
+from echomq._utils.validation import Duration, check_number, parse_duration_ms, to_ms
+from echomq.engine.tasks.options.job_tags import to_text
+from echomq.engine.tasks.states import LISTED_STATES, SCHEDULED_STATES, JobState
+from echomq.errors import InvalidOptionError
+from echomq.history.record import JobRecord, error_group, last_error, summarize_error
+from echomq.protocol.keys import LaneName, check_queue, lane_name
+from echomq.protocol.tags import check_tags
+from echomq.serialization.secrets import redactor_for
+
+T = TypeVar("T")
+
+_EXAMPLE: Final = 'state:retrying task:shop.charge tag:order:12345 order_id=12345 error:"timed out"'
+_QUOTED: Final = r'"(?:[^"\\]|\\.)*+"'
+_WORD: Final = re.compile(rf"[^\s\"]*+{_QUOTED}(?!\S)|\S+")
+_TERM: Final = re.compile(rf'(?P<name>[^:=]+)(?P<operator>[:=])(?P<value>{_QUOTED}|[^"].*)')
+_SAFE_TEXT: Final = re.compile(r"[A-Za-z0-9_]+")  # No encoder escapes these.
+# Values that an encoding, or the representation of a Celery call, may spell differently.
+_RESPELLED: Final = re.compile(r"true|false|null|-?(inf|nan|\d+[.e][\d.e+-]+|\d{19,})|\d+-\d+-\d+(T.*)?|.*\d:\d\d:.*")
+_MAX_NEEDLES: Final = 3
+_MISSING: Final = object()
+
+# The conditions that have a single value.
+_TEXTS: Final = ("task", "lane", "error", "group", "external_id", "without", "release")
+_AGES: Final = ("min_age", "max_age")
+_COUNTS: Final = ("min_attempts", "max_attempts")
+_SCALARS: Final = (*_TEXTS, *_AGES, *_COUNTS)
+
+
+_STATES: Final[Mapping[str, tuple[JobState, ...]]] = {
+    **{state.value: (state,) for state in LISTED_STATES},
+    "scheduled": SCHEDULED_STATES,
+    "failed": (JobState.RETRYING, JobState.DEAD),
+    "waiting": (JobState.PENDING,),
+    "running": (JobState.ACTIVE,),
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobFilter:
+    """Selects the jobs that meet all of its conditions. An empty filter selects every job.
+
+    Methods that take a filter also accept its text, which `parse` describes and `str()` returns.
+
+    Attributes:
+        queues: Any of these queues. By default, all registered ones.
+        states: Any of these `JobState` values. `failed` stands for retrying and dead, and the protocol's `scheduled`
+            for delayed, retrying, sleeping and awaiting.
+        task: The task name.
+        lane: The lane name.
+        tags: All of these tags. They are indexed, whereas the other conditions need a scan.
+        args: Argument values by path, such as `{"order.id": 7}`. Values are compared as text, so 7 also matches "7". A
+            list matches if one of its items does.
+        without: The name of an argument that the job was enqueued without. Defaults are not stored.
+        error: Case-sensitive text in the job's last error, which includes the exception class and the traceback.
+        group: The `key` of an `ErrorGroup`.
+        external_id: The id of a Celery task, which its retries share.
+        release: The release label of the last recorded attempt.
+        min_age: Only jobs that finished at least this long ago, in seconds or as a timedelta.
+        max_age: Only jobs that finished at most this long ago. For unfinished jobs, ages count from the enqueue.
+        min_attempts: Only jobs that have started at least this many attempts.
+        max_attempts: Only jobs that have started at most this many.
+
+    Raises:
+        ValidationError: A condition is invalid, or names an argument whose value is hidden.
+    """
+
+    queues: Sequence[str] = ()
+    states: Sequence[JobState | str] = ()
+    task: str | None = None
+    lane: LaneName | None = None
+    tags: Sequence[str] = ()
+    args: Mapping[str, object] = field(default_factory=dict, hash=False)
+    without: str | None = None
+    error: str | None = None
+    group: str | None = None
+    external_id: str | None = None
+    release: str | None = None
+    min_age: Duration | None = None
+    max_age: Duration | None = None
+    min_attempts: int | None = None
+    max_attempts: int | None = None
+
+    def __post_init__(self) -> None:
+        store = partial(object.__setattr__, self)
+        store("queues", tuple(sorted({*_check_each("queues", self.queues, check_queue)})))
+        states = {state for found in _check_each("states", self.states, _parse_state) for state in found}
+        store("states", tuple(state for state in LISTED_STATES if state in states))
+        store("tags", check_tags(self.tags))
+        store("args", _check_arguments(self.args))
+        if self.lane is not None and type(self.lane) is not str:  # Other implementations allow more names.
+            store("lane", lane_name(self.lane))
+        for name in _TEXTS:
+            if (value := getattr(self, name)) is not None and not (isinstance(value, str) and value):
+                raise InvalidOptionError(name, value, "a non-empty string or None")
+        for name in _AGES:
+            if (value := getattr(self, name)) is not None:
+                store(name, to_ms(name, value) / 1000)
+        for name in _COUNTS:
+            if (value := getattr(self, name)) is not None:
+                check_number(name, value)
+
+    @classmethod
+    def parse(cls, text: "str | JobFilter") -> "JobFilter":
+        """Parse conditions such as `queue:mail state:retrying,dead order_id=12345 error:"timed out" max_age:1h`.
+
+        `name=value` compares an argument. `name:value` sets the attribute of that name, with `queue`, `state` and `tag`
+        in the singular. Those three can be repeated. Put a value in double quotes if it contains spaces.
+
+        Raises:
+            ValidationError: The text is not a valid filter.
+        """
+        if isinstance(text, JobFilter):
+            return text
+        if not isinstance(text, str):
+            raise InvalidOptionError("the filter", text, f"a JobFilter or text such as `{_EXAMPLE}`")
+        lists: dict[str, Any] = {"queues": [], "states": [], "tags": []}
+        arguments: dict[str, Any] = {}
+        others: dict[str, Any] = {}
+        for name, operator, value in map(_split_term, _WORD.findall(text)):
+            if operator == ":" and f"{name}s" in lists:
+                lists[f"{name}s"] += [value] if name == "tag" else value.split(",")
+                continue
+            target = arguments if operator == "=" else others
+            if name in target:
+                raise InvalidOptionError("the filter", text, f"one with a single condition on {name}")
+            target[name] = value if operator == "=" else _parse_value(name, value)
+        return cls(args=arguments, **lists, **others)
+
+    def __str__(self) -> str:
+        terms = [f"queue:{','.join(self.queues)}"] if self.queues else []
+        terms += [f"state:{','.join(self.states)}"] if self.states else []
+        terms += (f"tag:{tag}" for tag in self.tags)
+        terms += (f"{path}={_quote(str(value))}" for path, value in self.args.items())
+        for name in _SCALARS:
+            if (value := getattr(self, name)) is not None:
+                text = format_duration_ms(to_ms(name, value)) if name in _AGES else str(value)
+                terms.append(f"{name}:{_quote(text)}")
+        return " ".join(terms)
+
+
+def _quote(text: str) -> str:
+    """Return a value as it is written in the text of a filter."""
+    return text if re.fullmatch(r'[^\s"]+', text) else json.dumps(text, ensure_ascii=False)
+
+
+def _split_term(word: str) -> tuple[str, str, str]:
+    if term := _TERM.fullmatch(word):
+        name, operator, value = term.groups()
+        with suppress(ValueError):
+            return name, operator, json.loads(value, strict=False) if value.startswith('"') else value
+    raise InvalidOptionError("a condition", word, f"written as name:value or argument=value, as in `{_EXAMPLE}`")
+
+
+def _parse_value(name: str, value: str) -> object:
+    if name not in _SCALARS:
+        names = ("queue", "state", "tag", *_SCALARS)
+        hint = f"For a tag, write `tag:{name}:{value}`, and for an argument, `{name}={value}`."
+        hint = f"{did_you_mean(name, names)} {hint}".lstrip()
+        raise InvalidOptionError("the name of a condition", name, f"one of {', '.join(names)}", hint=hint)
+    if name in _AGES:
+        return parse_duration_ms(name, value) / 1000
+    if name in _COUNTS:
+        if not re.fullmatch("[0-9]{1,15}", value):
+            raise InvalidOptionError(name, value, f"a number, as in {name}:3")
+        return int(value)
+    return value
+
+
+def _parse_state(name: str) -> tuple[JobState, ...]:
+    if not isinstance(name, str) or name not in _STATES:
+        raise InvalidOptionError(
+            "state", name, f"one of {', '.join(LISTED_STATES)}", hint=did_you_mean(str(name), _STATES)
+        )
+    return _STATES[name]
+
+
+def _check_each(name: str, values: Iterable[str], check: Callable[[str], T]) -> list[T]:
+    if isinstance(values, str) or not isinstance(values, Iterable):
+        raise InvalidOptionError(name, values, f"a list, such as {['mail' if name == 'queues' else 'dead']}")
+    return [check(value) for value in values]
+
+
+def _check_arguments(arguments: Mapping[str, object]) -> dict[str, str]:
+    if not isinstance(arguments, Mapping):
+        raise InvalidOptionError("args", arguments, 'a mapping such as {"order_id": 12345}')
+    texts = {}
+    for path, value in arguments.items():
+        if any(map(is_sensitive, parse_path(path))):
+            hint = "Its name suggests a secret, and hidden values cannot be searched."
+            raise InvalidOptionError("the argument", path, "one that is shown, as in order_id=12345", hint=hint)
+        if (text := to_text(value)) is None:
+            raise InvalidOptionError(f"args[{path!r}]", value, 'a single value, as in {"order.id": 12345}')
+        texts[path] = text
+    return texts
+
+
+class FilterMatcher:
+    """Applies a filter, except for its queues, at the Unix time `now_ms`. It only sees what `redactor` shows.
+
+    Attributes:
+        needles: Pairs of bytes. The payload of a matching job contains one of each pair, unless it is compressed.
+            If the first is empty, it lacks the second.
+    """
+
+    def __init__(self, job_filter: JobFilter, *, now_ms: int, redactor: Redactor) -> None:
+        self.filter = job_filter
+        self._redactor = redactor
+        self._arguments = [(parse_path(path), str(value)) for path, value in job_filter.args.items()]
+        min_age, max_age = job_filter.min_age, job_filter.max_age
+        self._latest_s = math.inf if min_age is None else (now_ms - to_ms("min_age", min_age)) / 1000
+        self._earliest_s = -math.inf if max_age is None else (now_ms - to_ms("max_age", max_age)) / 1000
+        texts = [*(text for _, text in self._arguments), job_filter.external_id, job_filter.task]
+        self.needles = [pair for text in texts if text for pair in _find_needles(text)]
+        if job_filter.without and _SAFE_TEXT.fullmatch(job_filter.without):
+            self.needles.append((b"", f'"{job_filter.without}":'.encode()))
+
+    def may_match(self, task: str, payload: bytes | None) -> bool:
+        """Rule out a completed job without decoding it. Its payload may not have been recorded."""
+        if task and self.filter.task not in (None, task):
+            return False
+        return not payload or b"zlib" in payload or all(a in payload or b in payload for a, b in self.needles)
+
+    def matches(self, job: JobRecord) -> bool:
+        """Return whether a job meets the conditions."""
+        wanted = self.filter
+        max_attempts = math.inf if wanted.max_attempts is None else wanted.max_attempts
+        moment = job.finished_at or job.enqueued_at
+        return (
+            (not wanted.states or job.state in wanted.states)
+            and wanted.task in (None, job.task)
+            and wanted.lane in (None, job.lane)
+            and (wanted.min_attempts or 0) <= job.attempt_count <= max_attempts
+            and self._earliest_s <= (moment.timestamp() if moment else 0) <= self._latest_s
+            and (wanted.release is None or any(wanted.release == last.release for last in job.attempts[-1:]))
+            and (not wanted.tags or self._has_tags(job))
+            and (wanted.external_id is None or wanted.external_id == job.external_id)
+            and (wanted.group is None or wanted.group == error_group(job.task, summarize_error(job, self._redactor)))
+            and (wanted.error is None or self._has_error(job, wanted.error))
+            and (wanted.without is None or self._lacks_argument(job, wanted.without))
+            and (not self._arguments or self._has_arguments(job))
+        )
+
+    def _has_tags(self, job: JobRecord) -> bool:
+        # Without a payload, only the tag that led to the job is known.
+        return {*self.filter.tags} <= {*(self.filter.tags[:1] if job.payload is None else job.tags)}
+
+    def _has_error(self, job: JobRecord, text: str) -> bool:
+        error = last_error(job)
+        return text in error and text in redactor_for(job.payload, self._redactor).text(job.task, "error", error)
+
+    def _lacks_argument(self, job: JobRecord, name: str) -> bool:
+        return (arguments := job.display_arguments) is not None and name not in arguments
+
+    def _has_arguments(self, job: JobRecord) -> bool:
+        arguments = job.display_arguments or {}
+        return self._are_equal(arguments) and self._are_equal(
+            redactor_for(job.payload, self._redactor).arguments(job.task, arguments)
+        )
+
+    def _are_equal(self, arguments: Mapping[str, object]) -> bool:
+        for path, text in self._arguments:
+            value = get_path(arguments, path, _MISSING)
+            items = value if isinstance(value, list | tuple | set | frozenset) else [value]
+            if value is _MISSING or text == REDACTED or text not in map(to_text, items):
+                return False
+        return True
+
+
+def _find_needles(text: str) -> list[tuple[bytes, bytes]]:
+    if _RESPELLED.fullmatch(text):
+        return []
+    if re.fullmatch("-?[0-9]+", text):
+        packed = msgspec.msgpack.encode(int(text))
+        return [(text.encode(), packed[1:] or packed)]  # Without the type, which depends on the encoder.
+    runs = sorted(_SAFE_TEXT.findall(text), key=len, reverse=True)[:_MAX_NEEDLES]
+    return [(run.encode(), run.encode()) for run in runs]

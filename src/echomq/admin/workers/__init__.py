@@ -1,0 +1,1 @@
+"""The worker registry, and remote control of running workers."""

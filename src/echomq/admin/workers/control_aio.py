@@ -1,0 +1,144 @@
+"""Remote control of running workers."""
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Final, TypeAlias
+
+import msgspec
+
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq._utils.text import did_you_mean
+from echomq._utils.validation import MAX_CONCURRENCY, Duration, to_ms
+from echomq.admin.workers.activity import WorkerInfo, decode_report
+from echomq.admin.workers.control import ControlOutcome, StackDump, describe_outcomes
+from echomq.audit.aio import AsyncAuditLog
+from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
+from echomq.engine.session.waits import AsyncWaits
+from echomq.errors import InvalidOptionError
+from echomq.protocol.keys import QueueKeys, worker_key
+from echomq.protocol.monitoring.calls import ControlField, read_reports, set_control
+
+Targets: TypeAlias = str | WorkerInfo | Iterable[str | WorkerInfo]
+
+_POLL_INTERVAL_S: Final = 0.05
+
+
+class AsyncWorkers:
+    """Controls running workers. Returned by `EchoMQ.aworkers` (asyncio) or `EchoMQ.workers`.
+
+    `workers` is a `WorkerInfo` from the inspector, a name, or several of either. A name is an id, `host:pid`, a host
+    name, or the `name` of a worker.
+
+    A request is stored, so a worker that is disconnected applies it when it is back. Each method then waits up to
+    `timeout` (seconds or a timedelta) for the workers to confirm, and returns the outcomes by `WorkerInfo.id`.
+    Requests also apply to the processes with which `echomq worker` replaces a worker, until that command exits.
+
+    Every method can raise `InvalidOptionError` before it has changed anything, and `ConnectionFailedError`,
+    `OutcomeUnknownError` or `ServerError`. All are safe to repeat.
+    """
+
+    def __init__(
+        self, runner: AsyncCallRunner, list_workers: Callable[[], Awaitable[list[WorkerInfo]]], namespace: str | None
+    ) -> None:
+        self._runner = runner
+        self._list_workers = list_workers
+        self._namespace = namespace
+
+    async def find(self, workers: Targets) -> list[WorkerInfo]:
+        """Return the running workers with these names. Internal.
+
+        Raises:
+            InvalidOptionError: A name matches no worker.
+        """
+        targets = [workers] if isinstance(workers, str | WorkerInfo) else list(workers)
+        running = [] if all(isinstance(target, WorkerInfo) for target in targets) else await self._list_workers()
+        found: dict[str, WorkerInfo] = {}
+        for target in targets:
+            matches = [target] if isinstance(target, WorkerInfo) else [w for w in running if target in _names(w)]
+            if not matches:
+                example = running[0].label if running else "web-1:4242"
+                hint = did_you_mean(str(target), {name for worker in running for name in _names(worker)})
+                expected = f"the name of a running worker, such as {example!r}"
+                raise InvalidOptionError("worker", target, expected, hint=hint or "`echomq workers` lists them.")
+            found |= {worker.id: worker for worker in matches}
+        return list(found.values())
+
+    async def pause(self, workers: Targets, *, timeout: Duration = 10) -> dict[str, ControlOutcome]:
+        """Make workers stop fetching. Their running jobs continue, and prefetched ones are returned to the queue."""
+        return await self._request("pause_workers", workers, "paused", 1, timeout)
+
+    async def resume(self, workers: Targets, *, timeout: Duration = 10) -> dict[str, ControlOutcome]:
+        """Make paused workers fetch again. This does not undo `drain` or `stop`."""
+        return await self._request("resume_workers", workers, "paused", 0, timeout)
+
+    async def drain(self, workers: Targets, *, timeout: Duration = 10) -> dict[str, ControlOutcome]:
+        """Make workers stop fetching, and exit when their jobs have finished, however long that takes.
+
+        `timeout` only limits the wait for their confirmation.
+        """
+        return await self._request("drain_workers", workers, "drain", 1, timeout)
+
+    async def stop(self, workers: Targets, *, timeout: Duration = 10) -> dict[str, ControlOutcome]:
+        """Shut workers down as SIGTERM does: jobs that outlast `shutdown_timeout` are returned to the queue."""
+        return await self._request("stop_workers", workers, "stop", 1, timeout)
+
+    async def set_concurrency(
+        self, workers: Targets, concurrency: int | None, *, timeout: Duration = 10
+    ) -> dict[str, ControlOutcome]:
+        """Set how many jobs each worker runs at a time, from 1 to 10,000. None restores its configured number.
+
+        Lowering it interrupts no job.
+        """
+        if concurrency is not None and not (type(concurrency) is int and 1 <= concurrency <= MAX_CONCURRENCY):
+            expected = f"an integer from 1 to {MAX_CONCURRENCY:,}, such as 20"
+            raise InvalidOptionError("concurrency", concurrency, expected, hint="To run no jobs, pause the worker.")
+        shown = "configured" if concurrency is None else concurrency
+        return await self._request("resize_workers", workers, "concurrency", concurrency or 0, timeout, shown)
+
+    async def request_stacks(self, workers: Targets, *, timeout: Duration = 10) -> dict[str, ControlOutcome]:
+        """Make workers store the stacks of their running jobs, for `get_stacks`."""
+        return await self._request("request_stacks", workers, "stacks", SYSTEM_RANDOM.below(2**48), timeout)
+
+    async def get_stacks(self, worker: WorkerInfo) -> StackDump | None:
+        """Return the stacks that a worker has stored on request in the last 10 minutes, if any."""
+        (stored,) = await self._runner.run(read_reports([self._keys(worker).stacks(worker.id)]))
+        try:
+            return msgspec.json.decode(stored or b"", type=StackDump)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            return None
+
+    def _keys(self, worker: WorkerInfo) -> QueueKeys:
+        """Return the keys of the worker's first queue. Unlike the registry, ACLs protect these."""
+        return QueueKeys(next(iter(worker.queues), ""), self._namespace)
+
+    async def _request(
+        self, name: str, targets: Targets, field: ControlField, value: int, wait: Duration, concurrency: object = None
+    ) -> dict[str, ControlOutcome]:
+        wait_s = to_ms("timeout", wait) / 1000
+        workers = await self.find(targets)
+        calls = {w.id: set_control(self._keys(w), w.control_id, field, value) for w in workers if w.control_id}
+        log, labels = AsyncAuditLog(self._runner, self._namespace), ", ".join(worker.label for worker in workers)
+        async with log.action(name, workers=labels, concurrency=concurrency) as action:
+            await run_or_raise(self._runner, list(calls.values()))
+            deadline = SYSTEM_CLOCK.monotonic() + wait_s
+            pending = list(calls)
+            while pending and SYSTEM_CLOCK.monotonic() < deadline:
+                await AsyncWaits.sleep(_POLL_INTERVAL_S)
+                pending = await self._unconfirmed(pending, field, value)
+            outcomes = {w.id: ControlOutcome.APPLIED if w.id in calls else ControlOutcome.UNSUPPORTED for w in workers}
+            outcomes |= dict.fromkeys(pending, ControlOutcome.PENDING)
+            action.outcome, action.message = "done" if calls else "no effect", describe_outcomes(outcomes)
+        return outcomes
+
+    async def _unconfirmed(self, ids: Sequence[str], field: ControlField, value: int) -> list[str]:
+        """Return the workers whose reports do not show the value yet. One that was to exit may have no report."""
+        stored = await run_or_raise(self._runner, [read_reports([worker_key(worker_id)]) for worker_id in ids])
+        pending = []
+        for worker_id, (data,) in zip(ids, stored, strict=True):
+            control = report.control if (report := decode_report(data)) else None
+            if not (field in ("drain", "stop") if control is None else getattr(control.applied, field) == value):
+                pending.append(worker_id)
+        return pending
+
+
+def _names(worker: WorkerInfo) -> tuple[str, ...]:
+    return (worker.id, worker.label, worker.host, worker.name or worker.id)

@@ -1,1 +1,0 @@
-"""Client implementations for a single queue."""

@@ -1,1 +1,0 @@
-"""Read the state of queues, workers and jobs, for operators."""

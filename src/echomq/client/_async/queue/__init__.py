@@ -1,1 +1,0 @@
-"""The clients of one queue, which work with raw payloads."""

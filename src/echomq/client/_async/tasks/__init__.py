@@ -1,1 +1,0 @@
-"""Enqueue tasks and workflows through the clients of their queues."""

@@ -1,0 +1,1 @@
+"""Turns the calls of tasks into jobs on the server."""

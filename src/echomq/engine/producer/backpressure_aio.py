@@ -1,0 +1,88 @@
+"""Repeat enqueues that a backlog limit rejects, for jobs with the `wait_for_capacity` option."""
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Final, TypeVar, cast
+
+from echomq.engine.session.retries import CapacityWait, UnsentJobs
+from echomq.engine.tasks.handle import JobHandle
+from echomq.engine.tasks.message import Message
+from echomq.errors import EchoMQError, PartialEnqueueError, QueueFullError
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+
+R = TypeVar("R")
+_Handles = list[JobHandle[R]]
+
+_MIN_RESEND_SIZE: Final = 20
+
+
+async def enqueue_with_wait(
+    send: Callable[[Message[R]], Awaitable[JobHandle[R]]],
+    message: Message[R],
+    sleep: Callable[[float], Awaitable[None]],
+) -> JobHandle[R]:
+    """Send a job until it is admitted, or raise the last `QueueFullError` when its time is up."""
+    wait = CapacityWait(message.options.wait_for_capacity_ms)
+    message = message.with_options(wait_for_capacity_ms=0)
+    while True:
+        try:
+            return await send(message)
+        except QueueFullError:
+            if (delay_s := wait.next_delay_s()) is None:
+                raise
+        await sleep(delay_s)
+
+
+async def enqueue_many_with_wait(
+    send: Callable[[Sequence[Message[R]]], Awaitable[_Handles[R]]],
+    messages: Sequence[Message[R]],
+    sleep: Callable[[float], Awaitable[None]],
+) -> list[JobHandle[R]]:
+    """Send all jobs, then resend the rejected ones until the longest of their waits is over."""
+    wait = CapacityWait(max(message.options.wait_for_capacity_ms for message in messages))
+    messages = list(messages)
+    handles: list[JobHandle[R] | None] = [None] * len(messages)
+    unsent = UnsentJobs(messages)
+    batch = list(range(len(messages)))
+    is_partial = False
+    while batch:
+        results, failure, may_exist = await _send_batch(send, messages, batch)
+        is_partial |= may_exist
+        for index, handle in zip(batch, results, strict=True):
+            handles[index] = handle
+        rejected = [index for index in batch if handles[index] is None]
+        admitted = len(batch) - len(rejected)
+        if admitted:
+            wait.backoff.reset()
+        if failure is not None:
+            if not isinstance(failure, QueueFullError) or (delay_s := wait.next_delay_s()) is None:
+                if not is_partial:
+                    raise failure
+                raise _partial_error(messages, handles, failure) from failure
+            unsent.put_back(rejected)
+            await sleep(delay_s)
+        # Resending everything each time would cost far more than the few jobs that fit.
+        batch = unsent.take(min(max(4 * admitted, _MIN_RESEND_SIZE), MAX_BATCH_SIZE))
+    return cast("list[JobHandle[R]]", handles)
+
+
+async def _send_batch(
+    send: Callable[[Sequence[Message[R]]], Awaitable[_Handles[R]]], messages: list[Message[R]], batch: list[int]
+) -> tuple[Sequence[JobHandle[R] | None], EchoMQError | None, bool]:
+    """Send the messages at these positions. Returns their handles, any error, and whether any job may now exist."""
+    try:
+        return await send([messages[index].with_options(wait_for_capacity_ms=0) for index in batch]), None, True
+    except PartialEnqueueError as error:
+        if not isinstance(error.cause, QueueFullError):  # These jobs may exist, so a retry must use the same ids.
+            failed = [index for index, handle in zip(batch, error.results, strict=True) if handle is None]
+            for index, sent in zip(failed, error.remaining, strict=True):
+                messages[index] = messages[index].with_options(job_id=sent.options.job_id)
+        return error.results, error.cause, True
+    except EchoMQError as error:
+        return [None] * len(batch), error, False
+
+
+def _partial_error(
+    messages: Iterable[Message[R]], handles: Sequence[JobHandle[R] | None], cause: EchoMQError
+) -> PartialEnqueueError:
+    remaining = [message for message, handle in zip(messages, handles, strict=True) if handle is None]
+    return PartialEnqueueError(handles, remaining, cause)

@@ -1,0 +1,1 @@
+"""An application's connections, and the runner that sends calls over them."""

@@ -1,0 +1,401 @@
+"""Lazily created connectors, so that an application can be defined at import time without connecting."""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, TypedDict, TypeVar, Unpack
+
+from echomq._utils.event_loop import run_in_thread
+from echomq._utils.lazy import LazyModule
+from echomq._utils.locks import ForkSafeLock
+from echomq.connector.address import Address, parse_endpoint, select_url
+from echomq.connector.aio.connector import AsyncConnector
+from echomq.connector.commands import CommandArg
+from echomq.connector.credentials import CredentialsCallback
+from echomq.connector.isolation import ACTIVE_OVERRIDES, TEST_DETECTORS, check_server_allowed, is_test_detected
+from echomq.connector.options import ConnectionOptions
+from echomq.connector.sync.connector import SyncConnector
+from echomq.errors import ClosedError, DisconnectedError, EchoMQError, EmbeddedServerError, OutcomeUnknownError
+from echomq.protocol.call import Call, Reply
+
+if TYPE_CHECKING:
+    from echomq import embedded as embedded_server
+else:
+    embedded_server = LazyModule("echomq.embedded")
+
+
+T = TypeVar("T")
+
+_CLOSED_MESSAGE = "The application is closed. Reopen it with `async with app:` or `with app:`."
+
+_log: Final = logging.getLogger("echomq.embedded")
+_announced_state_dirs: Final[set[Path]] = set()
+
+
+class CommandOptions(TypedDict, total=False):
+    """Where a raw command runs: on the owner of `key`, on `node`, or by default on any healthy primary."""
+
+    key: bytes
+    node: Address
+
+
+class ServerAddress:
+    """A server URL, or the embedded server if `url` is None. Thread-safe.
+
+    With `is_fallback`, the user did not ask for the embedded server, so using it logs a warning.
+
+    Attributes:
+        was_reached: Whether the server is known to exist, so that a connection error means an outage and not a typo.
+    """
+
+    def __init__(
+        self, url: str | None, *, home: Path | None, environ: Mapping[str, str], is_fallback: bool = False
+    ) -> None:
+        self.url = url
+        self.was_reached = False
+        self._is_fallback = is_fallback
+        self._home = home
+        self._environ = environ
+        self._embedded: embedded_server.EmbeddedServer | None = None
+        self._is_closed = False
+        self._lock = ForkSafeLock()
+
+    @classmethod
+    def select(cls, url: str | None, *, embedded: bool | None = None, environ: Mapping[str, str]) -> "ServerAddress":
+        """Return the address that `select_url` chooses."""
+        url, is_fallback = select_url(url, embedded=embedded, environ=environ)
+        return cls(url, home=None, environ=environ, is_fallback=is_fallback)
+
+    def __str__(self) -> str:
+        """Describe the server without revealing credentials."""
+        if self.url is None:
+            try:
+                return f"the embedded server in {self._home or embedded_server.default_state_dir(self._environ)}"
+            except EmbeddedServerError:
+                return "the embedded server"
+        return str(parse_endpoint(self.url))
+
+    def resolve(self) -> str:
+        """Return the URL to connect to. Starting the embedded server may block for several seconds.
+
+        Raises:
+            EmbeddedServerError: No server binary is installed, or the embedded server failed to start.
+            ClosedError: The address is closed.
+        """
+        if self.url is not None:
+            return self.url
+        with self._lock:
+            if self._is_closed:  # Attaching after close() would keep the server running.
+                raise ClosedError(_CLOSED_MESSAGE)
+            if self._embedded is None:
+                self._embedded = embedded_server.acquire(self._home or embedded_server.default_state_dir(self._environ))
+                if self._is_fallback:
+                    _announce_fallback(self._embedded.state_dir)
+            return self._embedded.url
+
+    def reattach(self) -> bool:
+        """Restart the embedded server if it is gone, and return whether one is in use. May block.
+
+        The daemon restarts a crashed server by itself. This covers the case where the daemon was killed as well.
+        """
+        with self._lock:
+            if self._embedded is None or self._is_closed:
+                return False
+            previous, self._embedded = self._embedded, embedded_server.acquire(self._embedded.state_dir)
+            previous.close()
+            return True
+
+    def close(self) -> None:
+        """Detach from the embedded server, which stops after its last user leaves. Idempotent."""
+        with self._lock:
+            self._is_closed = True
+            embedded, self._embedded = self._embedded, None
+        if embedded is not None:
+            embedded.close()
+
+
+def _announce_fallback(state_dir: Path) -> None:
+    """Warn once per process. A lower level would be invisible in an application that does not configure logging."""
+    if state_dir not in _announced_state_dirs:
+        _announced_state_dirs.add(state_dir)
+        _log.warning(
+            "ECHOMQ_URL is not set, so echomq is using its embedded server in %s, which other machines cannot reach."
+            " Set ECHOMQ_EMBEDDED=1 to hide this message, or 0 to make it an error.",
+            state_dir,
+        )
+
+
+@dataclass(slots=True)
+class _LoopState:
+    connector: AsyncConnector | None = None
+    finalizer: AsyncGenerator[None, None] | None = None
+    connect_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    reattach_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class AsyncConnectionManager:
+    """Keeps one `AsyncConnector` per event loop, or always uses `fake` if one is given.
+
+    A connector must be closed while its loop is still running. Each one is therefore tied to an async generator, which
+    `asyncio.run` finalizes on exit. Frameworks that run one loop per request leak no connections this way.
+    """
+
+    def __init__(self, address: ServerAddress, options: ConnectionOptions, fake: AsyncConnector | None = None) -> None:
+        self._address = address
+        self._options = options
+        self._fake = fake
+        self._by_loop: dict[asyncio.AbstractEventLoop, _LoopState] = {}
+        self._close_tasks: set[asyncio.Future[None]] = set()
+        self._is_closed = False
+
+    @property
+    def existing_connector(self) -> AsyncConnector | None:
+        """The connector of the running loop, if one has been created."""
+        state = self._by_loop.get(asyncio.get_running_loop())
+        return None if state is None else state.connector
+
+    @property
+    def has_reached_server(self) -> bool:
+        """Whether the connector of the running loop has ever reached the server."""
+        return (connector := self.existing_connector) is not None and connector.has_reached_server
+
+    @property
+    def is_single_node(self) -> bool:
+        """Whether the connector of the running loop knows that one server holds all keys."""
+        return self._fake is not None or (
+            (connector := self.existing_connector) is not None and connector.is_single_node
+        )
+
+    async def connector(self, *, connect: bool = False) -> AsyncConnector:
+        """Return the connector of the running loop. With `connect`, a new connector connects now or raises."""
+        if self._fake is not None:
+            return self._fake
+        check_server_allowed(self._address.url)
+        loop = asyncio.get_running_loop()
+        self._discard_closed_loops()
+        state = self._by_loop.setdefault(loop, _LoopState())
+        async with state.connect_lock:
+            if self._is_closed:
+                raise ClosedError(_CLOSED_MESSAGE)
+            if state.connector is None:
+                options = replace(self._options, url=self._address.url or await run_in_thread(self._address.resolve))
+                state.connector = await AsyncConnector.connect(options) if connect else AsyncConnector(options)
+                self._address.was_reached |= connect
+                state.finalizer = self._close_with_loop(loop, state.connector)
+                await anext(state.finalizer)
+            return state.connector
+
+    def create_connector(self, *, max_reconnect_delay_s: float) -> AsyncConnector:
+        """Return a new, unshared connector. The caller must close it. May block to start the embedded server."""
+        if self._fake is not None:
+            return self._fake
+        check_server_allowed(self._address.url)
+        max_delay_s = min(self._options.max_reconnect_delay_s, max_reconnect_delay_s)
+        delay_s = min(self._options.reconnect_delay_s, max_delay_s)
+        return AsyncConnector(
+            replace(
+                self._options, url=self._address.resolve(), reconnect_delay=delay_s, max_reconnect_delay=max_delay_s
+            )
+        )
+
+    async def run(self, call: Call[T]) -> T:
+        """Run a call. If it could not be sent to the embedded server, restart the server and retry once."""
+        state = self._by_loop.get(asyncio.get_running_loop())
+        is_under_test = ACTIVE_OVERRIDES or (TEST_DETECTORS and is_test_detected())
+        cached = None if state is None or self._is_closed or is_under_test else state.connector
+        connector = cached or await self.connector()
+        try:
+            return await connector.run(call)
+        except DisconnectedError:
+            if not await self._reattach():
+                raise
+        return await connector.run(call)
+
+    async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        """Pipeline calls and return a verdict or an exception for each. Retries like `run`."""
+        connector = await self.connector()
+        try:
+            return await connector.run_all(calls)
+        except DisconnectedError:
+            if not await self._reattach():
+                raise
+        return await connector.run_all(calls)
+
+    async def run_within(self, call: Call[T], timeout_ms: int) -> T:
+        """Run an idempotent call with a timeout of its own, which does not affect other calls."""
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                return await self.run(call)
+        except TimeoutError:
+            reason = f"no reply within {timeout_ms / 1000:g}s"
+            raise OutcomeUnknownError(call.description, idempotent=True, reason=reason) from None
+
+    async def command(self, *parts: CommandArg, **options: Unpack[CommandOptions]) -> Reply:
+        """Run a raw command. Retries like `run`."""
+        connector = await self.connector()
+        try:
+            return await connector.command(*parts, **options)
+        except DisconnectedError:
+            if not await self._reattach():
+                raise
+        return await connector.command(*parts, **options)
+
+    async def primaries(self) -> list[Address]:
+        """Return the current primaries. Only a cluster has more than one."""
+        return await (await self.connector()).primaries()
+
+    async def node_for(self, key: bytes) -> Address:
+        """Return the primary that currently owns a key."""
+        return await (await self.connector()).node_for(key)
+
+    async def close(self) -> None:
+        """Close all connectors and wait for the in-flight calls of the running loop. Idempotent."""
+        state = self._by_loop.pop(asyncio.get_running_loop(), None)
+        self.close_nowait()
+        if state is None or state.connector is None or state.finalizer is None:
+            return
+        try:
+            await state.finalizer.aclose()
+        except asyncio.CancelledError:
+            self._close_in_background(state.connector)
+            raise
+
+    def close_nowait(self) -> None:
+        """Reject further calls and schedule each connector to close on its own loop. Thread-safe."""
+        self._is_closed = True
+        for loop, state in tuple(self._by_loop.items()):
+            if state.connector is not None:
+                with contextlib.suppress(RuntimeError):  # The loop is already closed.
+                    loop.call_soon_threadsafe(self._close_in_background, state.connector)
+
+    async def _reattach(self) -> bool:
+        if self._address.url is not None:
+            return False
+        # All in-flight calls fail together. Without the lock, each would start a thread at the same time.
+        async with self._by_loop.setdefault(asyncio.get_running_loop(), _LoopState()).reattach_lock:
+            return await run_in_thread(self._address.reattach)
+
+    def _discard_closed_loops(self) -> None:
+        for loop in tuple(self._by_loop):
+            if loop.is_closed():
+                self._by_loop.pop(loop, None)
+
+    def _close_in_background(self, connector: AsyncConnector) -> None:
+        task = asyncio.ensure_future(connector.close())
+        self._close_tasks.add(task)  # The loop only keeps weak references to tasks.
+        task.add_done_callback(self._close_tasks.discard)
+
+    async def _close_with_loop(
+        self, loop: asyncio.AbstractEventLoop, connector: AsyncConnector
+    ) -> AsyncGenerator[None, None]:
+        try:
+            yield
+        finally:
+            self._by_loop.pop(loop, None)
+            await connector.close()
+
+
+class SyncConnectionManager:
+    """Keeps the `SyncConnector` that all threads share, or always uses `fake` if one is given."""
+
+    def __init__(self, address: ServerAddress, options: ConnectionOptions, fake: SyncConnector | None = None) -> None:
+        self._address = address
+        self._options = options
+        self._fake = fake
+        self._connector: SyncConnector | None = None
+        self._lock = ForkSafeLock()
+        self._is_closed = False
+
+    @property
+    def has_reached_server(self) -> bool:
+        """Whether the shared connector has ever reached the server."""
+        return (connector := self._connector) is not None and connector.has_reached_server
+
+    @property
+    def is_single_node(self) -> bool:
+        """Whether the shared connector knows that one server holds all keys."""
+        return self._fake is not None or ((connector := self._connector) is not None and connector.is_single_node)
+
+    @property
+    def credentials(self) -> CredentialsCallback | None:
+        """The credentials callback, if there is one."""
+        return self._options.credentials
+
+    def connector(self, *, connect: bool = False) -> SyncConnector:
+        """Return the shared connector. With `connect`, a new connector connects now or raises."""
+        if self._fake is not None:
+            return self._fake
+        check_server_allowed(self._address.url)
+        with self._lock:
+            if self._is_closed:
+                raise ClosedError(_CLOSED_MESSAGE)
+            if self._connector is None:
+                options = replace(self._options, url=self._address.resolve())
+                self._connector = SyncConnector.connect(options) if connect else SyncConnector(options)
+                self._address.was_reached |= connect
+            return self._connector
+
+    def create_connector(self) -> SyncConnector:
+        """Return a new, unshared connector. The caller must close it."""
+        if self._fake is not None:
+            return self._fake
+        return SyncConnector(self.resolve_options())
+
+    def resolve_options(self) -> ConnectionOptions:
+        """Return the connection options with the server's URL filled in. May start the embedded server."""
+        check_server_allowed(self._address.url)
+        return replace(self._options, url=self._address.resolve())
+
+    def run(self, call: Call[T]) -> T:
+        """Run a call. If it could not be sent to the embedded server, restart the server and retry once."""
+        is_under_test = ACTIVE_OVERRIDES or (TEST_DETECTORS and is_test_detected())
+        connector = (None if is_under_test else self._connector) or self.connector()
+        try:
+            return connector.run(call)
+        except DisconnectedError:
+            if not self._address.reattach():
+                raise
+        return connector.run(call)
+
+    def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        """Pipeline calls and return a verdict or an exception for each. Retries like `run`."""
+        connector = self.connector()
+        try:
+            return connector.run_all(calls)
+        except DisconnectedError:
+            if not self._address.reattach():
+                raise
+        return connector.run_all(calls)
+
+    def run_within(self, call: Call[T], timeout_ms: int) -> T:
+        """Run an idempotent call with a timeout of its own, which does not affect other calls."""
+        return self.connector().run(call, reply_timeout_ms=timeout_ms)
+
+    def command(self, *parts: CommandArg, **options: Unpack[CommandOptions]) -> Reply:
+        """Run a raw command. Retries like `run`."""
+        connector = self.connector()
+        try:
+            return connector.command(*parts, **options)
+        except DisconnectedError:
+            if not self._address.reattach():
+                raise
+        return connector.command(*parts, **options)
+
+    def primaries(self) -> list[Address]:
+        """Return the current primaries. Only a cluster has more than one."""
+        return self.connector().primaries()
+
+    def node_for(self, key: bytes) -> Address:
+        """Return the primary that currently owns a key."""
+        return self.connector().node_for(key)
+
+    def close(self) -> None:
+        """Close the shared connector. Idempotent."""
+        with self._lock:
+            self._is_closed = True
+            connector, self._connector = self._connector, None
+        if connector is not None:
+            connector.close()

@@ -1,0 +1,294 @@
+"""Send the writes that register their queue, and retry them as their transition declares.
+
+An enqueue that was not executed is simply sent again. After a lost reply, the jobs are looked up first and only the
+missing ones are sent, because the server accepts an id again once its job has completed. Those are marked as
+resent, because the first request may only be stalled, and either of the two can arrive after the job has completed.
+"""
+
+import logging
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
+from typing import Any, Final, TypeVar
+
+from echomq._utils.backoff import backoff_delay_ms
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq._utils.errors import ConnectTimeoutError, OutOfMemoryError, OverloadedError
+from echomq.connector.handshake import ServerNotReadyError
+from echomq.engine.session.connections import AsyncConnectionManager
+from echomq.engine.session.node_lease import CLUSTER_LEASE_TIMEOUT_MS, LeaseUnreachableError
+from echomq.engine.session.retries import PendingEnqueue, Presence
+from echomq.engine.session.session import Session
+from echomq.engine.session.waits import AsyncWaits
+from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError, ServerError
+from echomq.history.retention_aio import AsyncRetention
+from echomq.protocol import Duplicate, Finished, Gone
+from echomq.protocol.call import Call
+from echomq.protocol.enqueue.calls import ENQUEUE_UNIQUE, jobs_in, mark_resent, select_jobs, verdict_for
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.monitoring.calls import register_queues
+from echomq.protocol.queries.calls import get_job
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.queues.calls import shard_count
+from echomq.protocol.queues.records import ShardCount
+from echomq.protocol.results.calls import get_result
+from echomq.protocol.sizes import MAX_BATCH_SIZE, select_batch_error
+
+T = TypeVar("T")
+
+_INITIAL_DELAY_MS: Final = 25
+_MAX_DELAY_MS: Final = 250
+_MAX_ROOM_ROUNDS: Final = 8
+_ROOM_INTERVAL_S: Final = 5.0
+
+_log: Final = logging.getLogger("echomq.connector")
+
+
+class AsyncRetrier:
+    """Runs one operation on one session. No retry starts later than the retry timeout after the monotonic `started`."""
+
+    def __init__(self, session: Session, started: float) -> None:
+        self._session = session
+        self._address = session.address
+        self._connections = session.aio
+        self._deadline = started + session.retry_timeout_s
+
+    async def write(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        """Pipeline calls that can create their queues, and return a verdict or an exception for each, in order."""
+        policy = calls[0].transition.retry
+        if policy != "never":
+            try:
+                await self._check_breaker()
+            except DisconnectedError as refusal:
+                return [refusal] * len(calls)
+        results = await self.send(calls)
+        if policy == "resend_missing" and select_batch_error(results) is not None:
+            return await self.resend_missing(calls, results)
+        for _ in range(_MAX_ROOM_ROUNDS if policy == "resend" else 0):
+            if not await self._make_room(calls, results):
+                break
+            results = await self.send(calls)
+        for delay_s in self._delays() if policy == "resend" else ():
+            if not self._should_retry(error := select_batch_error(results)):
+                break
+            await self._pause(delay_s, error)
+            results = await self.send(calls)
+        if policy != "never":
+            self._session.breaker.record(select_batch_error(results))
+        self._address.was_reached |= select_batch_error(results) is None
+        return results
+
+    async def lease_node_id(self, call: Call[T]) -> T:
+        """Run a request for a node id.
+
+        Raises:
+            LeaseUnreachableError: The cluster node that grants leases does not reply, but others may.
+        """
+        if len(await self.retry(self._connections.primaries)) == 1:
+            verdict = await self.retry(lambda: self._connections.run(call))
+            self._address.was_reached = True
+            return verdict
+        self._address.was_reached = True
+        try:
+            return await self._connections.run_within(call, CLUSTER_LEASE_TIMEOUT_MS)
+        except EchoMQError as error:
+            if not _is_transient(error):
+                raise
+            raise LeaseUnreachableError(str(error)) from error
+
+    async def retry(self, operation: Callable[[], Awaitable[T]]) -> T:
+        """Run an operation that an enqueue depends on and that is safe to retry."""
+        await self._check_breaker()
+        delays = self._delays()
+        while True:
+            try:
+                return await operation()
+            except EchoMQError as error:
+                if not self._should_retry(error) or (delay_s := next(delays, None)) is None:
+                    self._session.breaker.record(error)
+                    raise
+                failure = error
+            await self._pause(delay_s, failure)
+
+    async def send(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        """Pipeline calls once, and register their queues if that is due. The registration never affects the results."""
+        if not calls:
+            return []
+        session, registrar, transition = self._session, self._session.registrar, calls[0].transition
+        connections = session.aio if transition.confirm == "never" else session.aio_writer
+        if transition.registry != "adds" or not (queues := registrar.take_due(calls)):
+            return await _run_all(connections, calls)
+        if not (registrar.is_single_node or self._connections.is_single_node):
+            results = await self._send_with_counts(connections, calls, queues)
+            registrar.register_in_background(queues)
+            return results
+        registrar.is_single_node = True  # Other event loops need not find that out again.
+        pipeline: list[Call[Any]] = [*calls, register_queues(queues)]
+        results = await self._send_with_counts(connections, pipeline, queues)
+        registrar.record_result(queues, results.pop())
+        return results
+
+    async def _send_with_counts(
+        self, connections: AsyncConnectionManager, calls: Sequence[Call[T]], queues: Sequence[QueueKeys]
+    ) -> list[T | EchoMQError]:
+        """Pipeline calls, and restore and compare the counts of those queues that are sharded."""
+        session = self._session
+        counts: dict[QueueKeys, int] = {}
+        for keys in queues:
+            layout = session.shard_layouts.get(keys.queue)
+            if layout is not None and layout.only is None:
+                # Shard 0 decides, but in a cluster a write must not depend on its node.
+                counts[layout.shards[0] if session.registrar.is_single_node else keys] = len(layout.shards)
+        if not counts:
+            return await _run_all(connections, calls)
+        # The counts go first, because a queue with jobs on shard 0 and no count looks unsharded.
+        checks: list[Call[Any]] = [shard_count(keys, count=count) for keys, count in counts.items()]
+        results = await _run_all(connections, [*checks, *calls])
+        for (keys, count), found in zip(counts.items(), results, strict=False):
+            if isinstance(found, ShardCount) and found.count is not None and found.count != count:
+                session.conflicting_counts[keys.queue] = found.count
+                session.shard_layouts.pop(keys.queue, None)  # The next operation reads the count again.
+        return results[len(checks) :]
+
+    async def resend_missing(
+        self, calls: Sequence[Call[T]], results: Sequence[T | EchoMQError]
+    ) -> list[T | EchoMQError]:
+        """Retry the enqueues that have failed. A job that an earlier try has created is reported as new."""
+        enqueues = [PendingEnqueue(call, result) for call, result in zip(calls, results, strict=True)]
+        for _ in range(_MAX_ROOM_ROUNDS):
+            if not await self._make_room(calls, [enqueue.result for enqueue in enqueues]):
+                break
+            await self._resend([enqueue for enqueue in enqueues if isinstance(enqueue.result, OutOfMemoryError)])
+        for delay_s in self._delays():
+            failed = [enqueue for enqueue in enqueues if self._should_retry(enqueue.result)]
+            if not failed:
+                break
+            for enqueue in failed:
+                if isinstance(enqueue.result, OutcomeUnknownError):
+                    enqueue.unconfirmed = enqueue.result
+            await self._pause(delay_s, failed[0].result)
+            await self._resend([enqueue for enqueue in failed if enqueue.unconfirmed is None])
+            await self._resend_unconfirmed([enqueue for enqueue in failed if enqueue.unconfirmed is not None])
+        self._session.breaker.record(select_batch_error([enqueue.result for enqueue in enqueues]))
+        return [enqueue.outcome() for enqueue in enqueues]
+
+    async def _resend(self, enqueues: Sequence[PendingEnqueue]) -> None:
+        results = await self.send([enqueue.call for enqueue in enqueues])
+        for enqueue, result in zip(enqueues, results, strict=True):
+            enqueue.result = result
+
+    async def _resend_unconfirmed(self, enqueues: Sequence[PendingEnqueue]) -> None:
+        """Look up the jobs of calls that may have run, and resend those that the server does not have."""
+        try:
+            by_call = await self._look_up([enqueue.call for enqueue in enqueues])
+        except EchoMQError as error:
+            for enqueue in enqueues:
+                enqueue.result = error
+            return
+        resent: list[PendingEnqueue] = []
+        calls: list[Call[Any]] = []
+        for enqueue, presences in zip(enqueues, by_call, strict=True):
+            # If a missing job turns out to be a duplicate, the first copy has only just arrived.
+            enqueue.result = verdict_for(enqueue.call, [found is not Presence.OTHER_JOB for found in presences])
+            if Presence.MISSING in presences:
+                resent.append(enqueue)
+                calls.append(select_jobs(enqueue.call, [found is Presence.MISSING for found in presences]))
+        for enqueue, result in zip(resent, await self._mark_and_send(calls), strict=True):
+            if isinstance(result, EchoMQError) or _is_held_by_other_job(enqueue.call, result):
+                enqueue.result = result
+
+    async def _mark_and_send(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        marks = [mark_resent(QueueKeys.from_key(call.keys[0]), [id_ for id_, _ in jobs_in(call)]) for call in calls]
+        error = select_batch_error(await _run_all(self._connections, marks))
+        return await self.send(calls) if error is None else [error] * len(calls)
+
+    async def _look_up(self, calls: Sequence[Call[Any]]) -> list[list[Presence]]:
+        """Return what the server has under the id of each job, grouped by call."""
+        jobs_by_call = [(QueueKeys.from_key(call.keys[0]), jobs_in(call)) for call in calls]
+        jobs = [(keys, job_id, payload) for keys, sent in jobs_by_call for job_id, payload in sent]
+        presences: list[Presence] = []
+        for start in range(0, len(jobs), MAX_BATCH_SIZE):
+            batch = jobs[start : start + MAX_BATCH_SIZE]
+            # The writer confirms what it reads, so a job that is found is as durable as one that is written.
+            states = await _run_or_raise(
+                self._session.aio_writer, [get_result(keys, job_id) for keys, job_id, _ in batch]
+            )
+            unfinished = [job for job, state in zip(batch, states, strict=True) if type(state) not in (Finished, Gone)]
+            rows = iter(await _run_or_raise(self._connections, [get_job(keys, id_) for keys, id_, _ in unfinished]))
+            for (_, _, payload), state in zip(batch, states, strict=True):
+                if isinstance(state, Gone):
+                    presences.append(Presence.MISSING)
+                else:
+                    row = None if isinstance(state, Finished) else next(rows)
+                    # A duplicate may have replaced the payload of a debounced job.
+                    is_other = isinstance(row, StoredJob) and row.payload != payload and not row.duplicates
+                    presences.append(Presence.OTHER_JOB if is_other else Presence.SAME_JOB)
+        remaining = iter(presences)
+        return [[next(remaining) for _ in sent] for _, sent in jobs_by_call]
+
+    async def _make_room(self, calls: Sequence[Call[Any]], results: Sequence[object]) -> bool:
+        """Drop records of finished work if a full server has refused a call, and return whether that has freed any."""
+        refused = (call for call, result in zip(calls, results, strict=True) if isinstance(result, OutOfMemoryError))
+        if (call := next(refused, None)) is None or SYSTEM_CLOCK.monotonic() < self._session.make_room_at:
+            return False
+        with suppress(EchoMQError):  # The caller gets the first error.
+            keys = QueueKeys.from_key(call.keys[0])
+            if await AsyncRetention(self._connections, keys.namespace).make_room(keys.base):
+                _log.warning(
+                    "The server is full, so history, charts, output or results were dropped to make room for jobs"
+                )
+                return True
+        self._session.make_room_at = SYSTEM_CLOCK.monotonic() + _ROOM_INTERVAL_S
+        return False
+
+    async def _check_breaker(self) -> None:
+        if self._session.breaker.failure is not None:
+            await AsyncWaits.for_call(self._session.breaker.check)
+
+    async def _pause(self, delay_s: float, error: object) -> None:
+        """Wait before a retry. Explains why callers are waiting, without logging a warning for each of them."""
+        session = self._session
+        level = logging.WARNING if session.retry_log.should_log(now=int(SYSTEM_CLOCK.monotonic())) else logging.DEBUG
+        _log.log(level, "Enqueue failed, retrying for up to %gs: %s", session.retry_timeout_s, error)
+        await AsyncWaits.sleep(delay_s)
+        session.registrar.reset()  # The server may come back without its data.
+
+    def _delays(self) -> Iterator[float]:
+        """Yield the pause before each retry, in seconds, for as long as there is time left."""
+        attempt = 0
+        while (remaining_s := self._deadline - SYSTEM_CLOCK.monotonic()) > 0:
+            delay_ms = backoff_delay_ms(attempt, SYSTEM_RANDOM, initial_ms=_INITIAL_DELAY_MS, max_ms=_MAX_DELAY_MS)
+            yield min(delay_ms / 1000, remaining_s)
+            attempt += 1
+
+    def _should_retry(self, result: object) -> bool:
+        """Return whether a result is a transient error from a server that is known to exist. Updates `was_reached`."""
+        if not isinstance(result, EchoMQError) or not _is_transient(result):
+            return False
+        if type(result) in (DisconnectedError, ConnectTimeoutError):
+            is_starting = isinstance(result.__cause__, ServerNotReadyError)
+            self._address.was_reached |= is_starting or self._connections.has_reached_server
+        elif not (isinstance(result, ServerError) and result.code == "READONLY"):  # The URL may be that of a replica.
+            self._address.was_reached = True
+        return self._address.was_reached
+
+
+def _is_held_by_other_job(call: Call[Any], verdict: object) -> bool:
+    return call.transition is ENQUEUE_UNIQUE and isinstance(verdict, Duplicate) and verdict.job_id != call.subject
+
+
+def _is_transient(error: EchoMQError) -> bool:
+    return error.is_transient and not isinstance(error, OverloadedError)
+
+
+async def _run_all(connections: AsyncConnectionManager, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    try:
+        return await connections.run_all(calls) if calls else []
+    except EchoMQError as error:
+        return [error] * len(calls)
+
+
+async def _run_or_raise(connections: AsyncConnectionManager, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+    results = await _run_all(connections, calls)
+    if (error := select_batch_error(results)) is not None:
+        raise error
+    return results

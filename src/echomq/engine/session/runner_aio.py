@@ -1,0 +1,140 @@
+"""Run calls on the current session, with the policy that their transition declares."""
+
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import Future
+from typing import Any, Protocol, TypeVar, Unpack
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.engine.session.connections import CommandOptions
+from echomq.engine.session.encryption import with_encryption
+from echomq.engine.session.retry_aio import AsyncRetrier
+from echomq.engine.session.session import SessionManager
+from echomq.engine.session.waits import AsyncWaits
+from echomq.errors import EchoMQError
+from echomq.protocol.call import Call, Reply
+from echomq.protocol.sizes import MAX_BATCH_SIZE, verdicts_or_raise
+from echomq.protocol.workflows.records import Pumped
+
+T = TypeVar("T")
+
+
+class AsyncCallRunner(Protocol):
+    """Runs calls against a server."""
+
+    async def run(self, call: Call[T]) -> T:
+        """Run a call and return its verdict."""
+        ...
+
+    async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        """Pipeline calls and return a verdict or an exception for each, in order."""
+        ...
+
+    async def wait(self, future: "Future[None]") -> None:
+        """Wait a limited time for another caller's node id lease request, and raise its error if it fails."""
+        ...
+
+
+async def run_or_raise(
+    runner: AsyncCallRunner, calls: Sequence[Call[T]], *, pipeline_size: int = MAX_BATCH_SIZE
+) -> list[T]:
+    """Pipeline calls and return their verdicts in order. Raise the first error once its round trip has ended."""
+    if len(calls) == 1:
+        return [await runner.run(calls[0])]
+    verdicts: list[T] = []
+    for start in range(0, len(calls), pipeline_size):
+        verdicts += verdicts_or_raise(await runner.run_all(calls[start : start + pipeline_size]))
+    return verdicts
+
+
+class AsyncSessionRunner:
+    """The runner of an application, which also encrypts its data.
+
+    Clients outlive sessions, so it looks up the current one for every call.
+    """
+
+    def __init__(self, sessions: SessionManager) -> None:
+        self._sessions = sessions
+        self._keyring = sessions.keyring
+
+    @property
+    def conflicting_counts(self) -> dict[str, int]:
+        """By queue, the shard count on the current server that differed from the application's."""
+        return self._sessions.current.conflicting_counts
+
+    async def run(self, call: Call[T]) -> T:
+        """Run a call and return its verdict."""
+        session, transition = self._sessions.current, call.transition
+        if self._keyring.key_ids:
+            call = with_encryption(self._keyring, call)
+        if (
+            transition.retry == "resend_missing"
+            and session.breaker.failure is None
+            and not session.registrar.is_due(call, started := SYSTEM_CLOCK.monotonic())
+        ):
+            try:  # Nearly every single enqueue ends here, without the lists of a pipeline.
+                verdict = await session.aio_writer.run(call)
+            except EchoMQError as error:
+                first_error = error
+            else:
+                session.address.was_reached = True
+                return verdict
+            return verdicts_or_raise(await AsyncRetrier(session, started).resend_missing([call], [first_error]))[0]
+        if transition.registry == "adds" or transition.confirm != "never":
+            return verdicts_or_raise(await self._run_all([call]))[0]
+        if transition.retry == "outside_cluster":
+            return await AsyncRetrier(session, SYSTEM_CLOCK.monotonic()).lease_node_id(call)
+        if transition.registry is not None:  # Let this process's own registrations reach the registry first.
+            await AsyncWaits.for_registrations(session.registrar)
+            if transition.registry == "changes":
+                session.registrar.reset()
+        return await session.aio.run(call)
+
+    async def run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        """Pipeline calls with the policy of the first, and return a verdict or an exception for each, in order."""
+        keyring = self._keyring
+        return await self._run_all([with_encryption(keyring, call) for call in calls] if keyring.key_ids else calls)
+
+    async def _run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
+        session = self._sessions.current
+        if calls and (calls[0].transition.registry == "adds" or calls[0].transition.confirm == "always"):
+            return await AsyncRetrier(session, SYSTEM_CLOCK.monotonic()).write(calls)
+        if calls and calls[0].transition.confirm == "instructions" and session.aio_writer is not session.aio:
+            return await self._run_pumps(calls)
+        return await session.aio.run_all(calls)
+
+    async def command(self, *parts: bytes | str | int, **options: Unpack[CommandOptions]) -> Reply:
+        """Run a raw command."""
+        return await self._sessions.current.aio.command(*parts, **options)
+
+    async def retry(self, operation: Callable[[], Awaitable[T]]) -> T:
+        """Run an idempotent operation that an enqueue depends on, and retry it like the enqueue."""
+        return await AsyncRetrier(self._sessions.current, SYSTEM_CLOCK.monotonic()).retry(operation)
+
+    async def enqueue_time_ms(self) -> int:
+        """Return the server's time in Unix milliseconds. Reading it is retried as a part of an enqueue."""
+        clock = self._sessions.current.server_clock
+        return clock.cached_ms() or await self.retry(clock.anow_ms)
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait for the server to change. The clock of an in-memory server stands still, so that takes no time."""
+        await AsyncWaits.sleep(0 if self._sessions.current.is_simulated else seconds)
+
+    async def wait(self, future: "Future[None]") -> None:
+        """Wait a limited time for another caller's node id lease request, and raise its error if it fails."""
+        await AsyncWaits.for_lease(future)
+
+    async def _run_pumps(self, calls: Sequence[Call[Any]]) -> list[Any]:
+        """Pipeline pumps, and repeat at the durability level those that have instructions for other shards.
+
+        If a failover undid an instruction that had been delivered, its shard would enqueue the job again, or give the
+        number to another instruction, which the target would ignore. Other pumps need not wait for a confirmation.
+        """
+        session = self._sessions.current
+        results = await session.aio.run_all(calls)
+        sending = {i: result for i, result in enumerate(results) if isinstance(result, Pumped) and result.batches}
+        confirmed = await AsyncRetrier(session, SYSTEM_CLOCK.monotonic()).send([calls[index] for index in sending])
+        for (index, first), second in zip(sending.items(), confirmed, strict=True):
+            results[index] = second
+            if isinstance(second, Pumped):
+                results[index] = Pumped(first.count + second.count, second.more, second.batches)
+        return results

@@ -1,0 +1,460 @@
+"""The connection lifecycle of an application.
+
+A `Session` holds all state tied to one server and cannot be reopened. The `SessionManager` replaces it when the
+application is reopened or overridden by a test. Tasks, job handles and queue clients outlive sessions, so they look up
+the current one on every call.
+"""
+
+import asyncio
+import logging
+import os
+import ssl
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
+from functools import cached_property, partial
+from typing import Final, Literal
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from echomq._utils.clock import SYSTEM_CLOCK, Clock
+from echomq._utils.event_loop import run_in_thread
+from echomq._utils.locks import ForkSafeLock
+from echomq._utils.log_throttle import LogThrottle
+from echomq.connector.address import parse_endpoint
+from echomq.connector.aio.connector import AsyncConnector
+from echomq.connector.aio.long_poll import LongPollConnection
+from echomq.connector.aio.pubsub import AsyncPubSub
+from echomq.connector.durability import durable_options
+from echomq.connector.isolation import block_real_servers
+from echomq.connector.options import ConnectionOptions, Durability
+from echomq.connector.sync.connector import SyncConnector
+from echomq.engine.session.breaker import CircuitBreaker
+from echomq.engine.session.connections import (
+    AsyncConnectionManager,
+    ServerAddress,
+    SyncConnectionManager,
+)
+from echomq.engine.session.node_lease import NodeIdLease
+from echomq.engine.session.registrar import QueueRegistrar
+from echomq.engine.session.results.async_waiter import AsyncResultWaiter
+from echomq.engine.session.results.sync_waiter import SyncResultWaiter
+from echomq.engine.session.server_clock import ServerClock
+from echomq.engine.tasks.middleware import MiddlewareStack
+from echomq.engine.tasks.registry import TaskRegistry
+from echomq.engine.tasks.status import TEST_SERVER
+from echomq.errors import DisconnectedError, EchoMQError
+from echomq.limits.options import DeclaredLimits
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.shards import ShardLayout
+from echomq.serialization.encryption import NO_KEYS, Keyring
+
+# Limits the wait for a close in progress, which never finishes if this thread interrupted it or the process forked.
+_CLOSE_WAIT_S: Final = 10.0
+_QUICK_RECONNECT_DELAY_S: Final = 0.25
+_STORED_LAYOUT_TTL_S: Final = 5.0
+
+_log: Final = logging.getLogger("echomq.connector")
+_keep_open = False
+
+
+def keep_sessions_open() -> None:
+    """Stop `with app:` from closing any application in this process. Used by processes that run job after job."""
+    global _keep_open  # noqa: PLW0603 - process-wide by design
+    _keep_open = True
+
+
+@contextmanager
+def _tolerate_outage() -> Iterator[None]:
+    """Log instead of raising if the server is unreachable. Errors that waiting cannot fix still propagate."""
+    try:
+        yield
+    except DisconnectedError as error:
+        if isinstance(error.__cause__, ssl.SSLCertVerificationError):
+            raise
+        _log.warning("Starting without a server connection, will connect later: %s", error)
+
+
+class EnqueuePolicy(Struct, frozen=True):
+    """How long an enqueue is retried, and how it is confirmed. `durability` is None at the memory level."""
+
+    retry_timeout_s: float
+    durability: Durability | None = None
+
+
+class ClientSettings(Struct, frozen=True, kw_only=True):
+    """What the clients of an application know about it. `layouts` returns the cache of checked shard layouts."""
+
+    registry: TaskRegistry
+    middleware: MiddlewareStack
+    declared_limits: Mapping[str, DeclaredLimits]
+    shards: Mapping[str, int] | Literal["stored"]
+    layouts: Callable[[], dict[str, ShardLayout]]
+    max_payload_bytes: int
+    publishes_events: bool
+
+
+class Session:
+    """The connections, node id lease, server clock and result waiters for one server. Connects lazily."""
+
+    def __init__(
+        self,
+        address: ServerAddress,
+        options: ConnectionOptions,
+        node_lease: NodeIdLease,
+        policy: EnqueuePolicy,
+        *,
+        clock: Clock = SYSTEM_CLOCK,
+        fakes: tuple[AsyncConnector, SyncConnector] | None = None,
+    ) -> None:
+        async_fake, sync_fake = fakes or (None, None)
+        self.address = address
+        self.node_lease = node_lease
+        self.options = options
+        self.aio = AsyncConnectionManager(address, options, async_fake)
+        self.sync = SyncConnectionManager(address, options, sync_fake)
+        self.aio_writer, self.sync_writer = self.aio, self.sync
+        if policy.durability is not None:  # A wait blocks its connection, so durable writes get their own.
+            writer_options = durable_options(options, policy.durability, is_embedded=address.url is None)
+            self.aio_writer = AsyncConnectionManager(address, writer_options)
+            self.sync_writer = SyncConnectionManager(address, writer_options)
+        self.registrar = QueueRegistrar(self.sync)
+        self.retry_timeout_s = policy.retry_timeout_s
+        self.breaker = CircuitBreaker(self._probe)
+        self.retry_log = LogThrottle(initial=5, maximum=60)
+        self.server_clock = ServerClock(self.aio, self.sync, clock=clock)
+        self.shard_layouts: dict[str, ShardLayout] = {}
+        # By queue, the stored shard count that differed from the application's when it was last read.
+        self.conflicting_counts: dict[str, int] = {}
+        # By queue, the monotonic time at which a producer next stores the declared limits. Infinite once it has.
+        self.limits_due_at: dict[str, float] = {}
+        # By queue, the monotonic time at which a producer next subscribes to notices of discarded jobs.
+        self.subscribed_until: dict[str, float] = {}
+        # By task and queue, the monotonic time at which a producer next checks that it may enqueue by name.
+        self.references_due_at: dict[tuple[str, str], float] = {}
+        # The monotonic time before which a producer does not look for records to drop on a full server again.
+        self.make_room_at = 0.0
+        self.is_simulated = fakes is not None
+        self.is_closed = False
+        # Each waiter is listed with the key that its subscription follows, because addresses change in a failover.
+        self._waiters_by_loop: dict[asyncio.AbstractEventLoop, list[tuple[bytes, AsyncResultWaiter]]] = {}
+        self._waiters_by_pid: dict[int, list[tuple[bytes, SyncResultWaiter]]] = {}
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the running event loop has a live connection."""
+        connector = self.aio.existing_connector
+        return connector is not None and connector.is_connected
+
+    @cached_property
+    def can_fail_over(self) -> bool:
+        """Whether the server is reached over a network, where even a single address may lead to a promoted replica."""
+        url = self.address.url
+        return url is not None and not self.is_simulated and parse_endpoint(url).seeds[0].unix_path is None
+
+    def _probe(self) -> None:
+        if self.address.url is not None and not self.is_simulated:  # The next call restarts an embedded server.
+            SyncConnector.connect(self.sync.resolve_options()).close()
+
+    def is_ready(self, timeout_ms: int) -> bool:
+        """Return whether the server replies to PING in time.
+
+        Uses its own connection, so that it never waits for other threads.
+        """
+        try:
+            with closing(self.create_sync_connector()) as connector:
+                connector.command("PING", reply_timeout_ms=timeout_ms)
+        except EchoMQError as error:
+            _log.debug("Readiness check failed: %r", error)
+            return False
+        return not self.is_closed
+
+    async def ais_ready(self, timeout_ms: int) -> bool:
+        """Asynchronous version of `is_ready`."""
+        try:
+            # A short reply timeout would drop the shared connection, and with it the calls of other tasks.
+            async with asyncio.timeout(timeout_ms / 1000):
+                await self.aio.command("PING")
+        except (EchoMQError, TimeoutError) as error:
+            _log.debug("Readiness check failed: %r", error)
+            return False
+        return True
+
+    def create_sync_connector(self) -> SyncConnector:
+        """Return a synchronous connector with its own connection. The caller must close it."""
+        return self.sync.create_connector()
+
+    def create_async_connector(self) -> AsyncConnector:
+        """Return a connector with its own connections that reconnects quickly. The caller must close it."""
+        return self.aio.create_connector(max_reconnect_delay_s=_QUICK_RECONNECT_DELAY_S)
+
+    async def create_long_poll(self, keys: QueueKeys) -> LongPollConnection:
+        """Return a dedicated connection that waits for the jobs of a queue. The caller must close it."""
+        return (await self.aio.connector()).long_poll(keys.wake)
+
+    async def create_pubsub(self, key: bytes | None = None) -> AsyncPubSub:
+        """Return a dedicated pub/sub connection, on the owner of `key` if one is given. The caller must close it."""
+        return (await self.aio.connector()).pubsub(key)
+
+    async def aresult_waiter(self, keys: QueueKeys) -> AsyncResultWaiter:
+        """Return the running event loop's result waiter for the node that owns a queue."""
+        connector = await self.aio.connector()
+        loop = asyncio.get_running_loop()
+        waiters = self._waiters_by_loop.get(loop)
+        if waiters is None or any(waiter.pubsub.is_closed for _, waiter in waiters):
+            for other_loop in tuple(self._waiters_by_loop):
+                if other_loop.is_closed():
+                    self._waiters_by_loop.pop(other_loop, None)
+            waiters = self._waiters_by_loop[loop] = []
+        for followed, waiter in waiters:  # Includes those that other tasks add during the awaits.
+            with suppress(EchoMQError):  # If no node is reachable, any waiter will do. It retries.
+                if followed != keys.base and await connector.node_for(followed) != await connector.node_for(keys.base):
+                    continue
+            return waiter
+        waiter = AsyncResultWaiter(self.aio, connector.pubsub(keys.base))
+        waiters.append((keys.base, waiter))
+        return waiter
+
+    def result_waiter(self, keys: QueueKeys) -> SyncResultWaiter:
+        """Return this process's result waiter for the node that owns a queue."""
+        waiters = self._waiters_by_pid.setdefault(os.getpid(), [])
+        for followed, waiter in waiters:
+            with suppress(EchoMQError):
+                if followed != keys.base and self.sync.node_for(followed) != self.sync.node_for(keys.base):
+                    continue
+            return waiter
+        waiters.append((keys.base, SyncResultWaiter(self.sync, keys)))
+        return self.result_waiter(keys)  # If several threads added one, all use the first.
+
+    async def aclose(self) -> None:
+        """Release the node id, wait for in-flight calls and disconnect. Idempotent."""
+        try:
+            if (release := self.node_lease.release()) is not None:
+                with suppress(EchoMQError):  # The lease expires by itself.
+                    if self.aio.existing_connector is not None:
+                        await self.aio.run(release)
+                    else:
+                        await run_in_thread(partial(self.sync.run, release))
+            await self.aio_writer.close()
+            await self.aio.close()
+        finally:
+            # Finish even if cancelled: a half-closed session rejects calls but would not be replaced.
+            await run_in_thread(self.disconnect, defer_cancel=True)
+
+    def close(self) -> None:
+        """Release the node id and disconnect. Idempotent."""
+        if (release := self.node_lease.release()) is not None:
+            with suppress(EchoMQError):
+                self.sync.run(release)
+        self.disconnect()
+
+    def disconnect(self) -> None:
+        """Close all connections without releasing the node id. May block."""
+        self.registrar.close()
+        self.aio.close_nowait()
+        self.aio_writer.close_nowait()
+        self.sync_writer.close()
+        for _, waiter in self._waiters_by_pid.get(os.getpid(), ()):
+            waiter.close()
+        self.sync.close()
+        self.address.close()
+        self.is_closed = True
+
+
+class SessionManager:
+    """Holds the current session and reference-counts `with app:` scopes across threads and event loops.
+
+    The last scope to exit closes the session. A scope entered during that close waits for it and opens a new session.
+    """
+
+    def __init__(
+        self,
+        address_factory: Callable[[], ServerAddress],
+        options: ConnectionOptions,
+        *,
+        policy: EnqueuePolicy,
+        namespace: str | None,
+        keyring: Keyring = NO_KEYS,
+    ) -> None:
+        self.namespace = namespace
+        self.keyring = keyring
+        self.current = Session(address_factory(), options, NodeIdLease(), policy)
+        self._address_factory = address_factory
+        self._options = options
+        self._policy = policy
+        self._is_overridden = False
+        self._lock = ForkSafeLock()
+        self._recent_layouts: dict[str, ShardLayout] = {}
+        self._recent_period: tuple[Session, int] | None = None
+        self._scopes = 0
+        self._close_done: threading.Event | None = None  # Present while the last scope is closing the session.
+
+    @property
+    def is_overridden(self) -> bool:
+        """Whether a test has replaced the server."""
+        return self._is_overridden
+
+    def node_lease(self) -> NodeIdLease:
+        """Return the node id lease of the current session."""
+        return self.current.node_lease
+
+    def now_ms(self) -> int:
+        """Return the current server's time in Unix milliseconds."""
+        return self.current.server_clock.now_ms()
+
+    async def anow_ms(self) -> int:
+        """Asynchronous version of `now_ms`."""
+        return await self.current.server_clock.anow_ms()
+
+    def describe_server(self) -> str:
+        """Describe the current server for logs and error messages."""
+        if self._is_overridden:
+            return TEST_SERVER
+        return f"{self.current.address}{'' if self.namespace is None else f' (namespace {self.namespace})'}"
+
+    def open(self) -> None:
+        """Connect the running event loop, starting a new session if the current one is closed."""
+        self._ensure_session().sync.connector(connect=True)
+
+    async def aopen(self) -> None:
+        """Asynchronous version of `open`."""
+        await self._ensure_session().aio.connector(connect=True)
+
+    def close(self) -> None:
+        """Close the session regardless of open scopes."""
+        self._reset_scopes()
+        if not self._is_overridden:
+            self.current.close()
+
+    async def aclose(self) -> None:
+        """Asynchronous version of `close`."""
+        self._reset_scopes()
+        if not self._is_overridden:
+            await self.current.aclose()
+
+    def enter(self) -> None:
+        """Enter a scope and try to connect."""
+        try:
+            if (close_done := self._add_scope()) is not None:
+                close_done.wait(_CLOSE_WAIT_S)
+            with _tolerate_outage():
+                self.open()
+        except BaseException:
+            self.exit()
+            raise
+
+    async def aenter(self) -> None:
+        """Asynchronous version of `enter`."""
+        if (close_done := self._add_scope()) is not None:
+            try:
+                await run_in_thread(partial(close_done.wait, _CLOSE_WAIT_S))
+            except BaseException:
+                self._remove_scope()  # Do not start a second close while the first is running.
+                raise
+        try:
+            with _tolerate_outage():
+                await self.aopen()
+        except BaseException:
+            await self.aexit()
+            raise
+
+    def exit(self) -> None:
+        """Exit a scope, and close the session if it was the last one."""
+        with self._exit_scope() as should_close:
+            if should_close:
+                self.current.close()
+
+    async def aexit(self) -> None:
+        """Asynchronous version of `exit`."""
+        with self._exit_scope() as should_close:
+            if should_close:
+                await self.current.aclose()
+
+    @contextmanager
+    def keep_open(self) -> Iterator[None]:
+        """Prevent other scopes from closing the session, without closing it on exit.
+
+        Workers use this because a task may run `with app:` itself.
+        """
+        self._add_scope()
+        try:
+            yield
+        finally:
+            self._remove_scope()
+
+    @contextmanager
+    def override(
+        self,
+        url: str | None = None,
+        *,
+        fakes: tuple[AsyncConnector, SyncConnector] | None = None,
+        clock: Clock = SYSTEM_CLOCK,
+    ) -> Iterator[None]:
+        """Temporarily use a test server or fake connectors. The previous session stays open and is restored on exit.
+
+        Closing the application has no effect meanwhile, because the code under test may do so before the test has made
+        its assertions. Applications that are not overridden raise `ValidationError`.
+        """
+        address = ServerAddress(url, home=None, environ={})
+        node_lease = NodeIdLease(clock=clock)
+        policy = replace(self._policy, durability=None)  # Test servers have no disk or replicas.
+        session = Session(address, ConnectionOptions(), node_lease, policy, clock=clock, fakes=fakes)
+        previous = self.current, self._is_overridden
+        self.current, self._is_overridden = session, True
+        try:
+            with block_real_servers():
+                yield
+        finally:
+            self.current, self._is_overridden = previous
+            session.disconnect()
+
+    def layouts(self) -> dict[str, ShardLayout]:
+        """Return the shard layouts that the current session has read, by queue."""
+        return self.current.shard_layouts
+
+    def recent_layouts(self) -> dict[str, ShardLayout]:
+        """Like `layouts`, for clients that follow changes on the server. Entries are dropped every few seconds."""
+        period = self.current, int(SYSTEM_CLOCK.monotonic() / _STORED_LAYOUT_TTL_S)
+        if period != self._recent_period:
+            self._recent_layouts, self._recent_period = {}, period
+        return self._recent_layouts
+
+    def _ensure_session(self) -> Session:
+        with self._lock:
+            if self.current.is_closed:
+                # The lease object remembers the last id it minted, which keeps later ones in order.
+                session = Session(self._address_factory(), self._options, self.current.node_lease, self._policy)
+                session.conflicting_counts = self.current.conflicting_counts
+                self.current = session
+            return self.current
+
+    def _add_scope(self) -> threading.Event | None:
+        with self._lock:
+            self._scopes += 1
+            return self._close_done
+
+    def _remove_scope(self) -> None:
+        with self._lock:
+            self._scopes = max(0, self._scopes - 1)
+
+    def _reset_scopes(self) -> None:
+        with self._lock:
+            self._scopes = 0
+
+    @contextmanager
+    def _exit_scope(self) -> Iterator[bool]:
+        """Yield whether the caller must close the session. New scopes wait until it has."""
+        done = threading.Event()
+        with self._lock:
+            self._scopes = max(0, self._scopes - 1)
+            should_close = not (self._scopes or _keep_open or self._is_overridden)
+            if should_close:
+                self._close_done = done
+        try:
+            yield should_close
+        finally:
+            done.set()
+            with self._lock:
+                if self._close_done is done:
+                    self._close_done = None

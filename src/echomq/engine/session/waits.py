@@ -1,0 +1,121 @@
+"""The waits that differ between asyncio and threads. Async modules use one class, and generated ones the other."""
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, nullcontext, suppress
+from typing import Any, Final, TypeVar
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.event_loop import run_coroutine, run_in_thread
+from echomq._utils.interrupts import interruptible, limit_wait
+from echomq.engine.session.node_lease import LEASE_WAIT_MS, LeaseFuture
+from echomq.engine.session.registrar import QueueRegistrar
+
+T = TypeVar("T")
+
+_CANCEL_RECHECK_S: Final = 0.1
+
+
+class SyncWaits:
+    """Blocks the calling thread."""
+
+    @staticmethod
+    def sleep(seconds: float) -> None:
+        """Wait for a number of seconds, or until the timeout of the caller's job."""
+        SYSTEM_CLOCK.sleep(limit_wait(seconds))
+
+    @staticmethod
+    def call_step(function: Callable[[], Any]) -> Any:
+        """Return the result of the function of a step."""
+        return interruptible(function)()
+
+    @staticmethod
+    def call_and_await(function: Callable[[], Any]) -> Any:
+        """Like `call_step`, but run an async function on a temporary event loop."""
+        result = function()
+        return run_coroutine(asyncio.wait_for(result, None), "step") if inspect.isawaitable(result) else result
+
+    @staticmethod
+    def ignore_cancellation(function: Callable[[], T], _is_ignored: Callable[[], bool]) -> T:
+        """Return the result of a function. Nothing cancels a thread."""
+        return function()
+
+    @staticmethod
+    def timeout(_seconds: float) -> AbstractContextManager[None]:
+        """Do nothing. The connection's timeouts are the limit."""
+        return nullcontext()
+
+    @staticmethod
+    def for_call(function: Callable[[], T]) -> T:
+        """Return the result of a blocking function."""
+        return function()
+
+    @staticmethod
+    def for_lease(future: "Future[None]") -> None:
+        """Wait a limited time for another caller's node id lease request, and raise its error if it fails."""
+        if isinstance(future, LeaseFuture) and future.thread == threading.get_ident():
+            future.is_abandoned = True  # Waiting for our own thread would deadlock.
+            return
+        with suppress(TimeoutError):
+            future.result(LEASE_WAIT_MS / 1000)
+
+    @staticmethod
+    def for_registrations(registrar: QueueRegistrar) -> None:
+        """Wait a limited time until the registrations in the background have been sent."""
+        registrar.wait()
+
+
+class AsyncWaits:
+    """Like `SyncWaits`, without blocking the event loop."""
+
+    @staticmethod
+    async def sleep(seconds: float) -> None:
+        """See `SyncWaits.sleep`."""
+        await asyncio.sleep(seconds)
+
+    @staticmethod
+    async def call_step(function: Callable[[], Any]) -> Any:
+        """See `SyncWaits.call_step`. The function may be async."""
+        result = function()
+        return await result if inspect.isawaitable(result) else result
+
+    call_and_await = call_step
+
+    @staticmethod
+    async def ignore_cancellation(function: Callable[[], Coroutine[Any, Any, T]], is_ignored: Callable[[], bool]) -> T:
+        """Return the result of a function, which a cancellation of the caller does not stop while `is_ignored()`."""
+        task, pending = asyncio.create_task(function()), None
+        while not task.done():
+            try:  # A `TaskGroup` cancels its tasks only once, so it would not pass on a later timeout.
+                await asyncio.wait([task], timeout=None if pending is None else _CANCEL_RECHECK_S)
+            except asyncio.CancelledError as error:
+                pending = error.args
+            if pending is not None and not is_ignored():
+                task.cancel(*pending)
+                pending = None
+        return task.result()
+
+    @staticmethod
+    def timeout(seconds: float) -> asyncio.Timeout:
+        """Raise `TimeoutError` if a block takes longer than this."""
+        return asyncio.timeout(seconds)
+
+    @staticmethod
+    async def for_call(function: Callable[[], T]) -> T:
+        """See `SyncWaits.for_call`."""
+        return await run_in_thread(function)
+
+    @staticmethod
+    async def for_lease(future: "Future[None]") -> None:
+        """See `SyncWaits.for_lease`."""
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.wrap_future(future), LEASE_WAIT_MS / 1000)
+
+    @staticmethod
+    async def for_registrations(registrar: QueueRegistrar) -> None:
+        """See `SyncWaits.for_registrations`."""
+        if registrar.is_busy:
+            await run_in_thread(registrar.wait)

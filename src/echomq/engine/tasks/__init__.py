@@ -1,0 +1,1 @@
+"""Task definitions, messages and retry policies. Nothing here performs I/O."""

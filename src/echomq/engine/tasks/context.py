@@ -1,0 +1,762 @@
+"""The `Context` passed to a running task, and the `Depends` marker for dependency injection."""
+
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import partial
+from types import UnionType
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, cast, overload
+from uuid import UUID, uuid5
+
+import msgspec
+
+from echomq._utils.blocking import blocking, blocking_wait
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.interrupts import shielded_iterator
+from echomq._utils.validation import Duration, to_ms, to_unix_ms
+from echomq.engine.tasks.retry import Backoff, Fail, RetryPolicy
+from echomq.errors import InvalidOptionError
+from echomq.protocol.ids import JobId
+from echomq.protocol.output.records import LOG, check_chunk_type
+from echomq.protocol.validation import MAX_TIMESTAMP_MS, check_signal_name, check_step_name
+
+P = ParamSpec("P")
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+if TYPE_CHECKING:
+    import typing_extensions
+
+    V = typing_extensions.TypeVar("V", default=Any)  # `typing` only has defaults from Python 3.13.
+else:
+    V = TypeVar("V")
+
+_KEY_NAMESPACE: Final = UUID("6f1c3a52-0d7e-4b8a-9c35-e2a4b7d91f60")
+_NO_OPTIONS: Final[Mapping[str, Any]] = {}
+_MAX_AWAITED_SIGNALS: Final = 100
+
+DependencyOverrides = dict[Callable[..., object], Callable[..., object]]
+"""Maps providers that were passed to `Depends` to those that a test uses instead."""
+
+
+@dataclass(frozen=True, slots=True)
+class Signal(Generic[T_co]):
+    """A signal that a task has received from `Context.wait_for_signal`.
+
+    Attributes:
+        name: Which of the awaited signals it is.
+        value: What the sender passed, converted to the requested type.
+    """
+
+    name: str
+    value: T_co
+
+
+@dataclass(slots=True, eq=False)
+class RunningStep:
+    """A call of the function of a durable step.
+
+    Attributes:
+        retries: How many earlier calls have failed.
+        has_seen_stop: Whether the function has read a reason from `Context.cancelled`.
+        nested: The names of the steps that it has called, which are retried with it.
+        outer_transactions: The database transactions that were open when it began.
+    """
+
+    job: object
+    name: str
+    retries: int
+    is_last_attempt: bool
+    outer_transactions: Sequence[object] = ()
+    has_seen_stop: bool = False
+    nested: list[str] = field(default_factory=list)
+
+    @staticmethod
+    def of(job: object) -> "RunningStep | None":
+        """Return the step of a job that the caller is in, if any."""
+        step = CURRENT_STEP.get()
+        return step if step is not None and step.job is job else None
+
+
+CURRENT_STEP: Final[ContextVar[RunningStep | None]] = ContextVar("echomq_step", default=None)
+
+
+class StepRunner(Protocol):
+    """Runs the durable steps of one attempt. `Context` documents them. The asyncio runner returns awaitables.
+
+    A wait ends after `delay_ms` if that is set, and otherwise at `due_ms`.
+    """
+
+    def step(self, name: str, function: Callable[[], Any], options: Mapping[str, Any], /) -> Any:
+        """Return the step's result."""
+
+    def sleep(self, name: str, delay_ms: int | None, due_ms: int, /) -> Any:
+        """Return once the sleep is over."""
+
+    def wait_for_signal(
+        self, name: str, signals: tuple[str, ...], hint: object, delay_ms: int | None, due_ms: int, /
+    ) -> Any:
+        """Return the signal, or None after the timeout."""
+
+    def wait_for(self, name: str, workflow: Any, /) -> Any:
+        """Return the workflow's result."""
+
+    def iterate(self, name: str, items: Any, key: Callable[[Any], object] | None, /) -> Any:
+        """Return an iterator over the remaining items."""
+
+    def checkpoint(self, data: bytes, /) -> Any:
+        """Replace the checkpoint."""
+
+
+class _HasResult(Protocol[T_co]):
+    def result(self) -> T_co: ...
+
+
+class WorkflowLike(Protocol[T_co]):
+    """The shape of a `Workflow`, which is built on tasks and therefore cannot be imported here."""
+
+    def enqueue(self) -> _HasResult[T_co]:
+        """Submit the workflow."""
+        ...
+
+    def optional(self) -> object:
+        """Distinguishes a workflow from a task, which can also be enqueued."""
+        ...
+
+
+class ContextJob(Protocol):
+    """The job state that a `Context` reads. Implemented by the worker's `ActiveJob` and by `FakeJob`."""
+
+    job_id: JobId
+    task_name: str
+    queue: str
+    lane: str | None
+    payload: bytes | None
+    started_at: float | None
+    recorded_retry: tuple[BaseException, int] | None
+
+    @property
+    def attempt(self) -> int:
+        """The attempt number."""
+        ...
+
+    @property
+    def token(self) -> int:
+        """The fencing token."""
+        ...
+
+    @property
+    def retries(self) -> int:
+        """The number of earlier attempts that count toward `max_attempts`."""
+        ...
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether the job has no attempts left after this one."""
+        ...
+
+    @property
+    def enqueued_at(self) -> datetime:
+        """When the job was enqueued."""
+        ...
+
+    @property
+    def state(self) -> dict[str, Any]:
+        """Storage for middleware."""
+        ...
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The job's headers."""
+        ...
+
+    @property
+    def timeout(self) -> float | None:
+        """The time limit in seconds."""
+        ...
+
+    @property
+    def checkpoint(self) -> object:
+        """The latest checkpoint, decoded."""
+        ...
+
+    def observe_abort(self) -> str | None:
+        """Return why the task should stop, if it should, and record that the task has seen it."""
+        ...
+
+
+class ContextBackend(Protocol):
+    """Connects a `Context` to the worker. Its methods receive the job that the context was created with."""
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the worker is shutting down."""
+        ...
+
+    @property
+    def lifespan_resources(self) -> Mapping[type, object]:
+        """The objects yielded by the app's lifespans, by type."""
+        ...
+
+    def update(self, job: Any, data: bytes) -> None:
+        """Store an encoded progress report."""
+        ...
+
+    async def aupdate(self, job: Any, data: bytes) -> None:
+        """Asynchronous version of `update`."""
+        ...
+
+    def emit(self, job: Any, type_name: str, value: object) -> None:
+        """Add a chunk to the job's output."""
+        ...
+
+    async def aemit(self, job: Any, type_name: str, value: object) -> None:
+        """Asynchronous version of `emit`."""
+        ...
+
+    def steps(self, job: Any) -> StepRunner:
+        """Return the synchronous runner of the job's steps."""
+        ...
+
+    def asteps(self, job: Any) -> StepRunner:
+        """Return the asynchronous runner of the job's steps."""
+        ...
+
+
+class Context:
+    """Gives a running task access to its job.
+
+    Annotate the task's first parameter with `Context` to receive one. The worker supplies it, so callers leave it
+    out. In unit tests, use `echomq.testing.FakeJob().context`.
+
+    A context is valid until the task returns, and its attributes can be read from any thread. If the job's lease
+    was lost, progress, output and checkpoints are discarded and `cancelled` is set.
+
+    Example:
+        ```py
+        @app.task
+        def export(ctx: Context, report_id: int) -> None:
+            ctx.progress(0.5, "rendering")
+        ```
+    """
+
+    __slots__ = ("_backend", "_job", "_step_options")
+
+    def __init__(self, job: ContextJob, backend: ContextBackend, step_options: Mapping[str, Any] = _NO_OPTIONS) -> None:
+        self._step_options = step_options
+        self._job = job
+        self._backend = backend
+
+    def __repr__(self) -> str:
+        return f"Context(task={self.task!r}, job_id={self.job_id}, attempt={self.attempt})"
+
+    @property
+    def job_id(self) -> JobId:
+        """The job id. It is the same for every attempt."""
+        return self._job.job_id
+
+    @property
+    def task(self) -> str:
+        """The task name. Empty in a `Worker.raw` handler."""
+        return self._job.task_name
+
+    @property
+    def queue(self) -> str:
+        """The queue name."""
+        return self._job.queue
+
+    @property
+    def lane(self) -> str | None:
+        """The job's lane, or None if it has none."""
+        return self._job.lane
+
+    @property
+    def attempt(self) -> int:
+        """The attempt number, starting at 1.
+
+        It includes earlier attempts that snoozed, were interrupted by a shutdown or lost their worker. To count
+        failures, use `retries`.
+        """
+        return self._job.attempt
+
+    @property
+    def token(self) -> int:
+        """The fencing token of this attempt's lease, for low-level calls.
+
+        It counts every claim, so it exceeds `attempt` if a worker has released the job without starting it. A server
+        failover can undo a claim, so that two runs get the same token and attempt number.
+        """
+        return self._job.token
+
+    @property
+    def retries(self) -> int:
+        """The number of earlier attempts that count toward `max_attempts`: 0 until the job has failed or crashed.
+
+        A finished step or item, or a new checkpoint, resets it. Inside a step, it counts the failures of that step.
+        """
+        return (RunningStep.of(self._job) or self._job).retries
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether the job, or the step that the caller is in, has no attempts left if this one fails."""
+        return (RunningStep.of(self._job) or self._job).is_last_attempt
+
+    @property
+    def enqueued_at(self) -> datetime:
+        """When the job's id was created, in UTC on the producer's clock. It is the same for every attempt."""
+        return self._job.enqueued_at
+
+    @property
+    def state(self) -> dict[str, Any]:
+        """A dictionary in which hooks and the task can share objects. It is local to this attempt and process."""
+        return self._job.state
+
+    @property
+    def payload(self) -> bytes | None:
+        """The undecoded payload, for `Worker.raw` handlers. None if the job has no payload."""
+        return self._job.payload
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The headers that the job was enqueued with."""
+        return self._job.headers
+
+    @property
+    def timeout(self) -> float | None:
+        """The time limit of this attempt in seconds, or None if there is no limit."""
+        return self._job.timeout
+
+    @property
+    def time_left(self) -> float | None:
+        """Seconds until this attempt times out (never negative), or None if there is no limit."""
+        timeout, started_at = self._job.timeout, self._job.started_at
+        if timeout is None or started_at is None:
+            return timeout
+        return max(0.0, started_at + timeout - SYSTEM_CLOCK.monotonic())
+
+    @property
+    def cancelled(self) -> str | None:
+        """The reason the task should stop now, or None if it can continue.
+
+        Set when the job is cancelled, times out or loses its lease, and when the worker's shutdown timeout expires.
+        Async tasks also receive `asyncio.CancelledError`. A task in a thread is only interrupted by its timeout, and
+        has to check this to notice the other reasons. If it then returns None, it is treated as interrupted.
+        """
+        if (reason := self._job.observe_abort()) is not None and (step := RunningStep.of(self._job)) is not None:
+            step.has_seen_stop = True
+        return reason
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the worker is shutting down. A long task can respond by saving a checkpoint and snoozing."""
+        return self._backend.stopping
+
+    @property
+    def checkpoint_value(self) -> object:
+        """The latest checkpoint of this or an earlier attempt as decoded JSON, or None if there is none."""
+        return self._job.checkpoint
+
+    def get(self, resource_type: type[T]) -> T:
+        """Return an object yielded by one of the app's lifespans.
+
+        Args:
+            resource_type: The object's class, or one of its base classes.
+
+        Raises:
+            InvalidOptionError: No lifespan yields this type, or the job runs in a task process.
+        """
+        resources = self._backend.lifespan_resources
+        resource = find_resource(resources, resource_type)
+        if resource is None:
+            available = ", ".join(cls.__name__ for cls in resources) or "none"
+            expected = f"a type yielded by a lifespan in this process (available: {available})"
+            raise InvalidOptionError("resource_type", resource_type.__name__, expected)
+        return cast("T", resource)
+
+    @blocking
+    def progress(self, fraction: float | None = None, message: str | None = None) -> None:
+        """Store the job's progress and publish it to subscribers.
+
+        If the server is unreachable or out of memory, the report is dropped.
+
+        Args:
+            fraction: The completed share of the work, from 0 to 1.
+            message: A status message. The encoded report is limited to 4 KiB.
+
+        Raises:
+            InvalidOptionError: `fraction` is not a number from 0 to 1.
+            PayloadTooLargeError: The report is too large.
+        """
+        self._backend.update(self._job, encode_progress(fraction, message))
+
+    async def aprogress(self, fraction: float | None = None, message: str | None = None) -> None:
+        """Asynchronous version of `progress`."""
+        await self._backend.aupdate(self._job, encode_progress(fraction, message))
+
+    @blocking
+    def emit(self, value: object, *, type: str = "message") -> None:  # noqa: A002 - as in `Chunk`
+        """Add a chunk to the job's output, which `JobHandle.output` reads.
+
+        The worker sends chunks in the background, and stores them before the next step, checkpoint or end of the
+        attempt. This only waits if its buffer is full. If the code that has emitted a chunk runs again, readers are
+        told to discard it. Chunks that the server cannot store leave a gap, and do not fail the job.
+
+        Args:
+            value: Anything that a task can take as an argument, up to 64 KiB.
+            type: 1 to 64 letters, digits and `. _ -`. `log`, `reset`, `gap` and `idle` are reserved.
+
+        Raises:
+            InvalidOptionError: The type is invalid, or the value cannot be serialized.
+            PayloadTooLargeError: The value is too large.
+            ValidationError: Several steps are running, and the calling thread or asyncio task has the context of none.
+        """
+        self._backend.emit(self._job, check_chunk_type(type), value)
+
+    async def aemit(self, value: object, *, type: str = "message") -> None:  # noqa: A002
+        """Asynchronous version of `emit`."""
+        await self._backend.aemit(self._job, check_chunk_type(type), value)
+
+    @blocking
+    def log(self, line: str) -> None:
+        """Add a line to the job's output, as a chunk of type `log`. Unlike other chunks, it is never superseded.
+
+        Raises:
+            InvalidOptionError: `line` is not a string.
+            PayloadTooLargeError: It exceeds 64 KiB.
+        """
+        self._backend.emit(self._job, LOG, _check_log_line(line))
+
+    async def alog(self, line: str) -> None:
+        """Asynchronous version of `log`."""
+        await self._backend.aemit(self._job, LOG, _check_log_line(line))
+
+    @blocking
+    def checkpoint(self, value: object) -> None:
+        """Save a value that later attempts can read from `checkpoint_value`, replacing the previous one.
+
+        Like a step, it waits out an outage of the server for as long as the attempt lasts.
+
+        Args:
+            value: A JSON-serializable value of at most 64 KiB.
+
+        Raises:
+            InvalidOptionError: `value` is not JSON-serializable.
+            EchoMQError: The checkpoint could not be stored.
+        """
+        self._backend.steps(self._job).checkpoint(_encode_checkpoint(value))
+
+    async def acheckpoint(self, value: object) -> None:
+        """Asynchronous version of `checkpoint`."""
+        await self._backend.asteps(self._job).checkpoint(_encode_checkpoint(value))
+
+    def options(
+        self,
+        *,
+        max_attempts: int | None = None,
+        backoff: Backoff | Duration | None = None,
+        retry_on: type[BaseException] | tuple[type[BaseException], ...] | None = None,
+        never_retry: type[BaseException] | tuple[type[BaseException], ...] | None = None,
+        undo: Callable[[Any], object] | None = None,
+        irreversible: bool | None = None,
+    ) -> "Context":
+        """Return a context whose steps have these options. The task's own retry options are the defaults.
+
+        Example:
+            ```py
+            ctx.options(never_retry=CardDeclined, undo=refund).step("charge", charge, order_id)
+            ctx.options(irreversible=True).step("ship", ship, order_id)
+            ```
+
+        Args:
+            max_attempts: How often the function of each step may be called, not counting crashes.
+            backoff: The delay between those calls: a `Backoff`, or seconds or a timedelta for a fixed one.
+            retry_on: Only these exceptions are retried.
+            never_retry: These exceptions are final at once.
+            undo: Is called with the step's result if the step has finished, and the job then fails for good or is
+                cancelled. It may be async. Undos run newest first, each like a step with the same retry options, and
+                the job is dead afterwards. Its first parameter must not have a default, and any others must.
+            irreversible: Once the step has finished, those that finished before it are no longer undone.
+
+        Raises:
+            InvalidOptionError: A value is invalid, or the step would both have an undo and be irreversible.
+        """
+        options: dict[str, Any] = {
+            "max_attempts": max_attempts,
+            "backoff": backoff,
+            "retry_on": retry_on,
+            "never_retry": never_retry,
+        }
+        RetryPolicy().with_options(options)
+        options |= {"undo": undo, "irreversible": irreversible}
+        merged = {**self._step_options, **{name: value for name, value in options.items() if value is not None}}
+        if undo is not None:
+            _check_undo(undo)
+        if "undo" in merged and merged.get("irreversible"):
+            raise InvalidOptionError("irreversible", irreversible, "False for a step that has an undo")
+        return Context(self._job, self._backend, merged)
+
+    def _runner_without_undo(self, runner: Callable[[Any], StepRunner]) -> StepRunner:
+        """Return the runner for a sleep, wait or iteration, or raise if it would ignore `undo` or `irreversible`."""
+        if "undo" in self._step_options or self._step_options.get("irreversible"):
+            raise Fail("`undo` and `irreversible` only apply to `step` and `astep`. Call this method on `ctx` itself.")
+        return runner(self._job)
+
+    @blocking_wait
+    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call a function and store its result with the job. Later attempts get that result without calling it.
+
+        The step that is in progress when a worker crashes runs again, so pass `idempotency_key(name)` to external
+        APIs. A function that raises is retried, with attempts of its own; see `options`. The task only gets the last
+        exception, as a copy that is the same in every attempt. If the task lets it out, the job is dead.
+
+        Args:
+            name: Identifies the step within the job, in up to 200 characters. Sleeps, waits and iterations are steps
+                too, and no two can have the same name.
+            function: Its result is checked against its return annotation, if it has one. Once it has returned, it is
+                not called again, even if the result cannot be serialized.
+            *args: Passed to the function.
+            **kwargs: Passed to the function.
+
+        Raises:
+            Fail: The name is used twice, the result cannot be serialized or no longer matches its annotation, or the
+                job would exceed 2,000 steps or `max_payload_bytes` of results, or a database transaction has
+                uncommitted changes. The job is dead even if the task catches this.
+            StepFailedError: The function has raised `Fail`.
+            asyncio.CancelledError: The job was cancelled, timed out or lost its lease, or the worker has stopped.
+                `except Exception` does not catch it.
+        """
+        return cast("T", self._backend.steps(self._job).step(name, _bind(function, args, kwargs), self._step_options))
+
+    @overload
+    async def astep(
+        self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T: ...
+    @overload
+    async def astep(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    async def astep(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Asynchronous version of `step`. A function that is not async is called on the event loop."""
+        call = _bind(function, args, kwargs)
+        return cast("T", await self._backend.asteps(self._job).step(name, call, self._step_options))
+
+    def idempotency_key(self, name: str) -> str:
+        """Return a UUID for the step of this name. It is the same in every attempt, and differs between jobs."""
+        return str(uuid5(_KEY_NAMESPACE, f"{self.job_id}:{check_step_name(name)}"))
+
+    @blocking_wait
+    def sleep(self, name: str, duration: Duration | datetime) -> None:
+        """Wait without occupying a slot or using an attempt.
+
+        This ends the attempt by raising an exception that `except Exception` does not catch. Afterwards **the task
+        runs again from the top**, its finished steps return their results, and this call returns.
+
+        Call it from the task's own function. In a step or a concurrent branch, it dead-letters the job.
+
+        Args:
+            name: The name of this step. See `step`.
+            duration: Seconds or a timedelta from the first call, or a timezone-aware datetime to sleep until. If
+                that time has passed, the call returns at once.
+        """
+        self._runner_without_undo(self._backend.steps).sleep(name, *_to_due("duration", duration))
+
+    async def asleep(self, name: str, duration: Duration | datetime) -> None:
+        """Asynchronous version of `sleep`."""
+        await self._runner_without_undo(self._backend.asteps).sleep(name, *_to_due("duration", duration))
+
+    @blocking_wait
+    def wait_for_signal(
+        self,
+        name: str,
+        signals: Sequence[str] = (),
+        *,
+        timeout: Duration | datetime,
+        value_type: type[V] | UnionType | None = None,
+    ) -> Signal[V] | None:
+        """Wait for a signal from `JobHandle.signal`, the CLI or the dashboard. The task is suspended as in `sleep`.
+
+        Signals are kept until a wait receives them, oldest first, and each is received by one wait.
+
+        Args:
+            name: The name of this step. See `step`.
+            signals: The names of up to 100 signals, any of which ends the wait. Defaults to the step's name.
+            timeout: Seconds or a timedelta from the first call, or a timezone-aware datetime.
+            value_type: The annotation of the value. Defaults to `Any`. A signal of another type is rejected, which
+                the job's status reports, and the wait continues.
+
+        Returns:
+            The signal, or None if none arrived in time.
+        """
+        names, due = _signal_names(name, signals), _to_due("timeout", timeout)
+        return cast(
+            "Signal[V] | None",
+            self._runner_without_undo(self._backend.steps).wait_for_signal(name, names, value_type or Any, *due),
+        )
+
+    async def await_for_signal(
+        self,
+        name: str,
+        signals: Sequence[str] = (),
+        *,
+        timeout: Duration | datetime,  # noqa: ASYNC109 - it outlasts the coroutine
+        value_type: type[V] | UnionType | None = None,
+    ) -> Signal[V] | None:
+        """Asynchronous version of `wait_for_signal`."""
+        names, due = _signal_names(name, signals), _to_due("timeout", timeout)
+        return cast(
+            "Signal[V] | None",
+            await self._runner_without_undo(self._backend.asteps).wait_for_signal(name, names, value_type or Any, *due),
+        )
+
+    @blocking_wait
+    def wait_for(self, name: str, workflow: WorkflowLike[T]) -> T:
+        """Run a workflow and return its result. The task is suspended as in `sleep`.
+
+        Cancelling the job cancels the workflow. Unless the task catches `WorkflowFailedError`, the job is dead at once.
+        Unless it has cleaned up after that, retrying the dead job continues the workflow.
+        While the server is too full to accept the workflow, the task sleeps, which uses no attempt.
+
+        Args:
+            name: The name of this step. See `step`.
+            workflow: What to run. It is ignored if an earlier attempt has started this step.
+
+        Raises:
+            WorkflowFailedError: The workflow failed or was cancelled.
+            WorkflowNotFoundError: The workflow was deleted.
+            ValidationError: The workflow is invalid.
+        """
+        return cast("T", self._runner_without_undo(self._backend.steps).wait_for(name, workflow))
+
+    async def await_for(self, name: str, workflow: WorkflowLike[T]) -> T:
+        """Asynchronous version of `wait_for`."""
+        return cast("T", await self._runner_without_undo(self._backend.asteps).wait_for(name, workflow))
+
+    @shielded_iterator
+    def iterate(self, name: str, items: Iterable[T], *, key: Callable[[T], object] | None = None) -> Iterator[T]:
+        """Yield the items that no attempt has finished yet. An item is finished when the loop asks for the next one.
+
+        If the worker is shutting down, the attempt ends between two items, and another worker continues.
+        A later attempt skips the finished items, so collect results with a plain `for` loop over steps instead.
+
+        Args:
+            name: The name of this step. See `step`.
+            items: A sequence, or a Django QuerySet, which is read in pages. It may differ between attempts.
+            key: Returns what identifies an item of a sequence. Defaults to its `pk` or `id`, or to the item itself if
+                it is a string, a number, a UUID or a date.
+
+        Raises:
+            InvalidOptionError: `items` is something else, is a sliced QuerySet or has an item without a key. Or it has
+                over 100,000 items, and is neither a range nor a QuerySet in the order of its primary key.
+        """
+        return cast("Iterator[T]", self._runner_without_undo(self._backend.steps).iterate(name, items, key))
+
+    def aiterate(self, name: str, items: Iterable[T], *, key: Callable[[T], object] | None = None) -> AsyncIterator[T]:
+        """Asynchronous version of `iterate`, for `async for`."""
+        return cast("AsyncIterator[T]", self._runner_without_undo(self._backend.asteps).iterate(name, items, key))
+
+    def record_retry(self, error: BaseException, delay: Duration = 0) -> None:
+        """Report that this attempt has failed and that the task has enqueued its own retry, as Celery tasks do.
+
+        If the task then returns, its job ends without a result or a record in the history. Logs, metrics, events and
+        hooks see a failed attempt that is retried. Provisional: other tasks should raise `Retry`.
+
+        Args:
+            error: Why the attempt has failed.
+            delay: When the new job is due, in seconds or as a timedelta.
+        """
+        self._job.recorded_retry = (error, to_ms("delay", delay))
+
+
+@dataclass(frozen=True, slots=True)
+class Dependency:
+    """The marker that `Depends` returns. Internal."""
+
+    provider: Callable[..., object]
+
+
+def Depends(provider: Callable[..., object]) -> Any:  # noqa: N802 - the name that FastAPI established
+    """Mark a task parameter as supplied by the worker.
+
+    Write `db: Session = Depends(get_session)`. The parameter is not part of the payload.
+    `db: Annotated[Session, Depends(get_session)]` runs the same way, but type checkers then expect callers to pass it.
+
+    Args:
+        provider: A class yielded by a lifespan, or a callable that takes no arguments or only the `Context`. It may
+            be async, and may be a generator that yields once and cleans up after the task.
+
+    Raises:
+        InvalidOptionError: `provider` is not callable.
+    """
+    if not callable(provider):
+        raise InvalidOptionError("provider", type(provider).__name__, "a function or class, not the result of a call")
+    return Dependency(provider)
+
+
+def find_resource(resources: Mapping[type, object], resource_type: type) -> object:
+    """Return the lifespan resource of the given type or a subclass, or None."""
+    if resource_type in resources:
+        return resources[resource_type]
+    return next((resource for cls, resource in resources.items() if issubclass(cls, resource_type)), None)
+
+
+def encode_progress(fraction: float | None, message: str | None) -> bytes:
+    """Encode a progress report as a JSON object, omitting fields that are None."""
+    fields: dict[str, object] = {}
+    if fraction is not None:
+        if not isinstance(fraction, int | float) or not 0 <= fraction <= 1:
+            raise InvalidOptionError("fraction", fraction, "a number from 0 to 1 (pass text as `message=`)")
+        fields["fraction"] = fraction
+    if message is not None:
+        fields["message"] = str(message)
+    return msgspec.json.encode(fields)
+
+
+def _bind(function: object, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Callable[[], Any]:
+    if not callable(function):  # The task has probably called it, and each retry would repeat its effects.
+        example = '`ctx.step("charge", charge, order_id)`, not `ctx.step("charge", charge(order_id))`'
+        raise Fail(f"A step takes a name and a function, but got {type(function).__name__}. Write {example}.")
+    return partial(function, *args, **kwargs)
+
+
+def _check_undo(undo: object) -> None:
+    """Refuse a wrong signature before the step runs. Otherwise it would only show once the undo is needed."""
+    expected = "a function that takes the result of the step"
+    if not callable(undo):
+        raise InvalidOptionError("undo", type(undo).__name__, expected)
+    try:
+        signature = inspect.signature(undo, follow_wrapped=False)  # A decorator may supply arguments.
+    except ValueError:  # Some built-in functions have none.
+        return
+    with suppress(TypeError):
+        (name,) = signature.bind(None).arguments
+        # In `lambda item=item: ...`, the result would silently replace the item.
+        if signature.parameters[name].default is inspect.Parameter.empty:
+            return
+    hint = "Give it one parameter without a default, and bind the others: `lambda result, item=item: release(item)`"
+    raise InvalidOptionError("undo", f"function({', '.join(signature.parameters)})", expected, hint=hint)
+
+
+def _to_due(option: str, value: Duration | datetime) -> tuple[int | None, int]:
+    if isinstance(value, datetime):
+        return None, to_unix_ms(option, value)
+    return (min(to_ms(option, value), MAX_TIMESTAMP_MS), 0)
+
+
+def _signal_names(step: str, signals: Sequence[str]) -> tuple[str, ...]:
+    names = (signals,) if isinstance(signals, str) else tuple(signals) or (step,)
+    if len(names) > _MAX_AWAITED_SIGNALS:
+        raise InvalidOptionError("the number of signals", len(names), f"at most {_MAX_AWAITED_SIGNALS}")
+    return tuple(map(check_signal_name, names))
+
+
+def _check_log_line(line: str) -> str:
+    if not isinstance(line, str):
+        raise InvalidOptionError("line", line, "a string")
+    return line.encode("utf-8", "replace").decode()
+
+
+def _encode_checkpoint(value: object) -> bytes:
+    try:
+        return msgspec.json.encode(value, enc_hook=str.__str__)  # The hook only accepts subclasses, such as JobId.
+    except Exception as error:
+        raise InvalidOptionError("checkpoint", value, "JSON-serializable") from error

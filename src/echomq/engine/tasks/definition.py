@@ -1,0 +1,636 @@
+"""Validate a function and its task options, producing a `TaskDefinition`."""
+
+import inspect
+import logging
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+from functools import partial
+from types import FunctionType, MethodType
+from typing import Any, Final, Literal, TypedDict, cast
+
+from echomq._utils.errors import unknown_option_error
+from echomq._utils.introspection import get_signature, is_async_callable, wraps_async_callable
+from echomq._utils.redaction import ALL_ARGUMENTS
+from echomq._utils.text import did_you_mean
+from echomq._utils.validation import Duration, check_number, to_ms
+from echomq.engine.tasks.arguments import ArgumentCodec, Arguments
+from echomq.engine.tasks.batch import BATCH_OPTIONS, BatchPolicy
+from echomq.engine.tasks.options.job_tags import check_tag_templates, template_parameters
+from echomq.engine.tasks.options.naming import check_aliases, check_task_name, default_task_name
+from echomq.engine.tasks.options.unique import Unique, check_unique
+from echomq.engine.tasks.retry import Backoff, RetryPolicy, RetryStrategy
+from echomq.engine.tasks.signature import TaskSignature, batch_returns_none, inspect_signature
+from echomq.errors import DecodeError, InvalidOptionError, InvalidTaskError, UnknownTaskError
+from echomq.limits.options import Limit
+from echomq.protocol.keys import LaneName, check_queue, lane_name
+from echomq.protocol.validation import check_priority
+from echomq.serialization.codecs import Encoding
+from echomq.serialization.encryption import NO_KEYS, Keyring
+from echomq.serialization.envelope import MAX_VERSION, CompressingWriter, Compression, EnvelopeWriter
+from echomq.serialization.hints import (
+    UnregisteredTypeError,
+    UnresolvedHintError,
+    UnsupportedHintError,
+    returns_none,
+)
+from echomq.serialization.results import ResultCodec
+from echomq.serialization.tags import TypeRegistry
+from echomq.transactions.selection import OnCommit, check_on_commit
+
+DEFAULT_RESULT_TTL_MS: Final = 600_000
+
+_log: Final = logging.getLogger("echomq.tasks")
+
+_ENQUEUE_ONLY_OPTIONS: Final = ("delay", "at", "job_id", "headers", "wait_for_capacity", "unique_key")
+_CELERY_OPTION_HINTS: Final = {
+    "acks_late": "Jobs are always acknowledged after they run.",
+    "base": "Use `unique=True` instead of a lock, `@app.batch_task` for batches, and middleware for hooks.",
+    "bind": "Remove it and replace `self` with `ctx: Context`.",
+    "ignore_result": "Use `result_ttl=None` to discard results.",
+    "max_retries": "Did you mean `max_attempts`? It also counts the first attempt.",
+    "once": "Use `unique=True`, or `unique=Unique(by=[...])` to compare only some arguments.",
+    "rate_limit": 'Use `limit=Limit(rate="30/m")`, which applies to all workers together.',
+}
+
+HistoryMode = bool | Literal["metadata"]
+"""What the history keeps of a task's jobs: everything, nothing, or everything except arguments, headers and result."""
+
+ExecutorName = Literal["thread", "process"]
+"""Where a worker runs sync tasks."""
+
+Upgrade = Callable[[dict[str, Any]], dict[str, Any]]
+"""Converts the arguments of one payload version to those of the next."""
+
+
+class TaskKind(StrEnum):
+    """How the worker runs a task's function."""
+
+    COROUTINE = "coroutine"  # on the event loop
+    GENERATOR = "generator"  # on the event loop, reporting each yielded value as progress
+    THREAD = "thread"  # a sync function, in the thread pool
+    PROCESS = "process"  # a sync function, in the process pool
+
+
+class TaskDefaults(TypedDict, total=False):
+    """The task options that `EchoMQ(task_defaults=...)` can set for every task. `TaskDecorator` documents them.
+
+    A task's own option takes precedence, even if it is None. `executor` is ignored by async tasks, `result_ttl` by
+    tasks that have no result, and `hard_timeout` by tasks that set their own `timeout`.
+    """
+
+    lane: LaneName | None
+    priority: int
+    max_attempts: int | None
+    timeout: Duration | None
+    hard_timeout: Duration | None
+    backoff: Backoff | Duration | None
+    retry_on: type[BaseException] | tuple[type[BaseException], ...] | None
+    never_retry: type[BaseException] | tuple[type[BaseException], ...]
+    retry_strategy: RetryStrategy | None
+    encoding: Encoding
+    compression: Compression | None
+    result_ttl: Duration | None
+    expires_in: Duration | None
+    history: HistoryMode
+    executor: ExecutorName
+    on_commit: OnCommit
+    on_type_mismatch: Literal["error", "warn"]
+
+
+class TaskOptions(TaskDefaults, total=False):
+    """The keyword arguments of `@app.task`. `TaskDecorator` documents them."""
+
+    name: str | None
+    aliases: Sequence[str]
+    queue: str
+    version: int
+    supplied: Sequence[str]
+    outlive_lease: bool
+    tags: Sequence[str]
+    unique: Unique | bool | None
+    limit: Limit | None
+
+
+class TaskSchema:
+    """A task's signature and the codecs derived from it. Thread-safe.
+
+    Everything is built lazily, because annotations may refer to classes that are defined or registered later. The
+    accessors raise `InvalidTaskError` if an annotation is unsupported.
+
+    Attributes:
+        types: The application's registered types.
+        is_lenient: Whether a value that does not match its annotation only causes a warning.
+    """
+
+    __slots__ = (
+        "_arguments",
+        "_encoding",
+        "_inspect",
+        "_public_names",
+        "_results",
+        "_signature",
+        "_task",
+        "_warned",
+        "is_lenient",
+        "types",
+    )
+
+    def __init__(
+        self,
+        task: str,
+        function: Callable[..., object],
+        encoding: Encoding,
+        types: TypeRegistry,
+        *,
+        supplied: Sequence[str] = (),
+        stores_result: bool = True,
+        is_batch: bool = False,
+        is_lenient: bool = False,
+        public_names: Collection[str] = (),
+    ) -> None:
+        self._public_names = public_names
+        self.is_lenient = is_lenient
+        self._warned: set[str] = set()
+        self._task = task
+        self._inspect = partial(
+            inspect_signature, function, types, supplied=supplied, stores_result=stores_result, is_batch=is_batch
+        )
+        self._encoding: Encoding = encoding
+        self.types = types
+        self._signature: TaskSignature | None = None
+        self._arguments: dict[Encoding, ArgumentCodec] = {}
+        self._results: ResultCodec | None = None
+
+    @property
+    def signature(self) -> TaskSignature:
+        """The function's parameters and return type."""
+        if self._signature is None:
+            try:
+                self._signature = self._check_secrets(self._inspect())
+            except (UnresolvedHintError, UnsupportedHintError) as error:
+                raise self._invalid_task(error) from error
+        return self._signature
+
+    @property
+    def results(self) -> ResultCodec:
+        """The codec for return values."""
+        if self._results is None:
+            warn = self.warn if self.is_lenient else None
+            self._results = ResultCodec(self._task, self.signature.returns, self._encoding, self.types, warn)
+        return self._results
+
+    def arguments(self, encoding: Encoding) -> ArgumentCodec:
+        """Return the argument codec for `encoding`. Queued jobs may predate a change of the task's encoding."""
+        codec = self._arguments.get(encoding)
+        if codec is None:
+            warn = self.warn if self.is_lenient else None
+            codec = self._arguments[encoding] = ArgumentCodec(self._task, self.signature, encoding, self.types, warn)
+        return codec
+
+    def warn(self, parameter: str, problem: str) -> None:
+        """Log the first type mismatch of a parameter, or of the result if `parameter` is "return"."""
+        if parameter not in self._warned:
+            self._warned.add(parameter)
+            subject = "the return value" if parameter == "return" else f"the argument `{parameter}`"
+            message = "Task %s: %s does not match its annotation (%s). Fix either one. This warning is logged once."
+            _log.warning(message, self._task, subject, problem)
+
+    def check(self) -> bool:
+        """Validate the signature now, tolerating types that may still be defined or registered.
+
+        Returns:
+            Whether all types are known. If not, using the schema now would treat the undefined ones as `Any` for good.
+        """
+        try:
+            self._check_secrets(self._inspect(allow_undefined=False))
+        except (UnresolvedHintError, UnregisteredTypeError):
+            return False
+        except UnsupportedHintError as error:
+            raise self._invalid_task(error) from error
+        return True
+
+    def find_errors(self) -> Iterator[InvalidTaskError]:
+        """Yield an error for each annotation that is invalid now."""
+        skipped = list(self._inspect.keywords["supplied"])
+        while True:
+            try:
+                self._check_secrets(self._inspect(supplied=skipped))
+            except (UnresolvedHintError, UnsupportedHintError) as error:
+                if error.parameter in skipped:  # It cannot be skipped, like "return".
+                    return
+                skipped.append(error.parameter)
+                yield self._invalid_task(error)
+            else:
+                return
+
+    def _check_secrets(self, signature: TaskSignature) -> TaskSignature:
+        """Reject a secret in a tag or in the key of a limit. The hash of a short one is easy to reverse."""
+        secret = {*signature.secret_names, *(path.partition(".")[0] for path in signature.secret_paths)}
+        named = {param.name for param in signature.parameters if not param.is_variadic}
+        for name in self._public_names:
+            if name in secret or (ALL_ARGUMENTS in secret and name not in named):
+                problem = "contains a `Secret`, so it cannot be in a tag or the key of a limit, which are shown."
+                raise UnsupportedHintError(name, f"{problem} Use an id instead.")
+        return signature
+
+    def _invalid_task(self, error: UnresolvedHintError | UnsupportedHintError) -> InvalidTaskError:
+        if error.parameter == "return":
+            return InvalidTaskError(self._task, f"the return value {error}")
+        return InvalidTaskError(self._task, str(error), parameter=error.parameter)
+
+
+class Upgrades:
+    """The chain of migrations that brings older payloads up to a task's current `version`."""
+
+    __slots__ = ("_steps", "_task", "version")
+
+    def __init__(self, task: str, version: int) -> None:
+        self._task = task
+        self._steps: dict[int, Upgrade] = {}
+        self.version = version
+
+    def add(self, from_version: int, upgrade: Upgrade) -> None:
+        """Register the migration from `from_version` to the next version."""
+        if not isinstance(from_version, int) or isinstance(from_version, bool) or not 1 <= from_version < self.version:
+            expected = f"a positive integer below the task's version ({self.version})"
+            raise InvalidOptionError("from_version", from_version, expected)
+        if from_version in self._steps:
+            raise InvalidTaskError(self._task, f"an upgrade from version {from_version} is already registered")
+        self._steps[from_version] = upgrade
+
+    def apply(self, arguments: dict[str, Any], version: int) -> dict[str, Any]:
+        """Migrate arguments from `version` to the current version.
+
+        Raises:
+            UnknownTaskError: The payload is newer than the task. Another worker may be able to run it.
+            DecodeError: A migration is missing, raises an exception or does not return a dict.
+        """
+        if version > self.version:
+            reason = f"is registered at version {self.version}, but the job needs version {version}"
+            raise UnknownTaskError(self._task, reason, version=version)
+        for step in range(version, self.version):
+            arguments = self._apply_step(step, arguments)
+        return arguments
+
+    def _apply_step(self, from_version: int, arguments: dict[str, Any]) -> dict[str, Any]:
+        step = f"the upgrade from version {from_version}"
+        upgrade = self._steps.get(from_version)
+        if upgrade is None:
+            raise DecodeError(self._task, f"{step} is missing")
+        try:
+            upgraded: object = upgrade(arguments)
+        except Exception as error:
+            raise DecodeError(self._task, f"{step} raised {type(error).__name__}") from error
+        if not isinstance(upgraded, dict):
+            raise DecodeError(self._task, f"{step} returned {type(upgraded).__name__} instead of a dict")
+        return upgraded
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TaskDefinition:
+    """A task's function and validated options, with durations in milliseconds. Internal.
+
+    Attributes:
+        batch: How jobs are grouped, if this is a batch task. `schema` then describes one job.
+        is_reference: True if only the task's name is known. Such a task can be enqueued but not run.
+        by_queue: The copies that `on_queue` has made, shared by all of them.
+    """
+
+    name: str
+    aliases: tuple[str, ...]
+    queue: str
+    lane: str | None
+    priority: int = 0
+    function: Callable[..., Any]
+    kind: TaskKind
+    policy: RetryPolicy
+    timeout_ms: int | None
+    grace_ms: int | None
+    """The time from `timeout` to `hard_timeout`, which also applies to a job's own timeout. None if it is unset."""
+    result_ttl_ms: int | None
+    expires_in_ms: int | None
+    history: HistoryMode = True
+    outlives_lease: bool = False
+    encoding: Encoding
+    schema: TaskSchema
+    writer: EnvelopeWriter
+    upgrades: Upgrades
+    on_commit: Any = None  # An `OnCommit`, which msgspec cannot describe.
+    batch: BatchPolicy | None = None
+    unique: Unique | None = None
+    tags: tuple[str, ...] = ()
+    limit: Limit | None = None
+    is_reference: bool = False
+    find_secret_paths: Callable[[str], tuple[str, ...]] | None = field(default=None, compare=False)
+    """For a reference, asks the registry, which may have the task itself."""
+    keyring: Keyring = field(default=NO_KEYS, compare=False)
+    by_queue: dict[str, "TaskDefinition"] = field(default_factory=dict, compare=False)
+
+    def on_queue(self, queue: str) -> "TaskDefinition":
+        """Return the definition of the same task on another queue. Raises `InvalidNameError`."""
+        if check_queue(queue) == self.queue:
+            return self
+        return self.by_queue.get(queue) or self.by_queue.setdefault(queue, replace(self, queue=queue))
+
+    def gate(self, codec: ArgumentCodec, arguments: Arguments, lane: str | None) -> str:
+        """Return the gate of a call under the task's limit, or raise a `ValidationError` if it has no key."""
+        assert self.limit is not None
+        self.limit.check_parameters(self.name, codec.names)
+        return self.limit.gate(self.name, lane, codec.select(arguments, self.limit.paths))
+
+    def check_beside_outbox(self) -> None:
+        """Raise `InvalidOptionError` if the job of a schedule or workflow could overtake rows of the outbox."""
+        if (limit := self.limit) is not None and limit.ordered:
+            expected = "unordered for a schedule or workflow node, which cannot wait for jobs in the outbox"
+            hint = "Schedule or chain another task that enqueues this one, or use `Limit(concurrency=1)`."
+            raise InvalidOptionError(f"the limit of {self.name}", limit, expected, hint=hint)
+
+    def accepts_by_name(self, queue: str, shards: int) -> bool:
+        """Return whether `limit` and `unique` hold for a job on this queue whose producer did not know them."""
+        if self.unique is not None:
+            return False
+        return self.limit is None or (queue == self.queue and shards == 1 and not self.limit.ordered)
+
+    def is_same_task(self, other: "TaskDefinition") -> bool:
+        """Return whether the definitions differ at most in their queue."""
+        return self.by_queue is other.by_queue
+
+    @property
+    def secret_paths(self) -> tuple[str, ...]:
+        """Where the values of the parameters that are declared secret can be in the stored arguments."""
+        find = self.find_secret_paths
+        return self.schema.signature.secret_paths if find is None else find(self.name)
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The name, followed by the aliases."""
+        return (self.name, *self.aliases)
+
+    @property
+    def version(self) -> int:
+        """The current payload version."""
+        return self.upgrades.version
+
+    @property
+    def location(self) -> str:
+        """The function's `file:line`, for error messages."""
+        code = getattr(inspect.unwrap(self.function), "__code__", None)
+        return "<unknown>" if code is None else f"{code.co_filename}:{code.co_firstlineno}"
+
+    def __repr__(self) -> str:
+        return f"TaskDefinition({self.name!r}, queue={self.queue!r}, {self.kind})"
+
+
+def define_task(
+    function: Callable[..., Any],
+    options: TaskOptions,
+    types: TypeRegistry | None = None,
+    *,
+    defaults: TaskDefaults | None = None,
+    batch: BatchPolicy | None = None,
+) -> TaskDefinition:
+    """Build the definition of a task that can use the application's registered `types`.
+
+    Raises:
+        InvalidTaskError: The function cannot be a task. Forward references and custom types are checked on first use.
+        ValidationError: An option is unknown or has an invalid value.
+    """
+    check_options(options)
+    _check_function(function)
+    own, options = options, _apply_defaults(options, defaults or {}, function)
+    name = options.get("name")
+    name = check_task_name(default_task_name(function) if name is None else name)
+    encoding = options.get("encoding", "json")
+    if encoding not in ("json", "msgpack"):
+        raise InvalidOptionError("encoding", encoding, "'json' or 'msgpack'")
+    version = check_number("version", options.get("version", 1), minimum=1, maximum=MAX_VERSION)
+    kind = _task_kind(name, function, options.get("executor"))
+    if batch is not None:
+        _check_batch_kind(name, kind)
+    timeout_ms, grace_ms = timeouts_ms(options)
+    lane = options.get("lane")
+    supplied = _check_supplied(options.get("supplied", ()))
+    result_ttl_ms = _optional_ms("result_ttl", options.get("result_ttl", DEFAULT_RESULT_TTL_MS / 1000))
+    has_result = kind is not TaskKind.GENERATOR and not (returns_none if batch is None else batch_returns_none)(
+        function
+    )
+    tags = check_tag_templates(options["tags"], None if batch else function) if "tags" in options else ()
+    limit = _check_limit(options, batch)
+    definition = TaskDefinition(
+        name=name,
+        aliases=check_aliases(name, options.get("aliases", ())),
+        queue=check_queue(options.get("queue", "default")),
+        lane=None if lane is None else lane_name(lane),
+        priority=check_priority(options.get("priority", 0)),
+        function=function,
+        kind=kind,
+        policy=RetryPolicy().with_options(options),
+        timeout_ms=timeout_ms,
+        grace_ms=grace_ms,
+        result_ttl_ms=result_ttl_ms if has_result or "result_ttl" in own else None,
+        expires_in_ms=_optional_ms("expires_in", options.get("expires_in")),
+        outlives_lease=bool(options.get("outlive_lease")),
+        history=_history_mode(options.get("history", True)),
+        encoding=encoding,
+        schema=TaskSchema(
+            name,
+            function,
+            encoding,
+            types or TypeRegistry(),
+            supplied=supplied,
+            stores_result=result_ttl_ms is not None,
+            is_batch=batch is not None,
+            is_lenient=_is_lenient(options.get("on_type_mismatch", "error")),
+            public_names=template_parameters(tags).union(limit.parameters if limit else ()),
+        ),
+        batch=batch,
+        writer=_writer_class(options.get("compression"))(name, version, encoding),
+        upgrades=Upgrades(name, version),
+        on_commit=check_on_commit(options.get("on_commit")),
+        unique=check_unique(options.get("unique")),
+        tags=tags,
+        limit=limit,
+    )
+    for option in (definition.unique, definition.limit):
+        if option is not None and batch is None:  # `Message.to_job` does the exact check.
+            option.check_parameters(name, tuple(get_signature(function).parameters))
+    definition.schema.check()
+    return definition
+
+
+def define_reference(
+    name: str, *, queue: str, version: int, types: TypeRegistry, defaults: TaskDefaults | None = None
+) -> TaskDefinition:
+    """Build the definition of a task that is defined elsewhere. It accepts any arguments and any result."""
+    # A limit that is stored with the job would replace the task's own. Without one, the worker applies the right one.
+    options: TaskOptions = {"name": check_task_name(name), "queue": queue, "version": version, "max_attempts": None}
+    definition = define_task(_remote_function, options, types, defaults=defaults)
+    writer = type(definition.writer)(name, version, definition.encoding, by_name=True)
+    return replace(definition, writer=writer, is_reference=True)
+
+
+def check_defaults(defaults: TaskDefaults) -> TaskDefaults:
+    """Return a copy of an application's task defaults, or raise `ValidationError`."""
+    if not isinstance(defaults, Mapping):
+        raise InvalidOptionError("task_defaults", defaults, 'a mapping of task options, such as {"timeout": 300}')
+    check_options(defaults)
+    for name, value in defaults.items():
+        if name not in TaskDefaults.__annotations__:
+            hint = "Use `EchoMQ(queue=...)`." if name == "queue" else "Set it on each task."
+            raise InvalidOptionError(name, value, "omitted from `task_defaults`", hint=hint)
+    if defaults:
+        define_task(_remote_function, {"name": "defaults"}, defaults=defaults)  # Validates the values.
+    return cast("TaskDefaults", dict(defaults))
+
+
+def _apply_defaults(options: TaskOptions, defaults: TaskDefaults, function: Callable[..., Any]) -> TaskOptions:
+    applicable = defaults.copy()
+    if "timeout" in options:
+        applicable.pop("hard_timeout", None)
+    if _is_async(function):
+        applicable.pop("executor", None)
+    return cast("TaskOptions", {**applicable, **options})
+
+
+def _remote_function(*args: Any, **kwargs: Any) -> Any:
+    """A task that is defined elsewhere."""
+    raise TypeError("A task reference cannot run")
+
+
+def check_options(options: Mapping[str, object], *, extra_names: Sequence[str] = ()) -> None:
+    """Raise `InvalidOptionError` if a name is not a task option."""
+    valid_names = (*extra_names, *sorted(TaskOptions.__annotations__))
+    for name, value in options.items():
+        if name in valid_names:
+            continue
+        if name in BATCH_OPTIONS:
+            hint = "It is an option of `@app.batch_task`."
+        elif name in _ENQUEUE_ONLY_OPTIONS:
+            hint = f"Set it when enqueueing: `task.options({name}=...).enqueue(...)`."
+        else:
+            hint = _CELERY_OPTION_HINTS.get(name) or did_you_mean(name, valid_names)
+        raise unknown_option_error("task", name, value, valid_names, hint=hint)
+
+
+def _check_limit(options: TaskOptions, batch: BatchPolicy | None) -> Limit | None:
+    limit = options.get("limit")
+    if not isinstance(limit, Limit | None):
+        raise InvalidOptionError("limit", limit, 'a limit such as Limit(concurrency=1, key="order_id")')
+    if limit is not None and limit.ordered and options.get("unique"):
+        hint = "Use `Limit(concurrency=1)` instead, or debounce the task so that its latest call runs last."
+        raise InvalidOptionError("unique", options["unique"], "omitted when the limit is `ordered`", hint=hint)
+    if limit is not None and batch is not None:
+        _check_batch_limit(limit, batch)
+    return limit
+
+
+def _check_batch_limit(limit: Limit, batch: BatchPolicy) -> None:
+    """A limit admits jobs, not batches, so reject one under which a batch could never fill."""
+    if limit.ordered:
+        hint = "An ordered key runs one job at a time. Use `@app.task`, and pass several items to each job."
+        raise InvalidOptionError("ordered", limit.ordered, "omitted for a batch task", hint=hint)
+    has_one_gate = limit.key is None and (batch.per_lane or not limit.per_lane)
+    if has_one_gate and limit.concurrency is not None and limit.concurrency < batch.max_size:
+        hint = "The limit counts jobs, not batches. Raise it, or lower `max_size`."
+        raise InvalidOptionError("concurrency", limit.concurrency, f"at least `max_size` ({batch.max_size})", hint=hint)
+
+
+def _check_supplied(names: object) -> tuple[str, ...]:
+    if not isinstance(names, list | tuple) or not all(isinstance(name, str) for name in names):
+        raise InvalidOptionError("supplied", names, 'a list of parameter names, such as ["db"]')
+    return tuple(names)
+
+
+def _check_function(function: Any) -> None:
+    # Decorators such as `lru_cache` return callable objects, which lead to the function through `__wrapped__`.
+    is_excluded = isinstance(function, staticmethod | MethodType | type) or hasattr(function, "definition")
+    if is_excluded or not callable(function) or not isinstance(inspect.unwrap(function), FunctionType):
+        label = getattr(function, "__qualname__", None) or repr(function)[:100]
+        raise InvalidTaskError(str(label), _describe_non_function(function))
+    if function.__name__ == "<lambda>":
+        raise InvalidTaskError("<lambda>", "a lambda has no name or annotations. Define the function with `def`.")
+    first = next(iter(get_signature(function).parameters), None)
+    owner = function.__qualname__.rpartition(".")[0]
+    if first in ("self", "cls") and owner and not owner.endswith("<locals>"):
+        raise InvalidTaskError(function.__qualname__, "methods cannot be tasks. Use a module-level function.")
+
+
+def _describe_non_function(value: object) -> str:
+    if hasattr(value, "definition"):
+        return "it is already a task. Apply `@app.task` once, below any `@app.every` or `@app.cron`."
+    problem = f"expected a function, got {type(value).__name__}"
+    if isinstance(value, str):
+        return f"{problem}. To set the queue, use `@app.task(queue={value!r})`."
+    if isinstance(value, staticmethod | classmethod):
+        return f"{problem}. Decorate the underlying function."
+    return problem
+
+
+def _is_async(function: Callable[..., Any]) -> bool:
+    """The outermost callable decides, except that a sync wrapper is assumed to pass an async generator on."""
+    return is_async_callable(function) or any(map(inspect.isasyncgenfunction, (function, inspect.unwrap(function))))
+
+
+def _task_kind(name: str, function: Callable[..., Any], executor: ExecutorName | None) -> TaskKind:
+    inner = inspect.unwrap(function)
+    if executor not in (None, "thread", "process"):
+        raise InvalidOptionError("executor", executor, "'thread' or 'process'")
+    if inspect.isgeneratorfunction(function) or inspect.isgeneratorfunction(inner):
+        raise InvalidTaskError(name, "sync generators are not supported. Use `async def` to yield progress.")
+    if _is_async(function):
+        if executor is not None:
+            raise InvalidTaskError(name, f"`executor={executor!r}` requires a sync function, not `async def`")
+        return TaskKind.COROUTINE if is_async_callable(function) else TaskKind.GENERATOR
+    if executor == "process":
+        if "<locals>" in inner.__qualname__:
+            raise InvalidTaskError(
+                name, "the process executor requires a module-level function that a subprocess can import"
+            )
+        return TaskKind.PROCESS
+    # Such a wrapper may return a coroutine that needs the worker's event loop. The invoker calls it in a thread.
+    return TaskKind.COROUTINE if wraps_async_callable(function) else TaskKind.THREAD
+
+
+def _check_batch_kind(name: str, kind: TaskKind) -> None:
+    if kind is TaskKind.PROCESS:
+        raise InvalidTaskError(name, 'a batch task cannot use the process executor. Set `executor="thread"`.')
+    if kind is TaskKind.GENERATOR:
+        raise InvalidTaskError(name, "a batch task cannot be a generator. Use `item.context.progress(...)` instead.")
+
+
+def _writer_class(compression: object) -> type[EnvelopeWriter]:
+    if compression not in (None, "zlib"):
+        raise InvalidOptionError("compression", compression, "'zlib' or None")
+    return EnvelopeWriter if compression is None else CompressingWriter
+
+
+def _is_lenient(mode: str) -> bool:
+    if mode not in ("error", "warn"):
+        raise InvalidOptionError("on_type_mismatch", mode, "'error' or 'warn'")
+    return mode == "warn"
+
+
+def _history_mode(mode: HistoryMode) -> HistoryMode:
+    if not isinstance(mode, bool) and mode != "metadata":
+        raise InvalidOptionError("history", mode, "True, False or 'metadata'")
+    return mode
+
+
+def _optional_ms(name: str, value: Duration | None) -> int | None:
+    return None if value is None else to_ms(name, value, minimum=1)
+
+
+def timeouts_ms(options: Mapping[str, Any]) -> tuple[int | None, int | None]:
+    """Return the timeout and the grace period that follows it."""
+    timeout_ms = _optional_ms("timeout", options.get("timeout"))
+    hard_ms = _optional_ms("hard_timeout", options.get("hard_timeout"))
+    if hard_ms is None:
+        return timeout_ms, None
+    if timeout_ms is None:
+        return hard_ms, 0
+    if hard_ms < timeout_ms:
+        raise InvalidOptionError(
+            "hard_timeout", options["hard_timeout"], f"at least `timeout` ({timeout_ms / 1000:g}s)"
+        )
+    return timeout_ms, hard_ms - timeout_ms

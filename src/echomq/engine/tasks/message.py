@@ -1,0 +1,326 @@
+"""Enqueue options, and the serialized form of a job that has not been sent yet."""
+
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
+from typing import Any, Final, Generic, TypedDict, TypeVar
+from uuid import UUID
+
+import msgspec
+
+from echomq._utils.errors import InvalidIdError, unknown_option_error
+from echomq._utils.text import closest_name, did_you_mean
+from echomq._utils.validation import MAX_SAFE_INTEGER, Duration, to_ms, to_unix_ms
+from echomq.engine.tasks.definition import TaskDefinition, TaskOptions, timeouts_ms
+from echomq.engine.tasks.options.job_tags import render_tags, template_parameters
+from echomq.engine.tasks.options.unique import Unique, check_unique, check_unique_key
+from echomq.errors import InvalidArgumentsError, InvalidOptionError
+from echomq.limits.options import Limit, hash_gate
+from echomq.protocol import NewJob, UniqueKey
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import LaneName, lane_name
+from echomq.protocol.tags import MAX_TAGS, check_tags
+from echomq.protocol.validation import check_max_attempts, check_priority
+from echomq.serialization.envelope import NodeLink
+from echomq.serialization.values import decode_stored_arguments
+from echomq.transactions.selection import OnCommit, check_on_commit
+
+R = TypeVar("R")
+
+
+class EnqueueOptions(TypedDict, total=False):
+    """The keyword arguments of `Task.options`, which documents them."""
+
+    queue: str
+    lane: LaneName | None
+    priority: int
+    delay: Duration | None
+    at: datetime | None
+    job_id: JobId | str
+    max_attempts: int
+    timeout: Duration
+    hard_timeout: Duration
+    expires_in: Duration | None
+    headers: Mapping[str, str]
+    tags: Sequence[str]
+    last_error: str | None
+    on_commit: OnCommit
+    wait_for_capacity: Duration | None
+    unique: Unique | bool | None
+    unique_key: str | int | UUID | None
+
+
+_MAX_ERROR_LENGTH: Final = 4096
+_OPTION_NAMES: Final = tuple(EnqueueOptions.__annotations__)
+# A stray `name=` is far more likely to be a wrong function argument than an attempt to rename the task.
+_CELERY_HINTS: Final = {
+    "link": "Use a workflow: `chain(task.node(...), callback.node())`.",
+    "link_error": "Use a workflow: `task.node(...).on_error(callback.node())`.",
+}
+_TASK_ONLY_OPTIONS: Final = frozenset(TaskOptions.__annotations__) - {*_OPTION_NAMES, "name"}
+
+
+class ResolvedOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """Validated enqueue options, in milliseconds.
+
+    At most one of `delay_ms` and `at_ms` (Unix time) is set. `timeout_ms` and `grace_ms`, the time from it to the
+    hard timeout, are set only if they override the task's.
+    """
+
+    lane: str | None = None
+    priority: int = 0
+    delay_ms: int | None = None
+    at_ms: int | None = None
+    job_id: JobId | None = None
+    max_attempts: int | None = None
+    timeout_ms: int | None = None
+    grace_ms: int | None = None
+    expires_in_ms: int | None = None
+    headers: Mapping[str, str] | None = None
+    tags: tuple[str, ...] = ()
+    tag_templates: tuple[str, ...] = ()
+    last_error: str | None = None
+    on_commit: OnCommit = None
+    wait_for_capacity_ms: int = 0
+    unique: Unique | None = None
+    unique_key: str | None = None
+
+    @property
+    def effective_delay_ms(self) -> int | None:
+        """The job's delay, which defaults to the debounce interval."""
+        if self.unique is None or self.delay_ms is not None or self.at_ms is not None:
+            return self.delay_ms
+        return self.unique.debounce_ms
+
+
+class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
+    """A validated and serialized call to a task. Create one with `Task.message`.
+
+    Attributes:
+        definition: The task to run.
+        arguments: The serialized arguments.
+        options: The options to enqueue the job with.
+    """
+
+    definition: TaskDefinition
+    arguments: bytes
+    options: ResolvedOptions
+
+    def expires_at(self, now_ms: int) -> int | None:
+        """Return the job's expiry time in Unix milliseconds, given the server time, or None if it does not expire."""
+        options = self.options
+        if options.expires_in_ms is None:
+            return None
+        due_ms = now_ms + (options.effective_delay_ms or 0) if options.at_ms is None else max(options.at_ms, now_ms)
+        return min(due_ms + options.expires_in_ms, MAX_SAFE_INTEGER)
+
+    def unique_key(self) -> UniqueKey | None:
+        """Return the key that equivalent jobs share, or None if the job is not unique."""
+        options, definition = self.options, self.definition
+        if (unique := options.unique) is None:
+            return None
+        if options.unique_key is not None:
+            return unique.build_key(definition.name, options.lane, options.unique_key, definition.keyring)
+        codec = definition.schema.arguments(definition.encoding)
+        unique.check_parameters(definition.name, codec.names)
+        identity = codec.canonicalize(self.arguments, unique.by)
+        return unique.build_key(definition.name, options.lane, identity, definition.keyring)
+
+    def to_job(self, job_id: JobId, payload: bytes, expires_at: int | None = None) -> NewJob:
+        """Return the job to send, given its id and the results of `payload()` and `expires_at()`. Internal."""
+        options = self.options
+        delay_ms, key = options.delay_ms, None
+        if options.unique is not None:
+            delay_ms, key = options.effective_delay_ms, self.unique_key()
+            key = key and msgspec.structs.replace(key, expires_at_ms=expires_at, spans_gates=self._spans_gates())
+        job = NewJob(
+            job_id,
+            payload,
+            options.max_attempts,
+            options.lane,
+            options.priority,
+            delay_ms,
+            options.at_ms,
+            key,
+            last_error=options.last_error,
+        )
+        if (limit := self.definition.limit) is None:
+            return job
+        plain = self._gate(limit)
+        gate = hash_gate(self.definition.keyring, plain)
+        return msgspec.structs.replace(job, gate=gate, is_ordered=limit.ordered, plain_gate=plain)
+
+    def _spans_gates(self) -> bool:
+        """Return whether a duplicate of the job can have another key of the task's limit."""
+        limit, unique = self.definition.limit, self.options.unique
+        if limit is None or unique is None:
+            return False
+        compared = unique.by if self.options.unique_key is None else ()
+        return compared is not None and any(path[0] not in compared for path in limit.paths)
+
+    def ordered_gate(self) -> str | None:
+        """Return the gate whose line the job joins, or None if its task is not ordered. Internal."""
+        limit = self.definition.limit
+        return hash_gate(self.definition.keyring, self._gate(limit)) if limit is not None and limit.ordered else None
+
+    def _gate(self, limit: Limit) -> str:
+        definition = self.definition
+        codec = definition.schema.arguments(definition.encoding)
+        return definition.gate(codec, codec.decode_some(self.arguments, limit.parameters), self.options.lane)
+
+    def check_placement(self, shards: int) -> None:
+        """Refuse a job that only its lane can place on a shard if it would escape its limit or key. Internal."""
+        if shards > 1 and self.options.unique is not None and self.options.lane is None:
+            hint = "Give it a lane, or use `unique=False` and `overlaps=False`."
+            raise InvalidOptionError("lane", None, "set for a schedule of a unique task on a sharded queue", hint=hint)
+        limit = self.definition.limit
+        if shards > 1 and limit is not None and not (limit.per_lane and self.options.lane is not None):
+            expected = "`per_lane`, and the job must have a lane, for a schedule or workflow on a sharded queue"
+            raise InvalidOptionError(f"the limit of {self.definition.name}", limit, expected)
+
+    def with_options(self, **changes: object) -> "Message[R]":
+        """Return a copy with some fields of its `options` replaced. Internal."""
+        return msgspec.structs.replace(self, options=msgspec.structs.replace(self.options, **changes))
+
+    def payload(
+        self, *, expires_at: int | None = None, expires_in_ms: int | None = None, workflow: NodeLink | None = None
+    ) -> bytes:
+        """Return the job's payload, with an expiry time from `expires_at()`, or one relative to a schedule's tick."""
+        options = self.options
+        writer = self.definition.writer
+        max_attempts = None if options.max_attempts == self.definition.policy.max_attempts else options.max_attempts
+        has_limits = expires_at is not None or options.timeout_ms is not None or max_attempts is not None
+        delay_ms = options.delay_ms if options.unique is None else options.effective_delay_ms
+        tags = self._render_tags() if options.tag_templates else options.tags
+        has_copies = options.priority or delay_ms or options.at_ms
+        secrets = self.definition.secret_paths
+        if not (has_limits or expires_in_ms or has_copies or options.headers or workflow or tags or secrets):
+            return writer.write(self.arguments)
+        return writer.write_with_options(
+            self.arguments,
+            expires_at=expires_at,
+            expires_in_ms=expires_in_ms,
+            timeout_ms=options.timeout_ms,
+            grace_ms=options.grace_ms,
+            max_attempts=max_attempts,
+            priority=options.priority,
+            delay_ms=delay_ms or None,
+            due_at=options.at_ms or None,
+            headers=options.headers,
+            workflow=workflow,
+            tags=tags,
+            secrets=secrets,
+        )
+
+    def _render_tags(self) -> tuple[str, ...]:
+        templates, encoding = self.options.tag_templates, self.definition.encoding
+
+        def render(arguments: bytes) -> list[str]:
+            return render_tags(templates, decode_stored_arguments(arguments, encoding))
+
+        codec = self.definition.schema.arguments(encoding)
+        codec.check_repeatable(self.arguments, template_parameters(templates), render, "Use an id in the task's tags.")
+        return tuple(dict.fromkeys([*render(self.arguments), *self.options.tags]))
+
+
+def resolve_options(base: ResolvedOptions, options: Mapping[str, Any]) -> ResolvedOptions:
+    """Apply enqueue options on top of `base`. Raises `ValidationError` for an unknown or invalid option."""
+    changes: dict[str, Any] = {}
+    if "delay" in options or "at" in options:
+        if options.get("delay") is not None and options.get("at") is not None:
+            raise InvalidOptionError("at", options["at"], "omitted when `delay` is set")
+        changes = {"delay_ms": None, "at_ms": None}  # Either option replaces the previous due time.
+    for name, value in options.items():
+        if name in _RESOLVERS:
+            field, resolve = _RESOLVERS[name]
+            changes[field] = resolve(value)
+        elif name in ("unique", "unique_key"):
+            changes |= _resolve_unique(base, options)
+        elif name == "hard_timeout":
+            changes["timeout_ms"], changes["grace_ms"] = timeouts_ms(options)
+        elif name != "queue":  # The queue is part of the definition; see `TaskDefinition.on_queue`.
+            hint = _task_option_hint(name) if name in _TASK_ONLY_OPTIONS else did_you_mean(name, _OPTION_NAMES)
+            raise unknown_option_error("enqueue", name, value, _OPTION_NAMES, hint=_CELERY_HINTS.get(name, hint))
+    if base.tag_templates and len(changes.get("tags", ())) > (room := MAX_TAGS - len(base.tag_templates)):
+        raise InvalidOptionError("tags", options["tags"], f"at most {room} tags in addition to those of the task")
+    return msgspec.structs.replace(base, **changes)
+
+
+def _resolve_unique(base: ResolvedOptions, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Apply `unique` and `unique_key`. A key turns uniqueness on, and turning that off clears the key."""
+    unique = check_unique(options.get("unique", base.unique))
+    key = check_unique_key(options.get("unique_key", base.unique_key if unique else None))
+    if key is not None and unique is None:
+        if options.get("unique") is False:
+            raise InvalidOptionError("unique_key", key, "omitted when `unique` is False")
+        unique = Unique()
+    return {"unique": unique, "unique_key": key}
+
+
+def unexpected_keyword_error(task: str, name: str, parameters: tuple[str, ...]) -> InvalidArgumentsError:
+    """Build the error for a keyword argument that the function does not accept, usually a misplaced option."""
+    match = closest_name(name, (*parameters, *_OPTION_NAMES))
+    if name in _TASK_ONLY_OPTIONS:
+        hint = _task_option_hint(name)
+    elif match in parameters:
+        hint = f"Did you mean `{match}`?"
+    elif match is not None:
+        hint = f"To set a job option, use `task.options({match}=...).enqueue(...)`."
+    else:
+        hint = f"Valid parameters: {', '.join(parameters) or 'none'}"
+    return InvalidArgumentsError(task, f"got an unexpected keyword argument {name!r}. {hint}", parameter=name)
+
+
+def _task_option_hint(name: str) -> str:
+    return f"Set it on the task instead: `@app.task({name}=...)`."
+
+
+def _parse_job_id(value: JobId | str) -> JobId:
+    try:
+        return JobId.parse(value)
+    except InvalidIdError as error:
+        hint = "Create job ids with `app.ajobs(queue).mint()` or `app.jobs(queue).mint()`."
+        raise InvalidIdError(value, f"{error.reason}. {hint}") from None
+
+
+def check_headers(value: object) -> dict[str, str]:
+    """Validate the `headers` option."""
+    if not isinstance(value, Mapping) or not all(_is_utf8(text) for pair in value.items() for text in pair):
+        raise InvalidOptionError("headers", value, "a mapping of strings to strings")
+    return {str.__str__(name): str.__str__(text) for name, text in value.items()}  # msgspec rejects subclasses.
+
+
+def _check_last_error(value: object) -> str | None:
+    if value is not None and not isinstance(value, str):
+        raise InvalidOptionError("last_error", value, 'a string such as "TimeoutError: no reply", or None')
+    return value and value[:_MAX_ERROR_LENGTH]
+
+
+def _is_utf8(value: object) -> bool:
+    if not isinstance(value, str):
+        return False
+    try:
+        value.encode()
+    except UnicodeEncodeError:
+        return False
+    return True
+
+
+# For each enqueue option, its `ResolvedOptions` field and the function that validates its value.
+_RESOLVERS: Final[Mapping[str, tuple[str, Callable[[Any], object]]]] = {
+    "lane": ("lane", lambda value: None if value is None else lane_name(value)),
+    "priority": ("priority", check_priority),
+    "delay": ("delay_ms", lambda value: None if value is None else to_ms("delay", value)),
+    "at": ("at_ms", lambda value: None if value is None else to_unix_ms("at", value)),
+    "job_id": ("job_id", _parse_job_id),
+    "max_attempts": ("max_attempts", check_max_attempts),
+    "timeout": ("timeout_ms", lambda value: to_ms("timeout", value, minimum=1)),
+    "expires_in": ("expires_in_ms", lambda value: None if value is None else to_ms("expires_in", value, minimum=1)),
+    "headers": ("headers", check_headers),
+    "tags": ("tags", check_tags),
+    "last_error": ("last_error", _check_last_error),
+    "on_commit": ("on_commit", check_on_commit),
+    "wait_for_capacity": (
+        "wait_for_capacity_ms",
+        lambda value: 0 if value is None else to_ms("wait_for_capacity", value),
+    ),
+}

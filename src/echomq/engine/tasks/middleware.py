@@ -1,0 +1,531 @@
+"""Hooks for enqueueing, execution, outcomes and the life cycle of worker processes."""
+
+import inspect
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack, contextmanager, nullcontext
+from typing import Any, ClassVar, Final, TypeVar
+
+import msgspec
+
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq._utils.declaration import Declaration
+from echomq._utils.introspection import get_signature
+from echomq._utils.redaction import HeuristicLogFilter
+from echomq.engine.tasks.context import Context
+from echomq.engine.tasks.message import Message, resolve_options
+from echomq.errors import EchoMQError, InvalidOptionError, PartialEnqueueError
+from echomq.protocol.ids import JobId
+from echomq.protocol.notices.records import DiscardReason, Subscription
+from echomq.transactions.selection import Deferral, OnCommit, Transactions, TransactionSource, missing_integration_error
+
+R = TypeVar("R")
+
+_ThreadAdapter = Callable[[Callable[..., Any]], Callable[..., Coroutine[Any, Any, Any]]]
+
+_HOOK_PARAMETERS: Final = {
+    "on_enqueue": ("request",),
+    "around_send": ("requests",),
+    "around": ("ctx",),
+    "around_async": ("ctx",),
+    "on_success": ("ctx", "result"),
+    "on_retry": ("ctx", "error"),
+    "on_failure": ("ctx", "error"),
+    "on_discard": ("job",),
+    "after_hooks": (),
+    "on_process_start": (),
+    "on_process_stop": (),
+}
+_CALLER_HOOKS: Final = ("on_enqueue", "around_send", "on_discard")
+_MAY_BE_ASYNC: Final = frozenset({"on_success", "on_retry", "on_failure"})
+
+_log: Final = logging.getLogger("echomq.middleware")
+_log.addFilter(HeuristicLogFilter())
+
+
+class DiscardedJob(msgspec.Struct, frozen=True):
+    """A job that ended without succeeding or failing, as passed to `Middleware.on_discard`.
+
+    Attributes:
+        job_id: The id that `on_enqueue` saw.
+        reason: Why the job was discarded.
+        detail: The reason given for a cancellation, the id of the job that a duplicate or superseded job yielded to, or
+            the error of a failed send. May be empty.
+        ctx: The context of the attempt, if a worker had claimed the job.
+        payload: The stored payload of a job without a `ctx` that was cancelled or removed by its id.
+    """
+
+    job_id: JobId
+    reason: DiscardReason
+    detail: str = ""
+    ctx: Context | None = None
+    payload: bytes | None = None
+
+
+class EnqueueRequest:
+    """A job that is about to be enqueued, as passed to `Middleware.on_enqueue` and `Middleware.around_send`.
+
+    Attributes:
+        job_id: The id that the job will have. When `around_send` exits, a duplicate has the id of the existing job.
+        task: The task name.
+        queue: The queue name.
+        lane: The job's lane, or None if it has none.
+        headers: The job's headers, which the hook can change. Keys and values must be strings.
+        schedule: The name of the schedule that created the job, if any.
+    """
+
+    __slots__ = (
+        "_decode_arguments",
+        "_deferral",
+        "_ignores_on_commit",
+        "_on_commit",
+        "headers",
+        "job_id",
+        "lane",
+        "queue",
+        "schedule",
+        "task",
+    )
+
+    def __init__(
+        self,
+        job_id: JobId,
+        task: str,
+        queue: str,
+        *,
+        lane: str | None,
+        headers: Mapping[str, str] | None,
+        on_commit: OnCommit,
+        decode_arguments: Callable[[], dict[str, Any]],
+        schedule: str | None = None,
+    ) -> None:
+        self.job_id = job_id
+        self.task = task
+        self.queue = queue
+        self.lane = lane
+        self.headers: dict[str, str] = dict(headers or ())
+        self._on_commit = on_commit
+        self._ignores_on_commit = True
+        self.schedule = schedule
+        self._decode_arguments = decode_arguments
+        self._deferral: Deferral | None = None
+
+    @property
+    def on_commit(self) -> OnCommit:
+        """The `on_commit` option of the call or the task, or None if neither sets it.
+
+        Without a database integration, a true value is an error unless an `on_enqueue` hook reads this or defers
+        the job.
+        """
+        self._ignores_on_commit = False
+        return self._on_commit
+
+    @property
+    def arguments(self) -> dict[str, Any]:
+        """A copy of the arguments by parameter name. Those that have no known name are listed under `"*"`.
+
+        Annotations are not applied, so an annotated UUID is a string and a dataclass is a dict.
+        """
+        return self._decode_arguments()
+
+    def defer(
+        self,
+        schedule: Callable[[Callable[[], None]], object],
+        *,
+        schedule_async: Callable[[Callable[[], None]], Awaitable[object]] | None = None,
+    ) -> None:
+        """Send the job later, for example with `request.defer(transaction.on_commit)`.
+
+        The arguments are already validated and serialized, and the caller still gets a handle with the job's id.
+        The jobs of an `enqueue_many` call stay together: if one is deferred, all are. Only the first `defer` of a call
+        takes effect, and only in `on_enqueue`. The job of a schedule cannot be deferred.
+
+        Args:
+            schedule: Called once, after all hooks have run, with a sync function that sends the jobs. That function
+                raises the same errors as `enqueue`. If it is never called, nothing is enqueued. After a rollback, drop
+                all references to it: until then, the handles report that the jobs are waiting for a commit.
+            schedule_async: Awaited in place of `schedule` if the caller awaits `aenqueue` or `aenqueue_many`.
+        """
+        self._deferral = self._deferral or Deferral(schedule, schedule_async)
+
+    def _finish(self, *, has_integration: bool) -> Deferral | None:
+        """Return the deferral that the hooks have asked for, and check that `on_commit` is not ignored."""
+        if self._on_commit and self._ignores_on_commit and self._deferral is None and not has_integration:
+            raise missing_integration_error(self._on_commit)
+        return self._deferral
+
+
+class Middleware:
+    """Base class for hooks. Override the ones you need, and register an instance with `EchoMQ.add_middleware`.
+
+    The middleware added first is outermost: its `on_enqueue`, `around` and `on_process_start` hooks run first, and its
+    other hooks last. One instance serves all threads of a process.
+
+    A job that `on_enqueue` has seen ends in `on_success`, `on_failure` or `on_discard`.
+
+    Attributes:
+        skips_schedules: Set it to True if `on_enqueue` and `around_send` have no use for the jobs of schedules.
+        is_async_safe: Set it to True if `on_enqueue`, `around_send` and `on_discard` never block or use the ORM.
+            Otherwise `aenqueue` runs in a thread in a Django project.
+
+    Example:
+        ```python
+        class Timing(Middleware):
+            @contextmanager
+            def around(self, ctx):
+                start = time.perf_counter()
+                yield
+                DURATIONS[ctx.task].observe(time.perf_counter() - start)
+        ```
+    """
+
+    skips_schedules: ClassVar[bool] = False
+    is_async_safe: ClassVar[bool] = False
+
+    def _before_enqueue(self) -> None:
+        """Run before an enqueue call first contacts the server. For the test isolation of integrations."""
+
+    def on_enqueue(self, request: EnqueueRequest) -> None:
+        """Inspect a job, add headers or defer it. Runs in the caller's thread or event loop, once per job.
+
+        No worker can start the job before this returns. An exception propagates to the caller, and nothing is enqueued.
+        For the job of a schedule, it runs in a thread of one worker, where an exception is only logged.
+        """
+
+    def around_send(self, requests: Sequence[EnqueueRequest]) -> AbstractContextManager[Any]:
+        """Return a context manager that wraps the sending of the jobs of one `enqueue` or `enqueue_many` call.
+
+        It can change each request's `headers` on entry. It sees the errors of the send but cannot suppress them.
+        For deferred jobs it runs when they are sent, with the context variables of the call.
+        """
+        return nullcontext()
+
+    def around(self, ctx: Context) -> AbstractContextManager[Any]:
+        """Return a context manager that wraps an attempt, in the thread, process or event loop that runs the task.
+
+        An exception, including `Snooze`, `Retry` or `Fail`, is treated as if the task had raised it. If the context
+        manager suppresses the task's exception, the job completes with None.
+        """
+        return nullcontext()
+
+    def around_async(self, ctx: Context) -> AbstractContextManager[Any] | AbstractAsyncContextManager[Any]:
+        """Replace `around` for async tasks. The context manager can be sync or async."""
+        return self.around(ctx)
+
+    def on_success(self, ctx: Context, result: Any) -> Awaitable[None] | None:
+        """Run after the server has recorded that a job completed. It runs like `on_failure`.
+
+        Args:
+            ctx: The context of the last attempt.
+            result: The task's return value, even if it is not stored. For a process task it is a decoded copy, or None
+                if it cannot be serialized. For a batch task it is the result of the job's item.
+        """
+        return None
+
+    def on_retry(self, ctx: Context, error: BaseException) -> Awaitable[None] | None:
+        """Run after an attempt has failed and the server has scheduled a retry. See `on_failure` for details."""
+        return None
+
+    def on_failure(self, ctx: Context, error: BaseException) -> Awaitable[None] | None:
+        """Run after a job has been dead-lettered for any reason other than cancellation or expiry.
+
+        Runs in the worker process: in a thread, or on the event loop if it is `async def`. Exceptions are logged.
+
+        Args:
+            ctx: The context of the last attempt.
+            error: The exception that ended the attempt. For a process task it is a copy. If there was none, because the
+                job's worker was killed, it is a `JobFailedError`.
+        """
+        return None
+
+    def on_discard(self, job: DiscardedJob) -> None:
+        """Run after a job has been cancelled, skipped or removed, has expired, or was not enqueued after all.
+
+        For a job that was not enqueued, it runs where `on_enqueue`, `around_send` or `cancel` ran. Otherwise it runs in
+        a thread of one worker, whichever process discarded the job. Exceptions are logged.
+        """
+
+    def after_hooks(self) -> None:
+        """Run in a worker's thread to close its connections: after sync hooks outside an attempt, and before a fork."""
+
+    def on_process_start(self) -> None:
+        """Run in each worker process and each task process before its first job. Exceptions are logged."""
+
+    def on_process_stop(self) -> None:
+        """Run in each worker process and each task process that stops gracefully. Exceptions are logged."""
+
+
+class MiddlewareStack:
+    """The middleware of an application, outermost first. Internal."""
+
+    __slots__ = (
+        "_enqueue_hooks",
+        "_items",
+        "_may_block",
+        "_prepare_hooks",
+        "_send_hooks",
+        "_thread_adapter",
+        "has_producer_hooks",
+        "outbox_databases",
+        "subscription",
+        "transactions",
+    )
+
+    def __init__(self) -> None:
+        self._items: list[tuple[Middleware, Declaration]] = []
+        self._prepare_hooks: list[Callable[[], None]] = []
+        self._enqueue_hooks: list[Callable[[EnqueueRequest], None]] = []
+        self._send_hooks: list[Callable[[Sequence[EnqueueRequest]], AbstractContextManager[Any]]] = []
+        self._may_block = False
+        self._thread_adapter: _ThreadAdapter | None = None
+        self.has_producer_hooks = False
+        self.outbox_databases: list[Callable[[], Any]] = []
+        self.transactions = Transactions()
+        self.subscription = Subscription()
+        """The notices that the server has to keep for the hooks."""
+
+    def __iter__(self) -> Iterator[Middleware]:
+        return (middleware for middleware, _ in self._items)
+
+    def add(self, middleware: Middleware) -> None:
+        """Add middleware, or raise `InvalidOptionError` if one of its hooks is invalid."""
+        if not isinstance(middleware, Middleware):
+            raise InvalidOptionError("middleware", middleware, "an instance of a `Middleware` subclass")
+        for name in _HOOK_PARAMETERS:
+            if _overrides(middleware, name):
+                _check_hook(middleware, name)
+        self._items = Declaration.of(type(middleware)).add_to(self._items, middleware)
+        self._enqueue_hooks, self._send_hooks = self.hooks("on_enqueue"), self.hooks("around_send")
+        self._prepare_hooks = self.hooks("_before_enqueue")
+        self.transactions = Transactions([item for item in self if isinstance(item, TransactionSource)])
+        self.find_outbox_databases()
+        self.subscription = Subscription(ticks=bool(self._for_ticks()), discards=bool(self.hooks("on_discard")))
+        self.has_producer_hooks = bool(
+            self._prepare_hooks
+            or self._enqueue_hooks
+            or self._send_hooks
+            or self.subscription.discards
+            or self.transactions.sources
+        )
+        self._may_block = any(
+            _overrides(item, name) for item in self if not item.is_async_safe for name in _CALLER_HOOKS
+        )
+
+    def find_outbox_databases(self) -> None:
+        """Update `outbox_databases`, the factories of the databases in which the middleware stores jobs."""
+        self.outbox_databases = [create for source in self.transactions.sources for create in source.outbox_databases()]
+
+    def set_thread_adapter(self, adapter: _ThreadAdapter) -> None:
+        """Set a function like `sync_to_async`, for a framework that forbids blocking calls on the event loop."""
+        self._thread_adapter = adapter
+
+    @property
+    def in_thread(self) -> _ThreadAdapter | None:
+        """The adapter through which async code must make a sync enqueue, or None if the hooks can run on its loop."""
+        return self._thread_adapter if self._may_block else None
+
+    def hooks(self, name: str, *, inherited_from: str | None = None) -> list[Callable[..., Any]]:
+        """Return the hook `name` of all middleware that overrides it or `inherited_from`, outermost first."""
+        return [
+            getattr(middleware, name)
+            for middleware in self
+            if _overrides(middleware, name) or _overrides(middleware, inherited_from or name)
+        ]
+
+    def origins(self, *hooks: str) -> dict[str, str]:
+        """Map the class name of all middleware that overrides one of `hooks` to the module whose import added it."""
+        return {
+            type(middleware).__qualname__: module
+            for middleware, (_, module, _) in self._items
+            if any(_overrides(middleware, name) for name in hooks)
+            or ("on_enqueue" in hooks and isinstance(middleware, TransactionSource))
+        }
+
+    @contextmanager
+    def minting(self, messages: Sequence[Message[Any]]) -> Iterator[None]:
+        """Wrap the minting of the ids for `run_enqueue_hooks`.
+
+        Minting may need the server. If it fails, the hooks see a failed send of jobs that have placeholder ids.
+        """
+        for hook in self._prepare_hooks:
+            hook()
+        try:
+            yield
+        except EchoMQError:
+            first = JobId.smallest_at(SYSTEM_CLOCK.unix_ms()).snowflake + SYSTEM_RANDOM.below(2**22)
+            with_ids = [
+                message.with_options(job_id=message.options.job_id or JobId.from_snowflake(first + index))
+                for index, message in enumerate(messages)
+            ]
+            with self.run_send_hooks(self.run_enqueue_hooks(with_ids)[0]):
+                raise
+
+    def run_enqueue_hooks(self, messages: Sequence[Message[R]]) -> tuple[list[Message[R]], Deferral | None]:
+        """Return messages that have ids with their final headers, and the deferral if they have to wait."""
+        has_integration = bool(self.transactions.sources)
+        deferral = self._find_transaction(messages) if has_integration else None
+        if not self._enqueue_hooks and not any(message.options.on_commit for message in messages):
+            return list(messages), deferral
+        results: list[Message[R]] = []
+        seen: list[Message[R]] = []
+        with self.reporting_unsent(seen):
+            for message in messages:
+                seen.append(message)
+                request = _request_for(message)
+                for hook in self._enqueue_hooks:
+                    hook(request)
+                deferral = deferral or request._finish(has_integration=has_integration)  # noqa: SLF001 - hidden from hooks only
+                results.append(_with_headers(message, request.headers))
+        return results, deferral
+
+    def _find_transaction(self, messages: Sequence[Message[Any]]) -> Deferral | None:
+        """The jobs of one call stay together, so the most specific `on_commit` applies to all."""
+        values = {message.options.on_commit for message in messages}
+        if len(named := values - {True, None, False}) > 1:
+            raise InvalidOptionError("on_commit", named, "the same transaction for all jobs of a call")
+        return self.transactions.find(next((each for each in (*named, True, None) if each in values), False))
+
+    @contextmanager
+    def run_send_hooks(self, messages: Sequence[Message[R]]) -> Iterator[tuple[Sequence[Message[R]], list[JobId]]]:
+        """Yield the messages with their final headers, and a list to which the caller adds the ids of the sent jobs.
+
+        Reports a job as discarded if the caller adds another id for it, or if an exception comes first.
+        """
+        job_ids: list[JobId] = []
+        if not (self._send_hooks or self.subscription.discards):
+            yield messages, job_ids
+            return
+        requests = [_request_for(message) for message in messages] if self._send_hooks else []
+        failure, is_sending = None, False
+        try:
+            with ExitStack() as stack:
+                try:
+                    final = messages
+                    if requests:
+                        for hook in self._send_hooks:
+                            stack.enter_context(hook(requests))
+                        final = [*map(_with_headers, messages, [request.headers for request in requests])]
+                    is_sending = True
+                    yield final, job_ids
+                except BaseException as error:
+                    failure = error
+                    raise
+                for request, job_id in zip(requests, job_ids, strict=False):
+                    request.job_id = job_id
+        finally:
+            if failure is not None and not job_ids:
+                self._report_unsent(messages, failure, may_be_stored=is_sending)
+            for message, job_id in zip(messages, job_ids, strict=False):
+                self._report_duplicate(message, job_id)
+        if failure is not None:  # A hook suppressed it, but there are no handles to return.
+            raise failure
+
+    @contextmanager
+    def run_tick_hooks(self, request: EnqueueRequest) -> Iterator[None]:
+        """Run `on_enqueue` for the job of a schedule, and wrap its release in `around_send`."""
+        interested = self._for_ticks()
+        for middleware in interested:
+            middleware.on_enqueue(request)
+        with ExitStack() as stack:
+            for middleware in interested:
+                stack.enter_context(middleware.around_send([request]))
+            yield
+
+    def run_discard_hooks(self, job: DiscardedJob) -> None:
+        """Run `on_discard` in this thread, and log its exceptions."""
+        for hook in reversed(self.hooks("on_discard")):
+            try:
+                hook(job)
+            except Exception:
+                _log.exception("Ignoring an exception from %s for job %s", hook.__qualname__, job.job_id)
+
+    @contextmanager
+    def reporting_unsent(self, messages: Sequence[Message[Any]]) -> Iterator[None]:
+        """Report the jobs as discarded if the block, which does not send them, raises an exception."""
+        try:
+            yield
+        except BaseException as error:
+            self._report_unsent(messages, error, may_be_stored=False)
+            raise
+
+    def _report_unsent(self, messages: Sequence[Message[Any]], error: BaseException, *, may_be_stored: bool) -> None:
+        """Run `on_discard` for the jobs that an exception has kept from being enqueued."""
+        if not self.subscription.discards:
+            return
+        results: Sequence[Any] = [None] * len(messages)
+        if may_be_stored and isinstance(error, PartialEnqueueError):
+            results, error = error.results, error.cause
+        # Other exceptions, such as a cancellation, can interrupt a send at any point.
+        is_unknown = may_be_stored and (not isinstance(error, EchoMQError) or error.is_outcome_unknown)
+        reason = DiscardReason.UNCONFIRMED if is_unknown else DiscardReason.NOT_SENT
+        for message, handle in zip(messages, results, strict=True):
+            if handle is None:
+                self.run_discard_hooks(DiscardedJob(id_of(message), reason, f"{type(error).__name__}: {error}"))
+            else:
+                self._report_duplicate(message, handle.job_id)
+
+    def _report_duplicate(self, message: Message[Any], actual_id: JobId) -> None:
+        """Run `on_discard` if sending a job has returned another one, which holds its unique key."""
+        if actual_id != id_of(message):
+            self.run_discard_hooks(DiscardedJob(id_of(message), DiscardReason.DUPLICATE, actual_id))
+
+    def _for_ticks(self) -> list[Middleware]:
+        return [
+            middleware
+            for middleware in self
+            if not middleware.skips_schedules
+            and (_overrides(middleware, "on_enqueue") or _overrides(middleware, "around_send"))
+        ]
+
+
+def id_of(message: Message[Any]) -> JobId:
+    """Return the id of a message that has been given one for the hooks."""
+    assert message.options.job_id is not None
+    return message.options.job_id
+
+
+def _request_for(message: Message[Any]) -> EnqueueRequest:
+    definition, options = message.definition, message.options
+    return EnqueueRequest(
+        id_of(message),
+        definition.name,
+        definition.queue,
+        lane=options.lane,
+        headers=options.headers,
+        on_commit=options.on_commit,
+        decode_arguments=lambda: definition.schema.arguments(definition.encoding).decode_untyped(message.arguments),
+    )
+
+
+def _with_headers(message: Message[R], headers: dict[str, str]) -> Message[R]:
+    if headers == (message.options.headers or {}):
+        return message
+    return msgspec.structs.replace(message, options=resolve_options(message.options, {"headers": headers}))
+
+
+def _overrides(middleware: Middleware, name: str) -> bool:
+    return getattr(type(middleware), name) is not getattr(Middleware, name)
+
+
+def _check_hook(middleware: Middleware, name: str) -> None:
+    hook, parameters = getattr(middleware, name), _HOOK_PARAMETERS[name]
+    label = f"{type(middleware).__name__}.{name}"
+    is_around = name.startswith("around")
+    if name == "around" and inspect.isasyncgenfunction(inspect.unwrap(hook)):
+        raise InvalidOptionError(label, "an async function", "sync. Name it `around_async` to wrap async tasks")
+    if name == "around_send" and inspect.isasyncgenfunction(inspect.unwrap(hook)):
+        raise InvalidOptionError(label, "an async function", "sync, because it also wraps sync calls")
+    if inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
+        decorator = "@contextmanager" if inspect.isgeneratorfunction(hook) else "@asynccontextmanager"
+        expected = f"decorated with `{decorator}`" if is_around else "a method with no `yield`"
+        raise InvalidOptionError(label, "a generator function", expected)
+    if inspect.iscoroutinefunction(hook) and name not in _MAY_BE_ASYNC:
+        expected = "a function that returns a context manager" if is_around else "a sync method"
+        raise InvalidOptionError(label, "a coroutine function", expected)
+    try:
+        get_signature(hook).bind(*parameters)
+    except TypeError:
+        expected = f"a method that takes {', '.join(parameters) or 'no arguments'}"
+        raise InvalidOptionError(label, str(get_signature(hook)), expected) from None
+    except ValueError:  # Some built-in callables have no signature.
+        pass

@@ -1,0 +1,108 @@
+"""`Unique`: when two jobs of a task count as duplicates, and for how long."""
+
+import hashlib
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Literal
+from uuid import UUID
+
+import msgspec
+
+from echomq._utils.validation import Duration, check_parameter_names, to_ms
+from echomq.errors import InvalidOptionError
+from echomq.protocol import UniqueKey, UniqueRule
+from echomq.protocol.enqueue.calls import MAX_HOLD_MS
+from echomq.serialization.encryption import Keyring
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Unique:
+    """Drop a job if an equivalent one exists, and return the handle of that one. `unique=True` means `Unique()`.
+
+    Jobs are equivalent if they have the same task, queue, lane and arguments. The enqueue option `unique_key` replaces
+    the arguments in that comparison. A job that is dead or was deleted never blocks another one. A duplicate can bring
+    the existing job forward and raise its priority. Durations are seconds or a timedelta.
+
+    Attributes:
+        by: The names of the arguments to compare. Defaults to all of them. An empty list compares none.
+        until: How long a job blocks its duplicates: until it has `"finished"`, including its retries, or until it has
+            first `"started"`. Defaults to `"finished"`, or to `"started"` with `debounce`.
+        period: Also block duplicates for this long after the job was enqueued, even if it has completed.
+        debounce: Delay the job by this long. Until it starts, a duplicate replaces its arguments and resets the delay.
+            After that, a duplicate is a new job, which waits for the running attempt and replaces any retries.
+        max_delay: With `debounce`, the longest total delay. Defaults to no limit.
+
+    Raises:
+        InvalidOptionError: A value is invalid, or contradicts another one.
+    """
+
+    by: Sequence[str] | None = None
+    until: Literal["started", "finished"] | None = None
+    period: Duration | None = None
+    debounce: Duration | None = None
+    max_delay: Duration | None = None
+
+    period_ms: int | None = field(init=False, repr=False)
+    debounce_ms: int | None = field(init=False, repr=False)
+    max_delay_ms: int | None = field(init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        if self.by is not None:
+            if not isinstance(self.by, list | tuple) or not all(isinstance(name, str) for name in self.by):
+                raise InvalidOptionError("by", self.by, 'a list of parameter names, such as ["user_id"]')
+            object.__setattr__(self, "by", tuple(self.by))
+        if self.until not in (None, "started", "finished"):
+            raise InvalidOptionError("until", self.until, "'started' or 'finished'")
+        for name in ("period", "debounce", "max_delay"):
+            object.__setattr__(self, f"{name}_ms", _hold_ms(name, getattr(self, name)))
+        self._check_debounce()
+
+    def _check_debounce(self) -> None:
+        if self.debounce_ms is None:
+            if self.max_delay is not None:
+                raise InvalidOptionError("max_delay", self.max_delay, "omitted unless `debounce` is set")
+            return
+        hint = "A job that has started cannot take new arguments, so the latest ones would be lost."
+        if self.until == "finished":
+            raise InvalidOptionError("until", self.until, "omitted when `debounce` is set", hint=hint)
+        if self.period is not None:
+            raise InvalidOptionError("period", self.period, "omitted when `debounce` is set", hint=hint)
+        if self.max_delay_ms is not None and self.max_delay_ms < self.debounce_ms:
+            raise InvalidOptionError("max_delay", self.max_delay, f"at least `debounce` ({self.debounce_ms / 1000:g}s)")
+
+    def check_parameters(self, task: str, names: Sequence[str]) -> None:
+        """Raise `InvalidOptionError` unless `by` only lists some of these parameter names. Internal."""
+        check_parameter_names("by", self.by or (), task, names)
+
+    def build_key(self, task: str, lane: str | None, identity: str | bytes, keyring: Keyring) -> UniqueKey:
+        """Return the key of a job, given the caller's key or the arguments in canonical form. Internal."""
+        digest = hashlib.sha256(msgspec.msgpack.encode([task, lane, identity])).hexdigest()[:32]
+        rule = UniqueRule(self.until or "finished") if self.debounce_ms is None else UniqueRule.DEBOUNCE
+        return UniqueKey(keyring.hash(digest), rule, self.period_ms or 0, self.max_delay_ms, plain_id=digest)
+
+
+def check_unique(value: object) -> Unique | None:
+    """Validate the `unique` option."""
+    if isinstance(value, Unique):
+        return value
+    if value is not None and not isinstance(value, bool):
+        hint = "To choose the key, use `task.options(unique_key=...)`." if isinstance(value, str) else ""
+        raise InvalidOptionError("unique", value, "True, False or a `Unique(...)`", hint=hint)
+    return Unique() if value else None
+
+
+def check_unique_key(value: object) -> str | None:
+    """Validate the `unique_key` option, and return it as a string."""
+    if value is None:
+        return None
+    if isinstance(value, bool) or not isinstance(value, str | int | UUID) or value == "":
+        raise InvalidOptionError("unique_key", value, "a non-empty string, an integer or a UUID")
+    return str(value).encode(errors="backslashreplace").decode()
+
+
+def _hold_ms(name: str, value: Duration | None) -> int | None:
+    if value is None:
+        return None
+    if (duration_ms := to_ms(name, value, minimum=1)) > MAX_HOLD_MS:
+        raise InvalidOptionError(name, value, "at most 31 years")
+    return duration_ms

@@ -1,0 +1,295 @@
+"""Import an application's tasks, look them up by name, and decode job payloads into calls."""
+
+import importlib
+import pkgutil
+import sys
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+import msgspec
+
+from echomq._utils.declaration import Declaration
+from echomq._utils.redaction import ALL_ARGUMENTS
+from echomq._utils.validation import check_number
+from echomq.engine.tasks.arguments import ArgumentCodec, Arguments
+from echomq.engine.tasks.context import DependencyOverrides
+from echomq.engine.tasks.definition import TaskDefaults, TaskDefinition, check_defaults, define_reference
+from echomq.engine.tasks.options.naming import check_task_name, script_module_name
+from echomq.engine.tasks.signature import InjectedParameter
+from echomq.engine.tasks.task import Task
+from echomq.errors import InvalidOptionError, InvalidTaskError, UnknownTaskError, ValidationError
+from echomq.protocol.keys import check_queue
+from echomq.serialization.encryption import NO_KEYS, Keyring
+from echomq.serialization.envelope import Envelope, decode_envelope
+from echomq.serialization.tags import TypeRegistry
+
+# These import test libraries or run a program.
+_SKIPPED: Final = frozenset({"tests", "test", "conftest", "migrations", "__main__"})
+
+
+class TaskRequest(msgspec.Struct, frozen=True):
+    """A decoded payload: the task to run, its validated arguments and the per-job options. Internal."""
+
+    definition: TaskDefinition
+    envelope: Envelope
+    codec: ArgumentCodec
+    arguments: Arguments
+    timeout_ms: int | None
+    """The job's timeout, falling back to the task's. None means no limit."""
+
+    @property
+    def grace_ms(self) -> int | None:
+        """The time from the timeout to the hard timeout, or None if neither the job nor the task sets it."""
+        return self.definition.grace_ms if self.envelope.grace_ms is None else self.envelope.grace_ms
+
+    @property
+    def max_attempts(self) -> int | None:
+        """The job's attempt limit, falling back to the task's. None means the worker's."""
+        return self.envelope.max_attempts or self.definition.policy.max_attempts
+
+    @property
+    def injected(self) -> tuple[InjectedParameter, ...]:
+        """The parameters that the worker must supply."""
+        return self.codec.injected
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The headers that the job was enqueued with."""
+        return self.envelope.headers or {}
+
+    def to_call_args(self, injected: Mapping[str, object]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return `(args, kwargs)` for the function, given the value of each injected parameter by name."""
+        return self.codec.to_call_args(self.arguments, injected)
+
+
+class TaskRegistry:
+    """The tasks of an application. Register all tasks before starting a worker.
+
+    Attributes:
+        defaults: The options of tasks that do not set their own.
+        dependency_overrides: The replacements for providers, which workers read when they start.
+        keyring: The application's encryption keys.
+        on_replace: Called with the declaration of a task that was redefined, that task and its replacement.
+        types: The classes that were registered with `EchoMQ.register_type`.
+    """
+
+    __slots__ = (
+        "_by_name",
+        "_modules",
+        "_packages",
+        "_queues",
+        "_references",
+        "_tasks",
+        "defaults",
+        "dependency_overrides",
+        "keyring",
+        "on_replace",
+        "types",
+    )
+
+    def __init__(self, defaults: TaskDefaults | None = None, keyring: Keyring = NO_KEYS) -> None:
+        self.keyring = keyring
+        self.defaults = check_defaults({} if defaults is None else defaults)
+        self.dependency_overrides: DependencyOverrides = {}
+        self.types = TypeRegistry()
+        self.on_replace: Callable[[Declaration, Task[..., Any], Task[..., Any]], None] = lambda *_: None
+        self._tasks: dict[Task[..., Any], Declaration] = {}
+        self._by_name: dict[str, Task[..., Any]] = {}  # Includes aliases.
+        self._modules: dict[str, str] = {}  # The name under which each file was imported.
+        self._packages: list[tuple[str, str | None]] = []
+        self._references: dict[tuple[str, str, int], TaskDefinition] = {}
+        self._queues: set[str] = set()
+
+    def __iter__(self) -> Iterator[Task[..., Any]]:
+        return iter(tuple(self._tasks))
+
+    def __len__(self) -> int:
+        return len(self._tasks)
+
+    @property
+    def names(self) -> frozenset[str]:
+        """The names and aliases of the registered tasks."""
+        return frozenset(self._by_name)
+
+    @property
+    def queues(self) -> frozenset[str]:
+        """The default queues of the registered tasks, and those passed to `add_queue`. Internal."""
+        return frozenset(task.definition.queue for task in self) | self._queues
+
+    @property
+    def used_queues(self) -> frozenset[str]:
+        """`queues`, and the other queues that this process has routed a registered task to. Internal."""
+        definitions = [task.definition for task in self]
+        definitions += [reference for reference in list(self._references.values()) if reference.name in self._by_name]
+        return frozenset(queue for definition in definitions for queue in (definition.queue, *definition.by_queue))
+
+    def add(self, task: Task[..., Any]) -> None:
+        """Register a task, or replace it if its notebook cell or module runs again. Internal.
+
+        Raises:
+            InvalidTaskError: Its name or one of its aliases is taken.
+        """
+        self._check_imported_once(task)
+        declaration = Declaration.of(task.definition.function)
+        replaced = {self._by_name[name]: name for name in task.definition.names if name in self._by_name}
+        for old, name in replaced.items():
+            if not declaration.replaces(self._tasks[old]):
+                raise InvalidTaskError(task.name, _describe_duplicate(name, old, task))
+        self._check_shared_limit(task, replaced)
+        self._tasks[task] = declaration
+        self._by_name.update(dict.fromkeys(task.definition.names, task))
+        for old in replaced:
+            self._by_name = {name: other for name, other in self._by_name.items() if other is not old}
+            self.on_replace(self._tasks.pop(old), old, task)
+
+    def find(self, name: str) -> Task[..., Any] | None:
+        """Return the task with this name or alias, or None."""
+        return self._by_name.get(check_task_name(name))
+
+    def get(self, name: str) -> Task[..., Any]:
+        """Return the task with this name or alias, or raise `UnknownTaskError`."""
+        task = self._by_name.get(name)
+        if task is not None:
+            return task
+        reason = "is not registered; check that its module is imported"
+        function = name.rpartition(".")[2]
+        if moved := [task.name for task in self if task.name.rpartition(".")[2] == function]:
+            reason += f", or add the name to the `aliases` of {' or '.join(moved[:3])}"
+        raise UnknownTaskError(name, reason)
+
+    def reference(self, name: str, *, queue: str, version: int) -> TaskDefinition:
+        """Return the definition for `EchoMQ.task_by_name`. Cached, because its codecs are slow to build. Internal."""
+        key = (check_task_name(name), check_queue(queue), check_number("version", version, minimum=1))
+        if key not in self._references:
+            reference = define_reference(name, queue=queue, version=version, types=self.types, defaults=self.defaults)
+            reference = replace(reference, keyring=self.keyring, find_secret_paths=self.find_secret_paths)
+            self._references.setdefault(key, reference)
+        return self._references[key]
+
+    def find_secret_paths(self, name: str) -> tuple[str, ...]:
+        """Return the `secret_paths` of a registered task. One with invalid annotations hides everything. Internal."""
+        try:
+            return () if (task := self._by_name.get(name)) is None else task.definition.secret_paths
+        except InvalidTaskError:
+            return (ALL_ARGUMENTS,)
+
+    def owns(self, definition: TaskDefinition) -> bool:
+        """Return whether the definition is that of a registered task or of a reference, on any queue. Internal."""
+        known = [*(task.definition for task in self), *self._references.values()]
+        return any(map(definition.is_same_task, known))
+
+    def add_queue(self, queue: str) -> None:
+        """Have workers consume a queue by default although no task declares it. Internal."""
+        self._queues.add(check_queue(queue))
+
+    def add_package(self, package: str, module: str | None) -> None:
+        """Record a package for `load` to search. See `EchoMQ.discover`. Internal."""
+        self._packages.append((package, module))
+
+    def load(self) -> None:
+        """Import the task modules of the packages passed to `EchoMQ.discover`. Import errors propagate."""
+        while self._packages:
+            entry = self._packages[0]
+            _import_task_modules(*entry)
+            self._packages = [other for other in self._packages if other != entry]
+
+    def check(self) -> None:
+        """Import the discovered modules and resolve all forward references, or raise `InvalidTaskError`. Internal."""
+        self.load()
+        for task in self:
+            task.definition.schema.arguments(task.definition.encoding)
+
+    def find_errors(self) -> Iterator[ValidationError]:
+        """Like `check`, but yield every error. An invalid decorator still ends the import of its package. Internal."""
+        for package, module in self._packages:
+            try:
+                _import_task_modules(package, module)
+            except ValidationError as error:
+                yield ValidationError(f"Cannot import {package}: {error}")
+        for task in self:
+            yield from task.definition.schema.find_errors()
+
+    def decode(self, payload: bytes | None) -> TaskRequest:
+        """Decode and validate a payload, upgrading it if it has an older version.
+
+        Raises:
+            DecodeError: The payload is invalid. Retrying cannot help.
+            SignatureMismatchError: The arguments do not fit this release of the task. Another worker may accept them.
+            UnknownTaskError: The task or version is not registered here. Another worker may have it.
+            InvalidTaskError: The task's annotations cannot be resolved.
+        """
+        envelope, encoding = decode_envelope(payload)
+        definition = self.get(envelope.task).definition
+        codec = definition.schema.arguments(encoding)
+        arguments = envelope.arguments(encoding)
+        if envelope.v != definition.version:
+            # The arguments of a newer version may not decode here, but that must not dead-letter the job.
+            untyped = {} if envelope.v > definition.version else codec.decode_untyped(arguments)
+            arguments = codec.encode_untyped(definition.upgrades.apply(untyped, envelope.v))
+        return TaskRequest(
+            definition, envelope, codec, codec.decode(arguments), envelope.timeout_ms or definition.timeout_ms
+        )
+
+    def _check_shared_limit(self, task: Task[..., Any], replaced: Container[Task[..., Any]]) -> None:
+        if (limit := task.definition.limit) is None:
+            return
+        for other in self:
+            theirs = None if other in replaced else other.definition.limit
+            if theirs is None or (theirs.name or other.name) != (limit.name or task.name):
+                continue
+            shared = f"its limit has the same name as that of {other.name}"
+            if replace(theirs, key=limit.key, name=limit.name) != limit:
+                raise InvalidTaskError(task.name, f"{shared}, so the two may only differ in `key`")
+            if other.definition.queue != task.definition.queue:
+                raise InvalidTaskError(task.name, f"{shared}. Put the two on one queue, or use separate names.")
+
+    def _check_imported_once(self, task: Task[..., Any]) -> None:
+        """Reject a second import of a file, which would duplicate its tasks and schedules under other names."""
+        module = task.definition.function.__module__
+        file = getattr(sys.modules.get(module), "__file__", None)
+        if file is not None and (first := self._modules.setdefault(file, module)) != module:
+            reason = f"{file} was imported twice, as {first} and {module}. Import it under one name."
+            raise InvalidTaskError(task.name, reason)
+
+
+def _describe_duplicate(name: str, existing: Task[..., Any], new: Task[..., Any]) -> str:
+    first, second = existing.definition.location, new.definition.location
+    if name != existing.name or name != new.name:
+        return f"the name {name} is also used by task {existing.name} at {first}. Remove it from `aliases`."
+    if first == second:
+        return f"the function at {first} is already registered. To register it again, pass a different `name=`."
+    return f"defined at both {first} and {second}. Rename one of them with `name=`."
+
+
+def check_import_path(option: str, value: str) -> str:
+    """Return a valid dotted module name, or raise `InvalidOptionError`."""
+    if not isinstance(value, str) or not all(part.isidentifier() for part in value.split(".")):
+        raise InvalidOptionError(option, value, "an import path such as 'shop.orders'")
+    return value
+
+
+def _import_task_modules(package: str, module: str | None) -> None:
+    """Import `package` and its submodules that are named `module` or are inside a package of that name.
+
+    None imports every submodule. Exceptions raised by the imports propagate.
+    """
+    script = script_module_name(vars(sys.modules["__main__"]))
+    if package == script:
+        return
+    path = getattr(importlib.import_module(package), "__path__", ())
+    for name in _walk(package, path):
+        # The running script has already registered its tasks.
+        if name != script and (module is None or module in name.split(".")):
+            importlib.import_module(name)
+
+
+def _walk(package: str, path: Iterable[str]) -> Iterator[str]:
+    """Yield the submodules at any depth. Unlike `pkgutil.walk_packages`, this does not import them."""
+    for finder, child, is_package in pkgutil.iter_modules(path):
+        if child in _SKIPPED or child.startswith("test_") or not child.isidentifier():
+            continue
+        name = f"{package}.{child}"
+        yield name
+        if is_package and (spec := finder.find_spec(name, None)) is not None:
+            yield from _walk(name, spec.submodule_search_locations or ())

@@ -1,0 +1,1 @@
+"""Fetches jobs, runs them, renews their leases and acknowledges their outcomes."""

@@ -1,0 +1,645 @@
+"""Acknowledges finished attempts in batches.
+
+Completions that arrive within `batch_window` share one `complete_recorded` call, which also adds them to the history.
+Other acks are pipelined with it. The next batch accumulates while one is in flight. `AckDelay` lengthens the window for
+completions that nothing waits for.
+
+After a connection or server-wide error, a batch is retried with backoff for as long as its leases are valid. Fencing
+tokens make this safe. If a reply was lost and the retry is then rejected, the first try probably succeeded, and the ack
+is counted as unconfirmed.
+
+Any other error may be caused by one corrupt job. The batch is bisected to isolate that job's ack, which is then retried
+separately.
+"""
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Sequence
+from math import inf
+from typing import Final, Protocol, assert_never
+
+from msgspec import Struct
+
+from echomq._utils.backoff import ExponentialBackoff, backoff_delay_ms
+from echomq._utils.clock import Clock, RandomSource
+from echomq._utils.errors import UnexpectedReplyError, WrongTypeError
+from echomq._utils.event_loop import wait_event
+from echomq._utils.log_throttle import LogThrottle
+from echomq._utils.text import pluralize
+from echomq.engine.worker.ack.delay import MAX_ACK_DELAY_S, AckDelay
+from echomq.engine.worker.attempt.outcome import (
+    AckAction,
+    BlockAction,
+    BuryAction,
+    DeferAction,
+    ReleaseAction,
+    RetryAction,
+)
+from echomq.engine.worker.job import ActiveJob, ActiveJobSet
+from echomq.engine.worker.log import LOG, log_ack, log_completed_jobs, log_job_event
+from echomq.engine.worker.metrics import QueueMetrics
+from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.service import MAX_OUTAGE_BACKOFF_MS, Service
+from echomq.engine.worker.shutdown import ShutdownReportBuilder
+from echomq.engine.worker.stats import WorkerStats
+from echomq.errors import ConnectionFailedError, EchoMQError, ServerError, ValidationError, parse_dead_reason
+from echomq.events.worker import EventPublisher
+from echomq.history.recorder import HistoryWriter
+from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Scheduled, Stale
+from echomq.protocol.ack.calls import complete
+from echomq.protocol.ack.records import Delayed, Released
+from echomq.protocol.attempt.calls import get_attempt_info
+from echomq.protocol.attempt.records import AttemptInfo
+from echomq.protocol.gates.calls import block
+from echomq.protocol.ids import JobId
+from echomq.protocol.results.calls import save_failures
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.steps.calls import suspend
+from echomq.protocol.steps.records import Suspension
+from echomq.queues.consumer_aio import AsyncConsumerClient
+
+MAX_ACK_BATCH_BYTES: Final = 4 * 1024 * 1024
+"""The maximum total size of the results in a batch. A larger result is sent on its own."""
+
+_INITIAL_BACKOFF_MS: Final = 50
+_MAX_BACKOFF_MS: Final = 5_000
+
+AckVerdict = Completed | Gone | Stale | Corrupt | Scheduled | Dead | Released | Delayed
+
+
+class PendingAck(Struct, eq=False):
+    """An acknowledgement that the server has not confirmed yet.
+
+    Attributes:
+        job: The attempt being acknowledged.
+        action: What the server should do with the job.
+        is_recorded: Whether the ack has received a verdict or has been abandoned.
+        maybe_delivered: Whether an earlier try may have reached the server.
+        rejections: How many error replies the ack has received when sent on its own.
+        log_throttle: Throttles the logging of those errors.
+    """
+
+    job: ActiveJob
+    action: AckAction
+    is_recorded: bool = False
+    maybe_delivered: bool = False
+    rejections: int = 0
+    log_throttle: LogThrottle | None = None
+
+    @property
+    def is_final(self) -> bool:
+        """Whether it reports a failure that is not retried."""
+        if isinstance(self.action, RetryAction):
+            return self.job.is_last_attempt and self.action.wait is None
+        return isinstance(self.action, BuryAction)
+
+
+class AckListener(Protocol):
+    """Receives notifications about the acknowledgements of a queue."""
+
+    def acks_flushed(self, acks: Sequence[PendingAck]) -> None:
+        """A batch has been sent, so `Acker.pending_count` may have dropped."""
+
+    def job_scheduled(self, job_id: JobId, delay_ms: int) -> None:
+        """A job has been retried or deferred."""
+
+    def jobs_completed(self, jobs: Sequence[ActiveJob]) -> None:
+        """Jobs have been completed."""
+
+    def job_failed(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> None:
+        """A job has been retried or dead-lettered."""
+
+
+class Acker(Service):
+    """Batches, sends and retries the acknowledgements of one queue.
+
+    Args:
+        jobs: The client for the queue.
+        recorder: Receives every verdict and error.
+        options: The worker's options.
+        listener: Notified of each batch.
+        history: Encodes the history records.
+        clock: Source of monotonic time.
+        rng: Source of jitter.
+        delay: Selects the completions that may wait longer than `batch_window`. By default, none may.
+    """
+
+    def __init__(
+        self,
+        jobs: AsyncConsumerClient,
+        recorder: "AckRecorder",
+        options: WorkerOptions,
+        listener: AckListener,
+        *,
+        history: HistoryWriter,
+        clock: Clock,
+        rng: RandomSource,
+        delay: AckDelay | None = None,
+    ) -> None:
+        super().__init__("acker")
+        self._jobs = jobs
+        self.recorder = recorder
+        self._history = history
+        self._batch_window_s = options.batch_window_ms / 1000
+        self._delay = delay if options.batch_window_ms else None
+        self._loop = asyncio.get_running_loop()
+        self._clock = clock
+        self._rng = rng
+        self._listener = listener
+        self._queued: deque[PendingAck] = deque()
+        self._retry_timers: dict[PendingAck, asyncio.TimerHandle] = {}
+        self._in_flight = 0
+        self._unsent_pauses: set[PendingAck] = set()
+        self._flush_due = asyncio.Event()
+        self._flush_started = asyncio.Event()
+        self._flush_timer: asyncio.TimerHandle | None = None
+        self._window_s = inf
+        self._backoff = ExponentialBackoff(rng, initial_ms=_INITIAL_BACKOFF_MS, max_ms=MAX_OUTAGE_BACKOFF_MS)
+
+    @property
+    def pending_count(self) -> int:
+        """The number of acks that are queued, in flight or waiting for a retry."""
+        return len(self._queued) + len(self._retry_timers) + self._in_flight
+
+    @property
+    def is_pausing(self) -> bool:
+        """Whether a job has raised `RateLimited` and the first try to pause its lane has not finished."""
+        return bool(self._unsent_pauses)
+
+    def pauses(self, lane: str | None) -> bool:
+        """Return whether such a pause applies to a lane."""
+        return any(ack.job.lane in (None, lane) for ack in self._unsent_pauses)
+
+    @property
+    def unacknowledged(self) -> list[ActiveJob]:
+        """The jobs whose ack was not confirmed. Complete only after the service has exited."""
+        return [ack.job for ack in (*self._queued, *self._retry_timers)]
+
+    def acknowledge(self, job: ActiveJob, action: AckAction, *, is_last: bool) -> None:
+        """Queue the ack for a job's action, unless the job has lost its lease."""
+        if job.lease.lost_reason is not None:
+            self.recorder.record_lost(job, job.lease.lost_reason)
+        else:
+            self.add(PendingAck(job, action), is_last=is_last)
+
+    def add(self, ack: PendingAck, *, is_last: bool = False) -> None:
+        """Queue an ack. `is_last` means that no job is running, so waiting would not make the batch larger."""
+        self._queued.append(ack)
+        if type(ack.action) is DeferAction and ack.action.pauses_lane and not ack.rejections:
+            self._unsent_pauses.add(ack)
+        if len(self._queued) >= MAX_BATCH_SIZE or self._unsent_pauses:
+            self._flush_within(0)
+        elif is_last or self._window_s > self._batch_window_s:
+            may_wait = self._delay is not None and not ack.rejections and self._delay.admit(ack.job, ack.action)
+            self._flush_within(MAX_ACK_DELAY_S if may_wait else 0 if is_last else self._batch_window_s)
+
+    async def end_batch_window(self) -> None:
+        """Send the acks that are waiting for `batch_window` now. Wait until they are sent, but no longer than that."""
+        if self._queued and self._window_s <= self._batch_window_s:
+            self._flush_within(0)
+            self._flush_started.clear()
+            await wait_event(self._flush_started, self._batch_window_s)
+
+    def stop(self) -> None:
+        """Send the remaining acks and then exit."""
+        super().stop()
+        self._flush_due.set()
+
+    def _flush_within(self, window_s: float) -> None:
+        """Shorten the window of the current batch."""
+        if window_s < self._window_s:
+            self._cancel_flush_timer()
+            self._window_s = window_s
+            if window_s and not self.is_stopping:
+                self._flush_timer = self._loop.call_later(window_s, self._flush_due.set)
+            else:
+                self._flush_due.set()
+
+    def _cancel_flush_timer(self) -> None:
+        if self._flush_timer is not None:
+            self._flush_timer.cancel()
+        self._window_s, self._flush_timer = inf, None
+
+    async def _serve(self) -> None:
+        try:
+            while self._queued or self._retry_timers or not self.is_stopping:
+                await self._flush_due.wait()
+                self._flush_due.clear()
+                self._cancel_flush_timer()
+                if self._queued:
+                    await self._flush()
+        finally:
+            self._cancel_flush_timer()
+            for timer in self._retry_timers.values():
+                timer.cancel()
+
+    async def _flush(self) -> None:
+        batch = self._take_batch()
+        if self._queued:
+            self._flush_due.set()
+        self._in_flight = len(batch)
+        self._flush_started.set()
+        try:
+            failed = await self._finish_outputs(batch)
+            failed += await self._send_batch([ack for ack in batch if ack not in failed] if failed else batch)
+        except BaseException:
+            # Cancelled during shutdown. Requeue the unconfirmed acks so that they show up in `unacknowledged`.
+            unconfirmed = [ack for ack in batch if not ack.is_recorded and ack not in self._retry_timers]
+            self._queued.extendleft(reversed(unconfirmed))
+            raise
+        finally:
+            self._in_flight = 0
+        if self._unsent_pauses:
+            self._unsent_pauses.intersection_update(self._queued)
+        self._queued.extendleft(reversed(failed))
+        if failed:
+            self._flush_due.set()
+        self._listener.acks_flushed(batch)
+        if failed:
+            await asyncio.sleep(self._backoff.next_delay_ms() / 1000)
+        elif self._backoff.failures:
+            self._backoff.reset()
+            self.recorder.record_send_success()
+
+    def _take_batch(self) -> list[PendingAck]:
+        """Dequeue acks up to the batch limits, abandoning those whose lease has expired."""
+        batch: list[PendingAck] = []
+        size_bytes = 0
+        now_ms = self._clock.monotonic_ms()
+        queued = self._queued
+        while queued and len(batch) < MAX_BATCH_SIZE:
+            ack = queued.popleft()
+            action = ack.action
+            if type(action) is Completion and action.result is not None:
+                size_bytes += len(action.result)
+                if batch and size_bytes > MAX_ACK_BATCH_BYTES:
+                    queued.appendleft(ack)
+                    break
+            if ack.job.lease.is_valid(now_ms):
+                batch.append(ack)
+            else:
+                self.recorder.record_abandoned(ack)
+        return batch
+
+    # The following coroutines return the acks that have to be sent again with the next batch.
+
+    async def _finish_outputs(self, batch: list[PendingAck]) -> list[PendingAck]:
+        """Readers stop at the end of a job, so its output has to be stored first."""
+        calls = {ack: ack.job.output.finish() for ack in batch if ack.job.output is not None}
+        results = await asyncio.gather(*calls.values())
+        return [ack for ack, is_stored in zip(calls, results, strict=True) if not is_stored]
+
+    async def _send_batch(self, batch: list[PendingAck]) -> list[PendingAck]:
+        completions = [ack for ack in batch if type(ack.action) is Completion and not ack.rejections]
+        # The connection coalesces calls made in the same event loop iteration into one write.
+        calls: list[Awaitable[list[PendingAck] | None]] = []
+        if completions:
+            if self._delay is not None and self._delay.start_check():
+                calls.append(self._delay.check([ack.job.job_id for ack in completions]))
+            elif len(completions) == len(batch):
+                return await self._send_completions(batch)
+            calls.append(self._send_completions(completions))
+        calls += [self._send_one(ack) for ack in batch if not isinstance(ack.action, Completion) or ack.rejections]
+        return [ack for failed in await asyncio.gather(*calls) for ack in failed or ()]
+
+    async def _send_completions(self, batch: list[PendingAck]) -> list[PendingAck]:
+        calls = [self._complete(acks, records) for acks, records in self._history.pack(batch)]
+        if len(calls) == 1:
+            return await calls[0]
+        return [ack for failed in await asyncio.gather(*calls) for ack in failed]
+
+    async def _complete(self, batch: list[PendingAck], records: bytes) -> list[PendingAck]:
+        completions = [ack.action for ack in batch if type(ack.action) is Completion]
+        try:
+            verdicts = await self._jobs.complete_recorded(completions, records, self._history.retention)
+        except ValidationError as error:  # one of the results is too large
+            if len(batch) > 1:
+                return await self._bisect(batch)
+            batch[0].job.error = error
+            batch[0].action = BuryAction(f"The job ran, but its result cannot be stored: {error}")
+            return await self._send_one(batch[0])
+        except EchoMQError as error:
+            return await self._handle_error(batch, error)
+        if set(map(type, verdicts)) == {Completed}:
+            self.recorder.record_completed(batch)
+        else:
+            for ack, verdict in zip(batch, verdicts, strict=True):
+                self.recorder.record(ack, verdict)
+        return []
+
+    async def _send_one(self, ack: PendingAck) -> list[PendingAck]:
+        try:
+            verdict = await send_ack(self._jobs, ack, self._history)
+            if isinstance(verdict, Stale) and ack.maybe_delivered and await _has_begun_undos(self._jobs, ack):
+                verdict = _verdict_before_undos(ack)
+        except EchoMQError as error:
+            return await self._handle_error([ack], error)
+        self.recorder.record(ack, verdict)
+        return []
+
+    async def _bisect(self, batch: list[PendingAck]) -> list[PendingAck]:
+        middle = len(batch) // 2
+        halves = await asyncio.gather(self._send_completions(batch[:middle]), self._send_completions(batch[middle:]))
+        return halves[0] + halves[1]
+
+    async def _handle_error(self, batch: list[PendingAck], error: EchoMQError) -> list[PendingAck]:
+        if not isinstance(error, ConnectionFailedError | ServerError):  # only these guarantee that nothing was written
+            for ack in batch:
+                ack.maybe_delivered = True
+        if not _may_be_caused_by_job(error):
+            self.recorder.record_send_failure(batch, error)
+            return batch
+        if len(batch) > 1:
+            self.recorder.record_split(batch, error)
+            return await self._bisect(batch)
+        (ack,) = batch
+        if _is_corrupt_row(error):
+            self.recorder.record(ack, Corrupt(ack.job.job_id))
+        else:
+            self._retry_later(ack, error)
+        return []
+
+    def _retry_later(self, ack: PendingAck, error: EchoMQError) -> None:
+        """Retry a rejected ack on its own timer, so that it does not delay the others."""
+        delay_ms = backoff_delay_ms(ack.rejections, self._rng, initial_ms=_INITIAL_BACKOFF_MS, max_ms=_MAX_BACKOFF_MS)
+        ack.rejections += 1
+        self._in_flight -= 1
+        self.recorder.record_rejection(ack, error, retry_in_ms=delay_ms)
+        self._retry_timers[ack] = self._loop.call_later(delay_ms / 1000, self._requeue, ack)
+
+    def _requeue(self, ack: PendingAck) -> None:
+        del self._retry_timers[ack]
+        self.add(ack, is_last=True)
+
+
+async def send_ack(jobs: AsyncConsumerClient, ack: PendingAck, history: HistoryWriter) -> AckVerdict:
+    """Send a single ack and its history record, without retries, and return the server's verdict."""
+    job, action = ack.job, ack.action
+    failures = history.failures(job, action.error) if isinstance(action, RetryAction | BuryAction) else None
+    if failures is None:
+        return await _send_action(jobs, ack, history)
+
+    async def save() -> None:
+        try:
+            await jobs.run_for_job(save_failures, job.job_id, job.token, failures)
+        except EchoMQError as error:  # If the ack fails too, both are sent again.
+            LOG.debug("Queue %s: failed to record the error of %r: %s", job.queue, job, error)
+
+    # The calls are pipelined in this order, so the record is stored by the time the job is retried or dead.
+    _, verdict = await asyncio.gather(save(), _send_action(jobs, ack, history))
+    return verdict
+
+
+async def _send_action(jobs: AsyncConsumerClient, ack: PendingAck, history: HistoryWriter) -> AckVerdict:
+    job_id, token, action = ack.job.job_id, ack.job.token, ack.action
+    match action:
+        case Completion():
+            [(_, records)] = history.pack([ack])
+            (verdict,) = await jobs.complete_recorded([action], records, history.retention)
+            return verdict
+        case RetryAction():
+            return await _send_retry(jobs, ack.job, action)
+        case ReleaseAction():
+            return await jobs.release(job_id, token, unstarted=not ack.job.has_started, held_ms=ack.job.lease.held_ms())
+        case DeferAction(wait=Suspension() as wait):
+            return await jobs.run_for_job(suspend, job_id, token, wait)
+        case BlockAction(gate):
+            return await jobs.run_for_job(block, job_id, token, gate, held_ms=ack.job.lease.held_ms() or 0)
+        case DeferAction(delay_ms, pauses_lane=True):
+            return await jobs.pause_and_release(job_id, token, lane=ack.job.lane, duration_ms=delay_ms)
+        case DeferAction(delay_ms, deferrals):
+            return await jobs.delay(
+                job_id,
+                token,
+                delay_ms=delay_ms,
+                uncounted=True,
+                unknown_deferrals=deferrals,
+                unstarted=not ack.job.has_started,
+                unbatched=action.unbatched,
+            )
+        case BuryAction(error):
+            buried = await jobs.bury(job_id, token, error=error)
+            return _verdict_before_undos(ack) if isinstance(buried, Scheduled) else buried
+        case _:
+            assert_never(action)
+
+
+async def _has_begun_undos(jobs: AsyncConsumerClient, ack: PendingAck) -> bool:
+    """Return whether a final failure whose reply was lost has started undos, so that the job is not dead yet."""
+    if not (ack.is_final and ack.job.may_have_steps):
+        return False
+    (info,) = await jobs.run_on_only_shard(get_attempt_info, [ack.job.job_id])
+    # Starting the undos makes this attempt uncounted, unlike ending them.
+    return isinstance(info, AttemptInfo) and info.ending is not None and info.uncounted >= ack.job.token
+
+
+def _verdict_before_undos(ack: PendingAck) -> Scheduled | Released:
+    """No attempt has failed if a cancelled job has undos to run first."""
+    job, action = ack.job, ack.action
+    is_cancelled = isinstance(action, BuryAction) and job.error is None and parse_dead_reason(action.error) is not None
+    return Released(job.job_id) if is_cancelled else Scheduled(job.job_id, is_undoing=True)
+
+
+async def _send_retry(jobs: AsyncConsumerClient, job: ActiveJob, action: RetryAction) -> AckVerdict:
+    verdict: AckVerdict
+    if action.superseded:
+        verdict = await jobs.run_for_job(complete, job.job_id, job.token, superseded=True)
+    elif action.wait is not None:
+        verdict = await jobs.run_for_job(suspend, job.job_id, job.token, action.wait, action.error)
+    else:
+        verdict = await jobs.retry(
+            job.job_id,
+            job.token,
+            delay_ms=action.delay_ms,
+            max_attempts=action.max_attempts,
+            error=action.error,
+            crashed=action.crashed,
+        )
+    return Scheduled(job.job_id) if isinstance(verdict, Completed | Delayed) else verdict
+
+
+def _may_be_caused_by_job(error: EchoMQError) -> bool:
+    if isinstance(error, ServerError):
+        return not error.is_server_wide
+    return isinstance(error, UnexpectedReplyError)
+
+
+def _is_corrupt_row(error: EchoMQError) -> bool:
+    """Return whether the job's key is not a hash. This message prefix is part of the wire protocol."""
+    return isinstance(error, WrongTypeError) and error.reply.startswith("WRONGTYPE the row of ")
+
+
+class AckRecorder:
+    """Applies the result of each ack: stops renewing the job's lease, updates the counters and logs the outcome.
+
+    Args:
+        queue: The queue name, for logging.
+        active: The jobs whose leases are being renewed.
+        stats: The worker's counters.
+        listener: Notified of each outcome.
+        clock: The clock of the lease deadlines.
+        report: Receives the verdicts during a shutdown.
+        events: Publishes the outcomes, if events are enabled.
+        metrics: Receives the finished attempts, unless metrics are off.
+    """
+
+    def __init__(
+        self,
+        queue: str,
+        active: ActiveJobSet,
+        stats: WorkerStats,
+        listener: AckListener,
+        *,
+        clock: Clock,
+        report: ShutdownReportBuilder,
+        events: EventPublisher | None = None,
+        metrics: QueueMetrics | None = None,
+    ) -> None:
+        self._queue = queue
+        self._active = active
+        self._stats = stats
+        self._clock = clock
+        self._listener = listener
+        self._shutdown_report = report
+        self._events = events
+        self._metrics = metrics
+        self._log_throttle = LogThrottle()
+
+    def record_completed(self, acks: Sequence[PendingAck]) -> None:
+        """Record accepted completions. This is a faster equivalent of calling `record` for each."""
+        self._stats.completed += len(acks)
+        jobs = [ack.job for ack in acks]
+        self._active.discard(jobs)
+        if self._metrics is not None:
+            self._metrics.record_completed(jobs)
+        log_completed_jobs(jobs)
+        self._listener.jobs_completed(jobs)
+        for ack in acks:
+            ack.is_recorded = True
+            if self._events is not None:
+                self._events.record_ack(ack.job, ack.action, Completed(ack.job.job_id))
+            if self._shutdown_report.is_started:
+                self._shutdown_report.record_ack(ack.job.job_id, Completed(ack.job.job_id))
+
+    def record(self, ack: PendingAck, verdict: AckVerdict) -> None:
+        """Record the server's verdict on an ack."""
+        if isinstance(verdict, Stale | Gone | Corrupt):
+            self._record_not_applied(ack, verdict)
+        else:
+            self._record_applied(ack, verdict)
+        self._finish(ack, verdict)
+
+    def record_abandoned(self, ack: PendingAck) -> None:
+        """Record that the lease expired before the ack could be delivered."""
+        self._stats.lost += 1
+        log_job_event(logging.ERROR, "lost", ack.job, "Job not acknowledged before its lease expired; it may run again")
+        self._finish(ack, None)
+
+    def record_lost(self, job: ActiveJob, reason: str) -> None:
+        """Record that a job lost its lease before it had an outcome."""
+        self._stats.lost += 1
+        self._active.discard([job])
+        log_job_event(logging.ERROR, "lost", job, "Job lease lost, its result is discarded: %s", reason)
+        self._shutdown_report.record("lost", job.job_id)
+
+    def record_requeued(self, job_ids: Sequence[JobId]) -> None:
+        """Record that the reaper has requeued jobs."""
+        if self._events is not None:
+            self._events.record_recovered(job_ids)
+
+    def record_reaped(self, job: ActiveJob, action: BuryAction) -> None:
+        """Record that the reaper has dead-lettered a job."""
+        log_ack(job, action, Dead(job.job_id))
+        if self._events is not None:
+            self._events.record_reaped(job)
+        self._record_failed(job, action, is_dead=True)
+
+    def record_send_failure(self, batch: Sequence[PendingAck], error: EchoMQError) -> None:
+        """Record a connection or server-wide error, after which the whole batch is retried."""
+        self._stats.errors += 1
+        LOG.log(
+            self._log_throttle.level(type(error).__name__),
+            "Queue %s: failed to acknowledge %r%s, retrying: %s",
+            self._queue,
+            batch[0].job,
+            f" and {pluralize(len(batch) - 1, 'more job')}" if len(batch) > 1 else "",
+            error,
+        )
+
+    def record_send_success(self) -> None:
+        """Record that sending works again."""
+        self._log_throttle.reset()
+
+    def record_split(self, batch: Sequence[PendingAck], error: EchoMQError) -> None:
+        """Record an error reply to a batch that is about to be bisected."""
+        self._stats.errors += 1
+        LOG.debug("Queue %s: splitting a rejected batch of %d acknowledgements: %s", self._queue, len(batch), error)
+
+    def record_rejection(self, ack: PendingAck, error: EchoMQError, *, retry_in_ms: float) -> None:
+        """Record an error reply to a single ack."""
+        self._stats.errors += 1
+        ack.log_throttle = ack.log_throttle or LogThrottle()
+        level = ack.log_throttle.level(error, logging.ERROR)
+        log_job_event(level, "ack_failed", ack.job, "Acknowledgement failed, retrying in %d ms: %s", retry_in_ms, error)
+
+    def _record_applied(self, ack: PendingAck, verdict: Completed | Scheduled | Dead | Delayed | Released) -> None:
+        self._report(ack, verdict)
+        match verdict:
+            case Completed():
+                self._stats.completed += 1
+                if self._metrics is not None:
+                    self._metrics.record_completed([ack.job])
+            case Scheduled():
+                self._stats.retried += 1
+            case Dead():
+                self._stats.dead += 1
+            case Released() if not isinstance(ack.action, DeferAction):
+                self._stats.released += 1
+            case Delayed() | Released():
+                self._stats.deferred += 1
+        if isinstance(verdict, Scheduled) or isinstance(ack.action, DeferAction):
+            delay_ms = ack.action.delay_ms if isinstance(ack.action, RetryAction | DeferAction) else 0
+            self._listener.job_scheduled(ack.job.job_id, delay_ms)
+
+    def _record_not_applied(self, ack: PendingAck, verdict: Stale | Gone | Corrupt) -> None:
+        job = ack.job
+        if isinstance(verdict, Corrupt):
+            self._stats.corrupt += 1
+            log_job_event(logging.ERROR, "corrupt", job, "Job data is corrupt; delete it with `echomq job remove`")
+        elif ack.maybe_delivered:
+            self._stats.unconfirmed += 1
+            message = "Acknowledgement unconfirmed: its reply was lost, but it was probably applied"
+            log_job_event(logging.WARNING, "unconfirmed", job, message)
+            if self._clock.monotonic_ms() >= job.lease.deadline_ms:
+                return  # The reaper or a later attempt may have ended the job instead, and has then run its hooks.
+            if isinstance(ack.action, RetryAction | BuryAction):  # Nothing else would report this failure.
+                self._report(ack, Dead(job.job_id) if ack.is_final else Scheduled(job.job_id))
+            elif isinstance(ack.action, Completion) and isinstance(verdict, Gone):
+                self._listener.jobs_completed([job])
+        else:
+            self._stats.stale += 1
+            reason = (
+                "this attempt no longer holds the lease" if isinstance(verdict, Stale) else "the job no longer exists"
+            )
+            log_job_event(logging.WARNING, "stale", job, "Acknowledgement ignored: %s", reason)
+
+    def _report(self, ack: PendingAck, verdict: Completed | Scheduled | Dead | Delayed | Released) -> None:
+        log_ack(ack.job, ack.action, verdict)
+        if self._events is not None:
+            self._events.record_ack(ack.job, ack.action, verdict)
+        if isinstance(verdict, Scheduled | Dead):
+            self._record_failed(ack.job, ack.action, is_dead=isinstance(verdict, Dead))
+        elif isinstance(verdict, Completed):
+            self._listener.jobs_completed([ack.job])
+
+    def _record_failed(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> None:
+        if self._metrics is not None:
+            self._metrics.record_failed(job, is_dead=is_dead)
+        self._listener.job_failed(job, action, is_dead=is_dead)
+
+    def _finish(self, ack: PendingAck, verdict: AckVerdict | None) -> None:
+        ack.is_recorded = True
+        ack.job.error = None  # Its traceback refers to the job.
+        self._active.discard([ack.job])
+        self._shutdown_report.record_ack(ack.job.job_id, verdict, maybe_delivered=ack.maybe_delivered)

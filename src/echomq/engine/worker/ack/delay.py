@@ -1,0 +1,78 @@
+"""Decides which completions may wait for others, so that jobs that arrive one at a time still share a server call.
+
+Most of the cost of a completion is per call, not per job. A completion is only delayed if nothing is likely to wait for
+it, and if a crash in the meantime would merely run the job again, without counting against it.
+
+A worker cannot see limits, unique keys, flow parents or waiting clients, so it asks the server about one batch per
+second, in the same write as that batch. A queue with few jobs is neither checked nor delayed.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from echomq._utils.clock import Clock
+from echomq.engine.session.session import Session
+from echomq.engine.worker.attempt.outcome import AckAction
+from echomq.engine.worker.job import ActiveJob
+from echomq.engine.worker.stats import FetchStatus
+from echomq.errors import EchoMQError
+from echomq.protocol import Completion
+from echomq.protocol.attempt.calls import has_dependents
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+
+MAX_ACK_DELAY_S: Final = 0.1
+
+_CHECK_INTERVAL_MS: Final = 1_000
+_MAX_MEAN_GAP_MS: Final = 200
+_SUSPENSION_MS: Final = 60_000
+
+
+class AckDelay:
+    """Tracks whether the completions of one queue or shard may be delayed by `MAX_ACK_DELAY_S`."""
+
+    def __init__(self, session: Session, keys: QueueKeys, fetch: FetchStatus, clock: Clock) -> None:
+        self._session = session
+        self._keys = keys
+        self._fetch = fetch
+        self._clock = clock
+        self._candidates = 0
+        self._counted_since_ms = clock.monotonic_ms()
+        self._allowed_until_ms = self._suspended_until_ms = 0
+        self._is_on_trial = False
+
+    def admit(self, job: ActiveJob, action: AckAction) -> bool:
+        """Count an acknowledgement, and return whether it may be delayed."""
+        if not (self._fetch.is_idle and type(action) is Completion and job.lease.is_provisional):
+            return False
+        if (action.result is not None and job.result is not None) or job.node_link is not None or job.gates is not None:
+            return False
+        # The check is too late for an occasional unique job, which would absorb duplicates after it has finished.
+        if job.request is not None and job.request.definition.unique is not None:
+            return False
+        self._candidates += 1
+        return self._clock.monotonic_ms() < self._allowed_until_ms
+
+    def start_check(self) -> bool:
+        """Return whether to call `check` for the batch that is about to be sent."""
+        now_ms = self._clock.monotonic_ms()
+        elapsed_ms = now_ms - self._counted_since_ms
+        if elapsed_ms < _CHECK_INTERVAL_MS and not (self._is_on_trial and self._candidates):
+            return False
+        is_frequent = self._candidates * _MAX_MEAN_GAP_MS >= elapsed_ms
+        self._candidates, self._counted_since_ms = 0, now_ms
+        return is_frequent and now_ms >= self._suspended_until_ms
+
+    async def check(self, job_ids: Sequence[JobId]) -> None:
+        """Allow or suspend delays, depending on jobs that have finished and have not been acknowledged yet."""
+        now_ms = self._clock.monotonic_ms()
+        was_allowed, is_awaited = now_ms < self._allowed_until_ms, True
+        with suppress(EchoMQError):
+            is_awaited = await self._session.aio.run(has_dependents(self._keys, job_ids))
+        # A client may not have had time to wait for a job that was not delayed, so the next batch is checked too.
+        self._is_on_trial = not (is_awaited or was_allowed)
+        if is_awaited:
+            self._allowed_until_ms, self._suspended_until_ms = 0, now_ms + _SUSPENSION_MS
+        else:
+            self._allowed_until_ms = now_ms + 2 * _CHECK_INTERVAL_MS

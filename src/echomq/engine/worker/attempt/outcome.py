@@ -1,0 +1,195 @@
+"""Decides how a finished attempt is acknowledged. Nothing here performs I/O."""
+
+from typing import Final
+
+from msgspec import Struct
+
+from echomq._utils.clock import RandomSource
+from echomq._utils.text import truncate
+from echomq.engine.tasks.retry import (
+    Backoff,
+    ControlFlow,
+    DeadLetter,
+    Fail,
+    RateLimited,
+    RetryPolicy,
+    Snooze,
+    Suspend,
+    decide_retry,
+    find_control_flow,
+)
+from echomq.engine.worker.tracebacks import format_error
+from echomq.errors import (
+    CANCELLED,
+    COMPENSATED,
+    TIMED_OUT,
+    DecodeError,
+    InvalidResultError,
+    UnknownTaskError,
+)
+from echomq.protocol import Completion
+from echomq.protocol.steps.records import Suspension
+
+MAX_UNKNOWN_TASK_ATTEMPTS: Final = 90
+"""A job is dead-lettered after this many consecutive claims by workers that lack its task, arguments or key.
+
+With the backoff below, that takes about an hour, which is long enough for a rolling deployment.
+"""
+
+_UNKNOWN_TASK_BACKOFF: Final = Backoff(initial=1, maximum=60)
+_MAX_REASON_LENGTH: Final = 4_000
+
+
+class RetryAction(Struct, frozen=True, tag=True):
+    """Fail the attempt. The job runs again after `delay_ms`, or is dead-lettered if it has no attempts left."""
+
+    delay_ms: int
+    max_attempts: int
+    error: str
+    crashed: bool = False
+    """Whether the attempt killed its task process, which counts toward `max_crashes`."""
+    superseded: bool = False
+    """Whether the task has enqueued another job as its retry, so that this one ends instead."""
+    wait: Suspension | None = None
+    """Set if a durable step has failed. That has attempts of its own, so the job is only suspended."""
+
+
+class DeferAction(Struct, frozen=True, tag=True):
+    """Run the job again after `delay_ms` without counting the attempt."""
+
+    delay_ms: int
+    unknown_task_count: int | None = None
+    """How many consecutive claims did not recognize the task, if that is the reason for deferring."""
+    wait: Suspension | None = None
+    """What a durable step waits for, if that is the reason. The job may then run earlier or later."""
+    pauses_lane: bool = False
+    """Whether the job keeps its place, and its lane (or else its queue) is paused for the delay instead."""
+    unbatched: bool = False
+    """Whether the job runs in a batch of its own from now on."""
+
+
+class BlockAction(Struct, frozen=True):
+    """Make the job wait until the gate that refused it has room, without counting the attempt."""
+
+    gate: str
+
+
+class BuryAction(Struct, frozen=True, tag=True):
+    """Dead-letter the job, even if it has attempts left."""
+
+    error: str
+
+
+class ReleaseAction(Struct, frozen=True):
+    """Return the job to the queue without counting the attempt."""
+
+
+AckAction = Completion | RetryAction | DeferAction | BlockAction | BuryAction | ReleaseAction
+"""The acknowledgement to send for an attempt. Success is the protocol's `Completion`, ready for batching."""
+
+
+class EndAttempt(ControlFlow):
+    """Raised inside the worker to end an attempt with a given action, bypassing the retry policy.
+
+    `error` is the exception that led to the action, if there is one.
+    """
+
+    def __init__(self, action: AckAction, error: BaseException | None = None) -> None:
+        super().__init__(action)
+        self.action = action
+        self.error = error
+
+    def __str__(self) -> str:
+        return self.action.error if isinstance(self.action, RetryAction | BuryAction) else "the job will run later"
+
+
+class RetryDefaults(Struct, frozen=True):
+    """The worker's retry settings, used when a task does not define its own."""
+
+    max_attempts: int
+    backoff: Backoff
+
+
+def action_for_error(
+    error: BaseException, policy: RetryPolicy, defaults: RetryDefaults, *, attempt: int, rng: RandomSource
+) -> RetryAction | DeferAction | BuryAction:
+    """Apply a retry policy to an exception. `attempt` is the number of counted attempts. Never raises."""
+    max_attempts = policy.max_attempts or defaults.max_attempts
+    try:
+        decision = decide_retry(policy, error, attempt)
+        if isinstance(decision, DeadLetter):
+            return BuryAction(_describe_dead_letter(decision))
+        if isinstance(decision, Suspend):
+            if decision.error is not None:
+                return RetryAction(decision.delay_ms, max_attempts, format_error(decision.error), wait=decision.wait)
+            return DeferAction(decision.delay_ms, wait=decision.wait)
+        if isinstance(decision, Snooze):
+            return DeferAction(decision.delay_ms, pauses_lane=isinstance(decision, RateLimited))
+        # The traceback of an invalid result would only show echomq's own frames.
+        # isinstance() is avoided because it reads `__class__`, which a broken exception can make raise.
+        text = str(error) if issubclass(type(error), InvalidResultError) else format_error(error)
+        if isinstance(decision, Fail):
+            return BuryAction(_add_reason(text, decision.reason))
+        if decision.reason is not None and decision.reason not in text:
+            text = f"{text}\n({truncate(decision.reason, _MAX_REASON_LENGTH)})"
+        delay_ms = decision.delay_ms
+        if delay_ms is None:
+            delay_ms = (policy.backoff or defaults.backoff).delay_ms(attempt, rng)
+    except BaseException as policy_error:  # Without an action, the job would occupy its slot forever.
+        text = f"{type(error).__name__}: (applying the retry policy raised {type(policy_error).__name__})"
+        delay_ms = defaults.backoff.delay_ms(attempt, rng)
+    return RetryAction(delay_ms, max_attempts, text)
+
+
+def action_for_crash(action: AckAction, *, crashes: int, max_crashes: int) -> AckAction:
+    """Apply the crash limit to the action for an attempt whose process died. `crashes` includes this one."""
+    if not isinstance(action, RetryAction):
+        return action
+    if crashes >= max_crashes:
+        return BuryAction(_add_reason(action.error, f"not retried: max_crashes is {max_crashes}"))
+    return RetryAction(action.delay_ms, action.max_attempts, action.error, crashed=True)
+
+
+def dictates_action(error: BaseException) -> bool:
+    """Return whether an exception determines the job's outcome by itself: control flow, or invalid data."""
+    try:
+        return find_control_flow(error) is not None or isinstance(error, DecodeError | InvalidResultError)
+    except BaseException:  # Inspecting a broken exception can raise.
+        return False
+
+
+def action_for_cancellation(reason: str) -> BuryAction:
+    """Return the action for a job that a client cancelled."""
+    return BuryAction(f"{CANCELLED}: {reason}" if reason else CANCELLED)
+
+
+def describe_timeout(timeout_ms: int | None) -> str:
+    """Return the error message for an attempt that timed out."""
+    return TIMED_OUT if timeout_ms is None else f"{TIMED_OUT} after {timeout_ms / 1000:g}s"
+
+
+def action_for_unknown_task(
+    error: UnknownTaskError | DecodeError, count: int, rng: RandomSource
+) -> DeferAction | BuryAction:
+    """Defer a job so that a worker that can run it may claim it, for example during a rolling deployment.
+
+    `count` is the number of consecutive claims that did not recognize the task, including this one.
+    """
+    if count >= MAX_UNKNOWN_TASK_ATTEMPTS:
+        return BuryAction(f"{error} (deferred {count - 1} times without reaching a worker that can run it)")
+    return DeferAction(_UNKNOWN_TASK_BACKOFF.delay_ms(count, rng), unknown_task_count=count)
+
+
+def _describe_dead_letter(ending: DeadLetter) -> str:
+    if ending.error is None:
+        return ending.reason
+    text = _add_reason(format_error(ending.error), ending.reason)
+    return f"{COMPENSATED}: {text}" if ending.is_compensated else text
+
+
+def _add_reason(text: str, reason: str) -> str:
+    """Append the reason to the first line, which is the line that logs and job statuses show."""
+    if reason in text:
+        return text
+    summary, newline, rest = text.partition("\n")
+    return f"{summary} ({truncate(reason, _MAX_REASON_LENGTH)}){newline}{rest}"

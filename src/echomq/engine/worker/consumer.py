@@ -1,0 +1,415 @@
+"""Connects the components that process a queue or one of its shards, and shuts them down in order.
+
+    Fetcher --claimed jobs--> RunQueue --jobs with a slot--> Executor --actions--> Acker
+       ^                         |                                                   |
+       +------free capacity------+                                                   |
+       +------due times of retries---------------------------------------------------+
+
+`Heartbeat` renews each job's lease from the claim until the acknowledgement, and `Maintenance` and each
+`Feature` run alongside. What happens to a single job is decided by its state machine, in `attempt/state.py`.
+
+A shutdown (`QueueConsumer._shut_down`) stops fetching, releases the waiting jobs, lets the running ones finish for
+`shutdown_timeout`, interrupts the rest, and abandons those that still run `cancel_timeout` later. `ShutdownPhase`
+modifies this: `DRAINING` waits without a deadline, and `IMMEDIATE` goes straight to the interruption.
+
+A client's cancellation reaches `Executor.stop` through the `CancellationTracker`, also during a shutdown: its listener
+and the heartbeat belong to the worker, and run until every consumer has shut down. The server also stores the
+cancellation with the job. If this worker releases or abandons the job, the next claim therefore dead-letters it
+without running it.
+"""
+
+import asyncio
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from echomq._utils.clock import Clock
+from echomq._utils.event_loop import wait_for_any
+from echomq.app import EchoMQ
+from echomq.engine.tasks.definition import TaskDefinition
+from echomq.engine.worker.ack.acker import Acker, AckRecorder, PendingAck
+from echomq.engine.worker.ack.delay import AckDelay
+from echomq.engine.worker.attempt.lease import failover_grace_ms
+from echomq.engine.worker.attempt.outcome import AckAction
+from echomq.engine.worker.attempt.state import Event, Phase
+from echomq.engine.worker.cancellation import CancellationTracker
+from echomq.engine.worker.execution.executor import WorkerResources
+from echomq.engine.worker.feature import Feature
+from echomq.engine.worker.fetch.fetcher import Fetcher
+from echomq.engine.worker.fetch.run_queue import RunQueue
+from echomq.engine.worker.fetch.slots import JobLimit, QueueSlots
+from echomq.engine.worker.fetch.wakeups import SharedWakeups
+from echomq.engine.worker.job import ActiveJob, QueueResources
+from echomq.engine.worker.leases.heartbeat import Heartbeat
+from echomq.engine.worker.leases.lease_keeper import LeaseKeeper
+from echomq.engine.worker.log import LOG, describe_shard
+from echomq.engine.worker.maintenance.leadership import Leadership
+from echomq.engine.worker.maintenance.maintenance import Maintenance, RecoveryWindow
+from echomq.engine.worker.maintenance.notices import NoticeReader, NoticeService
+from echomq.engine.worker.maintenance.recovery import JobRecovery
+from echomq.engine.worker.metrics import QueueMetrics
+from echomq.engine.worker.service import OutageLogger, Service, ServiceContext, wait_for_first_crash
+from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport, ShutdownReportBuilder
+from echomq.engine.worker.stats import ConsumerHealth
+from echomq.events.worker import EventPublisher
+from echomq.history.recorder import HistoryWriter
+from echomq.history.worker import RetentionKeeper
+from echomq.limits.worker import GateServices
+from echomq.protocol.ids import JobId
+from echomq.schedules.scheduler import ScheduleFilter, Scheduler
+from echomq.wiring.cleanup import Cleanup
+from echomq.workflows.worker import WorkflowPump
+
+SERVICE_STOP_TIMEOUT_MS: Final = 2_000
+"""The minimum time that a service gets to finish its last server call during shutdown."""
+
+# How long an immediate shutdown waits for sync handlers, which it cannot interrupt.
+_THREAD_EXIT_TIMEOUT_S: Final = 0.1
+
+
+class QueueConsumer:
+    """Fetches, executes and acknowledges the jobs of one queue or shard during one `Worker.run`.
+
+    Args:
+        app: Provides the server connections.
+        queue: The clients and state of the queue or shard.
+        resources: The state shared with the worker's other queues.
+        clock: Source of monotonic time.
+        slots: This queue's share of the worker's slots.
+        tasks: The tasks that are expected in the queue.
+        heartbeat: The worker's heartbeat, which `ConsumerSet` starts and stops.
+        leadership: Shows whether this worker sweeps.
+        wakeups: The blocking connection, if the worker has several consumers.
+        retention: Counts what finished jobs leave on the server.
+        outage: Logs connection failures.
+        schedule_filter: Selects the schedules to fire.
+        job_limit: The worker's `max_jobs` limit, if any.
+        metrics: Receives the finished attempts, unless metrics are off.
+        task_summary: Appended to the startup log message.
+
+    Attributes:
+        queue: As above.
+        run_queue: Holds the jobs that have not started.
+        executor: Runs the others.
+        cancellations: Matches the cancellation requests of clients to the jobs.
+        recovery: Ends the attempts of other processes.
+        final_report: Set when the shutdown is complete.
+    """
+
+    def __init__(
+        self,
+        app: EchoMQ,
+        queue: QueueResources,
+        resources: WorkerResources,
+        *,
+        clock: Clock,
+        slots: QueueSlots,
+        tasks: Collection[TaskDefinition],
+        heartbeat: Heartbeat,
+        leadership: Leadership,
+        wakeups: SharedWakeups | None,
+        retention: RetentionKeeper,
+        outage: OutageLogger,
+        schedule_filter: ScheduleFilter | None,
+        job_limit: JobLimit | None,
+        metrics: QueueMetrics | None,
+        task_summary: str,
+    ) -> None:
+        jobs, options, stats, rng = queue.jobs, resources.options, resources.stats, resources.rng
+        name, shard = jobs.queue, jobs.keys.shard
+        self._app = app
+        self._options = options
+        self._clock = clock
+        self._heartbeat = heartbeat
+        self._retention = retention
+        self._isolation = resources.isolation
+        self._task_summary = task_summary
+        self._draining = asyncio.Event()
+        self._graceful = asyncio.Event()
+        self._immediate = asyncio.Event()
+        self._crash: BaseException | None = None
+        self._report = ShutdownReportBuilder()
+        self.final_report = ShutdownReport()
+        self.queue = queue
+        queue.output.retention = retention
+
+        events = self._events = EventPublisher.for_app(app, jobs.keys)
+        recorder = AckRecorder(
+            name, queue.active, stats, self, clock=clock, report=self._report, events=events, metrics=metrics
+        )
+        history = HistoryWriter(app.history_options, clock, app.registry.keyring, options.release)
+        delay = AckDelay(app.session, jobs.keys, queue.fetch, clock)
+        self._acker = Acker(jobs.consumer, recorder, options, self, history=history, clock=clock, rng=rng, delay=delay)
+        self.run_queue = RunQueue(
+            resources, queue, self._acker, slots, clock=clock, tasks=tasks, job_limit=job_limit, events=events
+        )
+        executor = self.executor = self.run_queue.executor
+        heartbeat.add_queue(jobs.keys, queue.active, self._on_lease_lost)
+        self.cancellations = CancellationTracker(queue, executor)
+        context = ServiceContext(queue=describe_shard(jobs.keys), stats=stats, rng=rng, outage=outage)
+        gates = GateServices(queue.gates, context, leadership, 2 * options.maintenance_interval_ms)
+        self._features: list[Feature] = [
+            WorkflowPump(queue.workflows(name, shard), queue.fetch, context, leadership, options.poll_interval_ms),
+            gates,
+            Cleanup(jobs, app.session, options, stats, context=context, leadership=leadership),
+        ]
+        if (notices := NoticeReader(queue, executor.hooks)).is_enabled:
+            self._features.append(NoticeService(notices, queue.fetch, context, leadership, options.poll_interval_ms))
+        self.recovery = JobRecovery(queue, executor, self._acker, self._features, options, clock)
+        scheduler = Scheduler(
+            app.aschedules(name).shard(shard),
+            stats,
+            batch_size=options.maintenance_batch_size,
+            schedule_filter=schedule_filter,
+        )
+        self._maintenance = Maintenance(
+            jobs,
+            app.session,
+            options,
+            stats,
+            context=context,
+            leadership=leadership,
+            fetch=queue.fetch,
+            recovery=RecoveryWindow(
+                options.lease_ms,
+                clock,
+                is_enabled=lambda: failover_grace_ms(options, app.session) > 0,
+                opens_at_start=job_limit is None,  # Workers that never outlive the window would never reap.
+            ),
+            scheduler=scheduler,
+            features=self._features,
+            reaped_jobs=self.recovery,
+        )
+        self._fetcher = Fetcher(
+            jobs.consumer,
+            options,
+            stats,
+            self._maintenance,
+            self.run_queue,
+            status=queue.fetch,
+            session=app.session,
+            clock=clock,
+            rng=rng,
+            outage=outage,
+            limits=app.backend.aio.limits if name in app.declared_limits else None,
+            wakeups=wakeups,
+        )
+        queue.gates.watch(gates.opener.trigger, self._fetcher.job_scheduled)
+
+    def health(self) -> ConsumerHealth:
+        """Return a snapshot for health checks."""
+        fetch, running = self.queue.fetch, self.executor.running
+        stuck = sum(job.phase in (Phase.STUCK, Phase.ABANDONED) for job in running)
+        is_acking = self._acker.pending_count > 0 or self.recovery.is_acking  # An ack may unblock other jobs.
+        has_jobs = len(running) > stuck or not self.run_queue.is_empty or is_acking
+        return ConsumerHealth(
+            queue=self.queue.jobs.queue,
+            last_fetch_ms=fetch.last_fetch_ms,
+            last_successful_fetch_ms=fetch.last_successful_fetch_ms,
+            has_capacity=self.run_queue.has_capacity,
+            is_idle=fetch.is_queue_empty and not (has_jobs or any(feature.is_busy for feature in self._features)),
+            crash="" if self._crash is None else repr(self._crash),
+            stuck=stuck,
+            slots=self.run_queue.concurrency,
+        )
+
+    def current_report(self) -> ShutdownReport:
+        """Return the shutdown report so far, listing unacknowledged jobs as abandoned. Thread-safe."""
+        held = [job.job_id for job in self.queue.active.snapshot()]
+        return self._report.snapshot(_job_ids(list(self.executor.running)), held=held)
+
+    async def run(self) -> ShutdownReport:
+        """Process jobs until `stop` is called, then shut down.
+
+        If a service crashes or this coroutine is cancelled, the consumer shuts down immediately and re-raises.
+        """
+        services: list[Service] = [self._acker, self._fetcher, *self._maintenance.services]
+        services += [service for feature in self._features for service in feature.services]
+        for service in services:
+            service.start()
+        if (keys := self.queue.jobs.keys).shard == 0:
+            shard_count = self._app.shard_count(keys.queue)
+            LOG.info(
+                "Worker started on queue %s (using %s, total concurrency %d%s)%s",
+                keys.queue,
+                self._app.server,
+                self.run_queue.concurrency,
+                f", {shard_count} shards" if shard_count > 1 else "",
+                self._task_summary,
+            )
+        try:
+            await wait_for_any(self._draining.wait(), self._watch_for_crash([self._heartbeat, *services]))
+        except asyncio.CancelledError:
+            self.stop(ShutdownPhase.IMMEDIATE)
+            await self._shut_down_shielded()
+            raise
+        await self._shut_down_shielded()
+        if self._crash is not None:
+            raise self._crash
+        return self.final_report
+
+    def stop(self, phase: ShutdownPhase) -> None:
+        """Stop fetching, and begin the shutdown or advance it to `phase`. Idempotent."""
+        self._report.start()
+        self.executor.announce_shutdown()
+        for service in (self._fetcher, *self._maintenance.services):
+            service.stop()
+        for feature in self._features:
+            feature.stop()
+        self._draining.set()
+        if phase is not ShutdownPhase.DRAINING:
+            self._isolation.close()
+            self._graceful.set()
+        if phase is ShutdownPhase.IMMEDIATE:
+            self._immediate.set()
+
+    def set_capacity(self, concurrency: int, *, is_paused: bool) -> None:
+        """Change the number of slots, and stop or resume fetching."""
+        self.run_queue.set_capacity(concurrency, is_paused=is_paused)
+        self._fetcher.end_long_poll()
+
+    def _on_lease_lost(self, job: ActiveJob) -> None:
+        self.executor.stop(job, Event.LOSE_LEASE, job.lease.lost_reason or "")
+
+    # `AckListener`
+
+    def acks_flushed(self, acks: Sequence[PendingAck]) -> None:
+        """Notify the features, and resume fetching if it was waiting for the acknowledgements."""
+        for feature in self._features:
+            feature.acks_flushed(acks)
+        self.run_queue.wake_fetcher()
+
+    def job_scheduled(self, job_id: JobId, delay_ms: int) -> None:
+        """Fetch again when the job is due."""
+        self.queue.recently_scheduled.append(job_id)
+        self._fetcher.job_scheduled(delay_ms)
+
+    def jobs_completed(self, jobs: Sequence[ActiveJob]) -> None:
+        """Count what the jobs have stored, and run their hooks."""
+        self._retention.record_completed(self.queue.jobs.keys, jobs)
+        for hooks in self.executor.hooks.dispatch_success(jobs):
+            hooks.add_done_callback(lambda _: self.run_queue.wake_fetcher())
+
+    def job_failed(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> None:
+        """Count a dead job's size, and run the job's hooks."""
+        if is_dead:
+            self._retention.record_dead(job)
+        if (hooks := self.executor.hooks.dispatch_failure(job, action, is_dead=is_dead)) is not None:
+            hooks.add_done_callback(lambda _: self.run_queue.wake_fetcher())
+
+    # Shutdown
+
+    async def _watch_for_crash(self, services: Sequence[Service]) -> None:
+        self._crash = await wait_for_first_crash(services)
+        LOG.critical("Queue %s: shutting down after a fatal error: %r", self.queue.jobs.queue, self._crash)
+        self.stop(ShutdownPhase.IMMEDIATE)
+
+    async def _shut_down_shielded(self) -> None:
+        """Run the shutdown to completion. Cancellation makes it immediate instead of aborting it."""
+        shutdown = asyncio.ensure_future(self._shut_down())
+        try:
+            await asyncio.shield(shutdown)
+        except asyncio.CancelledError:
+            self.stop(ShutdownPhase.IMMEDIATE)
+            await asyncio.wait({shutdown})
+            raise
+
+    async def _shut_down(self) -> None:
+        executor, options = self.executor, self._options
+        timeout_ms = max(options.cancel_timeout_ms, SERVICE_STOP_TIMEOUT_MS)
+
+        # 1. Release the jobs that are waiting. A batch that is still filling runs if a slot is free.
+        await self._empty_run_queue(min(timeout_ms, options.shutdown_timeout_ms))
+
+        # 2. Let the running jobs finish. Draining has no deadline. Timeouts and cancellations apply as usual.
+        if not self._graceful.is_set():
+            await wait_for_any(executor.wait_idle(ignore_stuck=True), self._graceful.wait())
+        deadline_ms = self._clock.monotonic_ms() + options.shutdown_timeout_ms
+        await self._wait_for_running_jobs(options.shutdown_timeout_ms)
+
+        # 3. Interrupt the rest. When its handler exits without a result, a job is released, or dead-lettered if a
+        # client has cancelled it before or since.
+        for job in list(executor.running):
+            executor.stop(job, Event.RELEASE, "the worker is shutting down")
+        # A fetch in flight may still deliver jobs, so the acker has to outlive the fetcher to release them.
+        if not await self._fetcher.join(timeout_ms=timeout_ms):
+            name = describe_shard(self.queue.jobs.keys)
+            LOG.warning("Queue %s: last fetch timed out, any jobs it claimed run after their lease expires", name)
+        await self._wait_for_interrupted_jobs()
+
+        # 4. Give up on the handlers that have not exited.
+        still_running = list(executor.running)
+        self._abandon(still_running)
+
+        # 5. Send the last acknowledgements, and run their hooks.
+        await self.recovery.close(timeout_ms=timeout_ms)
+        self._acker.stop()
+        services = (self._acker, *self._maintenance.services)
+        await asyncio.gather(*(service.join(timeout_ms=timeout_ms) for service in services))
+        await asyncio.gather(*(feature.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS) for feature in self._features))
+        await self._fetcher.wait_for_handovers()
+        for job in self._acker.unacknowledged:
+            self._report.record("abandoned", job.job_id)
+            self.queue.active.discard([job])  # stop renewing its lease while other queues are still shutting down
+        if self._events is not None:
+            await self._events.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS)
+        await self._wait_for_hooks(deadline_ms)
+        await self.queue.output.close(SERVICE_STOP_TIMEOUT_MS / 1000)
+        self.run_queue.close()
+        self.final_report = self._report.snapshot(_job_ids(still_running))
+
+    async def _empty_run_queue(self, timeout_ms: int) -> None:
+        run_queue, batcher = self.run_queue, self.run_queue.batcher
+        run_queue.release(run_queue.waiting)
+        if timeout_ms and not batcher.is_empty:
+            await wait_for_any(batcher.wait_prepared(), self._immediate.wait(), timeout_s=timeout_ms / 1000)
+            while not self._immediate.is_set() and batcher.flush_oldest():
+                pass
+        run_queue.release([*run_queue.waiting, *batcher.jobs()])
+
+    def _abandon(self, jobs: Sequence[ActiveJob]) -> None:
+        """Leave the jobs leased until their code has stopped, and have them released then.
+
+        A supervisor does that once this process has exited. Without one, a `LeaseKeeper` thread does.
+        """
+        for job in jobs:
+            self.executor.stop(job, Event.ABANDON)
+        members = [member for job in jobs for member in job.members if member.phase is Phase.ABANDONED]
+        active = self.queue.active
+        for job in members:
+            # The report calls a job abandoned if this process will not release it. A `LeaseKeeper` releases all jobs
+            # but those that timed out, whose attempt has to count.
+            if job.lease.lost_reason is None and (active.is_supervised or job.stopped_by is Event.TIME_OUT):
+                self._report.record("abandoned", job.job_id)
+        if members and not active.is_supervised:
+            active.discard(members)
+            keys, connector = self.queue.jobs.keys, self._app.session.create_async_connector()
+            LeaseKeeper(jobs, keys, connector, lease_ms=self._options.lease_ms, clock=self._clock).start()
+
+    async def _wait_for_running_jobs(self, timeout_ms: int) -> None:
+        """Wait until all handlers have exited or are stuck, the timeout expires, or the shutdown becomes immediate."""
+        if timeout_ms and not self._immediate.is_set():
+            idle = self.executor.wait_idle(ignore_stuck=True)
+            await wait_for_any(idle, self._immediate.wait(), timeout_s=timeout_ms / 1000)
+
+    async def _wait_for_interrupted_jobs(self) -> None:
+        """Give the handlers `cancel_timeout` to exit. An immediate shutdown waits only briefly for threads."""
+        executor, loop = self.executor, asyncio.get_running_loop()
+        deadline_s = loop.time() + self._options.cancel_timeout_ms / 1000
+        await self._wait_for_running_jobs(self._options.cancel_timeout_ms)
+        running = executor.running.keys() - executor.stuck
+        if tasks := {job.asyncio_task for job in running if job.asyncio_task is not None}:
+            await asyncio.wait(tasks, timeout=max(0.0, deadline_s - loop.time()))
+        if executor.running:
+            remaining_s = max(0.0, deadline_s - loop.time())
+            await wait_for_any(executor.wait_idle(), timeout_s=min(remaining_s, _THREAD_EXIT_TIMEOUT_S))
+
+    async def _wait_for_hooks(self, deadline_ms: int) -> None:
+        """Give the hooks the rest of `shutdown_timeout`, and then `cancel_timeout`."""
+        if (hooks := self.executor.hooks).pending:
+            remaining_s = max(0, deadline_ms - self._clock.monotonic_ms()) / 1000
+            await wait_for_any(hooks.wait_idle(), self._immediate.wait(), timeout_s=remaining_s)
+            await wait_for_any(hooks.wait_idle(), timeout_s=self._options.cancel_timeout_ms / 1000)
+
+
+def _job_ids(running: Sequence[ActiveJob]) -> list[JobId]:
+    return [member.job_id for job in running for member in job.members]

@@ -1,0 +1,150 @@
+"""Runs the consumers of all queues and shards as one worker."""
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from echomq.engine.worker.attempt.state import Phase
+from echomq.engine.worker.consumer import QueueConsumer
+from echomq.engine.worker.fetch.prefetch import PrefetchLimit
+from echomq.engine.worker.fetch.slots import QueueSlots, ShardRotation, ShardSlots, SlotPool
+from echomq.engine.worker.job import ActiveJob
+from echomq.engine.worker.leases.heartbeat import Heartbeat
+from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport, log_report, merge_reports
+from echomq.engine.worker.stats import ConsumerHealth, merge_health
+from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
+
+_HEARTBEAT_STOP_TIMEOUT_MS: Final = 2_000
+
+
+class ConsumerSet:
+    """Runs one `QueueConsumer` per queue or shard. The consumers share slots and a heartbeat, and stop together.
+
+    Args:
+        weights: The weight of each queue, in priority order.
+        new_consumer: Creates the consumer for a queue and a shard index.
+        heartbeat: Runs for as long as any consumer does.
+        concurrency: The total number of slots.
+        strict: Allocate slots by queue order instead of by weight.
+        shard_counts: The number of shards of each queue.
+        prefetch: How many jobs may be claimed beyond the slots. By default, none.
+    """
+
+    def __init__(
+        self,
+        weights: Mapping[str, int],
+        new_consumer: Callable[[str, int, QueueSlots], QueueConsumer],
+        heartbeat: Heartbeat,
+        *,
+        concurrency: int,
+        strict: bool,
+        shard_counts: Mapping[str, int],
+        prefetch: PrefetchLimit | None = None,
+    ) -> None:
+        self._heartbeat = heartbeat
+        self._pool = SlotPool(
+            weights, concurrency=concurrency, strict=strict, prefetch=prefetch, on_change=self._on_slots_changed
+        )
+        self._is_wake_scheduled = False
+        self._rotations = {queue: ShardRotation() for queue in weights if shard_counts[queue] > 1}
+
+        def new_slots(queue: str, shard: int) -> QueueSlots:
+            if queue in self._rotations:
+                return ShardSlots(self._pool, queue, self._rotations[queue], shard)
+            return QueueSlots(self._pool, queue)
+
+        self._by_queue = {
+            queue: [new_consumer(queue, shard, new_slots(queue, shard)) for shard in range(shard_counts[queue])]
+            for queue in weights
+        }
+        self.consumers = [consumer for shards in self._by_queue.values() for consumer in shards]
+
+    @property
+    def running(self) -> int:
+        """The number of running handlers across all queues."""
+        return sum(len(consumer.executor.running) for consumer in self.consumers)
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the shutdown has begun."""
+        return self.consumers[0].queue.is_stopping
+
+    def running_jobs(self) -> list[ActiveJob]:
+        """Return the jobs that occupy a slot. Thread-safe."""
+        return [job for consumer in self.consumers for job in list(consumer.executor.running)]
+
+    def collected_jobs(self) -> list[ActiveJob]:
+        """Return the jobs whose batch has not started."""
+        claimed = (job for consumer in self.consumers for job in consumer.queue.active.snapshot())
+        return [job for job in claimed if job.batch is not None and job.batch.phase is Phase.WAITING]
+
+    def fail_timed_out(self, queue: str, shard: int, job_id: JobId, token: Token, *, reason: str | None) -> None:
+        """Pass an attempt whose process was replaced to the consumer of its shard, if there still is one."""
+        if shard < len(self._by_queue.get(queue, ())):
+            self._by_queue[queue][shard].recovery.fail_timed_out(job_id, token, reason=reason)
+
+    async def wait_for_inherited(self) -> None:
+        """Fail the inherited attempts before any queue fetches, since a new job might block the event loop."""
+        await asyncio.gather(*(consumer.recovery.wait_for_inherited() for consumer in self.consumers))
+
+    def health(self) -> Sequence[ConsumerHealth]:
+        """Return a health snapshot for each queue."""
+        return [merge_health([consumer.health() for consumer in shards]) for shards in self._by_queue.values()]
+
+    def current_report(self) -> ShutdownReport:
+        """Return the combined shutdown report so far. Thread-safe."""
+        return merge_reports([consumer.current_report() for consumer in self.consumers])
+
+    def set_capacity(self, concurrency: int, *, is_paused: bool) -> None:
+        """Change the total number of slots, and stop or resume fetching."""
+        self._pool.resize(concurrency)
+        for consumer in self.consumers:
+            consumer.set_capacity(concurrency, is_paused=is_paused)
+
+    def stop(self, phase: ShutdownPhase) -> None:
+        """Begin shutting down all consumers."""
+        for consumer in self.consumers:
+            consumer.stop(phase)
+
+    async def run(self) -> ShutdownReport:
+        """Run until all consumers have stopped. If one crashes, stop the others immediately and raise its error."""
+        self._heartbeat.start()
+        tasks = [asyncio.ensure_future(consumer.run()) for consumer in self.consumers]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            has_crashed = any(task.cancelled() or task.exception() is not None for task in done)
+            self.stop(ShutdownPhase.IMMEDIATE if has_crashed else ShutdownPhase.DRAINING)
+            await asyncio.wait(tasks)
+        except asyncio.CancelledError:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+            raise
+        finally:
+            for queue, shards in self._by_queue.items():
+                log_report(queue, merge_reports([consumer.final_report for consumer in shards]))
+            self._heartbeat.stop()
+            await self._heartbeat.join(timeout_ms=_HEARTBEAT_STOP_TIMEOUT_MS)
+        # `gather` raises the first error and marks the others as retrieved.
+        return merge_reports(await asyncio.gather(*tasks))
+
+    def _on_slots_changed(self) -> None:
+        """Give free slots to waiting jobs first, then offer the rest to the fetchers."""
+        while (queue := self._pool.next_waiting()) is not None:
+            rotation = self._rotations.get(queue)
+            self._by_queue[queue][0 if rotation is None else rotation.waiting.popleft()].run_queue.start_next()
+        if not self._pool.running:
+            # The last job also flushes the acks. Without a delay here, the next fetch is sent in the same write.
+            self._wake_fetchers()
+        elif not self._is_wake_scheduled:
+            # Recomputing the shares is costly, so do it once per event loop iteration rather than once per job.
+            self._is_wake_scheduled = True
+            asyncio.get_running_loop().call_soon(self._wake_fetchers)
+
+    def _wake_fetchers(self) -> None:
+        self._is_wake_scheduled = False
+        for queue, share in self._pool.shares().items():
+            if share:
+                rotation = self._rotations.get(queue)
+                self._by_queue[queue][0 if rotation is None else rotation.current or 0].run_queue.wake_fetcher()

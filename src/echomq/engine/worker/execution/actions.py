@@ -1,0 +1,201 @@
+"""Chooses the `AckAction` for what a handler returned or raised, taking into account why it was told to stop."""
+
+import asyncio
+from collections.abc import Mapping
+from enum import Enum, auto
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from echomq._utils.clock import RandomSource
+from echomq.engine.tasks.batch import BatchItem
+from echomq.engine.tasks.retry import Retry, RetryPolicy, unwrap_step_error
+from echomq.engine.worker.attempt.outcome import (
+    AckAction,
+    BuryAction,
+    DeferAction,
+    EndAttempt,
+    ReleaseAction,
+    RetryAction,
+    RetryDefaults,
+    action_for_crash,
+    action_for_error,
+    dictates_action,
+)
+from echomq.engine.worker.attempt.state import Event, Phase
+from echomq.engine.worker.execution.invoke import BatchInvoker, Invoker
+from echomq.engine.worker.job import ActiveBatch, ActiveJob
+from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.tracebacks import format_error
+from echomq.errors import JobTimeoutError, TaskProcessExitedError
+from echomq.protocol import Completion
+
+_DEFAULT_POLICY: Final = RetryPolicy()
+_REPLACED: Final = (
+    " and did not stop, so its worker process was replaced. Give blocking calls their own timeouts, or run them in a"
+    ' task with `executor="process"`, which can be killed'
+)
+
+
+class _Ending(Enum):
+    """How a handler has ended."""
+
+    RETURNED = auto()
+    DECIDED = auto()  # It raised `Fail`, `Snooze` or the like, or an exception that the stop does not explain.
+    FAILED = auto()  # It obeyed the stop, raised an exception that the stop may have caused, was stuck or never ran.
+
+
+class _Outcome(Enum):
+    OWN = auto()  # Complete the job or apply its retry policy, as without a stop.
+    RELEASE = auto()  # Requeue it without using an attempt.
+    CANCEL = auto()  # Dead-letter it. A job that has steps is released instead, and its next claim ends it.
+
+
+_OUTCOMES: Final[Mapping[_Ending, Mapping[Event, _Outcome]]] = {
+    _Ending.RETURNED: {Event.TIME_OUT: _Outcome.OWN, Event.RELEASE: _Outcome.OWN, Event.CANCEL: _Outcome.OWN},
+    _Ending.DECIDED: {Event.TIME_OUT: _Outcome.OWN, Event.RELEASE: _Outcome.OWN, Event.CANCEL: _Outcome.CANCEL},
+    _Ending.FAILED: {Event.TIME_OUT: _Outcome.OWN, Event.RELEASE: _Outcome.RELEASE, Event.CANCEL: _Outcome.CANCEL},
+}
+
+
+def _overrule(job: ActiveJob, ending: _Ending) -> AckAction | None:
+    """Return the action that the job's stop reason calls for, or None if the handler's own outcome stands."""
+    if (reason := job.stop_reason) is None:
+        return None
+    outcomes = _OUTCOMES[ending]
+    outcome = outcomes.get(reason.event, outcomes[Event.RELEASE])  # A lost lease counts as a release.
+    if outcome is _Outcome.CANCEL and not job.may_have_steps:
+        return BuryAction(reason.message)
+    return None if outcome is _Outcome.OWN else ReleaseAction()
+
+
+def _ending_of(action: AckAction) -> _Ending:
+    if type(action) is Completion:
+        return _Ending.RETURNED
+    return _Ending.FAILED if type(action) is RetryAction and action.wait is None else _Ending.DECIDED
+
+
+def _complete(job: ActiveJob, invoker: Invoker, value: object) -> Completion:
+    job.result = value
+    return Completion(job.job_id, job.token, invoker.encode_result(job, value), invoker.result_ttl_ms)
+
+
+def _hide_secrets(job: ActiveJob, action: AckAction) -> AckAction:
+    """Hide declared secrets before an error is stored, because events and workflows show it without the arguments."""
+    if isinstance(action, RetryAction | BuryAction) and job.secrets:
+        return replace(action, error=job.secrets.hide(action.error))
+    return action
+
+
+class ActionChooser:
+    """Applies a worker's retry settings. Does no I/O, and may be called from a job's thread.
+
+    The methods also store the result or the exception on the job, for the log and the hooks.
+
+    Attributes:
+        retry_defaults: The settings for tasks that have none of their own.
+    """
+
+    def __init__(self, options: WorkerOptions, rng: RandomSource) -> None:
+        self.retry_defaults = RetryDefaults(options.max_attempts, options.backoff)
+        self._max_crashes = options.max_crashes
+        self._rng = rng
+
+    def for_result(self, job: ActiveJob, invoker: Invoker, value: object) -> AckAction:
+        """Return the action for a return value, or raise `InvalidResultError`."""
+        if type(job) is ActiveBatch:  # Only marks the call as successful. Its jobs get their own actions.
+            return Completion(job.job_id, job.token, None, None)
+        return _complete(job, invoker, value) if job.completes_with(value) else self.for_stop(job)
+
+    def for_stop(self, job: ActiveJob) -> AckAction:
+        """Dead-letter a cancelled job without steps, fail one that timed out, and release any other."""
+        if (reason := job.stop_reason) is None:
+            return ReleaseAction()
+        overruled = _overrule(job, _Ending.FAILED)
+        if overruled is not None:
+            return overruled
+        return self.for_error(job, JobTimeoutError(f"{reason.message}{_REPLACED if job.forced_replacement else ''}"))
+
+    def for_stuck(self, job: ActiveJob, action: AckAction) -> AckAction:
+        """Discard the action of a handler that has exited too late, unless it leaves its steps to a later attempt."""
+        is_postponed = type(action) is DeferAction or (type(action) is RetryAction and action.wait is not None)
+        return action if is_postponed and job.replay is not None else self.for_stop(job)
+
+    def apply_stop(self, job: ActiveJob, action: AckAction) -> AckAction:
+        """Revise an action that a thread or task process chose without knowing of the job's stop reason."""
+        if (revised := _overrule(job, _ending_of(action))) is not None and job.stopped_by is Event.CANCEL:
+            job.error = None
+        return action if revised is None else revised
+
+    def apply_recorded_retry(self, job: ActiveJob) -> None:
+        """Turn a success into a failure. This comes last, so that no stop reason runs the job beside its retry."""
+        if job.recorded_retry is not None and type(job.action) is Completion:
+            job.error, delay_ms = job.recorded_retry
+            job.action = RetryAction(delay_ms, 0, job.secrets.hide(format_error(job.error)), superseded=True)
+        job.recorded_retry = None  # Its traceback refers to the job.
+
+    def for_exception(self, job: ActiveJob, error: BaseException) -> AckAction:
+        """Return the action for any exception that ended a job's preparation or execution."""
+        if type(error) is EndAttempt:
+            job.error = error.error
+            return _hide_secrets(job, error.action) if job.has_started else error.action  # From a task process.
+        if not issubclass(type(error), asyncio.CancelledError):
+            return self.for_error(job, error)
+        action = self.for_error(job, error) if job.stop_reason is None else self.for_stop(job)
+        if job.error is not None and job.error.__traceback__ is None:
+            job.error.__traceback__ = error.__traceback__  # Shows where the task was when it timed out.
+        return action
+
+    def for_error(self, job: ActiveJob, error: BaseException) -> AckAction:
+        """Apply the retry policy, unless a cancellation or shutdown explains the exception."""
+        if isinstance(job, ActiveBatch):  # The policy is applied to each of its jobs instead.
+            job.error = error
+            return ReleaseAction()
+        ending = _Ending.FAILED if job.has_seen_stop and not dictates_action(error) else _Ending.DECIDED
+        if (overruled := _overrule(job, ending)) is not None:
+            return overruled
+        if job.phase is not Phase.ABANDONED:
+            job.error = unwrap_step_error(error)
+        # An error during preparation did not come from the task, so the task's rules do not apply.
+        request = None if job.phase in (Phase.WAITING, Phase.STARTING) else job.request
+        policy = _DEFAULT_POLICY if request is None else request.definition.policy
+        action: AckAction = action_for_error(
+            error, policy, self.retry_defaults, attempt=job.counted_attempts, rng=self._rng
+        )
+        action = _hide_secrets(job, action)
+        if job.forced_replacement or issubclass(type(error), TaskProcessExitedError):
+            return action_for_crash(action, crashes=job.earlier.crashes + 1, max_crashes=self._max_crashes)
+        return action
+
+    def for_item(
+        self, job: ActiveJob, item: BatchItem[Any, Any], batch: ActiveBatch, invoker: BatchInvoker, action: AckAction
+    ) -> AckAction:
+        """Return the action for one job of a batch, given the action for the call as a whole.
+
+        A failure of the call may be the fault of another job, so it dead-letters only a job that was alone in it.
+        """
+        action = self._for_item(job, item, batch, invoker, action)
+        if item.error is not None or job.error is None or len(batch.jobs) == 1 or dictates_action(job.error):
+            return action
+        is_fatal = type(action) is BuryAction or (type(action) is RetryAction and job.is_last_attempt)
+        return DeferAction(0, unbatched=True) if is_fatal and job.stopped_by in (None, Event.TIME_OUT) else action
+
+    def _for_item(
+        self, job: ActiveJob, item: BatchItem[Any, Any], batch: ActiveBatch, invoker: BatchInvoker, action: AckAction
+    ) -> AckAction:
+        job.has_seen_stop |= batch.has_seen_stop
+        if item.error is not None:
+            return self.for_error(job, item.error)
+        # A failure after the function has returned may be that of a commit, which undoes what it has reported.
+        is_completed = item.is_completed and (isinstance(action, Completion) or not batch.has_returned)
+        if not is_completed:
+            if batch.error is not None:
+                return self.for_error(job, batch.error)
+            if not isinstance(action, Completion):
+                return action if job.stop_reason is None else self.for_stop(job)
+            if invoker.needs_results and not (job.has_seen_stop or job.has_timed_out):
+                return self.for_error(job, Retry(reason="the batch task reported no outcome for this job"))
+        try:
+            return _complete(job, invoker, item.result) if is_completed else self.for_result(job, invoker, item.result)
+        except BaseException as error:
+            return self.for_error(job, error)

@@ -1,0 +1,177 @@
+"""Dependency injection: lifespan resources, the `Context` parameter and `Depends` providers."""
+
+import inspect
+import typing
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+)
+from typing import Any, Final
+
+from echomq._utils.event_loop import enter_in_thread
+from echomq._utils.introspection import get_signature
+from echomq.app import Lifespan
+from echomq.engine.tasks.context import Context, Dependency, DependencyOverrides, find_resource
+from echomq.engine.tasks.definition import TaskDefinition, TaskKind
+from echomq.errors import InvalidOptionError, InvalidTaskError
+
+_POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+_VARIADIC: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+
+
+def open_lifespan(lifespan: Lifespan) -> AbstractAsyncContextManager[object]:
+    """Return the context manager of a lifespan. A sync one gets a thread, so that it cannot block the event loop."""
+    manager = lifespan()
+    if isinstance(manager, AbstractAsyncContextManager):
+        return manager
+    if not isinstance(manager, AbstractContextManager):
+        raise InvalidOptionError("lifespan", lifespan, "a `def` or `async def` that yields once")
+    return enter_in_thread(manager, "echomq-lifespan")
+
+
+async def enter_lifespans(lifespans: Sequence[Lifespan], stack: AsyncExitStack) -> dict[type, object]:
+    """Enter the lifespans in order and return the objects they yield, by type."""
+    resources: dict[type, object] = {}
+    for lifespan in lifespans:
+        resource = await stack.enter_async_context(open_lifespan(lifespan))
+        if resource is None:
+            continue
+        if type(resource) in resources:
+            expected = "of a type that no other lifespan yields"
+            raise InvalidOptionError("lifespan resource", type(resource).__name__, expected)
+        resources[type(resource)] = resource
+    return resources
+
+
+class Injector:
+    """Supplies the injected parameters of one task. Each provider is called once per attempt.
+
+    Raises:
+        InvalidTaskError: A dependency cannot be provided to this task.
+    """
+
+    __slots__ = ("_context_parameter", "_providers", "_resources")
+
+    def __init__(
+        self, definition: TaskDefinition, lifespan_resources: Mapping[type, object], overrides: DependencyOverrides
+    ) -> None:
+        self._context_parameter: str | None = None
+        self._resources: dict[str, object] = {}
+        self._providers: dict[Callable[..., Any], _Provider] = {}
+        for parameter in definition.schema.signature.injected:
+            if not isinstance(parameter.dependency, Dependency):
+                self._context_parameter = parameter.name
+                continue
+            provider = parameter.dependency.provider
+            try:
+                self._add(parameter.name, overrides.get(provider, provider), definition.kind, lifespan_resources)
+            except TypeError as error:
+                raise InvalidTaskError(definition.name, str(error), parameter=parameter.name) from None
+
+    @property
+    def has_providers(self) -> bool:
+        """Whether the task needs more than `static_values`."""
+        return bool(self._providers)
+
+    def static_values(self, context: Context) -> Mapping[str, object]:
+        """Return the context and the lifespan resources, by parameter name."""
+        if self._context_parameter is None:
+            return self._resources
+        return {self._context_parameter: context, **self._resources}
+
+    def resolve(self, context: Context, stack: ExitStack) -> Mapping[str, object]:
+        """Return all injected values by parameter name. Generator providers resume when `stack` closes."""
+        values = dict(self.static_values(context))
+        for provider in self._providers.values():
+            value = provider.call(context)
+            if provider.is_generator:
+                value = stack.enter_context(value)
+            for name in provider.parameters:
+                values[name] = value
+        return values
+
+    async def aresolve(self, context: Context, stack: AsyncExitStack) -> Mapping[str, object]:
+        """Asynchronous version of `resolve`."""
+        values = dict(self.static_values(context))
+        for provider in self._providers.values():
+            value = provider.call(context)
+            if provider.is_async:
+                value = await (stack.enter_async_context(value) if provider.is_generator else value)
+            elif provider.is_generator:
+                value = stack.enter_context(value)
+            for name in provider.parameters:
+                values[name] = value
+        return values
+
+    def _add(self, name: str, function: Callable[..., Any], kind: TaskKind, resources: Mapping[type, object]) -> None:
+        if not callable(function):
+            raise TypeError("has a dependency override that is not callable. Use `lambda: value` instead of the value.")
+        if isinstance(function, type) and (resource := find_resource(resources, function)) is not None:
+            if kind is TaskKind.PROCESS:
+                raise TypeError(
+                    "depends on a lifespan resource, which a process task cannot access from its subprocess."
+                    " Use a provider function instead."
+                )
+            self._resources[name] = resource
+            return
+        provider = self._providers.setdefault(function, _Provider(function))
+        if provider.is_async and kind in (TaskKind.THREAD, TaskKind.PROCESS):
+            raise TypeError("depends on an async provider. Make the task async or the provider synchronous.")
+        provider.parameters.append(name)
+
+
+class _Provider:
+    """A `Depends` callable and the task parameters that receive its value."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.parameters: list[str] = []
+        self.is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+        self.is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+        self._takes_context = _takes_context(function)
+        self._function = function
+        if self.is_generator:
+            self._function = asynccontextmanager(function) if self.is_async else contextmanager(function)
+
+    def call(self, context: Context) -> Any:
+        return self._function(context) if self._takes_context else self._function()
+
+
+def _takes_context(provider: Callable[..., Any]) -> bool:
+    """Return whether a provider requires the `Context`. Raise `TypeError` if it requires anything else."""
+    try:
+        parameters = get_signature(provider).parameters.values()
+    except (TypeError, ValueError):  # Classes written in C may have no signature.
+        return False
+    required = [param for param in parameters if param.default is param.empty and param.kind not in _VARIADIC]
+    if not required:
+        return False
+    first, *others = required
+    if not others and first.kind in _POSITIONAL and _accepts_context(_annotation(provider, first.name)):
+        return True
+    name = getattr(provider, "__qualname__", repr(provider)[:100])
+    hint = " To share one instance, yield it from a lifespan." if isinstance(provider, type) else ""
+    raise TypeError(
+        f"depends on {name}, which requires the argument `{(others or required)[0].name}`."
+        f" A provider must take no arguments or only the `Context`.{hint}"
+    )
+
+
+def _annotation(provider: Callable[..., Any], parameter: str) -> object:
+    try:
+        function = getattr(provider, "__init__") if isinstance(provider, type) else provider  # noqa: B009 - for mypy
+        return typing.get_type_hints(function)[parameter]
+    except Exception:  # The annotation is missing, or refers to a name that does not exist at run time.
+        return Any
+
+
+def _accepts_context(annotation: object) -> bool:
+    """Return False only if the annotation is a class, or a union of classes, unrelated to `Context`."""
+    if annotation is Any or not isinstance(annotation, type) or getattr(annotation, "_is_protocol", False):
+        members = [member for member in typing.get_args(annotation) if member is not type(None)]
+        return not members or any(map(_accepts_context, members))
+    return issubclass(annotation, Context) or issubclass(Context, annotation)

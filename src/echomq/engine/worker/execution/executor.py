@@ -1,0 +1,623 @@
+"""Runs jobs, and carries out the effects of their state machine (`attempt/state.py`).
+
+    start -> prepare -> middleware -> handler (event loop, thread or subprocess) -> _exit -> acknowledge
+
+Each job has its own context variables. An async or process job also has its own asyncio task. A sync job needs one
+only if its preparation has to wait, and the thread pool reports its end with a callback.
+
+A timeout, a cancellation, a lost lease, a shutdown and recycling all go through `Executor.stop`. It records the reason
+and interrupts the handler: a coroutine gets `CancelledError`, a task process is killed, and a thread runs on unless it
+checks `Context.cancelled`. Only a timeout differs, which raises `JobTimeoutError` in a thread or a task process
+(`_utils/interrupts.py`). When the handler exits, `ActionChooser` decides from how it ended and from the stop reason
+with the highest precedence, by the table in `actions.py`. A handler obeys a stop by raising `CancelledError`, or by
+returning None after it has seen the stop. A cancelled job that has durable steps finishes the one that it is in.
+
+An `ActiveBatch` is started and timed like a job. Its jobs are stopped individually, and the batch is interrupted once
+all of them have been.
+"""
+
+import asyncio
+import logging
+import sys
+from collections.abc import Callable, Mapping
+from contextvars import copy_context
+from dataclasses import dataclass, field
+from functools import partial
+from threading import Lock, get_ident
+from typing import Final, Protocol, cast
+
+from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
+from echomq._utils.event_loop import create_lazy_task
+from echomq._utils.remote_errors import rebuild_exception
+from echomq.engine.session.server_clock import ServerClock
+from echomq.engine.tasks.batch import ITEM_PARAMETER, BatchItem
+from echomq.engine.tasks.context import Context
+from echomq.engine.tasks.definition import TaskKind
+from echomq.engine.tasks.middleware import MiddlewareStack
+from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, EndAttempt, ReleaseAction, describe_timeout
+from echomq.engine.worker.attempt.state import Effect, Event, Phase
+from echomq.engine.worker.execution.actions import ActionChooser
+from echomq.engine.worker.execution.context import LocalContextBackend
+from echomq.engine.worker.execution.hooks import EncodedResult, OutcomeHooks
+from echomq.engine.worker.execution.invoke import Invoker, MiddlewareChain, Resolver
+from echomq.engine.worker.execution.isolation import Isolation
+from echomq.engine.worker.execution.prepare import JobPreparer
+from echomq.engine.worker.execution.programs import PROGRAMS
+from echomq.engine.worker.execution.thread_pool import ThreadPool
+from echomq.engine.worker.execution.timeouts import TimeoutTracker
+from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, QueueResources
+from echomq.engine.worker.job_table import RecordState
+from echomq.engine.worker.log import log_job_event
+from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.stats import WorkerStats
+from echomq.engine.worker.tracebacks import format_thread_stack
+from echomq.errors import EXPIRED, JobTimeoutError
+from echomq.events.worker import EventPublisher
+from echomq.processes.ipc import TASK_PROCESS_HOOKS, RunRequest
+from echomq.processes.process_pool import ProcessPool, TaskProcess
+from echomq.protocol import Completion
+
+_ASSIGN_SLOT, _EXIT = Event.ASSIGN_SLOT, Event.EXIT  # Looking up an enum member is slow in Python 3.11.
+_THREAD = TaskKind.THREAD
+_TASK_NAME: Final = "echomq-job"  # Cheaper than the numbered default.
+_TIME_SLICE_S: Final = 0.05
+_JOBS_PER_EXTRA_CLAIM: Final = 10
+_LATE_REPORT_INTERVAL_S: Final = 2.0
+_STEP_RECHECK_MS: Final = 1_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerResources:
+    """Everything shared by the executors of one worker."""
+
+    resolver: Resolver
+    options: WorkerOptions
+    threads: ThreadPool
+    processes: ProcessPool | None
+    """If None, process tasks run in threads."""
+    server_clock: ServerClock
+    stats: WorkerStats
+    rng: RandomSource
+    lifespan_resources: Mapping[type, object]
+    middleware: MiddlewareStack = field(default_factory=MiddlewareStack)
+    hook_threads: ThreadPool | None = None
+    """Runs sync outcome hooks, which do not occupy a slot. If None, they use `threads`."""
+    isolation: Isolation = field(default_factory=Isolation)
+    on_stuck: Callable[[], None] | None = None
+    """Has this process replaced. Called when a handler is still running in it at its hard timeout."""
+    on_interrupt: Callable[[KeyboardInterrupt], None] | None = None
+    """Called when a job raises a `KeyboardInterrupt` on the event loop, which may be a real Ctrl-C."""
+
+
+class JobOwner(Protocol):
+    """Supplies an executor with jobs, and carries out the effects that concern more than one job."""
+
+    def limit_wait(self) -> None:
+        """Make sure that a job which has joined `Executor.awaiting_process` does not stay there for long."""
+
+    def dequeue(self, job: ActiveJob) -> None:
+        """Forget a job or batch that was stopped while it waited."""
+
+    def acknowledge(self, job: ActiveJob, action: AckAction) -> None:
+        """Report the outcome of a job. Called at most once per job, and never for a batch."""
+
+    def free_slot(self) -> None:
+        """Take back the slot of a job or batch that has left `Executor.running`."""
+
+
+class Executor:
+    """Runs the jobs of one queue. Must be used from the event loop.
+
+    Jobs inherit the context variables that were set when the executor was created.
+
+    Attributes:
+        running: The jobs and batches that occupy a slot, as an ordered set.
+        stuck: Those among them whose handler did not stop in time.
+        awaiting_process: Those that are waiting because all task processes are in use.
+        preparer: Decodes the jobs.
+        actions: Chooses their actions.
+        hooks: The hooks for outcomes, which are dispatched after a job has been acknowledged.
+    """
+
+    def __init__(
+        self, resources: WorkerResources, queue: QueueResources, owner: JobOwner, events: EventPublisher | None = None
+    ) -> None:
+        self.running: dict[ActiveJob, None] = {}
+        self.stuck: set[ActiveJob] = set()
+        self.awaiting_process: set[ActiveJob] = set()
+        self.preparer = JobPreparer(
+            resources.resolver, queue, resources.server_clock, resources.options, resources.isolation, resources.rng
+        )
+        self.actions = ActionChooser(resources.options, resources.rng)
+        self._backend = LocalContextBackend(
+            queue, resources.lifespan_resources, resources.stats, resources.options.backoff
+        )
+        # Tests run process tasks in threads, where they must not see more than they would in a subprocess.
+        self._process_backend = LocalContextBackend(queue, {}, resources.stats, resources.options.backoff)
+        self.hooks = OutcomeHooks(resources.middleware, self._backend, resources.hook_threads or resources.threads)
+        self._resources = resources
+        self._queue = queue
+        self._owner = owner
+        self._events = events
+        self._loop = asyncio.get_running_loop()
+        self._context_vars = copy_context()
+        self._may_be_idle = asyncio.Event()
+        self._start_lock = Lock()  # A thread may start a job while the event loop stops it. One must come first.
+        self._preparing: set[ActiveJob] = set()
+        self._jobs_since_process_job = 0
+        self._on_prepared: Callable[[], None] | None = None
+        self._new_jobs: list[ActiveJob] = []
+        self._time_slice_end: float | None = None
+        self._late_report_timer: asyncio.TimerHandle | None = None
+        self._middleware = MiddlewareChain(resources.middleware)
+        self._process_middleware = resources.middleware.origins(*TASK_PROCESS_HOOKS)
+        self._thread_kinds = {TaskKind.THREAD} if resources.processes else {TaskKind.THREAD, TaskKind.PROCESS}
+        self._timeouts = TimeoutTracker(self._handle_timeout)
+        self._cancel_timeouts = TimeoutTracker(self._handle_cancel_timeout)
+        self._hard_timeouts = TimeoutTracker(lambda job, _: self._apply(job, Event.HARD_TIMEOUT))
+        self._effects: dict[Effect, Callable[[ActiveJob], None]] = {
+            Effect.DEQUEUE: owner.dequeue,
+            Effect.INTERRUPT: self._interrupt,
+            Effect.START_CANCEL_TIMER: self._start_cancel_timer,
+            Effect.FORCE_CANCEL: self._force_cancel,
+            Effect.FORCE_TIMEOUT: partial(self._force, may_replace_process=True),
+            Effect.CLEAN_UP: self._clean_up,
+            Effect.ACKNOWLEDGE: self._acknowledge,
+            Effect.FREE_SLOT: self._free_slot,
+        }
+        resources.isolation.add_queue(self.running, queue.active)
+
+    def start(self, job: ActiveJob) -> None:
+        """Run a job or batch for which the caller has acquired a slot. No user code runs before this returns."""
+        job.apply(_ASSIGN_SLOT)
+        self.running[job] = None
+        self._preparing.add(job)
+        # Jobs start one loop iteration later. That lets the connection flush the next fetch first, so the server
+        # processes it while they run.
+        if not self._new_jobs:
+            self._loop.call_soon(self._start_new_jobs, context=self._context_vars)
+        self._new_jobs.append(job)
+
+    def stop(self, job: ActiveJob, event: Event, message: str = "") -> None:
+        """Stop a job, or each job of a batch, in whatever phase it is. `message` becomes `Context.cancelled`."""
+        for member in job.members or (job,):
+            self._apply(member, event, message)
+        if job.stopped_by is Event.CANCEL and event is not Event.CANCEL and job.may_be_in_step:
+            self._apply(job, Event.CANCEL_TIMEOUT)  # A timeout or a shutdown ends the wait for its step.
+
+    def fail(self, job: ActiveJob, error: BaseException) -> None:
+        """End a job whose preparation or handler has raised. Does nothing if it has already finished."""
+        if job.phase is not Phase.FINISHED:
+            self._exit_or_hold(job, self.actions.for_exception(job, error))
+
+    def announce_shutdown(self) -> None:
+        """Set `Context.stopping`."""
+        self._queue.is_stopping = True
+        if self._resources.processes is not None:
+            self._resources.processes.announce_shutdown()
+
+    def watch_processes(self, callback: Callable[[], None]) -> None:
+        """Register a function to call whenever `process_fetch_limit` may have increased."""
+        assert self._resources.processes is not None
+        self._on_prepared = callback
+        self._resources.processes.add_listener(callback)
+
+    def process_fetch_limit(self, *, only_processes: bool, has_backlog: bool, is_prefetching: bool) -> int:
+        """Return how many jobs may be claimed without hoarding process jobs that other workers could start."""
+        assert self._resources.processes is not None
+        if is_prefetching and self._resources.processes.has_short_jobs:
+            return sys.maxsize  # The prefetch limit applies, and jobs that have to wait after all are released.
+        # The task of a job is not known until it has been prepared, so assume that it needs a process.
+        limit = self._resources.processes.fetch_limit(len(self._preparing), only_processes=only_processes)
+        # A long run of other jobs makes that unlikely, and small batches would slow them down.
+        return limit + self._jobs_since_process_job // _JOBS_PER_EXTRA_CLAIM if has_backlog else limit
+
+    async def wait_idle(self, *, ignore_stuck: bool = False) -> None:
+        """Wait until no job is running, or with `ignore_stuck` until all that are running are stuck."""
+        while len(self.running) > (len(self.stuck) if ignore_stuck else 0):
+            self._may_be_idle.clear()
+            await self._may_be_idle.wait()
+
+    def close(self) -> None:
+        """Cancel timers and requests, and forget the handlers that are still running."""
+        self._timeouts.close()
+        self._cancel_timeouts.close()
+        self._hard_timeouts.close()
+        if self._late_report_timer is not None:
+            self._late_report_timer.cancel()
+        self.preparer.close()
+        self.hooks.close()
+        self.running.clear()
+
+    # From the slot to the handler
+
+    def _start_new_jobs(self) -> None:
+        jobs, self._new_jobs = self._new_jobs, []
+        if self._late_report_timer is None:
+            self._report_late_starts(set())
+        time_slice_end = SYSTEM_CLOCK.monotonic() + _TIME_SLICE_S  # Decoding can be slow, and may run user code.
+        for job in jobs:
+            if (suspect := self._resources.isolation.suspect) is not None and suspect.batch is not job:
+                self.stop(job, Event.RELEASE, "another job has to run alone")
+            elif job in self.running:
+                self._context_vars.copy().run(self._start_job, job, SYSTEM_CLOCK.monotonic() < time_slice_end)
+        if with_tasks := [job for job in jobs if job.asyncio_task is not None]:
+            self._loop.call_soon(self._watch_unstarted, with_tasks)
+        elif len(jobs) == 1 and self._queue.fetch.is_idle:  # Without a backlog, the job is more urgent than a fetch.
+            self._resources.threads.hand_over()
+
+    def _start_job(self, job: ActiveJob, may_decode: bool) -> None:  # noqa: FBT001 - a callback
+        """Pass a sync job to a thread if it can be prepared without waiting. Create a task for any other job.
+
+        `may_decode` is False once the time slice is used up. The job is then prepared in its task, which can yield.
+        So is a batch, whose jobs have already been decoded.
+        """
+        CURRENT_JOB.set(job)
+        try:
+            invoker = self.preparer.try_prepare(job) if may_decode and job.request is None else None
+            if invoker is not None and invoker.kind in self._thread_kinds and not self.preparer.must_report_start(job):
+                self._submit_to_thread(job, invoker)
+            else:
+                job.asyncio_task = create_lazy_task(self._loop, self._run(job, invoker), _TASK_NAME)
+        except BaseException as error:
+            self._fail_on_loop(job, error)
+
+    def _watch_unstarted(self, jobs: list[ActiveJob]) -> None:
+        """Make sure that jobs free their slots even if other code cancels their tasks before `_run` is entered."""
+        for job in jobs:
+            if job.asyncio_task is not None and job in self._preparing:
+                job.asyncio_task.add_done_callback(partial(self._release_unstarted, job))
+
+    def _release_unstarted(self, job: ActiveJob, task: asyncio.Task[None]) -> None:
+        if job.asyncio_task is task:
+            self.stop(job, Event.RELEASE)
+
+    async def _run(self, job: ActiveJob, invoker: Invoker | None) -> None:
+        """The body of a job's asyncio task. `invoker` is None if the job has yet to be prepared."""
+        try:
+            while (invoker is None or invoker.is_async) and self._should_yield():  # noqa: ASYNC110 - one iteration
+                await asyncio.sleep(0)
+            if type(job) is ActiveBatch:
+                invoker = await self._prepare_batch(job)
+            else:
+                invoker = invoker or await self.preparer.prepare(job)
+                if self.preparer.must_report_start(job) and (invoker.is_async or invoker.kind in self._thread_kinds):
+                    await self.preparer.report_start(job)
+            if invoker.is_async:
+                self._end_preparation(job)
+                self._start_timer(job)
+                job.start()
+                context = Context(job, self._backend)
+                try:
+                    if self._middleware.has_async_hooks:
+                        encode = partial(self.actions.for_result, job, invoker)
+                        action = await self._middleware.call_async(invoker, job, context, self._backend, encode)
+                    else:
+                        value = await invoker.call_async(job, context, self._backend)
+                        action = self.actions.for_result(job, invoker, value)
+                except BaseException as error:
+                    self._fail_on_loop(job, await self._backend.aconclude(job, error))
+                    return
+            elif invoker.kind in self._thread_kinds:
+                job.asyncio_task = None
+                self._submit_to_thread(job, invoker)
+                return
+            else:
+                job.result = result = EncodedResult(await self._run_in_subprocess(job))
+                stored = result.data if invoker.stores_result(job) else None
+                action = Completion(job.job_id, job.token, stored, invoker.result_ttl_ms)
+        except BaseException as error:
+            (self._fail_on_loop if invoker is None or invoker.is_async else self.fail)(job, error)
+        else:
+            self._exit(job, action)
+
+    def _fail_on_loop(self, job: ActiveJob, error: BaseException) -> None:
+        # The attempt fails even if this was Ctrl-C. Otherwise a job that always raises KeyboardInterrupt would stop
+        # one worker after another.
+        if self._resources.on_interrupt is not None and issubclass(type(error), KeyboardInterrupt):
+            self._resources.on_interrupt(cast("KeyboardInterrupt", error))
+        self.fail(job, error)
+
+    def _should_yield(self) -> bool:
+        """Return whether the jobs started in this event loop iteration have used up its time slice.
+
+        Otherwise many async jobs that block would delay acknowledgements and shutdown until the last one returns.
+        """
+        if self._time_slice_end is not None:
+            return SYSTEM_CLOCK.monotonic() > self._time_slice_end
+        if len(self.running) > 1:
+            self._time_slice_end = SYSTEM_CLOCK.monotonic() + _TIME_SLICE_S
+            self._loop.call_soon(self._reset_time_slice)
+        return False
+
+    def _reset_time_slice(self) -> None:
+        self._time_slice_end = None
+
+    def _report_late_starts(self, previous: set[ActiveJob]) -> None:
+        """Report the jobs that were already running at the previous check, and whose start needed no report."""
+        started = {job for unit in self.running for job in unit.members if job.has_started and job.lease.is_provisional}
+        self.preparer.report_late_starts(started & previous)
+        self._late_report_timer = None
+        if self.running:
+            self._late_report_timer = self._loop.call_later(
+                _LATE_REPORT_INTERVAL_S, self._report_late_starts, started, context=self._context_vars
+            )
+
+    async def _prepare_batch(self, batch: ActiveBatch) -> Invoker:
+        """Drop the jobs that expired while they waited, and create the items of the others."""
+        if any(map(self.preparer.must_report_start, batch.jobs)):
+            await self.preparer.report_start(batch)
+        now = self._loop.time()
+        for job in batch.members:
+            if job.start_deadline is not None and job.start_deadline <= now:
+                self._exit(job, BuryAction(f"{EXPIRED}: its batch did not start in time"))
+                continue
+            assert job.request is not None
+            job.apply(_ASSIGN_SLOT)
+            job.started_at = SYSTEM_CLOCK.monotonic()
+            batch.jobs[job] = BatchItem(getattr(job.request.arguments, ITEM_PARAMETER), Context(job, self._backend))
+        if not batch.jobs:
+            raise EndAttempt(ReleaseAction())
+        batch.seal()
+        return self._resources.resolver.batch_invokers[batch.task_name]
+
+    def _end_preparation(self, job: ActiveJob) -> None:
+        self._preparing.discard(job)
+        self._jobs_since_process_job += 1
+        if self._on_prepared is not None:
+            self._on_prepared()
+
+    def _start_timer(self, job: ActiveJob, *, needs_loop: bool = True) -> None:
+        job.started_at = SYSTEM_CLOCK.monotonic()
+        if job.timeout_ms is not None:
+            self._timeouts.add(job, job.timeout_ms)
+            deadline_ms = int(job.started_at * 1000) + job.timeout_ms + self._grace_ms(job)
+            job.set_hard_deadline(deadline_ms, needs_loop=needs_loop)
+        if job.token > 1 or type(job) is ActiveBatch:
+            self._backend.resume_output(job)
+        if self._events is not None:
+            for member in job.members:
+                self._events.record_started(member)
+
+    def _submit_to_thread(self, job: ActiveJob, invoker: Invoker) -> None:
+        self._end_preparation(job)
+        self._start_timer(job, needs_loop=False)
+        self._resources.threads.submit(partial(self._run_in_thread, invoker), job, self._on_thread_done)
+
+    def _run_in_thread(self, invoker: Invoker, job: ActiveJob) -> AckAction:
+        """Call a sync handler and encode its result or error."""
+        job.thread_id = get_ident()
+        try:
+            with job.allow_timeout():
+                with self._start_lock:
+                    job.start()
+                context = Context(job, self._backend if invoker.kind is _THREAD else self._process_backend)
+                if self._middleware.has_sync_hooks:
+                    encode = partial(self.actions.for_result, job, invoker)
+                    action = self._middleware.call_sync(invoker, job, context, encode)
+                else:
+                    action = self.actions.for_result(job, invoker, invoker.call_sync(job, context))
+        except BaseException as error:
+            if not job.has_started:
+                raise
+            action = self.actions.for_exception(job, self._backend.conclude(job, error))
+        finally:
+            job.thread_id = 0
+            if job.interrupt is not None and job.interrupt.has_raised:  # It may have left a transaction half open.
+                self._resources.threads.replace_current_thread()
+            if job.timeout_ms is not None and job not in self.stuck:
+                job.set_hard_deadline(0)  # Another job may block the event loop before this one is cleaned up.
+        job.record_exit(action)
+        return action
+
+    def _on_thread_done(self, job: ActiveJob, result: AckAction | BaseException) -> None:
+        if isinstance(result, BaseException):
+            self.fail(job, result)
+        else:
+            self._exit_or_hold(job, result)
+
+    async def _run_in_subprocess(self, job: ActiveJob) -> bytes | None:
+        async def on_started(process: TaskProcess) -> None:
+            if self.preparer.must_report_start(job):
+                await self.preparer.report_start(job)
+            job.start(RecordState.INACTIVE)
+            job.process = process
+            self._start_timer(job)  # Waiting for a subprocess does not count toward the timeout.
+
+        self._end_preparation(job)
+        assert self._resources.processes is not None
+        self._jobs_since_process_job = 0
+        self.awaiting_process.add(job)
+        self._owner.limit_wait()
+        try:
+            result = await self._resources.processes.run(
+                RunRequest.for_job(
+                    job,
+                    self._queue.jobs.keys.shard,
+                    self.actions.retry_defaults,
+                    self._process_middleware,
+                    needs_result=self.hooks.needs_results,
+                ),
+                on_acquired=partial(self.awaiting_process.discard, job),
+                on_started=on_started,
+                on_update=partial(self._backend.forward_update, job),
+                start_deadline=job.start_deadline,
+            )
+        finally:
+            self.awaiting_process.discard(job)
+        if result.recorded_retry is not None:
+            cause, delay_ms = result.recorded_retry
+            job.recorded_retry = (rebuild_exception(cause), delay_ms)
+        return result.value
+
+    # From the handler to the acknowledgement
+
+    def _apply(self, job: ActiveJob, event: Event, message: str = "") -> None:
+        with self._start_lock:
+            effects = job.apply(event, message)
+        for effect in effects:
+            self._effects[effect](job)
+
+    def _exit_or_hold(self, job: ActiveJob, action: AckAction) -> None:
+        """Like `_exit`, but release a job that failed because the shutdown signal has ended its external program."""
+        error, started_at = job.error, job.started_at or 0.0
+        if error is None or job.phase is not Phase.RUNNING or not PROGRAMS.may_explain(error, since=started_at):
+            self._exit(job, action)
+            return
+
+        async def hold() -> None:
+            if await PROGRAMS.was_ended_by_shutdown(error):
+                self.stop(job, Event.RELEASE, "the shutdown signal has ended its program")
+
+        def end_hold(_task: object) -> None:
+            if job.stopped_by is Event.RELEASE:
+                self._exit(job, ReleaseAction())
+            else:
+                self._exit(job, action if job.stop_reason is None else self.actions.for_error(job, error))
+
+        job.process = None  # The task process may already be running another job.
+        job.asyncio_task = self._loop.create_task(hold())  # Any stop cancels it, like a handler.
+        job.asyncio_task.add_done_callback(end_hold)
+
+    def _exit(self, job: ActiveJob, action: AckAction) -> None:
+        """Finish a job whose handler has exited with `action`, or whose preparation has failed."""
+        if job in self.stuck:
+            if job in self.running and job.stopped_by is not Event.CANCEL:  # A cancellation has its own log line.
+                log_job_event(logging.WARNING, "unstuck", job, "Stuck job returned; its result is discarded")
+            action = self.actions.for_stuck(job, action)
+        if type(job) is ActiveBatch:
+            self._exit_members(job, action)
+        elif job.stop_reason is not None:
+            action = self.actions.apply_stop(job, action)
+        if job.has_started:
+            job.record_exit(action)
+        job.action = action
+        for effect in job.apply(_EXIT):  # No thread can be about to start the job.
+            self._effects[effect](job)
+
+    def _exit_members(self, batch: ActiveBatch, action: AckAction) -> None:
+        invoker = self._resources.resolver.batch_invokers[batch.task_name]
+        for job, item in list(batch.jobs.items()):
+            if job.phase is not Phase.FINISHED:
+                if batch.state:
+                    job.state.update({**batch.state, **job.state})
+                self._exit(job, action if item is None else self.actions.for_item(job, item, batch, invoker, action))
+
+    def _handle_timeout(self, job: ActiveJob, timeout_ms: int) -> None:
+        if job in self.running:
+            for each in (job, *job.members):
+                each.has_timed_out = True
+            self._hard_timeouts.add(job, self._grace_ms(job))
+            self.stop(job, Event.TIME_OUT, describe_timeout(timeout_ms))
+            if job.interrupt is not None:
+                job.interrupt.request(JobTimeoutError(describe_timeout(timeout_ms)))
+            elif job.is_spared:  # Its stop reason outranks the timeout, which has therefore had no effect.
+                self._interrupt_task(job, Event.TIME_OUT)
+
+    def _handle_cancel_timeout(self, job: ActiveJob, _timeout_ms: int) -> None:
+        if job in self.running and job.may_be_in_step:
+            self._cancel_timeouts.add(job, _STEP_RECHECK_MS)
+        else:
+            self._apply(job, Event.CANCEL_TIMEOUT)
+
+    def _grace_ms(self, job: ActiveJob) -> int:
+        """Return the time between a job's timeout and its hard timeout."""
+        grace_ms = None if job.request is None else job.request.grace_ms
+        if grace_ms == 0 and not job.is_process_task:  # Only a process can be killed. Others need time to unwind.
+            grace_ms = None
+        return self._resources.options.cancel_timeout_ms if grace_ms is None else grace_ms
+
+    # The effects, which `Effect` describes
+
+    def _interrupt(self, job: ActiveJob) -> None:
+        assert job.stop_reason is not None
+        event, message = job.stop_reason
+        outlives_lease = job.request is not None and job.request.definition.outlives_lease
+        if (batch := job.batch) is not None:
+            # A batch has no lease to lose, and its other jobs are still acknowledged when it exits.
+            event = Event.RELEASE if event is Event.LOSE_LEASE else event
+            if event is not batch.stopped_by and all(member.stop_reason for member in reversed(batch.jobs)):
+                self._apply(batch, event, message)
+        elif job.asyncio_task is None:
+            return  # A thread is only interrupted by its timeout.
+        elif event is Event.LOSE_LEASE and job.has_started and outlives_lease:
+            job.is_spared = True
+        elif event is Event.CANCEL and job.may_be_in_step:
+            job.is_spared = True  # The step's outcome has to be stored.
+        else:
+            self._interrupt_task(job, event)
+
+    def _interrupt_task(self, job: ActiveJob, event: Event) -> None:
+        """Interrupt a coroutine or a process task, even if it has been spared so far."""
+        assert job.asyncio_task is not None
+        job.is_spared = False
+        if event is not Event.TIME_OUT or job.process is None:
+            job.has_seen_stop = True
+            job.asyncio_task.cancel(job.stop_message)  # This also kills a task process.
+        elif self._grace_ms(job):  # Otherwise the process is about to be killed, in the middle of its cleanup.
+            job.process.raise_timeout()
+
+    def _start_cancel_timer(self, job: ActiveJob) -> None:
+        if job in self.running:
+            self._cancel_timeouts.add(job, self._resources.options.cancel_timeout_ms)
+
+    def _force_cancel(self, job: ActiveJob) -> None:
+        if job.is_spared:
+            self._interrupt_task(job, Event.CANCEL)
+        else:
+            self._force(job, may_replace_process=False)
+
+    def _force(self, job: ActiveJob, *, may_replace_process: bool) -> None:
+        """Deal with a handler that has not stopped in time. Only a task process can really be forced to."""
+        if job.process is not None and job.asyncio_task is not None:
+            job.asyncio_task.cancel()  # This kills the task process, so the job is about to exit.
+            return
+        is_thread = job.asyncio_task is None
+        is_counted = job in self.stuck and not is_thread
+        self.stuck.add(job)
+        self._may_be_idle.set()
+        if is_thread and not may_replace_process:  # Most sync tasks never check, so this is no reason for alarm.
+            message = "Job was cancelled, and stays active until its function returns. To stop sooner, check %s"
+            log_job_event(logging.INFO, "cancelling", job, message, 'ctx.cancelled or use executor="process"')
+            return
+        self._resources.stats.stuck += not is_counted
+        replace = self._resources.on_stuck if may_replace_process else None
+        effect = (
+            "its worker process will be replaced" if replace else "it keeps its slot and its lease until it returns"
+        )
+        reason, stack = job.stop_reason and job.stop_reason.message, format_thread_stack(job.thread_id)
+        log_job_event(logging.WARNING, "stuck", job, "Job is stuck (%s); %s", reason, effect, details=stack)
+        if replace is not None:
+            for member in job.members:
+                member.forced_replacement = True
+            replace()
+
+    def _clean_up(self, job: ActiveJob) -> None:
+        self.running.pop(job, None)
+        job.finished_at = SYSTEM_CLOCK.monotonic()
+        job.asyncio_task = None  # Break the reference cycle through CURRENT_JOB.
+        if job.timeout_ms is not None:
+            if not self._timeouts.discard(job, job.timeout_ms):
+                self._hard_timeouts.discard(job, self._grace_ms(job))
+            if job not in self.stuck:  # Otherwise a supervisor may have to recover it.
+                job.set_hard_deadline(0)
+        if job.stop_reason is not None:
+            self._cancel_timeouts.discard(job, self._resources.options.cancel_timeout_ms)
+            self.stuck.discard(job)
+        if job in self._preparing:
+            self._end_preparation(job)
+        if job.token > 1:
+            self._resources.isolation.release(job)
+        if len(self.running) == len(self.stuck):
+            self._may_be_idle.set()
+
+    def _acknowledge(self, job: ActiveJob) -> None:
+        if job.recorded_retry is not None:
+            self.actions.apply_recorded_retry(job)
+        # A job has no action yet if it was stopped before its handler was called.
+        self._owner.acknowledge(job, self.actions.for_stop(job) if job.action is None else job.action)
+
+    def _free_slot(self, job: ActiveJob) -> None:
+        if job.batch is None:
+            self._owner.free_slot()
+        job.batch = None

@@ -1,0 +1,174 @@
+"""Calls the middleware hooks that cannot affect a job: those for its outcome, and the process hooks.
+
+Outcome hooks follow the server's verdict instead of the task's exception. The server decides whether a job has attempts
+left, and it accepts one acknowledgement per attempt, so a hook runs once however the attempt ended.
+"""
+
+import asyncio
+import inspect
+from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from typing import Any, NamedTuple
+
+from echomq.engine.tasks.context import Context, ContextBackend
+from echomq.engine.tasks.middleware import DiscardedJob, MiddlewareStack
+from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, RetryAction
+from echomq.engine.worker.execution.thread_pool import ThreadPool
+from echomq.engine.worker.job import CURRENT_JOB, ActiveJob
+from echomq.engine.worker.log import LOG
+from echomq.engine.worker.tracebacks import user_traceback
+from echomq.errors import DecodeError, JobFailedError, parse_dead_reason
+from echomq.protocol.notices.records import DiscardReason
+
+_Hook = Callable[..., Any]
+
+
+class EncodedResult(NamedTuple):
+    """The return value of a process task, which is only decoded if a hook needs it."""
+
+    data: bytes | None
+
+
+class OutcomeHooks:
+    """Runs the `on_success`, `on_retry`, `on_failure` and `on_discard` hooks of one queue in the background.
+
+    Attributes:
+        middleware: The middleware whose hooks are run.
+        pending: The calls that have not finished.
+        needs_results: Whether there is an `on_success` hook.
+    """
+
+    def __init__(self, middleware: MiddlewareStack, backend: ContextBackend, threads: ThreadPool) -> None:
+        self.middleware = middleware
+        self.pending: set[asyncio.Task[None]] = set()
+        self._on_success = middleware.hooks("on_success")[::-1]
+        self._on_retry = middleware.hooks("on_retry")[::-1]
+        self._on_failure = middleware.hooks("on_failure")[::-1]
+        self._on_discard = middleware.hooks("on_discard")[::-1]
+        self._after_hooks = middleware.hooks("after_hooks")[::-1]
+        self.needs_results = bool(self._on_success)
+        self._backend = backend
+        self._threads = threads
+        self._context_vars = copy_context()
+
+    def dispatch_success(self, jobs: Sequence[ActiveJob]) -> list[asyncio.Task[None]]:
+        """Start the hooks for jobs whose completion the server has accepted, if there are any."""
+        if not (hooks := self._on_success):
+            return []
+        return [self._start(self._run(hooks, job, Context(job, self._backend), _result_of(job))) for job in jobs]
+
+    def dispatch_failure(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> asyncio.Task[None] | None:
+        """Start the hooks for a job that the server has retried or dead-lettered, if there are any."""
+        if not isinstance(action, RetryAction | BuryAction):
+            return None
+        context = Context(job, self._backend)
+        if isinstance(action, BuryAction) and job.error is None and (reason := parse_dead_reason(action.error)):
+            detail = action.error.partition(":")[2].strip()
+            discarded = DiscardedJob(job.job_id, DiscardReason(reason.kind), detail, context)
+            return self._start(self._run(self._on_discard, job, discarded)) if self._on_discard else None
+        if not (hooks := self._on_failure if is_dead else self._on_retry):
+            return None
+        error = job.error
+        if error is None:
+            error = JobFailedError(str(job.job_id), job.task_name, action.error, job.attempt)
+        return self._start(self._run(hooks, job, context, error))
+
+    async def run_in_thread(self, calls: Sequence[Callable[[], None]]) -> None:
+        """Make calls that run hooks, in order. Cancelling the caller does not stop them, so that a shutdown waits."""
+        await asyncio.shield(self._start(self._threads.run(partial(self._call_sync_hooks, calls))))
+
+    async def wait_idle(self) -> None:
+        """Wait until no hook is running."""
+        while self.pending:
+            await asyncio.wait(self.pending)
+
+    def close(self) -> None:
+        """Give up on the hooks that have not finished."""
+        if self.pending:
+            LOG.warning("Shutting down without waiting for the hooks of %d jobs", len(self.pending))
+        for task in self.pending:
+            task.cancel()
+
+    def _start(self, call: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(call, context=self._context_vars.copy())
+        self.pending.add(task)
+        task.add_done_callback(self.pending.discard)
+        return task
+
+    async def _run(self, hooks: Sequence[_Hook], job: ActiveJob, *args: object) -> None:
+        CURRENT_JOB.set(job)
+        sync_hooks = [hook for hook in hooks if not inspect.iscoroutinefunction(hook)]
+        for hook in filter(inspect.iscoroutinefunction, hooks):
+            try:
+                await hook(*args)
+            except (asyncio.CancelledError, KeyboardInterrupt):
+                raise
+            except BaseException as hook_error:
+                _log_hook_error(hook, hook_error)
+        if sync_hooks:
+            await self._threads.run(partial(self._call_sync_hooks, sync_hooks, *args))
+
+    def _call_sync_hooks(self, hooks: Sequence[_Hook], *args: object) -> None:
+        _call_all(hooks, *args)
+        _call_all(self._after_hooks)
+
+
+def _result_of(job: ActiveJob) -> object:
+    if type(job.result) is not EncodedResult:
+        return job.result
+    if job.result.data is not None and job.request is not None:
+        with suppress(DecodeError):  # The value could not be encoded, which the task process has logged.
+            return job.request.definition.schema.results.decode(job.result.data)
+    return None
+
+
+class ProcessHooks:
+    """Runs `on_process_start` and `on_process_stop`. Use it as an async context manager to run them in a thread."""
+
+    def __init__(self, middleware: MiddlewareStack) -> None:
+        self._on_start = middleware.hooks("on_process_start")
+        self._on_stop = middleware.hooks("on_process_stop")[::-1]
+        self._after_hooks = middleware.hooks("after_hooks")[::-1]
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="echomq-process-hooks")
+
+    def close_connections(self) -> None:
+        """Have the middleware close this thread's connections, so that forks do not share them."""
+        _call_all(self._after_hooks)
+
+    def start(self) -> None:
+        """Run the start hooks in this thread."""
+        _call_all(self._on_start)
+
+    def stop(self) -> None:
+        """Run the stop hooks in this thread."""
+        _call_all(self._on_stop)
+
+    async def __aenter__(self) -> None:
+        if self._on_start:
+            await asyncio.wrap_future(self._thread.submit(self.start))
+
+    async def __aexit__(self, *_exc_info: object) -> None:
+        try:
+            if self._on_stop:
+                await asyncio.wrap_future(self._thread.submit(self.stop))
+        finally:
+            self._thread.shutdown(wait=False)
+
+
+def _call_all(hooks: Sequence[_Hook], *args: object) -> None:
+    for hook in hooks:
+        try:
+            hook(*args)
+        except BaseException as error:
+            _log_hook_error(hook, error)
+
+
+def _log_hook_error(hook: _Hook, error: BaseException) -> None:
+    trace = error.__traceback__
+    exc_info = (type(error), error, user_traceback(trace and trace.tb_next))
+    job = CURRENT_JOB.get()
+    details = "" if job is None else f" for job {job!r}"
+    LOG.error("Ignoring an exception from %s%s", getattr(hook, "__qualname__", hook), details, exc_info=exc_info)

@@ -1,0 +1,374 @@
+"""Calls user code: task functions, raw handlers and middleware.
+
+A `Resolver` maps a job's payload to an `Invoker`, which calls the function and encodes its result. This is the only
+part of execution that differs between `Worker(...)` and `Worker.raw(...)`.
+"""
+
+import asyncio
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack
+from contextvars import copy_context
+from functools import partial
+from typing import Any, Protocol, Self, TypeVar
+
+from echomq._utils.event_loop import run_coroutine, run_in_thread
+from echomq._utils.interrupts import interruptible
+from echomq._utils.introspection import is_async_callable, wraps_async_callable
+from echomq.engine.tasks.context import Context, Dependency, encode_progress
+from echomq.engine.tasks.definition import TaskDefinition, TaskKind
+from echomq.engine.tasks.middleware import MiddlewareStack
+from echomq.engine.tasks.registry import TaskRegistry, TaskRequest
+from echomq.engine.worker.execution.context import LocalContextBackend
+from echomq.engine.worker.execution.dependencies import Injector
+from echomq.engine.worker.job import ActiveBatch, ActiveJob
+from echomq.engine.worker.log import LOG
+from echomq.errors import InvalidResultError, InvalidTaskError
+from echomq.serialization.codecs import describe_codec_error, encode
+
+T = TypeVar("T")
+
+RawHandler = Callable[[Context], Awaitable[bytes | None]] | Callable[[Context], bytes | None]
+"""The function passed to `Worker.raw`. It reads `ctx.payload` and returns the result as bytes or None."""
+
+
+class Invoker(Protocol):
+    """Calls one handler."""
+
+    kind: TaskKind
+    is_async: bool
+    result_ttl_ms: int | None
+
+    def call_async(self, job: ActiveJob, context: Context, backend: LocalContextBackend) -> Awaitable[object]:
+        """Call an async handler. Values that it yields are published through `backend`."""
+        ...
+
+    def call_sync(self, job: ActiveJob, context: Context) -> object:
+        """Call a sync handler in the current thread."""
+        ...
+
+    def encode_result(self, job: ActiveJob, value: object) -> bytes | None:
+        """Encode the handler's return value, or raise `InvalidResultError`."""
+        ...
+
+    def stores_result(self, job: ActiveJob) -> bool:
+        """Return whether the server or a workflow keeps the job's result."""
+        ...
+
+
+class Resolver(Protocol):
+    """Finds the handler for a job."""
+
+    batch_invokers: Mapping[str, "BatchInvoker"]
+    """The invokers of the batch tasks, by name and alias."""
+
+    def decode(self, payload: bytes | None) -> TaskRequest | None:
+        """Decode a payload unless the handler takes it as it is, or raise `DecodeError` or `UnknownTaskError`."""
+        ...
+
+    def resolve(self, request: TaskRequest | None) -> Invoker:
+        """Return the invoker for what `decode` has returned."""
+        ...
+
+
+class TaskResolver:
+    """Resolves payloads to registered tasks.
+
+    `late_middleware` names the middleware that a task process would lack.
+
+    Raises:
+        InvalidTaskError: A task has a dependency that cannot be provided, or needs a process and cannot use one.
+    """
+
+    def __init__(
+        self,
+        registry: TaskRegistry,
+        lifespan_resources: Mapping[type, object],
+        *,
+        late_middleware: Sequence[str] = (),
+    ) -> None:
+        self._registry = registry
+        self._invokers = {
+            task.name: (TaskInvoker if task.definition.batch is None else BatchInvoker)(
+                task.definition, Injector(task.definition, lifespan_resources, registry.dependency_overrides)
+            )
+            for task in registry
+        }
+        self.batch_invokers: Mapping[str, BatchInvoker] = {
+            name: invoker
+            for task in registry
+            if isinstance(invoker := self._invokers[task.name], BatchInvoker)
+            for name in task.definition.names
+        }
+        for name, invoker in self._invokers.items():
+            if late_middleware and invoker.kind is TaskKind.PROCESS:
+                problem = f"its subprocess would lack the middleware {', '.join(late_middleware)}"
+                raise InvalidTaskError(name, f'{problem}. Add that at import time, or set `executor="thread"`.')
+
+    def decode(self, payload: bytes | None) -> TaskRequest:
+        """Find the task of a payload and validate its arguments."""
+        return self._registry.decode(payload)
+
+    def resolve(self, request: TaskRequest | None) -> Invoker:
+        """Return the task's invoker."""
+        assert request is not None
+        return self._invokers[request.definition.name]
+
+
+class TaskInvoker:
+    """Calls a task function with its decoded arguments and dependencies."""
+
+    def __init__(self, definition: TaskDefinition, injector: Injector) -> None:
+        self.kind = definition.kind
+        self.is_async = definition.kind in (TaskKind.COROUTINE, TaskKind.GENERATOR)
+        self.result_ttl_ms = definition.result_ttl_ms
+        self._definition = definition
+        self._function = definition.function
+        if wraps_async_callable(definition.function):
+            self._function = partial(_call_wrapper if self.is_async else _call_wrapper_in_process, definition.function)
+        if not self.is_async:
+            self._function = interruptible(self._function)
+        self._injector = injector
+        self._can_call_directly = not self._injector.has_providers and definition.kind is not TaskKind.GENERATOR
+
+    def call_async(self, job: ActiveJob, context: Context, backend: LocalContextBackend) -> Awaitable[object]:
+        """Call a coroutine function, or run an async generator to its end."""
+        if self._can_call_directly:
+            coroutine: Awaitable[object] = self._call(job, self._injector.static_values(context))
+            return coroutine
+        return self._call_async_with_providers(job, context, backend)
+
+    def call_sync(self, job: ActiveJob, context: Context) -> object:
+        """Call a sync function."""
+        if self._can_call_directly:
+            return _reject_awaitable(job.task_name, self._call(job, self._injector.static_values(context)))
+        with ExitStack() as stack:
+            return _reject_awaitable(job.task_name, self._call(job, self._injector.resolve(context, stack)))
+        return None  # type: ignore[unreachable]  # A provider suppressed the task's exception.
+
+    def encode_result(self, job: ActiveJob, value: object) -> bytes | None:
+        """Validate and encode the return value. Returns None if nothing stores it, not even a workflow."""
+        if self.result_ttl_ms is None and (job.node_link is None or not self.stores_result(job)):
+            if value is not None:
+                self._discard_result(value)
+            return None
+        codec = self._definition.schema.results
+        try:
+            return codec.encode(value, is_node=job.node_link is not None)
+        except InvalidResultError as error:
+            if not (codec.is_untyped or self._definition.schema.is_lenient) or inspect.isawaitable(value):
+                raise
+            # The work is done, and a task that declares no return type often returns something that nobody reads.
+            self._warn_once(f"{error.reason}. The job completed without it. To discard results, set `result_ttl=None`")
+            return codec.encode_error(error)
+
+    def stores_result(self, job: ActiveJob) -> bool:
+        """Return whether the server or a workflow keeps the job's result."""
+        if self.result_ttl_ms is not None or job.node_link is None:
+            return self.result_ttl_ms is not None
+        return not (self.kind is TaskKind.GENERATOR or self._definition.schema.results.returns_none)
+
+    def _call(self, job: ActiveJob, injected: Mapping[str, object]) -> Any:
+        assert job.request is not None
+        args, kwargs = job.request.to_call_args(injected)
+        return self._function(*args, **kwargs)
+
+    async def _call_async_with_providers(
+        self, job: ActiveJob, context: Context, backend: LocalContextBackend
+    ) -> object:
+        async with AsyncExitStack() as stack:
+            result = self._call(job, await self._injector.aresolve(context, stack))
+            if self.kind is TaskKind.COROUTINE:
+                return await result
+            await _stream_progress(job, result, backend)
+        return None
+
+    def _discard_result(self, value: object) -> None:
+        codec = self._definition.schema.results
+        codec.check_awaited(value)
+        if codec.returns_none:
+            problem = f"is annotated `-> None` but returned {type(value).__name__}, which was discarded"
+            self._warn_once(f"{problem}. Fix the annotation to store the result")
+
+    def _warn_once(self, problem: str) -> None:
+        codec = self._definition.schema.results
+        if not codec.has_warned:
+            codec.has_warned = True
+            LOG.warning("Task %s %s. This warning is logged once.", self._definition.name, problem)
+
+
+class BatchInvoker(TaskInvoker):
+    """Calls a batch task's function with the items of an `ActiveBatch`. `encode_result` is for one item's result.
+
+    Attributes:
+        needs_results: Whether the function must report every item, because None is not a valid result.
+    """
+
+    def __init__(self, definition: TaskDefinition, injector: Injector) -> None:
+        super().__init__(definition, injector)
+        signature, results = definition.schema.signature, definition.schema.results
+        self.needs_results = not (results.returns_none or results.is_untyped)
+        self._context_names = [
+            param.name for param in signature.injected if not isinstance(param.dependency, Dependency)
+        ]
+
+    def _call(self, job: ActiveJob, injected: Mapping[str, object]) -> Any:
+        assert isinstance(job, ActiveBatch)
+        kwargs = dict(injected)
+        args = [
+            *map(kwargs.pop, self._context_names),
+            [item for member, item in job.jobs.items() if member.has_started],
+        ]
+        if self.is_async:
+            return self._await_call(job, args, kwargs)
+        return self._record_return(job, self._function(*args, **kwargs))
+
+    async def _await_call(self, batch: ActiveBatch, args: list[object], kwargs: dict[str, object]) -> None:
+        self._record_return(batch, await self._function(*args, **kwargs))
+
+    def _record_return(self, batch: ActiveBatch, value: object) -> None:
+        if _reject_awaitable(batch.task_name, value) is not None:
+            self._warn_once(f"returned {type(value).__name__}, which was discarded. Use `item.complete(result)`")
+        batch.has_returned = True
+
+
+class RawInvoker:
+    """Calls the same handler for every job without decoding the payload. It acts as its own resolver."""
+
+    def __init__(self, handler: RawHandler, result_ttl_ms: int | None) -> None:
+        self.is_async = is_async_callable(handler)
+        self.kind = TaskKind.COROUTINE if self.is_async else TaskKind.THREAD
+        self.result_ttl_ms = result_ttl_ms
+        self.batch_invokers: Mapping[str, BatchInvoker] = {}
+        self._handler: Callable[[Context], Any] = handler
+        self._name: str = getattr(handler, "__name__", type(handler).__name__)
+
+    def decode(self, _payload: bytes | None) -> None:
+        """Leave the payload to the handler."""
+
+    def resolve(self, _request: TaskRequest | None) -> Self:
+        """Return this invoker."""
+        return self
+
+    def call_async(self, _job: ActiveJob, context: Context, _backend: LocalContextBackend) -> Awaitable[object]:
+        """Call an async handler."""
+        coroutine: Awaitable[object] = self._handler(context)
+        return coroutine
+
+    def call_sync(self, _job: ActiveJob, context: Context) -> object:
+        """Call a sync handler."""
+        return _reject_awaitable(self._name, self._handler(context))
+
+    def stores_result(self, _job: ActiveJob) -> bool:
+        """Return whether the server keeps results."""
+        return self.result_ttl_ms is not None
+
+    def encode_result(self, _job: ActiveJob, value: object) -> bytes | None:
+        """Return the value unchanged if it is bytes or None."""
+        if value is None or type(value) is bytes:
+            return value
+        problem = f"returned {type(value).__name__}, but a raw handler must return bytes or None"
+        raise InvalidResultError(self._name, problem)
+
+
+class MiddlewareChain:
+    """Calls a handler inside the `around` hooks of an app's middleware.
+
+    `encode` also runs inside the hooks, so that they see an invalid result. If a hook suppresses the exception, the
+    handler counts as having returned None.
+    """
+
+    __slots__ = ("_around", "_around_async", "has_async_hooks", "has_sync_hooks")
+
+    def __init__(self, middleware: MiddlewareStack) -> None:
+        self._around = middleware.hooks("around")
+        self._around_async = middleware.hooks("around_async", inherited_from="around")
+        self.has_sync_hooks = bool(self._around)
+        self.has_async_hooks = bool(self._around_async)
+
+    def call_sync(self, invoker: Invoker, job: ActiveJob, context: Context, encode: Callable[[object], T]) -> T:
+        """Call a sync handler in the current thread."""
+        if not self._around:
+            return encode(invoker.call_sync(job, context))
+        results: list[T] = []
+        with ExitStack() as stack:
+            for around in self._around:
+                stack.enter_context(around(context))
+            results.append(encode(invoker.call_sync(job, context)))
+        return results[0] if results else encode(None)
+
+    async def call_async(
+        self,
+        invoker: Invoker,
+        job: ActiveJob,
+        context: Context,
+        backend: LocalContextBackend,
+        encode: Callable[[object], T],
+    ) -> T:
+        """Call an async handler."""
+        results: list[T] = []
+        async with AsyncExitStack() as stack:
+            for around in self._around_async:
+                manager = around(context)
+                if isinstance(manager, AbstractAsyncContextManager):
+                    await stack.enter_async_context(manager)
+                else:
+                    stack.enter_context(manager)
+            results.append(encode(await invoker.call_async(job, context, backend)))
+        return results[0] if results else encode(None)
+
+
+async def _call_wrapper(wrapper: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+    """Call a sync wrapper of an async function. Only the call shows whether it blocks or returns the coroutine.
+
+    It gets a new thread, because the async hooks that surround it cannot clean up the state of a pooled one.
+    """
+
+    def call() -> object:
+        try:
+            return variables.run(wrapper, *args, **kwargs)
+        except StopIteration as error:  # A future cannot carry it.
+            raise RuntimeError("The task raised StopIteration") from error
+
+    variables = copy_context()
+    value = await run_in_thread(call, defer_cancel=True)
+    for variable, content in variables.items():  # The wrapper may have set some for the coroutine.
+        variable.set(content)
+    return await value if inspect.isawaitable(value) else value
+
+
+def _call_wrapper_in_process(wrapper: Callable[..., object], /, *args: object, **kwargs: object) -> object:
+    """Call a sync wrapper of an async function, and run the coroutine if it returns one."""
+    value = wrapper(*args, **kwargs)
+    return run_coroutine(asyncio.wait_for(value, None), "task") if inspect.isawaitable(value) else value
+
+
+def _reject_awaitable(name: str, value: object) -> object:
+    """Return a sync function's result, unless it is an awaitable that nothing would await."""
+    if value is None or not inspect.isawaitable(value):
+        return value
+    if inspect.iscoroutine(value):
+        value.close()  # Avoids the "never awaited" warning.
+    raise InvalidResultError(name, f"returned an awaitable ({type(value).__name__}). Declare it with `async def`.")
+
+
+async def _stream_progress(job: ActiveJob, values: AsyncIterator[object], backend: LocalContextBackend) -> None:
+    try:
+        async for value in values:
+            await backend.aupdate(job, _encode_yielded(job.task_name, value))
+    finally:
+        if (aclose := getattr(values, "aclose", None)) is not None:
+            await aclose()
+
+
+def _encode_yielded(task_name: str, value: object) -> bytes:
+    """Encode a yielded value as progress: a float from 0 to 1 is the fraction, and a string is the message."""
+    if isinstance(value, float) and 0 <= value <= 1:
+        return encode_progress(value, None)
+    if isinstance(value, str):
+        return encode_progress(None, value)
+    try:
+        return b'{"value":' + encode("json", value) + b"}"
+    except Exception as error:
+        problem = f"yielded {type(value).__name__}, which cannot be encoded: {describe_codec_error(error)}"
+        raise InvalidResultError(task_name, problem) from error

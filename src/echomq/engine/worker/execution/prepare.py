@@ -1,0 +1,455 @@
+"""Prepares a claimed job: loads earlier attempts, decodes the payload, checks expiry and limits, and isolates suspects.
+
+Every claim is provisional: the server counts its lease expiry only after the start has been reported. See "What a
+crash costs" in docs/concepts/leases.md.
+"""
+
+import asyncio
+import contextlib
+import contextvars
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
+from threading import get_ident
+from typing import Final, Generic, TypeVar
+
+from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
+from echomq._utils.errors import MissingKeyError, SignatureMismatchError
+from echomq.engine.session.server_clock import ServerClock
+from echomq.engine.tasks.definition import TaskKind
+from echomq.engine.tasks.retry import Backoff
+from echomq.engine.worker.attempt.outcome import (
+    BlockAction,
+    BuryAction,
+    DeferAction,
+    EndAttempt,
+    ReleaseAction,
+    action_for_cancellation,
+    action_for_unknown_task,
+)
+from echomq.engine.worker.execution.invoke import Invoker, Resolver
+from echomq.engine.worker.execution.isolation import Isolation
+from echomq.engine.worker.job import ActiveJob, EarlierAttempts, QueueResources
+from echomq.engine.worker.job_table import RecordState
+from echomq.engine.worker.log import LOG, log_job_event
+from echomq.engine.worker.options import WorkerOptions
+from echomq.errors import EXPIRED, DecodeError, EchoMQError, UnknownTaskError, ValidationError
+from echomq.limits.options import BY_NAME_ERROR, BY_NAME_HINT
+from echomq.protocol.attempt.records import AttemptInfo
+from echomq.protocol.gates.records import Admitted, Refused
+from echomq.protocol.ids import JobId
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.steps.calls import load_journal
+from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
+from echomq.protocol.workflows.records import WorkflowState
+from echomq.queues.jobs_aio import AsyncJobs
+from echomq.serialization.encryption import check_decrypted
+from echomq.serialization.envelope import (
+    NodeLink,
+    decrypt_payload,
+    find_undecrypted,
+    peek_node_link,
+    peek_task_name,
+)
+from echomq.steps.aio import MAX_WORKFLOW_WAIT_MS
+from echomq.workflows.submission_aio import load_inputs
+
+T = TypeVar("T")
+
+_RUNNING, _WAITING = RecordState.RUNNING, RecordState.WAITING  # Looking up an enum member is slow in Python 3.11.
+_RETRY_DELAY_S: Final = 0.2
+_MAX_START_DELAY_S: Final = 0.05
+"""How long the rate limit token of a claim is valid. Prefetched jobs normally start well within this time."""
+_UNLIMITED_TTL_S: Final = 10
+"""How long to rely on a reply that the queue has no rate limit. Asking for each late job would delay the next ones."""
+_HASH_CHECK_INTERVAL_S: Final = 10
+_SUSPECT_BACKOFF: Final = Backoff(initial=0.5, maximum=120)
+_MAX_DRAIN_DOUBLINGS: Final = 12
+"""A suspect waits for the running jobs twice as long with each claim, up to about an hour."""
+_MAX_UNSTARTED_CLAIMS: Final = 10
+"""After this many unexplained claims without a start, decoding the job may be what crashes its workers."""
+
+
+class JobPreparer:
+    """Performs the steps between claiming a job and calling its handler, for one queue."""
+
+    def __init__(
+        self,
+        resolver: Resolver,
+        queue: QueueResources,
+        server_clock: ServerClock,
+        options: WorkerOptions,
+        isolation: Isolation,
+        rng: RandomSource,
+    ) -> None:
+        self._resolver = resolver
+        self._jobs = queue.jobs
+        self._workflows = queue.workflows
+        self._gates = queue.gates
+        self._keyring = queue.keyring
+        self._server_clock = server_clock
+        self._options = options
+        self._isolation = isolation
+        self._rng = rng
+        self._info_loader = _AttemptInfoLoader(queue.jobs)
+        self._start_reporter = _StartReporter(queue.jobs)
+        self._unlimited_until = 0.0
+        self._next_hash_check = 0.0
+
+    def try_prepare(self, job: ActiveJob) -> Invoker | None:
+        """Like `prepare`, but return None if the job needs a request to the server. Most first attempts need none."""
+        if self._keyring.key_ids and (stored := job.payload):
+            job.payload = decrypt_payload(self._keyring, stored)
+            if job.payload is not stored and self._keyring.has_one_key:
+                job.ciphertext = job.payload, stored
+        job.node_link = link = job.node_link or peek_node_link(job.payload)
+        if job.token != 1 or (link is not None and link.inputs):
+            return None
+        invoker = self._decode(job, None)
+        if job.request is None:
+            return invoker
+        if job.request.definition.unique is not None and self._is_hash_check_due():
+            return None
+        envelope = job.request.envelope
+        is_refused = envelope.by_name and job.request.definition.unique is not None
+        if envelope.expires_in_ms is not None or job.gates is not None or is_refused:
+            return None
+        if envelope.expires_at is not None:
+            if (now_ms := self._server_clock.cached_ms()) is None:
+                return None
+            _check_expiry(job, envelope.expires_at - now_ms)
+        return invoker
+
+    async def prepare(self, job: ActiveJob) -> Invoker:
+        """Fill in the job's fields and return its invoker.
+
+        The caller must call `report_start` if `must_report_start`, and release the isolation when the job finishes.
+
+        Raises:
+            EndAttempt: The handler must not run.
+        """
+        if (invoker := self.try_prepare(job)) is not None:
+            return invoker
+        info = None if job.token == 1 else await self._load_attempt_info(job)
+        if info is not None and self._may_crash_while_decoding(job, info):
+            await self._isolate(job, info)
+            await self._mark_started(job)
+        if job.node_link is not None:
+            try:
+                await self._bind_inputs(job, job.node_link)
+            except DecodeError as error:
+                raise self._reject(job, error, info) from None
+        invoker = self._decode(job, info)
+        await self._check_unique_key(job)
+        if not _may_have_run(job, info) and (expires_at_ms := await self._load_expiry(job)) is not None:
+            if (now_ms := self._server_clock.cached_ms()) is None:
+                now_ms = await _retry(job, "read the server clock", self._server_clock.anow_ms)
+            _check_expiry(job, expires_at_ms - now_ms)
+        if not _may_have_run(job, info):
+            self._check_producer_knew_limit(job)
+        await self._pass_gates(job)
+        if info is not None and invoker.kind is not TaskKind.PROCESS and self._is_suspect(job, info):
+            await self._isolate(job, info)
+        return invoker
+
+    def _is_hash_check_due(self) -> bool:
+        return self._keyring.encrypts and SYSTEM_CLOCK.monotonic() >= self._next_hash_check
+
+    async def _check_unique_key(self, job: ActiveJob) -> None:
+        """Notice a skipped deploy or a changed hash secret. A claim does not return the key, so take samples."""
+        if job.request is None or job.request.definition.unique is None or not self._is_hash_check_due():
+            return
+        self._next_hash_check = SYSTEM_CLOCK.monotonic() + _HASH_CHECK_INTERVAL_S
+        row = await _retry(job, "load the unique key", lambda: self._jobs.get_job(job.job_id))
+        if isinstance(row, StoredJob) and self._keyring.is_foreign(row.dedup_id or ""):
+            self._gates.warn_of_other_hash(job.job_id, job.request.definition)
+
+    def _check_producer_knew_limit(self, job: ActiveJob) -> None:
+        request = job.request
+        if request is None or not request.envelope.by_name:
+            return
+        if not request.definition.accepts_by_name(job.queue, self._jobs.declared_shards or 1):
+            raise EndAttempt(BuryAction(f"{BY_NAME_ERROR} {BY_NAME_HINT} Retry this job to run it regardless."))
+
+    async def _pass_gates(self, job: ActiveJob) -> None:
+        if job.gates is not None and job.request is not None:
+            admit = partial(self._gates.admit, job.job_id, job.token, job.request.definition, job.gates)
+            verdict = await _retry(job, "check the task's limits", admit)
+            if not isinstance(verdict, Admitted):
+                raise EndAttempt(BlockAction(verdict.gate) if isinstance(verdict, Refused) else ReleaseAction())
+        if job.take_from_limit is not None and not job.take_from_limit(1):
+            raise EndAttempt(ReleaseAction())
+
+    def may_block(self, job: ActiveJob) -> bool:
+        """Return whether a limit may refuse a job that has not been prepared yet."""
+        return self._gates.may_block(job.payload)
+
+    def must_report_start(self, job: ActiveJob) -> bool:
+        """Return whether the server has to know of the start before the handler of a prepared job is called."""
+        return self._is_late(job) or self._must_mark_started(job)
+
+    def _is_late(self, job: ActiveJob) -> bool:
+        """Return whether the job needs a new rate limit token. Joining a batch is a start."""
+        received_at = job.lease.received_at
+        if received_at is None or received_at < self._unlimited_until:
+            return False
+        return SYSTEM_CLOCK.monotonic() - received_at > _MAX_START_DELAY_S and job.batch is None
+
+    async def report_start(self, job: ActiveJob) -> None:
+        """Report the start of a job, or of all jobs of a batch, and wait for the rate limits. Call this last.
+
+        Raises:
+            EndAttempt: The worker no longer holds one of the jobs.
+        """
+        if self._is_late(job):
+            reserve = partial(self._jobs.consumer.reserve_start, job.job_id, job.token)
+            wait_ms = await _retry(job, "check the rate limits", lambda: reserve(held_ms=job.lease.held_ms() or 0))
+            if wait_ms is None:
+                self._unlimited_until = SYSTEM_CLOCK.monotonic() + _UNLIMITED_TTL_S
+            else:
+                await asyncio.sleep(wait_ms / 1000)
+        if any(map(self._must_mark_started, job.members)):
+            await self._mark_started(job)
+
+    def _must_mark_started(self, job: ActiveJob) -> bool:
+        """Return whether the claim must not stay provisional.
+
+        Only a first claim can do without, and only if an uncounted run neither exceeds a limit nor lets the job expire.
+        The limit of a raw job is unknown. If this process has stalled for a whole lease, another may have the job.
+        """
+        if not job.lease.is_provisional:
+            return False
+        if job.token > 1 or job.request is None or job.start_deadline is not None:
+            return True
+        has_stalled = job.lease.deadline_ms <= SYSTEM_CLOCK.monotonic_ms()
+        return has_stalled or job.max_attempts == 1 or self._options.max_crashes == 1
+
+    async def _mark_started(self, job: ActiveJob) -> None:
+        jobs = [member for member in job.members if member.lease.is_provisional]
+        if not all(await _retry(job, "record the start", lambda: asyncio.gather(*map(self._start_reporter.add, jobs)))):
+            raise EndAttempt(ReleaseAction())  # The server rejects this too, and the acker logs why.
+
+    def report_late_starts(self, jobs: Collection[ActiveJob]) -> None:
+        """Report in the background that jobs have started. They stay provisional if that fails."""
+        for job in jobs:
+            self._start_reporter.add(job).add_done_callback(asyncio.Future.exception)
+
+    async def load_inherited(self, job: ActiveJob) -> None:
+        """Fill in the fields of a job that another process claimed, as far as they are available.
+
+        Raises:
+            EndAttempt: The job was cancelled, or has no undos left to run.
+        """
+        row = await _retry(job, "load the job", lambda: self._jobs.get_job(job.job_id))
+        if isinstance(row, StoredJob):
+            job.payload, job.lane = row.payload, row.lane
+        await self._load_attempt_info(job)
+        with contextlib.suppress(DecodeError, UnknownTaskError):  # The code has changed since it was claimed.
+            if (link := peek_node_link(job.payload)) is not None:
+                job.node_link = link
+                await self._bind_inputs(job, link)
+            job.set_request(self._resolver.decode(job.payload))
+
+    def close(self) -> None:
+        """Cancel requests that are still in flight."""
+        self._info_loader.close()
+        self._start_reporter.close()
+
+    def _decode(self, job: ActiveJob, info: AttemptInfo | None) -> Invoker:
+        """Decode the payload, which may run user code."""
+        job.thread_id = get_ident()
+        job.lease.record_state(_RUNNING)
+        try:
+            job.set_request(job.request or self._resolver.decode(job.payload))
+            if job.request is None and (undecrypted := find_undecrypted(job.payload)):
+                raise undecrypted
+            check_decrypted(job.task_name or None, job.checkpoint_data or b"", "checkpoint")
+            check_decrypted(job.task_name or None, job.earlier.output_parts or b"", "output")
+            invoker = self._resolver.resolve(job.request)
+            job.gates = None if job.request is None else self._gates.find_gates(job.request, job.lane)
+        except (UnknownTaskError, DecodeError) as error:
+            raise self._reject(job, error, info) from None
+        finally:
+            job.thread_id = 0
+            job.lease.record_state(_WAITING)
+        job.max_attempts = job.max_attempts or self._options.max_attempts
+        return invoker
+
+    async def _load_attempt_info(self, job: ActiveJob) -> AttemptInfo | None:
+        info = await _retry(job, "load earlier attempts", lambda: self._info_loader.add(job))
+        if info is not None:
+            ending = info.ending
+            if ending is None and info.cancel_reason is not None:
+                ending = action_for_cancellation(info.cancel_reason).error
+            job.earlier = EarlierAttempts(
+                info.unstarted_claims,
+                info.uncounted,
+                info.crashes,
+                info.failures or b"",
+                info.is_unbatched,
+                info.has_steps,
+                ending,
+                info.output_parts,
+            )
+            job.max_attempts = info.max_attempts
+            job.checkpoint_data = info.checkpoint
+            if ending is not None:
+                has_undos = info.has_steps and await _retry(job, "end its steps", partial(self._end_steps, job))
+                if not has_undos or info.ending is None:  # With undos, this stores the cancellation as the ending.
+                    raise EndAttempt(BuryAction(ending))
+        return info
+
+    async def _end_steps(self, job: ActiveJob) -> bool:
+        """Cancel the workflows of a job that is ending, and return whether it has undos to run.
+
+        Raises:
+            EndAttempt: The job has to wait until a workflow has stopped.
+        """
+        journal = await self._jobs.consumer.run_for_job(load_journal, job.job_id)
+        for step in journal.steps:
+            if step.kind is not RecordKind.WORKFLOW:
+                continue
+            workflows, workflow_id = self._workflows(job.queue, self._jobs.keys.shard), JobId.from_server(step.value)
+            if (info := await workflows.get(workflow_id)) is not None and info.state is WorkflowState.RUNNING:
+                mark = NewRecord(step.name, step.kind, step.value, revival=journal.revivals + 1, is_progress=False)
+                await self._jobs.consumer.save_step(job.job_id, job.token, mark)  # A retry continues the workflow.
+                await workflows.cancel(workflow_id)
+                due_ms = journal.now_ms + MAX_WORKFLOW_WAIT_MS
+                wait = Suspension(step.name, due_ms, workflows=(str(workflow_id),), is_cleanup=True)
+                raise EndAttempt(DeferAction(MAX_WORKFLOW_WAIT_MS, wait=wait))
+        return bool(journal.outstanding or journal.unsettled)
+
+    async def _load_expiry(self, job: ActiveJob) -> int | None:
+        """Return the job's start deadline. The jobs of a schedule share a payload, so theirs depends on the row."""
+        if job.request is None:
+            return None
+        envelope = job.request.envelope
+        if envelope.expires_in_ms is not None:
+            row = await _retry(job, "load the tick", lambda: self._jobs.get_job(job.job_id))
+            if isinstance(row, StoredJob) and row.tick_ms is not None:
+                return row.tick_ms + envelope.expires_in_ms
+        return envelope.expires_at
+
+    async def _bind_inputs(self, job: ActiveJob, link: NodeLink) -> None:
+        """Put the results of earlier workflow nodes into the payload, so that it decodes like any other."""
+        if not link.inputs or (payload := job.payload) is None:
+            return
+        try:
+            workflows = self._workflows(link.queue, link.shard)
+        except ValidationError as error:
+            raise DecodeError(None, f"its workflow has an invalid queue: {error}") from None
+        job.payload = await _retry(job, "load the inputs", lambda: load_inputs(workflows, payload, link))
+
+    def _reject(self, job: ActiveJob, error: UnknownTaskError | DecodeError, info: AttemptInfo | None) -> EndAttempt:
+        """Defer a job that another worker may be able to decode, and dead-letter any other."""
+        job.task_name = peek_task_name(job.payload) or ""
+        if not isinstance(error, UnknownTaskError | SignatureMismatchError | MissingKeyError):
+            return EndAttempt(BuryAction(str(error)), error)
+        log_job_event(logging.WARNING, "unknown_task", job, "Job cannot run on this worker: %s", error)
+        count = 1 if info is None else info.unknown_deferrals + 1
+        return EndAttempt(action_for_unknown_task(error, count, self._rng), error)
+
+    def _is_suspect(self, job: ActiveJob, info: AttemptInfo) -> bool:
+        """Return whether the job has been through an unexplained crash, and another would dead-letter it."""
+        is_last_attempt = job.counted_attempts >= (info.max_attempts or self._options.max_attempts)
+        return info.crashes > info.known_crashes and (is_last_attempt or info.crashes + 1 >= self._options.max_crashes)
+
+    def _may_crash_while_decoding(self, job: ActiveJob, info: AttemptInfo) -> bool:
+        """Return whether crashes continue although the job's handler runs alone, or is never reached."""
+        unexplained = job.token - info.started_token - info.unstarted_claims
+        is_unreported = job.lease.is_provisional and unexplained > _MAX_UNSTARTED_CLAIMS
+        return is_unreported or info.crashes >= self._options.max_crashes
+
+    async def _isolate(self, job: ActiveJob, info: AttemptInfo) -> None:
+        """Wait until the job is the only one in this worker, or else defer or release it."""
+        if self._isolation.suspect is job:
+            return
+        log_job_event(logging.INFO, "isolated", job, "Job may have crashed a worker and has to run alone")
+        claims = max(1, job.token - info.started_token)
+        if not await self._isolation.acquire(job, drain_timeout_s=2 ** min(claims, _MAX_DRAIN_DOUBLINGS)):
+            if self._isolation.is_closed:
+                raise EndAttempt(ReleaseAction())
+            raise EndAttempt(DeferAction(_SUSPECT_BACKOFF.delay_ms(claims, self._rng)))
+        job.is_suspect = True
+
+
+class _CoalescedRequest(ABC, Generic[T]):
+    """Sends one request for all jobs that are added in the same event loop iteration."""
+
+    def __init__(self, jobs: AsyncJobs) -> None:
+        self._jobs = jobs
+        self._batch: dict[asyncio.Future[T], ActiveJob] = {}
+        self._requests: set[asyncio.Task[None]] = set()
+
+    def add(self, job: ActiveJob) -> asyncio.Future[T]:
+        """Include a job in the next request, and return its part of the reply."""
+        loop = asyncio.get_running_loop()
+        if not self._batch:
+            request = loop.create_task(self._send_batch(), context=contextvars.Context())
+            self._requests.add(request)
+            request.add_done_callback(self._requests.discard)
+        future = loop.create_future()
+        self._batch[future] = job
+        return future
+
+    def close(self) -> None:
+        for request in self._requests:
+            request.cancel()
+
+    @abstractmethod
+    async def _send(self, jobs: Sequence[ActiveJob]) -> list[T]: ...
+
+    async def _send_batch(self) -> None:
+        await asyncio.sleep(0)
+        batch, self._batch = self._batch, {}
+        try:
+            for future, reply in zip(batch, await self._send(list(batch.values())), strict=True):
+                if not future.done():
+                    future.set_result(reply)
+        except Exception as error:
+            for future in batch:
+                if not future.done():
+                    future.set_exception(error)
+
+
+class _AttemptInfoLoader(_CoalescedRequest[AttemptInfo | None]):
+    """Loads `AttemptInfo`. It is None for a missing or corrupt row, which the acknowledgement reports."""
+
+    async def _send(self, jobs: Sequence[ActiveJob]) -> list[AttemptInfo | None]:
+        verdicts = await self._jobs.get_attempt_info([job.job_id for job in jobs])
+        return [verdict if isinstance(verdict, AttemptInfo) else None for verdict in verdicts]
+
+
+class _StartReporter(_CoalescedRequest[bool]):
+    """Marks jobs as started, and tells for each whether the worker still holds it."""
+
+    async def _send(self, jobs: Sequence[ActiveJob]) -> list[bool]:
+        rejected = set(await self._jobs.consumer.mark_started([(job.job_id, job.token) for job in jobs]))
+        for job in jobs:
+            job.lease.is_provisional = False
+        return [job.job_id not in rejected for job in jobs]
+
+
+async def _retry(job: ActiveJob, description: str, request: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a request until it succeeds or the job is interrupted, so that an outage does not fail the job."""
+    while True:
+        try:
+            return await request()
+        except DecodeError:
+            raise
+        except EchoMQError as error:
+            LOG.debug("Queue %s: failed to %s for %r, retrying: %s", job.queue, description, job, error)
+        await asyncio.sleep(_RETRY_DELAY_S)
+
+
+def _check_expiry(job: ActiveJob, remaining_ms: int) -> None:
+    remaining = remaining_ms / 1000
+    if remaining <= 0:
+        raise EndAttempt(BuryAction(f"{EXPIRED}: missed its start deadline by {abs(remaining):.3f}s"))
+    job.start_deadline = asyncio.get_running_loop().time() + remaining
+
+
+def _may_have_run(job: ActiveJob, info: AttemptInfo | None) -> bool:
+    """Return whether an earlier attempt may have called the handler. Such a job no longer expires."""
+    return info is not None and (info.started_token > 0 or info.has_steps or job.retries > 0)

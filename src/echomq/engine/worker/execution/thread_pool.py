@@ -1,0 +1,225 @@
+"""Runs sync functions in long-lived threads, with few thread switches.
+
+Waking a thread costs more than a short job does, so threads are woken one at a time. A thread that takes a call and
+leaves others in the queue wakes one more thread first. If the call blocks, that thread continues with the queue. If it
+does not, the first thread empties the queue before the second gets the GIL. Results return to the event loop the same
+way: one callback delivers all that have accumulated.
+"""
+
+import asyncio
+import os
+import threading
+import weakref
+from collections import deque
+from collections.abc import Callable
+from contextvars import Context, copy_context
+from queue import Empty, SimpleQueue
+from typing import Any, Final, TypeVar
+
+from echomq._utils.log_throttle import LogThrottle
+from echomq.engine.worker.log import LOG
+
+A = TypeVar("A")
+T = TypeVar("T")
+
+_RETRY_DELAY_S: Final = 1.0
+_MAX_HANDOVER_S: Final = 0.001
+
+_OnDone = Callable[[Any, Any], None]
+
+
+class ThreadPool:
+    """Up to `size` threads, which are started on demand. Must be used from the event loop.
+
+    If the system refuses to start a thread, for example at a container's process limit, calls wait until it does or
+    until another thread is free.
+    """
+
+    def __init__(self, size: int, name: str) -> None:
+        self.size = size
+        self._name = name
+        self._loop = asyncio.get_running_loop()
+        self._context_vars = copy_context()
+        self._calls: deque[tuple[Context, Callable[[Any], object], Any, _OnDone]] = deque()
+        self._results: deque[tuple[_OnDone, Any, object]] = deque()
+        self._is_delivery_scheduled = False
+        self._is_closed = False
+        self._log_throttle = LogThrottle()
+        self._lock = threading.Lock()  # Guards waking, starting and parking threads.
+        self._idle: list[threading.Lock] = []  # Each idle thread is blocked on its own lock.
+        self._thread_count = 0
+        self._retiring: set[int] = set()
+        self._is_waking = False  # Whether a thread is about to check the queue.
+        self._is_retry_scheduled = False
+        self._handover: SimpleQueue[None] | None = None  # The event loop is waiting on it for a thread to wake up.
+        _POOLS.add(self)
+
+    def submit(self, function: Callable[[A], T], argument: A, on_done: Callable[[A, T | BaseException], None]) -> None:
+        """Call `function(argument)` in a thread, with a copy of the current context variables.
+
+        `on_done` is then called on the event loop, with the argument and the return value or exception.
+        """
+        self._calls.append((copy_context(), function, argument, on_done))
+        if not self._is_waking:
+            self._wake_thread()
+
+    def hand_over(self) -> None:
+        """Block for up to a millisecond, until a thread that is waking up has the GIL.
+
+        The thread would otherwise wait until the event loop has nothing left to do.
+        """
+        handover: SimpleQueue[None] = SimpleQueue()
+        self._handover = handover
+        try:
+            if self._is_waking:
+                handover.get(timeout=_MAX_HANDOVER_S)
+        except Empty:
+            return
+        finally:
+            self._handover = None
+
+    async def run(self, function: Callable[[], T]) -> T:
+        """Call a function in a thread and return its result.
+
+        Cancellation skips a function that is still queued, but does not stop one that is running.
+        """
+        done: asyncio.Future[Any] = self._loop.create_future()
+        self.submit(lambda future: None if future.cancelled() else function(), done, _set_result)
+        result: T | BaseException = await done
+        if isinstance(result, BaseException):
+            raise result
+        return result
+
+    def close(self) -> None:
+        """Drop the queued calls and let the threads exit, without waiting for them. Thread-safe and idempotent."""
+        with self._lock:
+            self._is_closed = True
+            self._calls.clear()
+            while self._idle:
+                self._idle.pop().release()
+
+    def _wake_thread(self) -> None:
+        with self._lock:
+            if self._is_waking or self._is_closed:
+                return
+            if self._idle:
+                self._is_waking = True
+                self._idle.pop().release()
+            elif self._thread_count < self.size and not self._is_retry_scheduled:
+                self._start_thread()
+
+    def _start_thread(self) -> None:
+        self._is_waking = True
+        try:
+            threading.Thread(target=self._serve, name=f"{self._name}_{self._thread_count}").start()
+        except (RuntimeError, MemoryError) as error:
+            self._is_waking, self._is_retry_scheduled = False, True
+            if self._log_throttle.should_log(str(error)):
+                LOG.warning("Failed to start a thread; jobs wait until one is available: %s", error)
+            self._call_on_loop(self._loop.call_later, _RETRY_DELAY_S, self._retry_thread_start)
+        else:
+            self._thread_count += 1
+            self._log_throttle.reset()
+
+    def _retry_thread_start(self) -> None:
+        with self._lock:
+            self._is_retry_scheduled = False
+        if self._calls:
+            self._wake_thread()
+
+    def _deliver_results(self) -> None:
+        self._is_delivery_scheduled = False
+        results = self._results
+        try:
+            for _ in range(len(results)):
+                on_done, argument, result = results.popleft()
+                on_done(argument, result)
+        except BaseException:
+            self._schedule_delivery()  # The remaining results must not wait for the next one.
+            raise
+
+    def _schedule_delivery(self) -> None:
+        self._is_delivery_scheduled = True
+        self._call_on_loop(self._deliver_results)
+
+    def _call_on_loop(self, callback: Callable[..., object], *args: object) -> None:
+        try:
+            self._loop.call_soon_threadsafe(callback, *args, context=self._context_vars)
+        except RuntimeError:  # A stuck function can outlive the event loop.
+            return
+
+    # The methods below run in the pool's threads.
+
+    def replace_current_thread(self) -> None:
+        """Have the calling thread exit after its current call, so that later calls get new thread-local state."""
+        self._retiring.add(threading.get_ident())
+
+    def _serve(self) -> None:
+        wakeup = threading.Lock()
+        wakeup.acquire()
+        self._finish_waking()
+        while self._run_queued_calls():
+            with self._lock:
+                if self._is_closed:
+                    return
+                if self._calls:
+                    continue
+                self._idle.append(wakeup)
+            wakeup.acquire()
+            self._finish_waking()
+        with self._lock:
+            self._retiring.remove(threading.get_ident())
+            self._thread_count -= 1
+        if self._calls:
+            self._wake_thread()
+
+    def _finish_waking(self) -> None:
+        self._is_waking = False
+        if (handover := self._handover) is not None:
+            handover.put(None)
+
+    def _run_queued_calls(self) -> bool:
+        """Empty the queue, or return False as soon as the thread is to be replaced."""
+        calls, results = self._calls, self._results
+        while calls:
+            try:
+                context_vars, function, argument, on_done = calls.popleft()
+            except IndexError:  # Another thread took the last one.
+                break
+            if calls and not self._is_waking:
+                self._wake_thread()
+            try:
+                results.append((on_done, argument, context_vars.run(function, argument)))
+            except BaseException as error:
+                results.append((on_done, argument, error))
+            if not self._is_delivery_scheduled:
+                self._schedule_delivery()
+            if self._retiring and threading.get_ident() in self._retiring:
+                return False
+        return True
+
+
+def _set_result(future: "asyncio.Future[Any]", result: object) -> None:
+    if not future.cancelled():
+        future.set_result(result)
+
+
+_POOLS: Final[weakref.WeakSet[ThreadPool]] = weakref.WeakSet()
+
+
+def _close_pools() -> None:
+    for pool in list(_POOLS):
+        pool.close()
+
+
+def _close_pools_in_fork() -> None:
+    """Keep a task that forks, and returns in the child, from running the queued jobs a second time."""
+    for pool in _POOLS:
+        pool._lock = threading.Lock()  # noqa: SLF001 - a thread that was not forked may have held it
+    _close_pools()
+
+
+# Idle threads of a worker that was never stopped would block the exit. Python joins them before it runs `atexit`
+# hooks, so this uses the same earlier hook as `concurrent.futures`.
+threading._register_atexit(_close_pools)  # type: ignore[attr-defined]  # noqa: SLF001
+os.register_at_fork(after_in_child=_close_pools_in_fork)

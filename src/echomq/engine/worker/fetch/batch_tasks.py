@@ -1,0 +1,199 @@
+"""Collects the jobs of batch tasks into batches.
+
+A job of a batch task never occupies a slot. It is prepared like any other job and then joins the open batch of its
+task. A batch closes when it is full or its first job has waited for `max_wait`, and only then competes for a slot.
+Open batches therefore cannot use up the slots that the fetcher needs in order to fill them.
+
+One bad item can make a whole call fail. Retries are therefore collected apart from other jobs, and each such batch is
+split in two, which halves the batch that failed however full it was. A job's last retry runs alone, and so does the
+extra run that `ActionChooser.for_item` grants instead of dead-lettering it.
+"""
+
+import asyncio
+import contextvars
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+from msgspec import Struct
+
+from echomq._utils.event_loop import create_lazy_task
+from echomq.engine.tasks.batch import BatchPolicy
+from echomq.engine.worker.attempt.state import Event
+from echomq.engine.worker.execution.executor import Executor, WorkerResources
+from echomq.engine.worker.fetch.slots import Capacity
+from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob
+from echomq.serialization.envelope import peek_task_name
+
+_MAX_OPEN_JOBS: Final = 10_000
+
+
+class _Key(Struct, frozen=True, gc=False):
+    """What the jobs of a batch have in common."""
+
+    task_name: str
+    lane: str | None  # None unless the task is batched per lane
+    timeout_ms: int | None
+    are_retries: bool
+    max_size: int
+
+
+class Batcher:
+    """Forms the batches of one queue or shard. Must be used from the event loop.
+
+    Args:
+        resources: The worker's tasks and options.
+        executor: Prepares the jobs.
+        on_ready: Called with each closed batch.
+        capacity: Notified when `preparing` has become empty.
+        uses_timers: If False, a batch that is not full stays open until it is flushed.
+
+    Attributes:
+        preparing: The jobs that have yet to join a batch.
+    """
+
+    def __init__(
+        self,
+        resources: WorkerResources,
+        executor: Executor,
+        on_ready: Callable[[ActiveBatch], None],
+        *,
+        capacity: Capacity | None = None,
+        uses_timers: bool = True,
+    ) -> None:
+        self.preparing: dict[ActiveJob, asyncio.Task[None]] = {}
+        self._task_names = frozenset(resources.resolver.batch_invokers)
+        self._options = resources.options
+        self._executor = executor
+        self._on_ready = on_ready
+        self._capacity = capacity
+        self._uses_timers = uses_timers
+        self._overdue: set[_Key] = set()  # The open batches that contain a job which was released before.
+        self._loop = asyncio.get_running_loop()
+        self._open: dict[_Key, ActiveBatch] = {}  # Oldest first.
+        self._timers: dict[_Key, asyncio.TimerHandle] = {}
+        self._open_jobs = 0
+        self._latest: _Key | None = None
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no job is being prepared or is in an open batch."""
+        return not (self.preparing or self._open)
+
+    @property
+    def remaining_capacity(self) -> int:
+        """The number of jobs that would fill the batch of the task and lane that was claimed last."""
+        if self._latest is None or self.preparing:
+            return 0
+        key = self._latest
+        return key.max_size - (len(self._open[key].jobs) if key in self._open else 0)
+
+    def jobs(self) -> Iterator[ActiveJob]:
+        """Yield the jobs that are being prepared or are in an open batch."""
+        yield from self.preparing
+        for batch in self._open.values():
+            yield from batch.jobs
+
+    def collect(self, jobs: Sequence[ActiveJob]) -> Sequence[ActiveJob]:
+        """Take the claimed jobs that belong to batch tasks, and return the others."""
+        if not self._task_names:
+            return jobs
+        for job in jobs:
+            if peek_task_name(job.payload) in self._task_names:
+                self.preparing[job] = create_lazy_task(self._loop, self._prepare(job))
+        if others := [job for job in jobs if job not in self.preparing]:
+            for key in list(self._overdue):  # Otherwise newer jobs could take the slots from it every time.
+                self._close(key)
+        return others
+
+    def remove(self, job: ActiveJob) -> None:
+        """Take a job out of its preparation or out of its batch, which must not have started."""
+        if (task := self.preparing.get(job)) is not None:
+            task.cancel()
+            self._end_preparation(job)
+        elif (batch := job.batch) is not None:
+            job.batch = None
+            del batch.jobs[job]
+            if self._open.get(key := _key(job)) is batch:
+                self._open_jobs -= 1
+                if not batch.jobs:
+                    self._pop(key)
+            elif not batch.jobs:
+                self._executor.stop(batch, Event.RELEASE)
+
+    def flush_oldest(self) -> bool:
+        """Close the oldest open batch, and return whether there was one."""
+        if not self._open:
+            return False
+        self._close(next(iter(self._open)))
+        return True
+
+    async def wait_prepared(self) -> None:
+        """Wait until no job is being prepared."""
+        while self.preparing:
+            await asyncio.wait(self.preparing.values())
+
+    async def _prepare(self, job: ActiveJob) -> None:
+        CURRENT_JOB.set(job)
+        try:
+            await self._executor.preparer.prepare(job)
+        except BaseException as error:
+            if job in self.preparing:  # Otherwise `remove` has cancelled this task.
+                self._end_preparation(job)
+                self._executor.fail(job, error)
+            return
+        self._end_preparation(job)
+        if job.is_suspect:  # If it crashes the worker again, it must not take a batch along.
+            self._on_ready(ActiveBatch.of(job))
+        else:
+            self._join(job, _key(job), _policy(job))
+
+    def _end_preparation(self, job: ActiveJob) -> None:
+        del self.preparing[job]
+        if not self.preparing and self._capacity is not None:
+            self._capacity.slot_freed(is_last=True)
+
+    def _join(self, job: ActiveJob, key: _Key, policy: BatchPolicy) -> None:
+        self._latest = key
+        self._open_jobs += 1
+        if (batch := self._open.get(key)) is not None:
+            batch.add(job)
+        else:
+            batch = self._open[key] = ActiveBatch.of(job)
+            if self._uses_timers:
+                delay = policy.max_wait_ms / 1000
+                self._timers[key] = self._loop.call_later(delay, self._close, key, context=contextvars.Context())
+        if job.earlier.unstarted_claims:
+            self._overdue.add(key)
+        max_open_jobs = self._options.concurrency * policy.max_size if policy.per_lane else _MAX_OPEN_JOBS
+        if len(batch.jobs) >= key.max_size:
+            self._close(key)
+        elif self._open_jobs >= min(max_open_jobs, _MAX_OPEN_JOBS):
+            self.flush_oldest()  # With many lanes, the worker would otherwise claim the whole backlog.
+
+    def _close(self, key: _Key) -> None:
+        batches = [batch := self._pop(key)]
+        if key.are_retries and len(batch.jobs) > 1:
+            batches.append(batch.split())
+        for batch in batches:
+            self._on_ready(batch)
+
+    def _pop(self, key: _Key) -> ActiveBatch:
+        if (timer := self._timers.pop(key, None)) is not None:
+            timer.cancel()
+        self._overdue.discard(key)
+        batch = self._open.pop(key)
+        self._open_jobs -= len(batch.jobs)
+        return batch
+
+
+def _policy(job: ActiveJob) -> BatchPolicy:
+    assert job.request is not None
+    assert job.request.definition.batch is not None
+    return job.request.definition.batch
+
+
+def _key(job: ActiveJob) -> _Key:
+    policy = _policy(job)
+    is_alone = job.earlier.is_unbatched or (job.retries and job.is_last_attempt)
+    max_size = 1 if is_alone else max(1, policy.max_size >> max(0, job.retries - 1))
+    return _Key(job.task_name, job.lane if policy.per_lane else None, job.timeout_ms, job.retries > 0, max_size)

@@ -1,0 +1,505 @@
+"""The fetch loop of one queue, or of one shard of a queue.
+
+Each iteration waits for free slots and claims a batch of jobs, or waits for jobs if the last reply left none behind.
+
+A wake-up token reaches only one worker, so it must never be dropped. Its unused count goes with the next fetch, and the
+server wakes other workers for the jobs that remain. A worker that has no free slots or is shutting down returns the
+token instead. If a token is lost anyway, for example in a crash, `poll_interval` bounds the delay.
+
+`fetch/idle.py` describes the two ways to wait. A long poll is the normal one. The loop parks instead if it has no slot
+to spare, or if a `BLPOP` would have to end at a due time, which the server's timer is too coarse for.
+
+A worker with several queues or shards always parks, on one connection for all of them. See `fetch/wakeups.py`.
+"""
+
+import asyncio
+import logging
+from contextlib import suppress
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
+
+from echomq._utils.backoff import ExponentialBackoff
+from echomq._utils.clock import SYSTEM_CLOCK, Clock, RandomSource
+from echomq._utils.log_throttle import LogThrottle
+from echomq.connector.aio.connector import AsyncConnector
+from echomq.connector.aio.long_poll import SERVER_TIMER_RESOLUTION_MS
+from echomq.engine.session.session import Session
+from echomq.engine.worker.attempt.lease import Lease, failover_grace_ms
+from echomq.engine.worker.fetch.idle import NOT_WOKEN, DueTimer, HeldWakeups, IdleWaiter, parse_wakeup_count
+from echomq.engine.worker.fetch.run_queue import RunQueue
+from echomq.engine.worker.fetch.wakeups import SharedWakeups
+from echomq.engine.worker.job import ActiveJob
+from echomq.engine.worker.log import LOG, describe_shard
+from echomq.engine.worker.maintenance.maintenance import Maintenance
+from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.service import MAX_OUTAGE_BACKOFF_MS, OutageLogger, Service
+from echomq.engine.worker.stats import FetchStatus, WorkerStats
+from echomq.errors import EchoMQError, OutcomeUnknownError
+from echomq.limits.aio import AsyncLimitDeclarer
+from echomq.protocol import Paused, Taken
+from echomq.protocol.claim.calls import MAX_PARK_MS, take
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.queues.consumer_aio import AsyncConsumerClient
+
+_MAX_BACKOFF_MS: Final = 2_000
+
+# How long a fetch may reserve slots that other queues and shards could use, in case its server has stopped responding.
+_MAX_RESERVATION_S: Final = 0.2
+
+# How long a queue or shard keeps a wake-up token while it waits for its turn.
+_MAX_TOKEN_HOLD_MS: Final = 50
+
+
+class _State(Enum):
+    """What the loop is waiting for. This determines how `Fetcher._on_due` reacts to the due timer."""
+
+    FETCHING = auto()
+    WAITING_FOR_SLOTS = auto()
+    LONG_POLLING = auto()
+    PARKED = auto()
+    BACKING_OFF = auto()
+
+
+@dataclass(slots=True)
+class _FetchRequest:
+    size: int
+    wakeups: bytes
+    park_ms: int  # how long the worker intends to wait if the queue is empty
+    sent_ms: int
+    is_prefetch: bool
+
+
+@dataclass(frozen=True, slots=True)
+class _IdleWait:
+    timeout_ms: float
+    park_only: bool = False  # set if a long poll would return immediately and make the loop spin
+
+
+class _DeclaredLimits:
+    """Stores a queue's declared limits at the start, and whenever the server may have come back without them."""
+
+    def __init__(self, declarer: AsyncLimitDeclarer, jobs: AsyncConsumerClient, session: Session) -> None:
+        self._declarer = declarer
+        self._jobs = jobs
+        self._session = session
+        self._stored_on: AsyncConnector | None = None
+        self._disconnects = 0
+
+    @property
+    def are_stored(self) -> bool:
+        return self._stored_on is not None and self._stored_on.disconnects == self._disconnects
+
+    async def store(self) -> None:
+        connector = await self._session.aio.connector()
+        disconnects = connector.disconnects
+        await self._declarer.store(self._jobs.queue, self._jobs.keys.shard)
+        self._stored_on, self._disconnects = connector, disconnects
+
+    def invalidate(self) -> None:
+        self._stored_on = None
+
+
+class Fetcher(Service):
+    """Claims as many jobs as the run queue has capacity for, and adds them to it.
+
+    `stop` does not abandon a fetch in flight, because its jobs are already leased. The run queue releases them.
+    The declared `limits` are stored before the first fetch, and again after an error, which may have been a restart.
+
+    Attributes:
+        status: Shows the other components what the latest fetch found.
+    """
+
+    def __init__(
+        self,
+        jobs: AsyncConsumerClient,
+        options: WorkerOptions,
+        stats: WorkerStats,
+        maintenance: Maintenance,
+        run_queue: RunQueue,
+        *,
+        status: FetchStatus,
+        session: Session,
+        clock: Clock,
+        rng: RandomSource,
+        outage: OutageLogger,
+        limits: AsyncLimitDeclarer | None = None,
+        wakeups: SharedWakeups | None = None,
+    ) -> None:
+        super().__init__("fetcher")
+        self._jobs = jobs
+        self._queue = describe_shard(jobs.keys)
+        self._stats = stats
+        self._maintenance = maintenance
+        self._clock = clock
+        self._run_queue = run_queue
+        self._slots = run_queue.slots
+        self._capacity = run_queue.capacity
+        self._options = options
+        self._session = session
+        self.status = status
+        self._outage = outage
+        self._limits = None if limits is None else _DeclaredLimits(limits, jobs, session)
+        self._poll_interval_ms = min(options.poll_interval_ms, MAX_PARK_MS)
+
+        self._wakeups = HeldWakeups(jobs, clock)
+        self._waiter = IdleWaiter(jobs.keys, wakeups or session, stats, self._capacity)
+        self._due_timer = DueTimer(self._on_due)
+        self._handovers: list[asyncio.Task[None]] = []
+
+        # A few rounds without progress are normal, since another worker may have been faster.
+        max_ms = min(max(1, options.poll_interval_ms // 2), _MAX_BACKOFF_MS)
+        self._stall_backoff = ExponentialBackoff(rng, initial_ms=20, max_ms=max_ms, immediate_retries=3)
+        self._error_backoff = ExponentialBackoff(rng, initial_ms=50, max_ms=MAX_OUTAGE_BACKOFF_MS)
+        self._corrupt_lane_throttle = LogThrottle()
+        self._error_throttle = LogThrottle()
+
+        self._state = _State.FETCHING
+        self._skip_batching = False  # whether the next fetch is urgent enough to go with a single free slot
+        self._is_due = False  # whether the due timer has fired and has not been acted on
+
+    def job_scheduled(self, delay_ms: int) -> None:
+        """Report that this worker has rescheduled a job. Once it stops, it wakes another to keep the due time."""
+        if self.is_stopping:
+            self._handovers.append(asyncio.create_task(self._wakeups.hand_over()))
+        else:
+            self._due_timer.add(delay_ms)
+
+    async def wait_for_handovers(self) -> None:
+        """Wait until other workers know of the jobs that were rescheduled after `stop`."""
+        await asyncio.gather(*self._handovers)
+
+    def end_long_poll(self) -> None:
+        """Stop waiting for as many jobs as there was capacity for when the wait began."""
+        self._waiter.interrupt()
+
+    def stop(self) -> None:
+        """Stop fetching and interrupt any wait."""
+        super().stop()
+        self._waiter.interrupt()
+        self._capacity.interrupt()
+
+    async def _serve(self) -> None:
+        wait: _IdleWait | None = None  # Each step returns how long to wait for jobs, or None to fetch.
+        try:
+            while not self.is_stopping:
+                try:
+                    wait = await (self._fetch_when_free() if wait is None else self._wait_for_jobs(wait))
+                except EchoMQError as error:
+                    if error.is_fatal:
+                        raise
+                    wait = None
+                    await self._handle_error(error)
+        finally:
+            has_due_time = self._due_timer.remaining_ms is not None
+            self._due_timer.cancel()
+            self._wakeups.add(await self._waiter.close())
+        if (self._waiter.has_waited or has_due_time) and not self._error_backoff.failures:
+            # Always wake another worker: a token may have been lost while closing, and the watcher role is now vacant.
+            await self._wakeups.hand_over(self._wakeups.count)
+
+    # States and the due timer
+
+    def _enter(self, state: _State) -> None:
+        self._state = state
+        self.status.is_waiting_for_slots = state is _State.WAITING_FOR_SLOTS
+        if self._is_due and state in (_State.WAITING_FOR_SLOTS, _State.BACKING_OFF):
+            self._on_due()  # the timer fired during a fetch, and no other fetch is about to follow
+
+    def _on_due(self) -> None:
+        self._is_due = True
+        match self._state:
+            case _State.FETCHING:
+                pass  # the reply reports what is due
+            case _State.PARKED:
+                self._waiter.interrupt()
+            case _State.WAITING_FOR_SLOTS | _State.BACKING_OFF | _State.LONG_POLLING:
+                # The loop cannot fetch now. An open long poll receives the jobs that maintenance makes pending.
+                self._is_due = False
+                self._maintenance.trigger()
+
+    # Waiting
+
+    async def _wait_for_slots(self) -> int:
+        """Wait until a fetch is worthwhile and return the number of free slots, or 0 when stopping."""
+        capacity = self._capacity
+        needed = 1 if self._skip_batching else capacity.min_batch
+        self._skip_batching = False
+        self._request_turn()
+        if (free := capacity.free()) >= needed:
+            return free
+        self._enter(_State.WAITING_FOR_SLOTS)
+        while not self.is_stopping:
+            capacity.start_batch()
+            await self._wait_for_first_slot()
+            await capacity.wait_for_batch()
+            # Another queue may have taken the slots in the meantime.
+            if (free := capacity.free()) > 0 and not self.is_stopping:
+                return free
+        return 0
+
+    async def _wait_for_first_slot(self) -> None:
+        hold_until_ms = self._clock.monotonic_ms() + _MAX_TOKEN_HOLD_MS
+        while not self.is_stopping:
+            self._request_turn()
+            if self._capacity.free() > 0:
+                return
+            self._wakeups.add(self._waiter.take_buffered_wakeup())
+            if self._wakeups.count not in (b"", NOT_WOKEN):
+                if self._slots.is_waiting_for_turn() and (hold_ms := hold_until_ms - self._clock.monotonic_ms()) > 0:
+                    await self._capacity.wait_for_change(hold_ms / 1000)
+                else:
+                    await self._wakeups.forward()
+                continue
+            self._wakeups.count = b""
+            if self._slots.free() > 0:  # something other than the slots is the limit
+                if self._run_queue.is_blocked:
+                    self._slots.fetch_finished(is_backlogged=False)
+                else:
+                    self._slots.yield_share()
+            await self._capacity.wait_for_change()
+
+    def _request_turn(self) -> None:
+        if self._slots.takes_turns and not self._run_queue.is_blocked:
+            self._slots.request_turn()
+
+    async def _wait_for_jobs(self, wait: _IdleWait) -> _IdleWait | None:
+        """Long poll if possible, and otherwise park."""
+        if self._limits is not None and not self._limits.are_stored:
+            return None  # A fetch stores them.
+        free = self._capacity.free()
+        if free <= 0 and not self._slots.takes_turns:
+            return None  # The last reply will be outdated by the time a slot is free, so a fetch has to follow.
+        deadline_ms = self._clock.monotonic_ms() + wait.timeout_ms
+        self._enter(_State.PARKED)
+        if (
+            not (wait.park_only or self._slots.is_shared)
+            and await self._waiter.prepare_long_poll(wait.timeout_ms)
+            # No token marks the time when a rate limit admits a job, and a BLPOP would end too late.
+            and self._due_timer.remaining_ms is None
+        ):
+            return await self._long_poll(min(free, self._capacity.max_batch), deadline_ms)
+        await self._park(deadline_ms)
+        return None
+
+    async def _park(self, deadline_ms: float) -> None:
+        self._enter(_State.PARKED)
+        timeout_ms, due_ms = max(0, deadline_ms - self._clock.monotonic_ms()), self._due_timer.remaining_ms
+        self._wakeups.count = await self._waiter.park(timeout_ms if due_ms is None else min(timeout_ms, due_ms))
+        self._enter(_State.FETCHING)
+        self._skip_batching = True
+
+    async def _back_off(self, delay_ms: float) -> None:
+        self._enter(_State.BACKING_OFF)
+        await self._sleep(delay_ms)
+
+    # Requests
+
+    async def _fetch_when_free(self) -> _IdleWait | None:
+        free = await self._wait_for_slots()
+        self._enter(_State.FETCHING)
+        if free <= 0:
+            return None
+        if self._slots.is_full():  # Other queues use every slot, so ask for a share of them.
+            self._slots.fetch_finished(is_backlogged=True)
+            return None
+        is_prefetch = self._slots.is_prefetching()
+        size = min(free, MAX_BATCH_SIZE if is_prefetch else self._capacity.max_batch)
+        return await self._fetch(size, is_prefetch=is_prefetch)
+
+    async def _fetch(self, size: int, *, is_prefetch: bool) -> _IdleWait | None:
+        slots, expiry = self._slots, None
+        if self._error_backoff.failures:  # this fetch will probably fail too, and slowly
+            size = 1 if slots.is_shared else size  # Without a reservation, every job might have to wait for a slot.
+            self._cancel_reservation()
+        elif slots.is_shared:
+            slots.reserve(size)
+            expiry = asyncio.get_running_loop().call_later(_MAX_RESERVATION_S, self._cancel_reservation)
+        try:
+            if not is_prefetch:
+                await self._run_queue.send_acks()
+            # This comes last, because the connection can be lost during any wait.
+            while self._limits is not None and not self._limits.are_stored:
+                self.status.last_fetch_ms = self._clock.monotonic_ms()
+                await self._limits.store()
+            request = self._new_request(size, self._poll_interval_ms, is_prefetch=is_prefetch)
+            verdict = await self._jobs.take(
+                lease_ms=self._options.lease_ms,
+                size=size,
+                wakeups=request.wakeups,
+                watcher=self._wakeups.watcher_id,
+                park_ms=request.park_ms,
+                prefetch=True,  # Any job may have to wait, or fail to arrive.
+            )
+        finally:
+            if expiry is not None:
+                expiry.cancel()
+        return await self._handle_reply(verdict, request)
+
+    def _cancel_reservation(self) -> None:
+        """Give up the slots and the turn. Jobs that still arrive wait for a slot inside the worker."""
+        self._slots.fetch_finished(is_backlogged=False)
+
+    async def _long_poll(self, size: int, deadline_ms: float) -> _IdleWait | None:
+        """Send a fetch that waits for jobs. If it cannot be sent, park until the deadline instead."""
+        self._enter(_State.LONG_POLLING)
+        # The wait may end late, so ask for due times that much further ahead.
+        park_ms = min(self._poll_interval_ms + SERVER_TIMER_RESOLUTION_MS, MAX_PARK_MS)
+        block_ms = park_ms - SERVER_TIMER_RESOLUTION_MS
+        request = self._new_request(size, park_ms)
+        call = take(
+            self._jobs.keys,
+            lease_ms=self._options.lease_ms,
+            size=size,
+            wakeups=request.wakeups,
+            watcher=self._wakeups.watcher_id,
+            park_ms=park_ms,
+            prefetch=True,
+        )
+        verdict = await self._waiter.long_poll(call, block_ms)
+        if verdict is None:
+            await self._park(deadline_ms)
+            return None
+        return await self._handle_long_poll_reply(verdict, request)
+
+    async def _handle_long_poll_reply(self, verdict: Taken | Paused, request: _FetchRequest) -> _IdleWait | None:
+        """Handle a fetch that ran behind a BLPOP, and so was told neither of the token nor of the time it waited."""
+        wakeups = request.wakeups = self._waiter.take_buffered_wakeup() or NOT_WOKEN
+        if not (isinstance(verdict, Taken) and verdict.jobs):
+            return await self._handle_reply(verdict, request)
+        if self._clock.monotonic_ms() - request.sent_ms > self._options.lease_ms // 3:
+            await self._renew_leases(verdict, request)
+        wait = await self._handle_reply(verdict, request)
+        # The server could not forward the unused wake-ups, so they go with the next fetch.
+        if verdict.more and wakeups == NOT_WOKEN:
+            self._wakeups.count = NOT_WOKEN
+        elif verdict.more and (unused := parse_wakeup_count(wakeups) - len(verdict.jobs)) > 0:
+            self._wakeups.count = b"%d" % unused
+        return wait
+
+    async def _renew_leases(self, verdict: Taken, request: _FetchRequest) -> None:
+        """Restart leases that would otherwise have to be counted from the beginning of a long wait."""
+        sent_ms, leases = self._clock.monotonic_ms(), [(job.job_id, job.token) for job in verdict.jobs]
+        with suppress(EchoMQError):  # The earlier deadline then applies, and the jobs are released if it has passed.
+            if not (await self._jobs.extend_many(leases, lease_ms=self._options.lease_ms)).job_ids:
+                request.sent_ms = sent_ms
+
+    def _new_request(self, size: int, park_ms: int, *, is_prefetch: bool = False) -> _FetchRequest:
+        self._due_timer.fetch_started()
+        now_ms = self.status.last_fetch_ms = self._clock.monotonic_ms()
+        if buffered := self._waiter.take_buffered_wakeup():
+            self._wakeups.add(buffered)
+        return _FetchRequest(size, self._wakeups.for_fetch(), park_ms, now_ms, is_prefetch)
+
+    # Replies
+
+    async def _handle_reply(self, verdict: Taken | Paused, request: _FetchRequest) -> _IdleWait | None:
+        """Deliver the jobs, and return how long to wait for more, or None to fetch again."""
+        self._enter(_State.FETCHING)
+        self._record_reply(verdict, request)
+        if isinstance(verdict, Paused):
+            self.status.is_idle, self._skip_batching = False, True
+            self._slots.fetch_finished(is_backlogged=False)
+            return _IdleWait(self._poll_interval_ms)
+
+        if verdict.jobs:
+            self.status.ruled_tasks = verdict.ruled_tasks
+            self._deliver(verdict, request)
+        self.status.is_idle = len(verdict.jobs) < request.size and not verdict.more
+        self._slots.fetch_finished(is_backlogged=verdict.more)
+        if verdict.jobs and not (verdict.more and self._capacity.free() >= self._capacity.min_batch):
+            await asyncio.sleep(0)  # the next fetch is not urgent, so let the handlers start first
+        if not self.status.is_idle:
+            if not (verdict.jobs or verdict.corrupt):
+                await self._handle_corrupt_lanes()
+            return None
+
+        self._is_due = False  # superseded by the reply
+        self._skip_batching = True
+        if verdict.due:
+            return await self._maintain()
+        self.status.is_queue_empty = not verdict.jobs
+        is_watcher = verdict.wait_ms < request.park_ms
+        self._due_timer.fetch_finished(verdict.wait_ms if is_watcher else None)
+        return _IdleWait(verdict.wait_ms)
+
+    def _record_reply(self, verdict: Taken | Paused, request: _FetchRequest) -> None:
+        """Update the status and the counters, and reset each backoff whose cause has gone away."""
+        self.status.last_successful_fetch_ms = self.status.last_fetch_ms
+        self.status.has_backlog = isinstance(verdict, Taken) and verdict.more
+        self.status.is_queue_empty = isinstance(verdict, Paused)
+        self._wakeups.fetch_succeeded(has_backlog=self.status.has_backlog)
+        self._outage.recovered(self._queue)
+        self._maintenance.record_fetch()
+        if self._error_backoff.failures:
+            self._error_backoff.reset()
+            self._error_throttle.reset()
+        if isinstance(verdict, Paused):
+            return
+
+        self._stats.claimed += len(verdict.jobs)
+        if not verdict.jobs and request.wakeups not in (b"", NOT_WOKEN):
+            self._stats.spurious_wakeups += 1
+        if verdict.corrupt:
+            self._stats.corrupt += len(verdict.corrupt)
+            LOG.error("Queue %s: dead-lettered corrupt jobs: %s", self._queue, ", ".join(map(str, verdict.corrupt)))
+        if self._stall_backoff.failures and (verdict.jobs or verdict.corrupt or not (verdict.more or verdict.due)):
+            self._reset_stall()
+
+    def _reset_stall(self) -> None:
+        self._stall_backoff.reset()
+        self._corrupt_lane_throttle.reset()
+
+    def _deliver(self, verdict: Taken, request: _FetchRequest) -> None:
+        # The local deadline must not be later than the server's.
+        deadline_ms = request.sent_ms + self._options.lease_ms
+        queue, is_prefetch = self._jobs.queue, request.is_prefetch
+        grace_ms, now = failover_grace_ms(self._options, self._session), SYSTEM_CLOCK.monotonic()
+        jobs = [
+            ActiveJob(
+                job.job_id,
+                job.token,
+                job.payload,
+                job.lane,
+                queue,
+                Lease(deadline_ms, grace_ms, is_provisional=True, received_at=now),
+                is_prefetch,
+            )
+            for job in verdict.jobs
+        ]
+        # A request that was not sent before the connection was lost goes to whichever server comes back.
+        self._run_queue.add(jobs, may_start=self._limits is None or self._limits.are_stored)
+
+    async def _maintain(self) -> _IdleWait | None:
+        if await self._maintenance.catch_up():
+            self._reset_stall()
+        elif delay_ms := self._stall_backoff.next_delay_ms():
+            # Something is due but cannot be moved. It hides later due times, so periodic maintenance has to resume.
+            self.status.is_idle = False
+            return _IdleWait(delay_ms, park_only=True)
+        return None
+
+    async def _handle_corrupt_lanes(self) -> None:
+        """Back off if the server repeatedly reports pending jobs without returning any."""
+        if delay_ms := self._stall_backoff.next_delay_ms():
+            self._stats.errors += 1
+            level = logging.ERROR if self._corrupt_lane_throttle.should_log() else logging.DEBUG
+            LOG.log(level, "Queue %s: cannot claim pending jobs because their lane keys are corrupt", self._queue)
+            self._cancel_reservation()
+            # Parking would spin: the server pushes the unused token again, and this worker would receive it.
+            await self._back_off(delay_ms)
+
+    async def _handle_error(self, error: EchoMQError) -> None:
+        self.status.is_idle = False
+        if self._limits is not None:
+            self._limits.invalidate()
+        self._stats.errors += 1
+        if not self._outage.report(self._queue, "fetch", error):
+            if isinstance(error, OutcomeUnknownError):
+                problem = "fetch reply lost, any jobs it claimed will run after their lease expires"
+            else:
+                problem = "fetch failed, retrying"
+            LOG.log(self._error_throttle.level(error), "Queue %s: %s: %s", self._queue, problem, error)
+        self._slots.fetch_finished(is_backlogged=False)
+        if not self.is_stopping:  # an error caused by the shutdown itself must not count as a server failure
+            await self._back_off(self._error_backoff.next_delay_ms())

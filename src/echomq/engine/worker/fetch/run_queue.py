@@ -1,0 +1,287 @@
+"""Holds the jobs that have been claimed but not started, and decides how many more may be claimed.
+
+A job can have to wait because it was prefetched, because a long poll returned it after the last slot was taken, because
+its batch closed while all slots were in use, or because all task processes are. One rule covers every case: a job that
+is still waiting at the third consecutive check is released, so that another worker can start it. Counting checks
+instead of measuring time keeps a pause of the whole process from having that effect.
+
+Only a batch that is still filling is exempt, since its task has asked for that delay with `max_wait`.
+"""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Collection, Iterable, Sequence
+from contextvars import copy_context
+from typing import Final
+
+from echomq._utils.clock import Clock
+from echomq._utils.text import pluralize
+from echomq.engine.tasks.definition import TaskDefinition, TaskKind
+from echomq.engine.worker.ack.acker import Acker
+from echomq.engine.worker.attempt.outcome import AckAction, DeferAction
+from echomq.engine.worker.attempt.state import Event
+from echomq.engine.worker.execution.executor import Executor, WorkerResources
+from echomq.engine.worker.fetch.batch_tasks import Batcher
+from echomq.engine.worker.fetch.slots import Capacity, JobLimit, QueueSlots
+from echomq.engine.worker.job import ActiveJob, QueueResources
+from echomq.engine.worker.log import LOG
+from echomq.events.worker import EventPublisher
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+
+MAX_PENDING_ACKS: Final = 2_000
+"""Fetching pauses when the number of pending acknowledgements and hooks exceeds the concurrency by this much."""
+
+_CHECK_INTERVAL_S: Final = 0.1
+_MAX_CHECKS: Final = 3
+
+
+class RunQueue:
+    """Passes the claimed jobs of one queue or shard to its executor, and their outcomes to its acker.
+
+    Args:
+        resources: The state shared with the worker's other queues.
+        queue: The queue's clients and state.
+        acker: Sends the acknowledgements.
+        slots: This queue's share of the worker's slots.
+        clock: Source of monotonic time.
+        tasks: The tasks that are expected in the queue.
+        job_limit: The worker's `max_jobs` limit, if any.
+        events: Publishes the starts of jobs, if events are enabled.
+
+    Attributes:
+        concurrency: The worker's current number of slots.
+        slots: As above.
+        executor: Runs the jobs.
+        batcher: Collects the jobs of batch tasks.
+        capacity: Lets the fetcher wait until more jobs may be claimed.
+        waiting: The jobs and closed batches that have no slot, as an ordered set.
+    """
+
+    def __init__(
+        self,
+        resources: WorkerResources,
+        queue: QueueResources,
+        acker: Acker,
+        slots: QueueSlots,
+        *,
+        clock: Clock,
+        tasks: Collection[TaskDefinition],
+        job_limit: JobLimit | None,
+        events: EventPublisher | None,
+    ) -> None:
+        self._options = options = resources.options
+        self._queue = queue
+        self._acker = acker
+        self._isolation = resources.isolation
+        self._clock = clock
+        self._job_limit = job_limit
+        self._loop = asyncio.get_running_loop()
+        self._context_vars = copy_context()
+        self._check_timer: asyncio.TimerHandle | None = None
+        self._is_wake_scheduled = False
+        self._kinds = {task.kind for task in tasks}
+        self._uses_processes = TaskKind.PROCESS in self._kinds and resources.processes is not None
+        self._is_short_of_processes = False
+        self._only_batches = {task.batch is not None for task in tasks} == {True}
+        self._is_paused = False
+        self.concurrency = options.concurrency
+        self.slots = slots
+        self.waiting: OrderedDict[ActiveJob, None] = OrderedDict()  # A dict is slow to drain from the front.
+        self.executor = Executor(resources, queue, self, events)
+        self.capacity = Capacity(
+            self.free,
+            concurrency=options.concurrency,
+            batch_window_ms=options.batch_window_ms,
+            max_batch=MAX_BATCH_SIZE if self._only_batches else None,
+        )
+        self.batcher = Batcher(resources, self.executor, self._start_or_wait, capacity=self.capacity)
+        self._isolation.add_listener(self.wake_fetcher)
+        if self._uses_processes:
+            self.executor.watch_processes(self._on_process_limit_changed)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no job is waiting, not even for its batch to fill."""
+        return not self.waiting and self.batcher.is_empty
+
+    # From the claim to the slot
+
+    def add(self, jobs: Sequence[ActiveJob], *, may_start: bool = True) -> None:
+        """Take over the jobs of one fetch, and start as many as there are free slots, or else release them all."""
+        now_ms = self._clock.monotonic_ms()
+        if is_expired := now_ms >= jobs[0].lease.deadline_ms:
+            count = pluralize(len(jobs), "job")
+            LOG.warning("Queue %s: releasing %s received after the lease had expired", jobs[0].queue, count)
+            for job in jobs:
+                # The acker drops acks that are past the deadline. The fencing token makes a late release safe.
+                job.lease.deadline_ms = now_ms + self._options.lease_ms
+        self._queue.active.add(jobs)
+        allowed = () if is_expired or not may_start or self._is_paused or self._queue.is_stopping else jobs
+        if self._acker.is_pausing:  # The fetch was under way when a job raised `RateLimited`.
+            allowed = [job for job in allowed if not self._acker.pauses(job.lane)]
+        if self._job_limit is not None:
+            allowed = [job for job in allowed if self._count(job, self._job_limit)]
+        if len(allowed) < len(jobs):
+            kept = set(allowed)
+            self.release(job for job in jobs if job not in kept)
+        try:
+            for job in self.batcher.collect(allowed):
+                self._start_or_wait(job)
+        except BaseException:
+            self.release(jobs)  # The worker is about to crash, which must not cost them an attempt.
+            raise
+
+    def start_next(self) -> None:
+        """Start the oldest waiting job. The caller has already acquired the slot."""
+        job, _ = self.waiting.popitem(last=False)
+        self.executor.start(job)
+        if not self.waiting:
+            self.wake_fetcher()  # Except to prefetch, fetching is suspended while a job is waiting.
+
+    def release(self, jobs: Iterable[ActiveJob]) -> None:
+        """Return jobs or batches that have not started to the queue, without counting the attempt."""
+        for job in list(jobs):
+            self.executor.stop(job, Event.RELEASE, "the job was released")
+
+    def close(self) -> None:
+        """Cancel all timers."""
+        self.executor.close()
+        if self._check_timer is not None:
+            self._check_timer.cancel()
+
+    def _count(self, job: ActiveJob, limit: JobLimit) -> bool:
+        """Return whether `max_jobs` allows a job. One that may be blocked is only counted when it is admitted."""
+        if limit.remaining and self.executor.preparer.may_block(job):
+            job.take_from_limit = limit.take
+            return True
+        return limit.take(1) > 0
+
+    def _start_or_wait(self, job: ActiveJob) -> None:
+        if self.slots.acquire():
+            self.executor.start(job)
+        else:
+            self.waiting[job] = None
+            self.limit_wait()
+
+    def _schedule_check(self, checks: dict[ActiveJob, int]) -> None:
+        self._check_timer = self._loop.call_later(_CHECK_INTERVAL_S, self._check, checks, context=self._context_vars)
+
+    def _check(self, previous: dict[ActiveJob, int]) -> None:
+        """Apply the release rule. `previous` has the number of checks at which each job has been waiting so far."""
+        checks = {job: previous.get(job, 0) + 1 for job in (*self.waiting, *self.executor.awaiting_process)}
+        if overdue := [job for job, count in checks.items() if count >= _MAX_CHECKS]:
+            jobs = pluralize(sum(len(job.members) for job in overdue), "job")
+            if any(member.is_prefetched for job in overdue for member in job.members):
+                self.slots.prefetch.suspend()
+                LOG.info("Queue %s: releasing %s because the running jobs are taking longer", overdue[0].queue, jobs)
+            else:
+                LOG.debug("Queue %s: releasing %s that this worker cannot start now", overdue[0].queue, jobs)
+            self.release(job for job in overdue if job in self.waiting or job in self.executor.awaiting_process)
+        self._check_timer = None
+        if self.waiting or self.executor.awaiting_process:
+            self._schedule_check(checks)
+
+    # `JobOwner`
+
+    def limit_wait(self) -> None:
+        """Run the periodic checks until no job is waiting."""
+        if self._check_timer is None:
+            self._schedule_check({})
+
+    def dequeue(self, job: ActiveJob) -> None:
+        """Forget a job or batch that was stopped while it waited."""
+        if job in self.waiting:
+            del self.waiting[job]
+            self.slots.discard_waiting()
+            self._wake_fetcher_soon()
+        else:
+            self.batcher.remove(job)
+
+    def acknowledge(self, job: ActiveJob, action: AckAction) -> None:
+        """Queue the acknowledgement of a job."""
+        self._acker.acknowledge(job, action, is_last=not (self.executor.running or self.waiting))
+        if type(action) is DeferAction and action.pauses_lane:
+            self.release(other for other in self.waiting if job.lane in (None, other.lane))
+
+    def free_slot(self) -> None:
+        """Give a slot to the next waiting job, or else offer it to the fetchers."""
+        slots = self.slots
+        slots.prefetch.finished += 1
+        if self.waiting and slots.pass_on():
+            self.start_next()
+        else:
+            slots.release()  # This starts a waiting job of any queue, or wakes the fetchers of the backlogged queues.
+        if self.capacity.is_collecting and not slots.is_shared:  # A single queue also waits without a backlog.
+            self._wake_fetcher_soon()
+
+    # Capacity
+
+    def set_capacity(self, concurrency: int, *, is_paused: bool) -> None:
+        """Apply an operator's change. The jobs that were claimed for the former capacity are released."""
+        self.concurrency = self.slots.prefetch.concurrency = concurrency
+        self._is_paused = is_paused
+        self.capacity.resize(concurrency)
+        self.release(self.waiting)
+        self.wake_fetcher()
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether fetching is paused, or has to wait for acknowledgements, hooks or a job that runs alone."""
+        return self._ack_capacity() <= 0
+
+    @property
+    def has_capacity(self) -> bool:
+        """Whether the queue could accept a job, even if it is another shard's turn to fetch."""
+        return self._limit(self.slots.free_for_queue()) > 0
+
+    def free(self) -> int:
+        """Return how many jobs may be claimed now."""
+        free = self.slots.free()
+        if self._only_batches and free > 0:  # One slot is enough for a whole batch.
+            free = max(free, self.batcher.remaining_capacity)
+        return self._limit(free)
+
+    async def send_acks(self) -> None:
+        """Send acknowledgements ahead of a fetch. Until then, their jobs count toward concurrency limits."""
+        await self._acker.end_batch_window()
+
+    def wake_fetcher(self) -> None:
+        """Notify the fetcher that `free` may have increased."""
+        self.capacity.slot_freed(is_last=not (self.executor.running or self.waiting or self.slots.is_used_by_others()))
+
+    def _ack_capacity(self) -> int:
+        # A fetch could overtake a pause and start more jobs of that lane.
+        if self._acker.is_pausing or self._isolation.suspect is not None or self._is_paused:
+            return 0
+        pending = self._acker.pending_count + len(self.executor.hooks.pending)
+        return MAX_PENDING_ACKS + self.concurrency - pending
+
+    def _limit(self, free_slots: int) -> int:
+        free = min(free_slots - len(self.batcher.preparing), self._ack_capacity())
+        if not self._uses_processes:
+            return free
+        limit = self.executor.process_fetch_limit(
+            only_processes=len(self._kinds) == 1,
+            has_backlog=not self._queue.fetch.is_idle,
+            is_prefetching=self.slots.is_prefetching(),
+        )
+        self._is_short_of_processes |= limit < free
+        return min(free, limit)
+
+    def _on_process_limit_changed(self) -> None:
+        if self._is_short_of_processes:
+            self._is_short_of_processes = False  # Until `free` finds that it still is.
+            # If the pool is what limits the fetch, waiting for more free slots would not make the batch larger.
+            self.capacity.slot_freed(is_last=0 < self.free() < self.slots.free())
+
+    def _wake_fetcher_soon(self) -> None:
+        """Wake the fetcher once for all jobs that finish in this event loop iteration, and at once for the last job."""
+        if not self.executor.running:
+            self.wake_fetcher()
+        elif not self._is_wake_scheduled:
+            self._is_wake_scheduled = True
+            self._loop.call_soon(self._wake_fetcher_as_scheduled, context=self._context_vars)
+
+    def _wake_fetcher_as_scheduled(self) -> None:
+        self._is_wake_scheduled = False
+        self.wake_fetcher()

@@ -1,0 +1,472 @@
+"""Allocation of a worker's concurrency slots to its queues.
+
+A queue is *backlogged* if its last fetch left jobs behind. Free slots are divided among the backlogged queues by
+weighted fair queueing: starting a job advances a queue's *virtual time* by `1 / weight`, and each slot goes to the
+queue that is furthest behind. With weights 6, 3 and 1, ten job starts are split 6:3:1, however long the jobs run. A
+queue earns no credit while it is empty. With strict priority, the first backlogged queue gets every slot.
+
+A queue that is not backlogged may fetch one job even if it has no share. If that job arrives when no slot is free, it
+waits in the run queue. Once all are taken, the queue counts as backlogged instead, so that it claims nothing until it
+is given one. The only queue of a worker has nobody to share with, and may fetch for exactly the free slots.
+
+While jobs are short, the backlogged queues also divide the `PrefetchLimit` among them, in the same way as free slots.
+
+A sharded queue counts as one queue. Its shards take turns at using its share; see `ShardRotation`.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from heapq import heapify, heapreplace
+from typing import ClassVar, Final
+
+from echomq._utils.clock import SYSTEM_CLOCK, Clock
+from echomq._utils.event_loop import wait_event
+from echomq._utils.validation import check_number
+from echomq.engine.worker.fetch.prefetch import PrefetchLimit
+from echomq.errors import InvalidOptionError
+from echomq.protocol.keys import check_queue
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+
+MAX_QUEUES: Final = 64
+MAX_QUEUE_WEIGHT: Final = 1_000
+MAX_WORKER_SHARDS: Final = 512
+"""The limit on the shards of all queues together. In a cluster, an idle worker has a connection for each."""
+
+_TURN_MS: Final = 20
+
+# With fewer slots than this, fetching half of them at a time would make the batches too small.
+_MIN_SLOTS_TO_SPLIT: Final = 64
+
+
+def check_weights(weights: Mapping[str, int]) -> dict[str, int]:
+    """Validate a mapping from queue name to weight and return a copy in the same order.
+
+    Raises:
+        InvalidNameError: A queue name is invalid.
+        InvalidOptionError: A weight or the number of queues is out of range.
+    """
+    checked = {
+        check_queue(queue): check_number(f"the weight of {queue}", weight, minimum=1, maximum=MAX_QUEUE_WEIGHT)
+        for queue, weight in weights.items()
+    }
+    if not 0 < len(checked) <= MAX_QUEUES:
+        raise InvalidOptionError("queues", list(weights)[:5], f"a list of 1 to {MAX_QUEUES} queues")
+    return checked
+
+
+@dataclass(slots=True)
+class _QueueState:
+    weight: int
+    virtual_time: float = 0.0
+    is_backlogged: bool = False
+    reserved: int = 0  # slots set aside for the fetch in flight
+    waiting: int = 0  # claimed jobs that have no slot yet
+
+    def next_start_time(self) -> float:
+        """Return the virtual time of the first waiting job."""
+        return self.virtual_time - (self.waiting - 1) / self.weight
+
+
+class SlotPool:
+    """Divides a worker's slots among its queues, each of which takes and returns them through `QueueSlots`. No I/O.
+
+    Calls `on_change` whenever slots may have become available to a waiting job or a backlogged queue.
+    """
+
+    def __init__(
+        self,
+        weights: Mapping[str, int],
+        *,
+        concurrency: int,
+        strict: bool = False,
+        prefetch: PrefetchLimit | None = None,
+        on_change: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.queues = {name: _QueueState(weight) for name, weight in check_weights(weights).items()}
+        self._strict = strict
+        self._on_change = on_change
+        self.prefetch = prefetch or PrefetchLimit()
+        self.cached_shares: dict[str, int] | None = None
+        self.reserved = 0
+        self.waiting = 0
+        self.concurrency = concurrency
+        self.running = 0
+
+    @property
+    def free(self) -> int:
+        """The number of slots that are neither in use nor reserved."""
+        return self.concurrency - self.running - self.reserved
+
+    def shares(self) -> dict[str, int]:
+        """Return each backlogged queue's share of the free slots."""
+        if self.cached_shares is None:
+            times = {name: queue.virtual_time for name, queue in self.queues.items() if queue.is_backlogged}
+            self.cached_shares = self._divide(max(0, self.free) + self.prefetch.available(self.waiting), times)
+        return self.cached_shares
+
+    def resize(self, concurrency: int) -> None:
+        """Change the number of slots. `free` is negative while more than that are in use."""
+        self.concurrency = concurrency
+        self.cached_shares = None
+
+    def offer_slots(self) -> None:
+        """Report that slots have been returned, if anything is waiting for them."""
+        self.cached_shares = None
+        if self.waiting or any(queue.is_backlogged for queue in self.queues.values()):
+            self._on_change()
+
+    def next_waiting(self) -> str | None:
+        """Assign a free slot to a waiting job and return its queue, or None if there is no such slot or job."""
+        if not self.waiting or self.free <= 0:
+            return None
+        names = [name for name, queue in self.queues.items() if queue.waiting]
+        if self._strict or len(names) == 1:
+            name = names[0]
+        else:
+            name = min(names, key=lambda name: self.queues[name].next_start_time())
+        self.discard_waiting(name)
+        self.running += 1
+        return name
+
+    def discard_waiting(self, name: str) -> None:
+        """Record that one of the queue's jobs is no longer waiting for a slot."""
+        self.queues[name].waiting -= 1
+        self.waiting -= 1
+        self.cached_shares = None
+
+    def rejoin_time(self, queue: _QueueState) -> float:
+        """Return the virtual time at which an idle queue resumes, with neither credit nor debt for its past."""
+        others = [other.virtual_time for other in self.queues.values() if other.is_backlogged] or [queue.virtual_time]
+        return min(max(queue.virtual_time, min(others)), max(others) + 1 / queue.weight)
+
+    def share_if_backlogged(self, idle_name: str) -> int:
+        """Return the share of the free slots that an idle queue would have."""
+        times = {
+            name: queue.virtual_time if queue.is_backlogged else self.rejoin_time(queue)
+            for name, queue in self.queues.items()
+            if queue.is_backlogged or name == idle_name
+        }
+        return self._divide(max(0, self.free), times)[idle_name]
+
+    def _divide(self, free: int, times: dict[str, float]) -> dict[str, int]:
+        """Divide `free` slots among the queues in `times`, which maps names to virtual times."""
+        if not free or not times:
+            return dict.fromkeys(times, 0)
+        if self._strict or len(times) == 1:
+            return dict.fromkeys(times, 0) | {next(iter(times)): free}
+        return _weighted_shares({name: self.queues[name].weight for name in times}, times, free)
+
+
+def _weighted_shares(weights: dict[str, int], times: dict[str, float], free: int) -> dict[str, int]:
+    """Give each slot to the queue with the lowest resulting virtual time. Ties go to the queue listed first."""
+    shares = _water_fill(weights, times, free) if free > len(weights) else dict.fromkeys(weights, 0)
+    heap = [(times[name] + (shares[name] + 1) / weights[name], index, name) for index, name in enumerate(weights)]
+    heapify(heap)
+    for _ in range(free - sum(shares.values())):  # at most as many iterations as there are queues
+        virtual_time, index, name = heap[0]
+        shares[name] += 1
+        heapreplace(heap, (virtual_time + 1 / weights[name], index, name))
+    return shares
+
+
+def _water_fill(weights: dict[str, int], times: dict[str, float], free: int) -> dict[str, int]:
+    """Assign most slots in bulk by raising the lowest virtual times to a common level and rounding down."""
+    order = sorted(times, key=times.__getitem__)
+    total_weight = volume = level = 0.0
+    for index, name in enumerate(order):
+        total_weight += weights[name]
+        volume += weights[name] * times[name]
+        level = (free + volume) / total_weight
+        if index + 1 == len(order) or level <= times[order[index + 1]]:
+            break
+    return {name: max(0, int((level - times[name]) * weight)) for name, weight in weights.items()}
+
+
+class QueueSlots:
+    """One queue's share of a `SlotPool`.
+
+    Attributes:
+        prefetch: The pool's prefetch limit.
+        is_shared: Whether other queues or shards use the same slots.
+    """
+
+    takes_turns: ClassVar[bool] = False
+    """Whether `free` is 0 except between `request_turn` and the end of that turn."""
+
+    def __init__(self, pool: SlotPool, queue: str) -> None:
+        self._pool = pool
+        self._queue = queue
+        self._state = pool.queues[queue]
+        self.prefetch = pool.prefetch
+        self.is_shared = self.takes_turns or len(pool.queues) > 1
+
+    def free(self) -> int:
+        """Return how many jobs the queue may fetch now, not counting a fetch in flight."""
+        if self._state.waiting and not self.is_prefetching():
+            return 0
+        if self._state.is_backlogged:
+            return self._pool.shares()[self._queue]
+        return max(1, self._pool.share_if_backlogged(self._queue)) if self.is_shared else self._pool.free
+
+    def free_for_queue(self) -> int:
+        """Like `free`, but regardless of whose turn it is."""
+        return self.free()
+
+    def is_prefetching(self) -> bool:
+        """Return whether `free` includes jobs that would have to wait for a slot."""
+        return self._state.is_backlogged and self.prefetch.available(self._pool.waiting) > 0
+
+    def is_full(self) -> bool:
+        """Return whether a claimed job would have no slot, because the queue has no share and all slots are taken."""
+        return self._pool.free <= 0 and not self._state.is_backlogged
+
+    def is_used_by_others(self) -> bool:
+        """Return whether more slots will become free for this consumer even if it is running no jobs."""
+        return False
+
+    def request_turn(self) -> None:
+        """Request a turn to fetch, which only shards need. Does not wait for it. Idempotent."""
+
+    def is_waiting_for_turn(self) -> bool:
+        """Return whether the free slots are reserved for another queue's fetch, which may not need them."""
+        return self._pool.free <= 0 < self._pool.concurrency - self._pool.running
+
+    def reserve(self, size: int) -> None:
+        """Reserve up to `size` free slots for a non-blocking fetch."""
+        self._set_reserved(min(size, max(0, self._pool.free)))
+
+    def fetch_finished(self, *, is_backlogged: bool) -> None:
+        """Release the unused reservation after a fetch has returned or failed, and record whether jobs remain."""
+        self._set_backlogged(is_backlogged=is_backlogged)
+        self._pool.offer_slots()
+
+    def yield_share(self) -> None:
+        """Let other queues use this queue's share until it fetches again."""
+        self.fetch_finished(is_backlogged=False)
+
+    def acquire(self) -> bool:
+        """Take a reserved or free slot for a job. If there is none, count the job as waiting and return False."""
+        pool, state = self._pool, self._state
+        state.virtual_time += 1 / state.weight
+        pool.cached_shares = None
+        if state.reserved:
+            self._set_reserved(state.reserved - 1)
+        elif pool.free <= 0:
+            state.waiting += 1
+            pool.waiting += 1
+            return False
+        pool.running += 1
+        return True
+
+    def pass_on(self) -> bool:
+        """Give a finished job's slot to a waiting job, unless the pool has to choose one or has shrunk."""
+        if self.is_shared or self._pool.free < 0:
+            return False
+        self._pool.discard_waiting(self._queue)
+        return True
+
+    def release(self) -> None:
+        """Return a slot to the pool."""
+        self._pool.running -= 1
+        self._pool.offer_slots()
+
+    def discard_waiting(self) -> None:
+        """Record that a job is no longer waiting for a slot."""
+        self._pool.discard_waiting(self._queue)
+
+    def _set_backlogged(self, *, is_backlogged: bool) -> None:
+        state = self._state
+        if state.reserved:
+            self._set_reserved(0)
+        self.prefetch.update()
+        if is_backlogged and not state.is_backlogged:
+            state.virtual_time = self._pool.rejoin_time(state)
+        state.is_backlogged = is_backlogged
+        self._pool.cached_shares = None
+
+    def _set_reserved(self, slots: int) -> None:
+        self._pool.reserved += slots - self._state.reserved
+        self._state.reserved = slots
+        self._pool.cached_shares = None
+
+
+class ShardRotation:
+    """The shards of one queue that want to fetch, in round-robin order. The first may use the queue's whole share.
+
+    Dividing the share instead would shrink every batch of claims and acknowledgements by the number of shards. For the
+    same reason, a shard with a backlog keeps its turn for 20 ms, or for one fetch if that takes longer. A shard that
+    has caught up leaves the rotation until it is woken.
+
+    Attributes:
+        current: The shard whose turn it is.
+        waiting: The shard of each claimed job that has no slot yet, oldest first.
+    """
+
+    def __init__(self, clock: Clock = SYSTEM_CLOCK) -> None:
+        self._clock = clock
+        self._shards: dict[int, None] = {}
+        self._turn_ends_ms = 0
+        self.current: int | None = None
+        self.waiting: deque[int] = deque()
+
+    def join(self, shard: int) -> None:
+        """Add a shard at the end, unless it is already waiting."""
+        self._shards[shard] = None
+        if self.current is None:
+            self._start_turn()
+
+    def fetch_finished(self, shard: int, *, is_backlogged: bool) -> None:
+        """Remove a shard that has caught up, and move one with a backlog to the end if its turn is over."""
+        is_current = shard == self.current
+        if not is_backlogged or (is_current and self._clock.monotonic_ms() >= self._turn_ends_ms):
+            self._shards.pop(shard, None)
+            if is_current:
+                self._start_turn()
+        if is_backlogged:
+            self.join(shard)
+
+    def _start_turn(self) -> None:
+        self.current = next(iter(self._shards), None)
+        self._turn_ends_ms = self._clock.monotonic_ms() + _TURN_MS
+
+
+class ShardSlots(QueueSlots):
+    """One shard's view of its queue's share. The queue is backlogged while any shard is in the rotation.
+
+    Unlike an unsharded queue, a shard claims no job without a free slot, except to prefetch. A busy worker would
+    otherwise hold back one job per shard from the idle workers.
+    """
+
+    takes_turns = True
+
+    def __init__(self, pool: SlotPool, queue: str, rotation: ShardRotation, shard: int) -> None:
+        super().__init__(pool, queue)
+        self._rotation = rotation
+        self._shard = shard
+
+    def free(self) -> int:
+        """Return the queue's share during this shard's turn, and otherwise 0."""
+        is_ready = self._rotation.current == self._shard and self._state.is_backlogged
+        return super().free() if is_ready else 0
+
+    def free_for_queue(self) -> int:
+        """Return the share that the queue has, or would have if a shard asked for it."""
+        return min(self._pool.free, super().free())
+
+    def is_used_by_others(self) -> bool:
+        """Return whether jobs are running, which at the start of a turn are usually the previous shard's."""
+        return self._pool.running > 0
+
+    def request_turn(self) -> None:
+        """Join the rotation."""
+        self._rotation.join(self._shard)
+        if self._rotation.current == self._shard and not self._state.is_backlogged:
+            self._set_backlogged(is_backlogged=True)
+
+    def is_waiting_for_turn(self) -> bool:
+        """Return whether another shard has the turn and not all slots are running jobs."""
+        return self._rotation.current != self._shard and self._pool.running < self._pool.concurrency
+
+    def fetch_finished(self, *, is_backlogged: bool) -> None:
+        """Return the unused reservation, and pass the turn on if it is over."""
+        is_other_turn = self._rotation.current not in (self._shard, None)  # The reservation is then not this shard's.
+        self._rotation.fetch_finished(self._shard, is_backlogged=is_backlogged)
+        if not is_other_turn:
+            super().fetch_finished(is_backlogged=self._rotation.current is not None)
+
+    def yield_share(self) -> None:
+        """Let other queues use the share until `request_turn`. The shard keeps its turn."""
+        super().fetch_finished(is_backlogged=False)
+
+    def acquire(self) -> bool:
+        """Take a slot from the pool, or put the job in line behind those of all shards."""
+        has_slot = super().acquire()
+        if not has_slot:
+            self._rotation.waiting.append(self._shard)
+        return has_slot
+
+    def discard_waiting(self) -> None:
+        """Stop counting a job as waiting."""
+        super().discard_waiting()
+        self._rotation.waiting.remove(self._shard)
+
+
+class Capacity:
+    """Waits until enough slots are free to make a fetch worthwhile.
+
+    Attributes:
+        free: Returns how many more jobs the consumer can accept.
+        min_batch: The number of free slots at which to fetch without delay.
+        max_batch: The maximum size of a fetch. A large worker requests half of its slots at a time, so that the server
+            processes the second fetch while the worker runs the jobs of the first.
+        is_collecting: Whether the fetcher is waiting for slots. Otherwise `slot_freed` has no effect.
+    """
+
+    def __init__(
+        self, free: Callable[[], int], *, concurrency: int, batch_window_ms: int, max_batch: int | None = None
+    ) -> None:
+        self.free = free
+        self._fixed_max_batch = max_batch
+        self.resize(concurrency)
+        self._batch_window_s = batch_window_ms / 1000
+        self._changed = asyncio.Event()
+        self._batch_ready = asyncio.Event()
+        self.is_collecting = False
+
+    def resize(self, concurrency: int) -> None:
+        """Derive the batch sizes from the worker's number of slots."""
+        self.min_batch = max(1, concurrency // 4)
+        self.max_batch = self._fixed_max_batch or min(
+            MAX_BATCH_SIZE, concurrency if concurrency < _MIN_SLOTS_TO_SPLIT else concurrency // 2
+        )
+
+    def slot_freed(self, *, is_last: bool) -> None:
+        """Record a freed slot. `is_last` means that no job is running, so no more slots will follow."""
+        if not self.is_collecting:
+            return
+        self._changed.set()
+        if is_last or self.free() >= self.min_batch:
+            self._batch_ready.set()
+
+    def notify(self) -> None:
+        """Make `wait_for_change` return."""
+        self._changed.set()
+
+    def interrupt(self) -> None:
+        """Make both `wait_for_change` and `wait_for_batch` return."""
+        self._changed.set()
+        self._batch_ready.set()
+
+    def start_batch(self) -> None:
+        """Start collecting free slots. Must be called before waiting."""
+        self._batch_ready.clear()
+        self.is_collecting = True
+
+    async def wait_for_change(self, timeout_s: float | None = None) -> None:
+        """Wait until a slot is freed, `notify` is called or the timeout expires."""
+        self._changed.clear()
+        await (self._changed.wait() if timeout_s is None else wait_event(self._changed, timeout_s))
+
+    async def wait_for_batch(self) -> None:
+        """Wait until `min_batch` slots are free, no job is running, or the batch window has elapsed."""
+        if self._batch_window_s:
+            await wait_event(self._batch_ready, self._batch_window_s)
+        self.is_collecting = False
+
+
+class JobLimit:
+    """Enforces `max_jobs` across all queues of a worker. Calls `on_reached` once, when the last job is admitted."""
+
+    def __init__(self, max_jobs: int, on_reached: Callable[[], None]) -> None:
+        self._on_reached = on_reached
+        self.remaining = max_jobs
+
+    def take(self, count: int) -> int:
+        """Return how many of `count` claimed jobs may start. The caller must release the rest."""
+        allowed = min(count, self.remaining)
+        self.remaining -= allowed
+        if allowed and not self.remaining:
+            self._on_reached()
+        return allowed

@@ -1,0 +1,157 @@
+"""One blocking connection for all queues and shards of a worker.
+
+A single `BLPOP` waits on the wake-up lists of all of them. Adding a list means interrupting it, so a queue's list stays
+while the queue fetches: it will probably park again. It only leaves when it receives a token that it was not waiting
+for, which keeps a busy worker from taking the tokens of idle ones.
+
+A command cannot span the slots of a cluster, so there each queue has its own connection. The same applies if the server
+rejects the command, as a sharding proxy does.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from echomq._utils.event_loop import wait_event
+from echomq.connector.aio.long_poll import LongPollConnection
+from echomq.engine.session.session import Session
+from echomq.engine.worker.log import LOG
+from echomq.engine.worker.service import MAX_OUTAGE_BACKOFF_MS
+from echomq.errors import ClosedError, EchoMQError, ServerError
+from echomq.protocol.keys import QueueKeys
+
+_MAX_BLOCK_MS: Final = 10_000  # A connection that has gone silent is only noticed when a reply is due.
+
+
+class SharedWakeups:
+    """Provides the queues of one worker with something to park on."""
+
+    def __init__(self, session: Session, poll_interval_ms: int) -> None:
+        self._session = session
+        self._block_ms = min(poll_interval_ms, _MAX_BLOCK_MS)
+        self._dispatcher: _Dispatcher | None = None
+
+    async def create_long_poll(self, keys: QueueKeys) -> "LongPollConnection | QueueWakeups":
+        """Like `Session.create_long_poll`, but share the connection if possible. The caller must close the result."""
+        connector = await self._session.aio.connector()
+        if not connector.is_single_node or (self._dispatcher is not None and self._dispatcher.is_rejected):
+            return connector.long_poll(keys.wake)
+        if self._dispatcher is None or self._dispatcher.error is not None:
+            self._dispatcher = _Dispatcher(connector.long_poll(keys.wake), self._block_ms)
+        return QueueWakeups(self._dispatcher, keys.wake)
+
+
+class QueueWakeups:
+    """One queue's part of the shared connection, with the methods of `LongPollConnection` that parking needs."""
+
+    def __init__(self, dispatcher: "_Dispatcher", key: bytes) -> None:
+        self._dispatcher = dispatcher
+        self._key = key
+        self._token: bytes | None = None
+        self._on_token: Callable[[], None] = lambda: None
+        self._woken: asyncio.Event | None = None  # Set while the queue is parked.
+
+    def set_token_callback(self, callback: Callable[[], None]) -> None:
+        """Set the callback that runs when a token arrives while the queue is not parked."""
+        self._on_token = callback
+
+    def take_token(self) -> bytes | None:
+        """Remove and return the buffered token, if any."""
+        token, self._token = self._token, None
+        return token
+
+    async def park(self, wait_ms: float) -> bytes | None:
+        """Return a token, or None after the timeout, `wake` or a disconnect. Raises only errors that are fatal."""
+        if self._token is None and self._dispatcher.error is None:
+            self._woken = asyncio.Event()
+            self._dispatcher.watch(self._key, self)
+            try:
+                await wait_event(self._woken, wait_ms / 1000)
+            finally:
+                self._woken = None
+        if self._token is None and self._dispatcher.error is not None:
+            raise self._dispatcher.error
+        return self.take_token()
+
+    def wake(self) -> None:
+        """Interrupt the current wait, if there is one."""
+        if self._woken is not None:
+            self._woken.set()
+
+    def deliver(self, token: bytes) -> bool:
+        """Take a token from the connection, and return whether the queue was waiting for one."""
+        self._token = token
+        if self._woken is None:
+            self._on_token()
+        self.wake()
+        return self._woken is not None
+
+    async def close(self) -> bytes | None:
+        """Close the connection for all queues, since they stop together, and return this one's unused token."""
+        await self._dispatcher.close()
+        return self.take_token()
+
+
+class _Dispatcher:
+    """Passes the tokens of one connection to their queues.
+
+    Attributes:
+        error: Why the connection can no longer be used. The queues then ask for a new one.
+        is_rejected: Whether the server does not accept the shared command.
+    """
+
+    def __init__(self, connection: LongPollConnection, block_ms: int) -> None:
+        self.error: EchoMQError | None = None
+        self.is_rejected = False
+        self._connection = connection
+        self._block_ms = block_ms
+        self._queues: dict[bytes, QueueWakeups] = {}
+        connection.watch(())
+        self._task = asyncio.create_task(self._serve(), name="echomq wake-ups")
+
+    def watch(self, key: bytes, queue: QueueWakeups) -> None:
+        if key not in self._queues:
+            self._queues[key] = queue
+            self._connection.watch(self._queues)
+
+    async def close(self) -> None:
+        self.error = self.error or ClosedError("The shared long-poll connection is closed")
+        self._connection.wake()
+        await asyncio.shield(self._task)
+
+    async def _serve(self) -> None:
+        try:
+            while self.error is None:
+                await self._receive()
+        except Exception:
+            self.error = ClosedError("The shared long-poll connection has failed")
+            raise
+        finally:
+            self._dispatch(await self._connection.close())
+            self._wake_all()
+
+    async def _receive(self) -> None:
+        disconnects = self._connection.disconnects
+        try:
+            self._dispatch(await self._connection.park(self._block_ms))
+        except EchoMQError as error:
+            if error.is_fatal:
+                self.error = error
+            elif error.is_transient or (isinstance(error, ServerError) and error.code == "MISCONF"):  # A full disk.
+                await asyncio.sleep(MAX_OUTAGE_BACKOFF_MS / 1000)
+            else:
+                LOG.info("Using one blocking connection per queue, because the server rejects a shared one: %s", error)
+                self.is_rejected, self.error = True, ClosedError("The shared long-poll connection was rejected")
+        if self._connection.disconnects != disconnects:
+            self._wake_all()
+
+    def _dispatch(self, token: bytes | None) -> None:
+        if token is not None:
+            key = self._connection.token_key
+            if (queue := self._queues.pop(key)).deliver(token):
+                self._queues[key] = queue  # It goes last, because the server prefers the first list that has a token.
+            self._connection.watch(self._queues)
+
+    def _wake_all(self) -> None:
+        for queue in self._queues.values():
+            queue.wake()

@@ -1,0 +1,573 @@
+"""The worker's state for each claimed job."""
+
+import asyncio
+import contextlib
+import threading
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from functools import cache, lru_cache
+from typing import Any, Final, NamedTuple, Protocol, Self
+
+import msgspec
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.interrupts import Interrupt
+from echomq._utils.redaction import NO_SECRETS, SecretValues
+from echomq.app import EchoMQ
+from echomq.engine.tasks.batch import BatchItem
+from echomq.engine.tasks.definition import TaskKind
+from echomq.engine.tasks.registry import TaskRequest
+from echomq.engine.worker.attempt.lease import Lease
+from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, RetryAction, describe_timeout
+from echomq.engine.worker.attempt.state import AttemptState, Effect, Event
+from echomq.engine.worker.job_table import JobTable, RecordState
+from echomq.engine.worker.stats import FetchStatus
+from echomq.errors import DecodeError, JobTimeoutError
+from echomq.limits.admission import GateKeeper, JobGates
+from echomq.output.writer import OutputChannel, OutputWriter
+from echomq.protocol import Claimed
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Token
+from echomq.protocol.shards import ShardLayout
+from echomq.protocol.steps.records import Journal, NewRecord, Record, RecordKind
+from echomq.queues.jobs_aio import AsyncJobs
+from echomq.queues.jobs_sync import Jobs
+from echomq.serialization.encryption import NO_KEYS, Keyring
+from echomq.serialization.envelope import NodeLink, decode_envelope
+from echomq.serialization.secrets import list_parts, read_secrets
+from echomq.steps.replay import JournalReply, Replay
+from echomq.workflows.handle import WorkflowBackend
+from echomq.workflows.queue_aio import AsyncWorkflows
+
+_MAX_RECENTLY_SCHEDULED: Final = 1_000
+_NO_TIMEOUT: Final = contextlib.nullcontext()
+_START, _INACTIVE = Event.START, RecordState.INACTIVE  # Looking up an enum member is slow in Python 3.11.
+
+
+class JobProcess(Protocol):
+    """The task process that runs a job."""
+
+    def raise_timeout(self) -> None:
+        """Raise `JobTimeoutError` in the task, which must have a timeout."""
+
+
+class EarlierAttempts(NamedTuple):
+    """What the server has recorded about a job's earlier claims.
+
+    Attributes:
+        unstarted_claims: The claims that were released before the handler was called.
+        uncounted: The claims that do not count toward `max_attempts`, including `unstarted_claims`.
+        crashes: The attempts that count toward `max_crashes`.
+        failures: The encoded failures, for the history. None on the first attempt and until they have been loaded.
+        is_unbatched: Whether the job must run in a batch of its own, because one that it shared has failed.
+        has_steps: Whether the job has begun any durable step.
+        ending: The error to end with, if the job has failed for good or was cancelled. This attempt only runs undos.
+        output_parts: The parts of the job's output that may still be superseded, if it has emitted any.
+    """
+
+    unstarted_claims: int = 0
+    uncounted: int = 0
+    crashes: int = 0
+    failures: bytes | None = None
+    is_unbatched: bool = False
+    has_steps: bool = False
+    ending: str | None = None
+    output_parts: bytes | None = None
+
+
+_FIRST_ATTEMPT: Final = EarlierAttempts()
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class ActiveJob(AttemptState):
+    """One attempt of a job, from its claim to its acknowledgement.
+
+    Compared by identity, because a worker can claim the next attempt of a job while the handler of one that has lost
+    its lease is still running.
+    """
+
+    job_id: JobId
+    token: Token
+    payload: bytes | None
+    lane: str | None
+    queue: str = ""
+    lease: Lease = field(default_factory=Lease)
+    is_prefetched: bool = False
+    """Whether the job was claimed ahead of a slot."""
+
+    # Set while the job is prepared.
+    task_name: str = ""
+    ciphertext: tuple[bytes, bytes] | None = None
+    """The payload as it was decrypted, and as it had arrived."""
+    request: TaskRequest | None = None
+    """The decoded payload. None for raw handlers."""
+    earlier: EarlierAttempts = _FIRST_ATTEMPT
+    max_attempts: int | None = None
+    checkpoint_data: bytes | None = None
+    start_deadline: float | None = None
+    """The event loop time at which the job expires unless it has started."""
+    node_link: NodeLink | None = None
+    """Set if the job is a node of a workflow."""
+    replay: Replay | None = None
+    """Set once the handler has used a durable step or a checkpoint."""
+    records: dict[tuple[bool, str], Record] | None = None
+    """The steps and signals that the handler has read or written, even in a task process. None without steps."""
+    output: OutputWriter | None = None
+    """Set in the worker process once the job has output to send or to supersede."""
+    is_suspect: bool = False
+    """Whether the job runs alone, because it may have crashed a worker."""
+    gates: JobGates | None = None
+    """Set if the task is limited."""
+    take_from_limit: Callable[[int], int] | None = None
+    """Counts jobs toward the worker's `max_jobs`. Set if this one only counts once its gates have admitted it."""
+    batch: "ActiveBatch | None" = None
+    """Set from when the job joins a batch until it has finished. The batch takes a slot and runs in its place."""
+
+    # Where the job's code is running.
+    asyncio_task: asyncio.Task[None] | None = None
+    thread_id: int = 0
+    """The thread that is decoding the payload or running a sync handler, or 0."""
+    interrupt: Interrupt | None = None
+    """Raises the timeout in that thread. Set if a sync handler has one."""
+    process: JobProcess | None = None
+    """Set once the handler is running in a subprocess."""
+    is_spared: bool = False
+    """Whether a stop has let `asyncio_task` run on, to finish its step or to outlive its lease."""
+
+    # What its code has done.
+    started_at: float | None = None
+    finished_at: float | None = None
+    last_wait_at: float | None = None
+    """When the handler last reported that it is waiting for another job's result."""
+    has_timed_out: bool = False
+    """Whether the timeout has passed, even if another reason to stop outranks it."""
+    forced_replacement: bool = False
+    """Whether the handler was stuck, and its worker process is replaced because of that."""
+    has_seen_stop: bool = False
+    """Whether the handler knows that it should stop, through `CancelledError` or `Context.cancelled`."""
+    result: object = None
+    """The handler's return value, kept for the hooks."""
+    error: BaseException | None = None
+    """The exception that failed the attempt, kept for the log and the hooks until the job is acknowledged."""
+    recorded_retry: tuple[BaseException, int] | None = None
+    """The error and the delay in milliseconds, if the handler has enqueued another job as its retry."""
+    action: AckAction | None = None
+    """What the result or the exception calls for. None until the handler has exited."""
+    _state: dict[str, Any] | None = None
+    _secrets: SecretValues | None = None
+
+    @classmethod
+    def from_claim(cls, claimed: Claimed, *, deadline_ms: int, queue: str = "") -> Self:
+        """Create the state for a newly claimed job."""
+        return cls(claimed.job_id, claimed.token, claimed.payload, claimed.lane, queue, Lease(deadline_ms))
+
+    def __repr__(self) -> str:
+        lane = "" if self.lane is None else f" in lane {self.lane}"
+        return f"{self.job_id} attempt {self.attempt}{lane}"
+
+    def set_request(self, request: TaskRequest | None) -> None:
+        """Take over the decoded payload. An attempt limit that the server has stored takes precedence."""
+        if request is not None:
+            self.request, self.task_name, self.node_link = request, request.definition.name, request.envelope.workflow
+            self.max_attempts = self.max_attempts or request.max_attempts
+
+    @property
+    def attempt(self) -> int:
+        """The attempt number. Unlike the fencing token, it skips claims that were released before they started."""
+        return self.token - self.earlier.unstarted_claims
+
+    @property
+    def counted_attempts(self) -> int:
+        """The number of attempts that count toward `max_attempts`, including this one."""
+        return self.token - self.earlier.uncounted
+
+    @property
+    def retries(self) -> int:
+        """The number of earlier attempts that count toward `max_attempts`."""
+        return self.counted_attempts - 1
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether the job has no attempts left after this one."""
+        return self.max_attempts is not None and self.counted_attempts >= self.max_attempts
+
+    @property
+    def enqueued_at(self) -> datetime:
+        """When the job's id was minted."""
+        return datetime.fromtimestamp(self.job_id.minted_at_ms / 1000, UTC)
+
+    @property
+    def state(self) -> dict[str, Any]:
+        """Storage for middleware, created on first use."""
+        if self._state is None:
+            self._state = {}
+        return self._state
+
+    @property
+    def secrets(self) -> SecretValues:
+        """The arguments that are declared secret. The errors of a job in a batch can also quote those of the others."""
+        if self._secrets is not None:
+            return self._secrets
+        if self.batch is not None:
+            return self.batch.secrets
+        values = [value for job in self.members for value in job._list_secrets()]  # noqa: SLF001 - of the same class
+        secrets = SecretValues(values) if values else NO_SECRETS
+        if self.has_started:  # Until then, the arguments and the members can change.
+            self._secrets = secrets
+        return secrets
+
+    def _list_secrets(self) -> list[object]:
+        """Return the values both as they are stored and as the task receives them."""
+        if (request := self.request) is None:
+            return read_secrets(self.payload)[1]
+        if not (request.definition.secret_paths or request.envelope.secrets):
+            return []
+        received = [getattr(request.arguments, name) for name in request.definition.schema.signature.secret_names]
+        stored = read_secrets(self.payload, request.definition.secret_paths)[1]
+        return [*stored, *list_parts([value for value in received if value is not msgspec.UNSET])]
+
+    @property
+    def is_process_task(self) -> bool:
+        """Whether the task has `executor="process"`."""
+        return self.request is not None and self.request.definition.kind is TaskKind.PROCESS
+
+    @property
+    def is_decoding(self) -> bool:
+        """Whether the event loop is decoding the payload, which may run user code outside of any asyncio task."""
+        return bool(self.thread_id) and not self.has_started
+
+    @property
+    def duration(self) -> float | None:
+        """The run time in seconds, or None if the job has not started."""
+        return None if self.started_at is None else (self.finished_at or SYSTEM_CLOCK.monotonic()) - self.started_at
+
+    @property
+    def ending(self) -> str | None:
+        """See `EarlierAttempts`."""
+        return self.earlier.ending
+
+    @property
+    def timeout_ms(self) -> int | None:
+        """The time limit in milliseconds."""
+        return None if self.request is None else self.request.timeout_ms
+
+    @property
+    def timeout(self) -> float | None:
+        """The time limit in seconds."""
+        return None if self.timeout_ms is None else self.timeout_ms / 1000
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The headers that the job was enqueued with."""
+        if self.request is not None:
+            return self.request.headers
+        if self.task_name:  # The envelope is valid, but the job never started.
+            with contextlib.suppress(DecodeError):
+                return decode_envelope(self.payload)[0].headers or {}
+        return {}
+
+    @property
+    def checkpoint(self) -> object:
+        """The latest checkpoint as decoded JSON, or as bytes if another client stored a different format."""
+        if self.checkpoint_data is None:
+            return None
+        try:
+            return msgspec.json.decode(self.checkpoint_data)
+        except msgspec.DecodeError:
+            return self.checkpoint_data
+
+    @property
+    def is_leased(self) -> bool:
+        """Whether the worker is still renewing the job's lease. That has ended by the time its hooks run."""
+        return not self.is_resolved and self.lease.lost_reason is None
+
+    @property
+    def has_journal(self) -> bool:
+        """Whether the code that is running may use steps: the handler of a job that is not in a batch."""
+        return self.is_leased and self.batch is None
+
+    @property
+    def may_have_steps(self) -> bool:
+        """Whether this attempt or an earlier one has begun durable steps, or the earlier ones have not been loaded."""
+        return self.records is not None or self.earlier.has_steps or (self.token > 1 and self.earlier is _FIRST_ATTEMPT)
+
+    @property
+    def may_be_in_step(self) -> bool:
+        """Whether a durable step is in progress. Of a task process, the worker only knows that it uses steps."""
+        return self.records is not None if self.replay is None else bool(self.replay.branches.running)
+
+    def completes_with(self, value: object) -> bool:
+        """Return whether the handler's return value completes the job.
+
+        No value does after a timeout, and neither does `if ctx.cancelled: return`. Raises if a step has ended the
+        attempt, or if its undos have yet to run.
+        """
+        if self.replay is not None and self.replay.interruption is not None and self.is_leased:
+            raise self.replay.interruption
+        if self.earlier.ending is not None:
+            raise asyncio.CancelledError(self.earlier.ending)
+        return not (self.has_timed_out or (value is None and self.has_seen_stop))
+
+    def record_journal(self, written: NewRecord | None, reply: JournalReply) -> None:
+        """Take in the reply to a read or write of the journal."""
+        if not isinstance(reply, Journal):
+            return
+        if written is not None and written.is_progress and self.retries:
+            self.earlier = self.earlier._replace(uncounted=self.token - 1)
+        if written is None or written.kind is not RecordKind.CHECKPOINT:
+            if self.records is None:
+                self.records = {}
+            for record in (*reply.steps, *reply.signals):
+                self.records[record.kind is RecordKind.SIGNAL, record.name] = record
+
+    @property
+    def members(self) -> "Collection[ActiveJob]":
+        """The claimed jobs that this object stands for: itself, unless it is a batch."""
+        return (self,)
+
+    def start(self, state: RecordState = RecordState.RUNNING) -> None:
+        """Record that the handler is about to be called.
+
+        Raises:
+            asyncio.CancelledError: The job has been stopped, so the handler must not be called.
+        """
+        self.apply(_START)
+        if not self.has_started:
+            raise asyncio.CancelledError
+        self.lease.record_state(state)
+
+    def record_exit(self, action: AckAction) -> None:
+        """Record that the handler has exited, so that a failure stands if the process ends now. Thread-safe.
+
+        A cancelled job is not recorded as failed. It is released, and the next claim finds the stored cancellation.
+        """
+        if type(action) is BuryAction and self.stopped_by is not Event.CANCEL:
+            self.lease.record_state(RecordState.DEAD)
+        elif type(action) is RetryAction and not action.wait and self.stopped_by not in (Event.RELEASE, Event.CANCEL):
+            self.lease.record_state(RecordState.FAILED)
+        else:
+            self.lease.record_state(_INACTIVE)
+
+    def set_hard_deadline(self, deadline_ms: int, *, needs_loop: bool = False) -> None:
+        """Record when a supervisor has to stop the job, on the monotonic clock. 0 clears the deadline."""
+        if (table := self.lease.table) is not None:
+            table.set_hard_deadline(self.lease.position, deadline_ms, needs_loop=needs_loop)
+
+    def allow_timeout(self) -> contextlib.AbstractContextManager[object]:
+        """Return the block in which the calling thread runs a sync handler, so that `interrupt` can reach it."""
+        if self.timeout is None or self.started_at is None:
+            return _NO_TIMEOUT
+        self.interrupt = Interrupt(self.started_at + self.timeout)
+        return self.interrupt
+
+    def raise_timeout(self) -> None:
+        """Time out a sync handler within `allow_timeout`, where the executor cannot: in a task process or a test."""
+        assert self.interrupt is not None
+        message = describe_timeout(self.timeout_ms)
+        for job in (self, *self.members):
+            job.has_timed_out = True
+            job.record_stop(Event.TIME_OUT, message)
+        self.interrupt.request(JobTimeoutError(message))
+
+    @property
+    def stop_message(self) -> str | None:
+        """Why the handler should stop, if it should. A lost lease shows here before the event loop has seen it."""
+        return self.lease.lost_reason or (None if self.stop_reason is None else self.stop_reason.message)
+
+    def observe_abort(self) -> str | None:
+        """Return `stop_message`, and record that the handler has seen it."""
+        if (message := self.stop_message) is not None:
+            self.has_seen_stop = True
+            if (batch := self.batch) is not None:
+                batch.observe_abort()
+        return message
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class ActiveBatch(ActiveJob):
+    """One call of a batch task, which takes a slot and is run, timed and interrupted like a job.
+
+    It has no lease and is never acknowledged; its jobs are. For logs and middleware it has the id and attempt of its
+    first job, and the lane and headers that all of its jobs share.
+    """
+
+    jobs: dict[ActiveJob, BatchItem[Any, Any] | None] = field(default_factory=dict)
+    """The jobs in the order in which they joined. Each gets its item when the batch starts."""
+    has_returned: bool = False
+    """Whether the task's function has returned normally. Dependencies and middleware can still fail after that."""
+
+    @classmethod
+    def of(cls, job: ActiveJob) -> Self:
+        """Create a batch of one prepared job."""
+        batch = cls(job.job_id, job.token, None, job.lane, job.queue, task_name=job.task_name, request=job.request)
+        batch.add(job)
+        return batch
+
+    def add(self, job: ActiveJob) -> None:
+        """Add a prepared job."""
+        self.jobs[job] = None
+        job.batch = self
+
+    def split(self) -> Self:
+        """Move the second half of the jobs to a new batch, and return that."""
+        moved = list(self.jobs)[len(self.jobs) // 2 :]
+        other = self.of(moved[0])
+        for job in moved:
+            del self.jobs[job]
+            other.add(job)
+        return other
+
+    def seal(self) -> None:
+        """Take the batch's identity from the jobs that it starts with."""
+        first = next(iter(self.jobs))
+        self.job_id, self.token = first.job_id, first.token
+        self.earlier, self.max_attempts = first.earlier, first.max_attempts
+        self.lane = first.lane if all(job.lane == first.lane for job in self.jobs) else None
+
+    def start(self, state: RecordState = RecordState.RUNNING) -> None:
+        """Start the batch, and those of its jobs that have not been stopped."""
+        ActiveJob.start(self)
+        for job in self.jobs:
+            job._secrets = self.secrets  # noqa: SLF001 - it is logged after it has left the batch
+            with contextlib.suppress(asyncio.CancelledError):
+                job.start(state)
+        if not any(job.has_started for job in self.jobs):
+            raise asyncio.CancelledError
+
+    def apply(self, event: Event, message: str = "") -> tuple[Effect, ...]:
+        """Make the same transitions as a job, but without an acknowledgement."""
+        return tuple(effect for effect in ActiveJob.apply(self, event, message) if effect is not Effect.ACKNOWLEDGE)
+
+    def __repr__(self) -> str:
+        return f"batch of {len(self.jobs)} starting with {self.job_id}"
+
+    @property
+    def members(self) -> Collection[ActiveJob]:
+        """A snapshot of the jobs. Thread-safe."""
+        return list(self.jobs)
+
+    @property
+    def has_journal(self) -> bool:
+        """False, since steps belong to a single job."""
+        return False
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether any job has no attempts left after this one."""
+        return any(job.is_last_attempt for job in self.members)
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The headers that are the same for all jobs."""
+        first, *others = [job.headers for job in self.members]
+        return {name: value for name, value in first.items() if all(other.get(name) == value for other in others)}
+
+    def set_hard_deadline(self, deadline_ms: int, *, needs_loop: bool = False) -> None:
+        """Set the deadline of every job."""
+        for job in self.members:
+            # The table names only one job as blocking the event loop, and `needs_loop` would excuse the others.
+            job.set_hard_deadline(deadline_ms, needs_loop=False)
+
+
+class ActiveJobSet:
+    """The jobs whose leases must be renewed. Shared by the event loop and the heartbeat thread.
+
+    Args:
+        table: A supervisor's table in which to mirror the set.
+        queue_number: Identifies the queue or shard in that table.
+    """
+
+    __slots__ = ("_jobs", "_lock", "_queue_number", "_table")
+
+    def __init__(self, table: JobTable | None = None, queue_number: int = 0) -> None:
+        self._jobs: dict[ActiveJob, None] = {}
+        self._lock = threading.Lock()
+        self._table = table
+        self._queue_number = queue_number
+
+    @property
+    def is_supervised(self) -> bool:
+        """Whether a supervisor will recover the jobs that are still in the set when this process exits."""
+        return self._table is not None
+
+    def __len__(self) -> int:
+        return len(self._jobs)
+
+    def add(self, jobs: Sequence[ActiveJob]) -> None:
+        """Add jobs to the set."""
+        with self._lock:
+            self._jobs.update(dict.fromkeys(jobs))
+            if (table := self._table) is not None:
+                for job in jobs:
+                    job.lease.position = table.add(job.job_id, self._queue_number, job.token, job.lease.deadline_ms)
+                    job.lease.table = table
+
+    def discard(self, jobs: Iterable[ActiveJob]) -> None:
+        """Remove jobs from the set if they are present."""
+        with self._lock:
+            for job in jobs:
+                self._jobs.pop(job, None)
+                if (table := job.lease.table) is not None:
+                    job.lease.table = None
+                    table.remove(job.lease.position)
+
+    def snapshot(self) -> list[ActiveJob]:
+        """Return the current jobs in insertion order."""
+        with self._lock:
+            return list(self._jobs)
+
+
+@dataclass(slots=True)
+class QueueResources:
+    """The clients and state shared by all jobs of one queue or shard."""
+
+    jobs: AsyncJobs
+    sync_jobs: Callable[[], Jobs]
+    workflows: Callable[[str, int], AsyncWorkflows]
+    """Returns the client for a queue and a shard."""
+    workflow_backend: WorkflowBackend
+    gates: GateKeeper
+    output: OutputChannel
+    active: ActiveJobSet = field(default_factory=ActiveJobSet)
+    fetch: FetchStatus = field(default_factory=FetchStatus)
+    keyring: Keyring = NO_KEYS
+    is_stopping: bool = False
+    recently_scheduled: deque[JobId] = field(default_factory=lambda: deque(maxlen=_MAX_RECENTLY_SCHEDULED))
+    """Jobs that this worker just retried or deferred, kept for cancellations that race with the acknowledgement."""
+
+    @classmethod
+    def for_shard(cls, app: EchoMQ, queue: str, shard: int, active: ActiveJobSet) -> Self:
+        """Create the clients of one shard."""
+
+        @lru_cache(maxsize=1024)
+        def workflows(name: str, index: int) -> AsyncWorkflows:
+            # A workflow's home may be a queue whose shards this application does not declare.
+            client = app.aworkflows(name)
+            return client.with_layout(ShardLayout([QueueKeys(name, client.keys.namespace, index)]))
+
+        sync_jobs = cache(lambda: app.jobs(queue).shard(shard))
+        jobs, fetch = app.ajobs(queue).shard(shard), FetchStatus()
+        gates = GateKeeper(jobs.consumer, fetch, app.registry)
+        output = OutputChannel(jobs.keys, lambda: app.backend.aio.runner, lambda: app.backend.sync.runner)
+        return cls(
+            jobs, sync_jobs, workflows, app.backend.workflow_backend, gates, output, active, fetch, app.registry.keyring
+        )
+
+
+CURRENT_JOB: Final[ContextVar[ActiveJob | None]] = ContextVar("echomq_job", default=None)
+
+
+def current_job() -> JobId | None:
+    """Return the id of the job that is running the calling code.
+
+    Works in async, sync and process tasks, and in their middleware and dependencies.
+
+    Returns:
+        The job id, or None outside a job.
+    """
+    job = CURRENT_JOB.get()
+    return None if job is None else job.job_id

@@ -1,0 +1,1 @@
+"""Renews the leases of the jobs that a worker holds."""

@@ -1,0 +1,291 @@
+"""Lease renewal and event loop monitoring.
+
+Each worker has one heartbeat thread with its own event loop and connections, so jobs keep their leases even if a
+handler blocks the worker's event loop. A lease is renewed before a third of it has elapsed.
+
+The local deadline of a lease is measured from just before the claim or renewal was sent, so it is never later than the
+server's deadline. If it passes by more than the failover grace, or the server rejects a renewal, the lease is lost: the
+handler is cancelled and its result is discarded.
+"""
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from echomq._utils.clock import Clock
+from echomq._utils.errors import SlotMigratingError
+from echomq._utils.event_loop import wait_event
+from echomq._utils.log_throttle import LogThrottle
+from echomq.connector.aio.connector import AsyncConnector
+from echomq.engine.session.session import Session
+from echomq.engine.worker.job import ActiveJob, ActiveJobSet
+from echomq.engine.worker.log import LOG
+from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.service import Service
+from echomq.engine.worker.stats import WorkerStats
+from echomq.engine.worker.tracebacks import format_thread_stack
+from echomq.errors import EchoMQError
+from echomq.protocol.attempt.calls import extend_many
+from echomq.protocol.attempt.records import NotExtended
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.queues.calls import is_paused
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+
+_MAX_TICK_MS: Final = 500
+_MAX_REPLY_TIMEOUT_MS: Final = 5_000
+_MIN_BLOCKED_MS: Final = 2_000
+
+_MAX_LOGGED_JOBS: Final = 10
+
+
+def renewal_timeout_ms(lease_ms: int) -> int:
+    """Return a reply timeout that leaves time for a second try before the lease expires."""
+    return min(lease_ms // 3, _MAX_REPLY_TIMEOUT_MS)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _QueueLeases:
+    keys: QueueKeys
+    active: ActiveJobSet
+    on_lost: Callable[[ActiveJob], None]
+    log_throttle: LogThrottle = field(default_factory=LogThrottle)
+
+
+class Heartbeat(Service):
+    """Renews the leases of a worker's active jobs.
+
+    Each queue has at most one renewal in flight and waits for no other queue, so a failed cluster node only affects its
+    own queues. The connection coalesces the renewals of one tick into a single write.
+
+    Attributes:
+        while_blocked: Awaited in the heartbeat thread, once per `report_interval`, while the event loop is blocked.
+    """
+
+    def __init__(self, options: WorkerOptions, stats: WorkerStats, *, clock: Clock, session: Session) -> None:
+        super().__init__("heartbeat")
+        self.while_blocked: Callable[[AsyncConnector], Awaitable[None]] | None = None
+        self._report_interval_ms = options.report_interval_ms
+        self._lease_ms = options.lease_ms
+        self._stats = stats
+        self._clock = clock
+        self._session = session
+        self._loop = asyncio.get_running_loop()
+        self._queues: list[_QueueLeases] = []
+        self._is_thread_stopping = False
+        self._wake_thread: Callable[[], object] = lambda: None
+        lag_threshold_ms = options.loop_lag_threshold_ms or min(1_000, options.lease_ms // 3)
+        self._lag_monitor = LoopLagMonitor(threshold_ms=lag_threshold_ms, clock=clock)
+        self._tick_ms = min(options.lease_ms // 6, lag_threshold_ms, _MAX_TICK_MS)
+        self._reply_timeout_ms = renewal_timeout_ms(options.lease_ms)
+
+    def add_queue(self, keys: QueueKeys, active: ActiveJobSet, on_lost: Callable[[ActiveJob], None]) -> None:
+        """Register a queue. Must be called at least once, and before `start`.
+
+        Args:
+            keys: The queue's keys.
+            active: The jobs whose leases are renewed. The caller keeps this set up to date.
+            on_lost: Called on the event loop when a job loses its lease, possibly more than once.
+        """
+        self._queues.append(_QueueLeases(keys, active, on_lost))
+
+    def stop(self) -> None:
+        """Stop renewing leases."""
+        super().stop()
+        self._stop_thread()
+
+    async def _serve(self) -> None:
+        exited: asyncio.Future[BaseException | None] = self._loop.create_future()
+        # A daemon thread lets the process exit even if the event loop is closed without stopping the worker.
+        thread = threading.Thread(target=self._run_thread, args=(exited,), name="echomq-heartbeat", daemon=True)
+        thread.start()
+        try:
+            while not exited.done():
+                # The thread may be waiting for an unresponsive server, so check the deadlines here too. Allow one extra
+                # tick: if the whole process was suspended, the thread can still renew leases that were not reaped.
+                await asyncio.wait({exited}, timeout=self._tick_ms / 1000)
+                for queue in self._queues:
+                    self._check_deadlines(queue, slack_ms=self._tick_ms)
+            thread.join()
+            if (error := exited.result()) is not None:
+                raise error
+        finally:
+            self._stop_thread()
+
+    def _count_error(self) -> None:
+        self._stats.errors += 1
+
+    def _stop_thread(self) -> None:
+        self._is_thread_stopping = True
+        with suppress(RuntimeError):  # its event loop is already closed
+            self._wake_thread()
+
+    # The methods below run in the heartbeat thread.
+
+    def _run_thread(self, exited: "asyncio.Future[BaseException | None]") -> None:
+        crash: BaseException | None = None
+        try:
+            asyncio.run(self._keep_leases(self._session.create_async_connector()))
+        except BaseException as error:
+            crash = error
+        with suppress(RuntimeError):  # the event loop is already closed
+            self._loop.call_soon_threadsafe(exited.set_result, crash)
+
+    async def _keep_leases(self, connector: AsyncConnector) -> None:
+        woken = asyncio.Event()
+        self._wake_thread = partial(asyncio.get_running_loop().call_soon_threadsafe, woken.set)
+        connecting = asyncio.create_task(self._connect(connector))
+        standing_in = asyncio.create_task(self._stand_in(connector))
+        renewals: dict[_QueueLeases, asyncio.Task[None]] = {}
+        try:
+            while not self._is_thread_stopping and not await wait_event(woken, self._tick_ms / 1000):
+                self._lag_monitor.check(job for queue in self._queues for job in queue.active.snapshot())
+                for queue in self._queues:
+                    if queue in renewals:
+                        if not renewals[queue].done():
+                            continue
+                        renewals.pop(queue).result()  # Raises a fatal error.
+                    if due := self._due_jobs(queue):
+                        renewals[queue] = asyncio.create_task(self._renew(connector, queue, due))
+                    else:
+                        self._check_deadlines(queue)
+        finally:
+            tasks = [connecting, standing_in, *renewals.values()]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            await connector.close()
+
+    async def _connect(self, connector: AsyncConnector) -> None:
+        """Connect before the first renewal is due. If this fails, that renewal tries again."""
+        with suppress(EchoMQError):
+            await connector.run(is_paused(self._queues[0].keys), reply_timeout_ms=self._reply_timeout_ms)
+
+    async def _stand_in(self, connector: AsyncConnector) -> None:
+        while self.while_blocked is not None:
+            await asyncio.sleep(self._report_interval_ms / 1000)
+            if self._lag_monitor.is_blocked:
+                await self.while_blocked(connector)
+
+    def _due_jobs(self, queue: _QueueLeases) -> list[ActiveJob]:
+        # Include the leases that would pass the one-third mark before the next tick.
+        cutoff_ms = self._clock.monotonic_ms() + self._lease_ms * 2 // 3 + self._tick_ms
+        return [
+            job
+            for job in queue.active.snapshot()
+            if job.lease.deadline_ms <= cutoff_ms and job.lease.lost_reason is None
+        ]
+
+    async def _renew(self, connector: AsyncConnector, queue: _QueueLeases, due: list[ActiveJob]) -> None:
+        """Renew the leases of one queue. After an error, the rest are still due at the next tick."""
+        for start in range(0, len(due), MAX_BATCH_SIZE):
+            jobs = due[start : start + MAX_BATCH_SIZE]
+            call = extend_many(queue.keys, [(job.job_id, job.token) for job in jobs], lease_ms=self._lease_ms)
+            sent_ms = self._clock.monotonic_ms()
+            try:
+                verdict = await connector.run(call, reply_timeout_ms=self._reply_timeout_ms)
+            except EchoMQError as error:
+                self._record_error(queue, error, sent_ms)
+                break
+            self._apply_renewal(queue, jobs, verdict, sent_ms)
+        else:
+            queue.log_throttle.reset()
+        self._check_deadlines(queue)
+
+    def _apply_renewal(self, queue: _QueueLeases, jobs: list[ActiveJob], verdict: NotExtended, sent_ms: int) -> None:
+        elapsed_ms = self._clock.monotonic_ms() - sent_ms
+        LOG.debug("Queue %s: %d leases renewed in %d ms", queue.keys.queue, len(jobs), elapsed_ms)
+        rejected = set(verdict.job_ids)
+        for job in jobs:
+            if job.job_id not in rejected:
+                job.lease.record_renewal(sent_ms + self._lease_ms)
+            elif not job.is_resolved:
+                self._mark_lost(queue, job, "the renewal was rejected because the job was removed or claimed again")
+
+    def _record_error(self, queue: _QueueLeases, error: EchoMQError, sent_ms: int) -> None:
+        if error.is_fatal:
+            raise error
+        if isinstance(error, SlotMigratingError):
+            for job in queue.active.snapshot():
+                job.lease.record_migration(sent_ms + self._lease_ms)
+        LOG.log(queue.log_throttle.level(error), "Lease renewal failed, retrying: %s", error)
+        self._loop.call_soon_threadsafe(self._count_error)
+
+    def _check_deadlines(self, queue: _QueueLeases, *, slack_ms: int = 0) -> None:
+        """Report lost leases. Also called from the worker's event loop."""
+        now_ms = self._clock.monotonic_ms() - slack_ms
+        for job in queue.active.snapshot():
+            # A rejected progress update sets `lost_reason` but relies on this check to cancel the handler.
+            if not job.is_resolved and job.lease.is_lost(now_ms):
+                self._mark_lost(queue, job, job.lease.lost_reason or "the lease expired before it could be renewed")
+
+    def _mark_lost(self, queue: _QueueLeases, job: ActiveJob, reason: str) -> None:
+        job.lease.lost_reason = reason
+        queue.active.discard([job])
+        self._loop.call_soon_threadsafe(queue.on_lost, job)
+
+
+class LoopLagMonitor:
+    """Detects a blocked event loop and logs the responsible job with its stack trace.
+
+    Create the monitor on the event loop, then call `check` periodically from another thread.
+
+    Args:
+        threshold_ms: The lag at which the first warning is logged. Another follows each time the lag doubles.
+        clock: Source of monotonic time.
+    """
+
+    def __init__(self, *, threshold_ms: int, clock: Clock) -> None:
+        self._threshold_ms = threshold_ms
+        self._clock = clock
+        self._loop = asyncio.get_running_loop()
+        self._loop_thread_id = threading.get_ident()
+        self._ping_ms: int | None = None
+        self._pong_ms: int | None = None
+        self._next_warning_ms = threshold_ms
+        self._last_stack = ""
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the event loop has not responded for so long that a busy machine does not explain it."""
+        if self._ping_ms is None or self._pong_ms is not None:
+            return False
+        return self._clock.monotonic_ms() - self._ping_ms >= max(self._threshold_ms, _MIN_BLOCKED_MS)
+
+    def check(self, jobs: Iterable[ActiveJob]) -> None:
+        """Warn if the previous ping is overdue, naming the culprit among `jobs`, or else send a new one."""
+        now_ms = self._clock.monotonic_ms()
+        if self._ping_ms is not None:
+            if self._pong_ms is None:
+                if (lag_ms := now_ms - self._ping_ms) >= self._next_warning_ms:
+                    self._next_warning_ms = 2 * lag_ms
+                    self._warn(lag_ms, jobs)
+                return
+            if self._next_warning_ms > self._threshold_ms:
+                LOG.warning("Event loop resumed after %d ms", self._pong_ms - self._ping_ms)
+                self._next_warning_ms = self._threshold_ms
+                self._last_stack = ""
+        self._ping_ms, self._pong_ms = now_ms, None
+        self._loop.call_soon_threadsafe(self._pong)
+
+    def _pong(self) -> None:
+        self._pong_ms = self._clock.monotonic_ms()
+
+    def _warn(self, lag_ms: int, jobs: Iterable[ActiveJob]) -> None:
+        running = [job for job in jobs if (job.asyncio_task is not None or job.is_decoding) and not job.is_resolved]
+        current = asyncio.current_task(self._loop)
+        culprits = [job for job in running if job.asyncio_task is current] or running
+        names = ", ".join(map(repr, culprits[:_MAX_LOGGED_JOBS]))
+        if len(culprits) > _MAX_LOGGED_JOBS:
+            names += f" and {len(culprits) - _MAX_LOGGED_JOBS} more"
+        stack = format_thread_stack(self._loop_thread_id) or "unavailable"
+        LOG.warning(
+            "Event loop blocked for %d ms while running %s; move blocking calls to a sync task or a thread. Stack:%s",
+            lag_ms,
+            names or "no job",
+            " unchanged" if stack == self._last_stack else f"\n{stack}",
+        )
+        self._last_stack = stack

@@ -1,0 +1,80 @@
+"""Keeps the leases of handlers that outlive a worker which has no supervisor.
+
+A thread cannot be killed, and releasing its job would let another worker run it at the same time. A supervisor
+releases such jobs once it has seen the process exit. Without one, a thread of this process renews their leases, and
+releases each job when its handler has exited.
+"""
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Sequence
+from typing import Final
+
+from echomq._utils.clock import Clock
+from echomq.connector.aio.connector import AsyncConnector
+from echomq.engine.worker.attempt.state import Event
+from echomq.engine.worker.job import ActiveJob
+from echomq.engine.worker.leases.heartbeat import renewal_timeout_ms
+from echomq.errors import EchoMQError
+from echomq.protocol.ack.calls import release
+from echomq.protocol.attempt.calls import extend_many
+from echomq.protocol.keys import QueueKeys
+
+_TICK_S: Final = 0.05
+
+
+class LeaseKeeper(threading.Thread):
+    """Runs until all handlers have exited or lost their leases. Like their threads, it keeps the process alive.
+
+    Args:
+        jobs: The abandoned jobs and batches. Those that timed out are not released, so that the attempt counts.
+        keys: The keys of their queue.
+        connector: An unused connector, which this thread closes.
+        lease_ms: The lease duration.
+        clock: Source of monotonic time.
+    """
+
+    def __init__(
+        self, jobs: Sequence[ActiveJob], keys: QueueKeys, connector: AsyncConnector, *, lease_ms: int, clock: Clock
+    ) -> None:
+        super().__init__(name="echomq-lease-keeper", daemon=False)
+        self._jobs = [(member, job) for job in jobs for member in job.members if member.lease.lost_reason is None]
+        self._keys = keys
+        self._connector = connector
+        self._lease_ms = lease_ms
+        self._clock = clock
+
+    def run(self) -> None:
+        """Keep the leases."""
+        asyncio.run(self._keep_all())
+
+    async def _keep_all(self) -> None:
+        try:
+            await asyncio.gather(*(self._keep(job, unit) for job, unit in self._jobs))
+        finally:
+            await self._connector.close()
+
+    async def _keep(self, job: ActiveJob, unit: ActiveJob) -> None:
+        run, timeout_ms = self._connector.run, renewal_timeout_ms(self._lease_ms)
+        renew_at_ms = 0  # Connect at once, because an exiting interpreter can no longer resolve host names.
+        while job.lease.is_valid(now_ms := self._clock.monotonic_ms()):
+            with contextlib.suppress(EchoMQError):
+                if not _is_running(unit):
+                    if job.stopped_by is not Event.TIME_OUT:
+                        await run(release(self._keys, job.job_id, job.token), reply_timeout_ms=timeout_ms)
+                    return
+                if now_ms >= renew_at_ms:
+                    call = extend_many(self._keys, [(job.job_id, job.token)], lease_ms=self._lease_ms)
+                    if (await run(call, reply_timeout_ms=timeout_ms)).job_ids:
+                        return
+                    job.lease.record_renewal(now_ms + self._lease_ms)
+                    renew_at_ms = now_ms + self._lease_ms // 3
+            await asyncio.sleep(_TICK_S)
+
+
+def _is_running(job: ActiveJob) -> bool:
+    if (task := job.asyncio_task) is None:
+        return bool(job.thread_id)
+    loop = task.get_loop()
+    return not (task.done() or loop.is_closed()) and (loop.is_running() or threading.main_thread().is_alive())

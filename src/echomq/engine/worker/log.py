@@ -1,0 +1,476 @@
+"""The worker's loggers, its per-job log lines, and a filter that adds job fields to log records.
+
+Exception messages, task names and cancellation reasons can contain anything. The worker escapes control characters, so
+that such text cannot forge a log line or control a terminal, and hides what looks like a secret.
+"""
+
+import contextlib
+import importlib
+import logging
+import os
+import re
+import select
+import sys
+import threading
+import traceback
+from collections.abc import Iterable, Sequence
+from time import strftime  # noqa: TID251 - reads no clock
+from types import TracebackType
+from typing import Any, Final
+
+from echomq._utils import redaction
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.redaction import NO_SECRETS, Redactor, SecretValues, redact, redact_for_log
+from echomq._utils.text import truncate
+from echomq.engine.tasks.retry import Retry
+from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction, DeferAction, RetryAction
+from echomq.engine.worker.attempt.state import Event
+from echomq.engine.worker.job import CURRENT_JOB, ActiveJob
+from echomq.engine.worker.tracebacks import user_traceback
+from echomq.errors import CANCELLED, parse_dead_reason
+from echomq.protocol import Completed, Dead, Scheduled
+from echomq.protocol.ack.records import Delayed, Released
+from echomq.protocol.keys import QueueKeys
+
+LOG: Final = logging.getLogger("echomq.worker")
+
+COMPLETED_LOG: Final = logging.getLogger("echomq.worker.completed")
+"""Logs one DEBUG line per completed job. It is a separate logger so that it can be enabled on its own."""
+
+DEAD_LOG: Final = logging.getLogger("echomq.worker.dead")
+"""Logs one ERROR line per job that failed permanently. It is a separate logger so that it can be routed on its own."""
+
+JOB_FIELDS: Final = ("task", "job_id", "queue", "lane", "attempt")
+"""The log record attributes that identify a job."""
+
+_CONTROL_CHARACTERS: Final = r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
+_UNSAFE_IN_LINE: Final = re.compile(_CONTROL_CHARACTERS)
+_UNSAFE_IN_BLOCK: Final = re.compile(rf"(?!\n  ){_CONTROL_CHARACTERS}")  # Allows indented lines, such as a stack.
+_MAX_FRAMES: Final = 50
+_MAX_LINE_LENGTH: Final = 2_000
+_MAX_TRACEBACK_LINES: Final = 500
+
+
+def current_secrets() -> SecretValues:
+    """Return the declared secrets of the job that is running."""
+    return NO_SECRETS if (job := CURRENT_JOB.get()) is None else job.secrets
+
+
+class RedactLogFilter(redaction.HeuristicLogFilter):
+    """Hides secrets in the message and the traceback of log records, by the same rules as the dashboard.
+
+    The worker's own handler and its job events do this already. Add the filter to your handlers to cover the records
+    of your code and of libraries. A handler that reads `exc_info` or `extra` still sees the original values.
+    """
+
+    def _hide(self, text: str) -> str:
+        return _redact_text(text)
+
+
+_redact_record: Final = RedactLogFilter().filter
+
+
+class JobLogFilter(logging.Filter):
+    """Adds `task`, `job_id`, `queue`, `lane` and `attempt` to log records.
+
+    The fields describe the job that was running when the record was logged, even if a library logged it. Outside a
+    job they are empty strings. Values passed in `extra` are kept.
+
+    Attach the filter to a handler, because a logger's filters do not see records from its child loggers.
+
+    Example:
+        ```py
+        handler.addFilter(JobLogFilter())
+        handler.setFormatter(logging.Formatter("%(task)s %(job_id)s %(message)s"))
+        ```
+    """
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Add the fields. Never rejects a record."""
+        _add_job_fields(record)
+        return True
+
+
+def is_job_event(fields: dict[str, Any]) -> bool:
+    """Return whether a record comes from `log_job_event`, which appends the job fields to the message."""
+    return "event" in fields and fields["name"].startswith("echomq.")
+
+
+class TextLogFormatter(logging.Formatter):
+    """Formats a record as `time level [pid] logger message [job fields]`."""
+
+    def __init__(self, *, with_pid: bool = False) -> None:
+        super().__init__()
+        self._with_pid = with_pid
+
+    def format_prefix(self, created: float, level: str, pid: int | None, logger: str) -> str:
+        """Return the part of a line that precedes the message."""
+        timestamp = f"{strftime(self.default_time_format, self.converter(created))},{int(created % 1 * 1000):03d}"
+        return f"{timestamp} {level} {pid} {logger} " if self._with_pid else f"{timestamp} {level} {logger} "
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - overrides logging.Formatter
+        """Append the job fields, except to the worker's job events, which already contain them."""
+        line = self.format_prefix(record.created, record.levelname, record.process, record.name) + record.message
+        if is_job_event(record.__dict__) or not getattr(record, "job_id", ""):
+            return line
+        details = " ".join(f"{name}={value}" for name in JOB_FIELDS if (value := getattr(record, name, "")))
+        return f"{line} [{details}]"
+
+
+class DefaultHandler(logging.StreamHandler):  # type: ignore[type-arg]
+    """Writes the records that none of the application's handlers receive to stderr.
+
+    It starts as `logging.lastResort`, because a handler on the root logger would turn the application's `basicConfig`
+    into a no-op. `finish_logging_setup` moves it to the root logger.
+
+    Args:
+        level: The level that was requested on the command line, if it is not the default.
+        log_completed: Whether to log completed jobs at INFO.
+    """
+
+    def __init__(self, level: str | None, *, log_completed: bool) -> None:
+        super().__init__()
+        self.requested_level = level
+        self.log_completed = log_completed
+        self._unwritten: list[str] = []
+        self._writing_thread: int | None = None
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        """Write a record, unless another handler receives it."""
+        if self._has_other_handler(logging.getLogger(record.name)):
+            return False
+        _add_job_fields(record)
+        if not is_job_event(record.__dict__):
+            _redact_record(record)
+        return super().handle(record)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Write a record. Unlike that of the base class, this may be called from a signal handler."""
+        try:
+            self._write([self.format(record)])
+        except Exception:
+            self.handleError(record)
+
+    def write_completed(self, jobs: Sequence[ActiveJob]) -> bool:
+        """Write the `completed` lines of jobs without creating records, unless anything else would see those.
+
+        Returns:
+            Whether the lines were written.
+        """
+        if (
+            type(self.formatter) is not TextLogFormatter
+            or not self.log_completed
+            or self.level > logging.INFO
+            or self.filters
+            or COMPLETED_LOG.filters
+            or self._has_other_handler(COMPLETED_LOG)
+            or logging.getLogRecordFactory() is not logging.LogRecord
+            or logging.Logger.callHandlers.__module__ != "logging"  # Sentry replaces it.
+        ):
+            return False
+        prefix = self.formatter.format_prefix(SYSTEM_CLOCK.time(), "INFO", os.getpid(), COMPLETED_LOG.name)
+        try:
+            self._write_lines([f"{prefix}Job completed [{_describe_job(job)}]" for job in jobs])
+        except Exception:
+            self.handleError(logging.makeLogRecord({"msg": "Job completed"}))
+        return True
+
+    def _write_lines(self, lines: Iterable[str]) -> None:
+        """Write at most `PIPE_BUF` bytes at a time, because a pipe may interleave larger writes of other processes."""
+        chunk: list[str] = []
+        size = 0
+        for line in lines:
+            length = len(line if line.isascii() else line.encode(errors="backslashreplace")) + 1
+            size += length
+            if size > select.PIPE_BUF and chunk:
+                self._write(chunk)
+                chunk, size = [], length
+            chunk.append(line)
+        self._write(chunk)
+
+    def _write(self, lines: list[str]) -> None:
+        """A stream is not reentrant, so the lines of a signal handler that interrupts a write follow that write."""
+        assert self.lock is not None
+        with self.lock:
+            self._unwritten.append("\n".join(lines) + "\n")
+            while self._unwritten and self._writing_thread != threading.get_ident():
+                try:
+                    self._writing_thread = threading.get_ident()
+                    texts, self._unwritten = self._unwritten, []
+                    self.stream.write("".join(texts))
+                    self.flush()
+                finally:
+                    self._writing_thread = None
+
+    def _has_other_handler(self, logger: logging.Logger | None) -> bool:
+        while logger is not None:
+            for handler in logger.handlers:
+                if handler is not self and type(handler) is not logging.NullHandler:
+                    return True
+            logger = logger.parent if logger.propagate else None
+        return False
+
+
+def finish_logging_setup() -> None:
+    """Reconcile the worker's logging with the application's configuration, once the application is loaded."""
+    enable_loggers()
+    default, root = logging.lastResort, logging.getLogger()
+    if not isinstance(default, DefaultHandler):
+        return
+    for handler in root.handlers[:]:
+        if _is_stock_handler(handler):
+            root.removeHandler(handler)
+    root.addHandler(default)
+    logging.captureWarnings(capture=True)
+    if default.requested_level is not None:
+        logging.getLogger("echomq").setLevel(default.requested_level)
+    if COMPLETED_LOG.level == logging.NOTSET:
+        is_enabled = default.log_completed and LOG.isEnabledFor(logging.INFO)
+        COMPLETED_LOG.setLevel(logging.DEBUG if is_enabled else logging.WARNING)
+
+
+def log_stack(job: ActiveJob, stack: str) -> None:
+    """Log where a job is, at an operator's request."""
+    log_job_event(logging.WARNING, "stack", job, "Job is running", details=stack)
+
+
+def log_job_event(
+    level: int,
+    event: str,
+    job: ActiveJob,
+    message: str,
+    *args: object,
+    error: BaseException | None = None,
+    details: str = "",
+    logger: logging.Logger = LOG,
+) -> None:
+    """Log a line such as `Job completed [task=send job_id=JOB... queue=mail attempt=1 duration=0.012s]`.
+
+    The record also gets `event`, `duration` (seconds, or None if the job did not start) and the `JOB_FIELDS` as
+    attributes. `error` becomes its `exc_info`. Without one, formatters print `details` in place of a traceback.
+    """
+    if logger.disabled:
+        enable_loggers()
+    if not logger.isEnabledFor(level):
+        return
+    args = (*(_escape_argument(arg, _UNSAFE_IN_LINE, job) for arg in args), _describe_job(job))
+    file, line, function, _ = logger.findCaller(stacklevel=2)
+    record = logger.makeRecord(logger.name, level, file, line, f"{message} [%s]", args, None, function)
+    vars(record).update(_job_fields(job), event=event)
+    record.exc_text = _escape_block(_redact_text(details, job)) or None
+    if error is not None:
+        with contextlib.suppress(BaseException):  # If the exception is too broken to format, spare the handlers too.
+            trace = user_traceback(error.__traceback__)
+            record.exc_text = _escape_block(_redact_error(job, _format_traceback(error, trace)))
+            if not job.secrets:  # Handlers such as Sentry's would read the message and the local variables.
+                record.exc_info = (type(error), error, trace)
+    logger.handle(record)
+    if logger is DEAD_LOG and error is not None:
+        _report_to_sentry(record)
+
+
+def log_completed_jobs(jobs: Sequence[ActiveJob]) -> None:
+    """Log a `completed` event for each job, at a fraction of the cost of `log_job_event`."""
+    if COMPLETED_LOG.disabled:
+        enable_loggers()
+    if not jobs or not COMPLETED_LOG.isEnabledFor(logging.DEBUG):
+        return
+    default = logging.lastResort if isinstance(logging.lastResort, DefaultHandler) else None
+    if default is None or not default.write_completed(jobs):
+        level = logging.INFO if default is not None and default.log_completed else logging.DEBUG
+        for record in _create_completed_records(jobs, level):
+            COMPLETED_LOG.handle(record)
+
+
+def _create_completed_records(jobs: Sequence[ActiveJob], level: int) -> list[logging.LogRecord]:
+    """Create one record and copy it for the other jobs, unless the application has its own record factory."""
+    logger, code = COMPLETED_LOG, log_completed_jobs.__code__
+    can_copy = logging.getLogRecordFactory() is logging.LogRecord
+    records: list[logging.LogRecord] = []
+    for job in jobs:
+        message, args = "Job completed [%s]", (_describe_job(job),)
+        if can_copy and records:
+            record = object.__new__(logging.LogRecord)
+            record.__dict__ = records[0].__dict__.copy()
+            record.args = args
+        else:
+            record = logger.makeRecord(
+                logger.name, level, code.co_filename, code.co_firstlineno, message, args, None, code.co_name
+            )
+        vars(record).update(_job_fields(job), event="completed")
+        records.append(record)
+    return records
+
+
+def log_ack(job: ActiveJob, action: AckAction, verdict: Completed | Scheduled | Dead | Delayed | Released) -> None:
+    """Log the outcome of an attempt once the server has accepted its acknowledgement."""
+    if isinstance(action, RetryAction | BuryAction) and isinstance(verdict, Dead):
+        _log_dead(job, action)
+    elif isinstance(action, RetryAction | BuryAction) and isinstance(verdict, Scheduled):
+        _log_retry(job, action, verdict)
+    elif isinstance(action, DeferAction) and action.wait is not None:
+        state = "cancelled, and ends at its next claim" if job.stopped_by is Event.CANCEL else action.wait
+        log_job_event(logging.INFO, "deferred", job, "Job is %s", state)
+    elif isinstance(action, BlockAction):
+        log_job_event(logging.DEBUG, "blocked", job, "Job is blocked because its task is paused or at a limit")
+    elif isinstance(action, DeferAction) and action.pauses_lane:
+        scope, delay = "queue" if job.lane is None else "lane", action.delay_ms / 1000
+        log_job_event(logging.INFO, "deferred", job, "Job is rate limited, pausing its %s for %gs", scope, delay)
+    elif isinstance(action, DeferAction) and action.unbatched:
+        log_job_event(logging.WARNING, "deferred", job, "Job's batch failed, so it runs once more on its own")
+    elif isinstance(action, DeferAction):
+        log_job_event(logging.INFO, "deferred", job, "Job deferred for %gs", action.delay_ms / 1000)
+    elif isinstance(verdict, Released) and job.stopped_by is Event.CANCEL:
+        log_job_event(logging.INFO, "released", job, "Job is cancelled, and ends at its next claim")
+    elif isinstance(verdict, Released):
+        # Hundreds of waiting jobs can be released at once, which the worker reports in one line.
+        level = logging.DEBUG if not job.has_started else logging.INFO
+        log_job_event(level, "released", job, "Job released back to the queue")
+    else:
+        log_completed_jobs([job])
+
+
+def _log_retry(job: ActiveJob, action: RetryAction | BuryAction, verdict: Scheduled) -> None:
+    summary, _, details = _redact_error(job, action.error).partition("\n")
+    if isinstance(action, BuryAction) or verdict.is_undoing:
+        message = "Job failed permanently, and runs its undos next: %s"
+        log_job_event(logging.WARNING, "retrying", job, message, summary, error=job.error, details=details)
+        return
+    message, delay = "Job failed, retrying in %gs: %s", action.delay_ms / 1000
+    if action.wait is not None and action.wait.is_cleanup:
+        message = "Job failed while undoing its steps, retrying in %gs: %s"
+    if type(job.error) is Retry:  # The task asked for it, so a traceback would be noise.
+        log_job_event(logging.WARNING, "retrying", job, message, delay, summary)
+    else:
+        log_job_event(logging.WARNING, "retrying", job, message, delay, summary, error=job.error, details=details)
+
+
+def _log_dead(job: ActiveJob, action: RetryAction | BuryAction) -> None:
+    if isinstance(action, BuryAction) and (reason := parse_dead_reason(action.error.partition("\n")[0])) is not None:
+        level = logging.INFO if reason.kind == CANCELLED else logging.WARNING
+        log_job_event(level, reason.kind, job, "Job %s: %s", reason.kind, _redact_error(job, reason.detail))
+        return
+    summary, _, details = _redact_error(job, action.error).partition("\n")
+    message = (
+        "Job failed with no attempts left: %s" if isinstance(action, RetryAction) else "Job failed permanently: %s"
+    )
+    log_job_event(logging.ERROR, "dead", job, message, summary, error=job.error, details=details, logger=DEAD_LOG)
+
+
+def _report_to_sentry(record: logging.LogRecord) -> None:
+    """Pass a dead job to Sentry if the application uses it with its default integrations.
+
+    Version 3 of the SDK no longer turns log records into events. Version 2 does, and drops this one as a duplicate.
+    """
+    if (sdk := sys.modules.get("sentry_sdk")) is not None:
+        with contextlib.suppress(Exception):
+            if sdk.get_client().get_integration("dedupe") is not None:
+                importlib.import_module("sentry_sdk.integrations.logging").EventHandler().handle(record)
+
+
+def describe_shard(keys: QueueKeys) -> str:
+    """Name a queue in messages about problems that may affect only one of its shards. Shard 0 has the plain name."""
+    return f"{keys.queue} (shard {keys.shard})" if keys.shard else keys.queue
+
+
+def enable_loggers() -> None:
+    """Undo `disable_existing_loggers`, which `dictConfig` applies by default. Levels and handlers are left alone."""
+    for name, logger in list(logging.root.manager.loggerDict.items()):
+        if name.partition(".")[0] == "echomq" and isinstance(logger, logging.Logger):
+            logger.disabled = False
+
+
+def _is_stock_handler(handler: logging.Handler) -> bool:
+    """Return whether `basicConfig` added the handler without a format, as the first `logging.warning(...)` does."""
+    return (
+        type(handler) is logging.StreamHandler
+        and handler.stream is sys.stderr
+        and not handler.filters
+        and handler.level == logging.NOTSET
+        and getattr(handler.formatter, "_fmt", None) == logging.BASIC_FORMAT
+    )
+
+
+def _escape_record(record: logging.LogRecord) -> bool:
+    job = _find_job_argument(record) or CURRENT_JOB.get()
+    if isinstance(record.args, tuple):
+        record.args = tuple(_escape_argument(arg, _UNSAFE_IN_BLOCK, job) for arg in record.args)
+    if record.exc_info and record.exc_info[1] is not None and not record.exc_text:
+        with contextlib.suppress(Exception):
+            record.exc_text = _escape_block(_redact_text(_format_traceback(*record.exc_info[1:]), job))
+        if job is not None and job.secrets:
+            record.exc_info = None
+    return True
+
+
+def _escape_argument(value: object, unsafe: re.Pattern[str], job: ActiveJob | None) -> object:
+    """Return the redacted and escaped text of a value if that differs, and otherwise the value itself."""
+    if isinstance(value, str | Exception | ActiveJob):
+        with contextlib.suppress(Exception):  # The logging module reports a broken `__str__`.
+            if (shown := _escape(_redact_text(text := str(value), job), unsafe)) != text:
+                return shown
+    return value
+
+
+def _escape(text: str, unsafe: re.Pattern[str] = _UNSAFE_IN_LINE) -> str:
+    if text.isprintable():
+        return text
+    return unsafe.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
+
+
+def _escape_block(text: str) -> str:
+    """Escape and indent the lines that follow a log line, so that none of them looks like the next one."""
+    lines = [_escape(truncate(line, _MAX_LINE_LENGTH)) for line in text.split("\n") if line]
+    if len(lines) > _MAX_TRACEBACK_LINES:
+        lines[_MAX_TRACEBACK_LINES // 2 : -_MAX_TRACEBACK_LINES // 2] = ["…"]
+    return "\n".join(line if line.startswith(("  ", "Traceback (most")) else f"  {line}" for line in lines)
+
+
+def _format_traceback(error: BaseException, trace: TracebackType | None) -> str:
+    return "".join(traceback.format_exception(type(error), error, trace, limit=-_MAX_FRAMES))
+
+
+def _redact_text(text: str, job: ActiveJob | None = None) -> str:
+    secrets = current_secrets() if job is None else job.secrets
+    return redact_for_log(text, lambda part: redact(secrets.hide(part)))
+
+
+def _redact_error(job: ActiveJob, error: str) -> str:
+    return redact_for_log(error, lambda text: Redactor().text(job.task_name or None, "error", job.secrets.hide(text)))
+
+
+def _describe_job(job: ActiveJob) -> str:
+    """Return those of the `JOB_FIELDS` and the duration that are known, as `name=value` pairs."""
+    task, queue, lane, attempt, duration = job.task_name, job.queue, job.lane, job.attempt, job.duration
+    return _escape(
+        f"{f'task={task} ' if task else ''}job_id={job.job_id!s}{f' queue={queue}' if queue else ''}"
+        f"{f' lane={lane}' if lane else ''}{f' attempt={attempt}' if attempt else ''}"
+        f"{'' if duration is None else f' duration={duration:.3f}s'}"
+    )
+
+
+def _job_fields(job: ActiveJob) -> dict[str, object]:
+    duration = job.duration
+    return {
+        "task": _escape(job.task_name),
+        "job_id": _escape(str(job.job_id)),
+        "queue": job.queue,
+        "lane": _escape(job.lane or ""),
+        "attempt": job.attempt,
+        "duration": None if duration is None else round(duration * 1e6) / 1e6,
+    }
+
+
+def _add_job_fields(record: logging.LogRecord) -> None:
+    job = CURRENT_JOB.get() or _find_job_argument(record)
+    fields = {} if job is None else _job_fields(job)
+    for name in JOB_FIELDS:
+        vars(record).setdefault(name, fields.get(name, ""))
+
+
+def _find_job_argument(record: logging.LogRecord) -> ActiveJob | None:
+    args = record.args if isinstance(record.args, tuple) else ()
+    return next((arg for arg in args if isinstance(arg, ActiveJob)), None)
+
+
+LOG.addFilter(_escape_record)

@@ -1,0 +1,91 @@
+"""Elects one of several interchangeable workers to sweep their queues, so that the cost does not grow with the fleet.
+
+Workers are interchangeable if they have the same queues and the same code. The election only saves work: every step is
+atomic on the server, so a worker that is in doubt acts as the leader. A term is shorter than a lease, so if the leader
+dies, another has taken over before its jobs can be recovered.
+"""
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from typing import Final
+
+from echomq._utils.clock import SYSTEM_RANDOM
+from echomq.app import EchoMQ
+from echomq.engine.session.session import Session
+from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.service import Service
+from echomq.errors import EchoMQError
+from echomq.limits.reports import rule_of
+from echomq.protocol.declarations.calls import digest
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.maintenance.calls import lead_sweeps
+from echomq.protocol.schedules.calls import register_schedule
+
+_MAX_TERM_MS: Final = 12_000
+_RENEWALS_PER_TERM: Final = 2.4
+_STOP_TIMEOUT_MS: Final = 500
+
+
+def group_name(app: EchoMQ, queues: Collection[str], options: WorkerOptions, *, is_raw: bool) -> str:
+    """Return a digest of everything that a worker's sweeps depend on."""
+    facts: list[object] = [*queues, options.dead_ttl_ms, options.cleanup_interval_ms, options.lease_ms]
+    if not is_raw:
+        tasks = [task.definition for task in app.registry]
+        facts += [(task.name, task.limit and (task.limit.name, rule_of(task.limit))) for task in tasks]
+        for periodic in [each for each in app.periodic_registry if each.queue in queues]:
+            facts.append((periodic.queue, register_schedule(QueueKeys(periodic.queue), periodic.to_schedule()).args))
+        facts += [*app.declared_limits.items(), app.middleware.subscription]
+    return digest(sorted(map(repr, facts)))
+
+
+class Leadership(Service):
+    """Stands in the election for the duration of an `async with` block.
+
+    Attributes:
+        is_leader: False only while another worker is known to lead.
+        shard_count: The number of queues and shards that the worker consumes.
+        on_contact: Called after each reply from a server that holds all of them.
+    """
+
+    def __init__(self, session: Session, namespace: str | None, group: str, *, shard_count: int, lease_ms: int) -> None:
+        super().__init__("leadership")
+        self.is_leader = True
+        self.shard_count = shard_count
+        self.on_contact: list[Callable[[], None]] = []
+        self._connections = session.aio
+        self._candidacy = namespace, group, SYSTEM_RANDOM.token_hex(8)
+        self._term_ms = min(lease_ms // 2, _MAX_TERM_MS)
+
+    def gap_ms(self, interval_ms: float) -> float:
+        """Return the `min_gap_ms` of a shard's service. In a follower, all shards together run once per interval."""
+        return 0 if self.is_leader else interval_ms * (self.shard_count - 1)
+
+    async def __aenter__(self) -> None:
+        self.start()
+
+    async def __aexit__(self, *_exc_info: object) -> None:
+        self.stop()
+        await self.join(timeout_ms=_STOP_TIMEOUT_MS)
+
+    async def _serve(self) -> None:
+        while not self.is_stopping:
+            await self._campaign()
+            await self._sleep(self._term_ms / _RENEWALS_PER_TERM)
+        if self.is_leader:
+            with suppress(EchoMQError):  # The term then runs out.
+                await self._connections.run(lead_sweeps(*self._candidacy, ttl_ms=0))
+
+    async def _campaign(self) -> None:
+        try:
+            self.is_leader = bool(await self._connections.run(lead_sweeps(*self._candidacy, ttl_ms=self._term_ms)))
+        except EchoMQError as error:  # The other services report it.
+            # If all queues are unavailable too, every worker would sweep them at the end of the outage.
+            self.is_leader |= not (error.is_transient and self.has_one_server())
+            return
+        for callback in self.on_contact if self.has_one_server() else ():
+            callback()
+
+    def has_one_server(self) -> bool:
+        """Return whether all queues are known to be on one server."""
+        connector = self._connections.existing_connector
+        return connector is not None and connector.is_single_node

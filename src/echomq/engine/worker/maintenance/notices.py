@@ -1,0 +1,150 @@
+"""Runs the hooks of jobs that the server creates or discards by itself. See docs/protocol/notices.md."""
+
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
+from typing import Final
+
+from echomq.engine.tasks.message import check_headers
+from echomq.engine.tasks.middleware import DiscardedJob, EnqueueRequest
+from echomq.engine.worker.execution.hooks import OutcomeHooks
+from echomq.engine.worker.feature import Feature
+from echomq.engine.worker.job import QueueResources
+from echomq.engine.worker.log import LOG
+from echomq.engine.worker.maintenance.leadership import Leadership
+from echomq.engine.worker.service import BatchResult, ServiceContext
+from echomq.engine.worker.stats import FetchStatus
+from echomq.protocol.ids import JobId
+from echomq.protocol.notices.calls import take_notices
+from echomq.protocol.queries.records import StoredJob
+from echomq.queues.jobs_sync import Jobs
+from echomq.serialization.envelope import decode_envelope, peek_task_name, replace_headers
+from echomq.serialization.values import decode_stored_arguments
+
+_BATCH_SIZE: Final = 100
+_INTERVAL_MS: Final = 1_000
+
+
+class NoticeReader:
+    """Takes the notices of one shard. It does not contact the server unless the middleware has a hook for them.
+
+    Attributes:
+        is_enabled: Whether the middleware has such a hook.
+        expects_notices: Whether notices can arrive while the queue is empty.
+    """
+
+    def __init__(self, queue: QueueResources, hooks: OutcomeHooks) -> None:
+        self._queue = queue
+        self._middleware = hooks.middleware
+        self._hooks = hooks
+        self._subscription = hooks.middleware.subscription
+        self.is_enabled = self._subscription.ticks or self._subscription.discards
+        self._steps_owed = int(self.is_enabled)  # One at the start, and one for each `fire` that held jobs.
+        self.expects_notices = self._subscription.discards
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether notices are known or likely to be waiting, which keeps a burst worker from exiting."""
+        return self._steps_owed > 0
+
+    async def fire(self, fire: Callable[[], Awaitable[BatchResult]], on_held: Callable[[], None]) -> BatchResult:
+        """Call `fire` once the server holds the jobs of schedules, and then `on_held` if `step` has work to do."""
+        if self._subscription.ticks:  # Every time, because an outage may have ended the subscription.
+            await self._queue.jobs.subscribe_to_notices(self._subscription)
+        result = await fire()
+        if result.moved and self._subscription.ticks:
+            self._steps_owed += 1
+            on_held()
+        return result
+
+    async def step(self) -> BatchResult:
+        """Take one batch of notices and wait for their hooks."""
+        if not self.is_enabled:
+            return BatchResult(moved=False, more=False)
+        settled = self._steps_owed
+        try:
+            consumer = self._queue.jobs.consumer
+            notices = await consumer.run_on_only_shard(take_notices, self._subscription, limit=_BATCH_SIZE)
+            self.expects_notices = self._subscription.discards or notices.has_schedules
+            if notices.more:
+                settled = 0
+            calls: list[Callable[[], None]] = [partial(self._release_tick, job_id) for job_id in notices.ticks]
+            discarded = [DiscardedJob(it.job_id, it.reason, it.detail, payload=it.payload) for it in notices.discards]
+            calls += [partial(self._middleware.run_discard_hooks, job) for job in discarded]
+            if calls:
+                await self._hooks.run_in_thread(calls)
+        finally:
+            self._steps_owed -= settled
+        return BatchResult(moved=bool(calls), more=notices.more)
+
+    def _release_tick(self, job_id: JobId) -> None:
+        """Pass the held job of a schedule through the enqueue hooks, and promote it. Runs in a thread."""
+        jobs = self._queue.sync_jobs()
+        if not isinstance(row := jobs.get_job(job_id), StoredJob):
+            return
+        if peek_task_name(row.payload) is not None:
+            try:
+                self._send_through_hooks(jobs, row)
+            except Exception:  # There is no caller to tell, and a broken hook must not stop the schedule.
+                LOG.exception("Ignoring an exception from the enqueue hooks of %s (schedule %s)", job_id, row.schedule)
+            else:
+                return
+        jobs.promote_now(job_id)
+
+    def _send_through_hooks(self, jobs: Jobs, row: StoredJob) -> None:
+        assert row.payload is not None
+        envelope, encoding = decode_envelope(row.payload)
+        request = EnqueueRequest(
+            row.job_id,
+            envelope.task,
+            jobs.queue,
+            lane=row.lane,
+            headers=envelope.headers,
+            on_commit=False,
+            schedule=row.schedule,
+            decode_arguments=lambda: decode_stored_arguments(envelope.arguments(encoding), encoding),
+        )
+        with self._middleware.run_tick_hooks(request):
+            if request.headers != (envelope.headers or {}):
+                jobs.update_data(row.job_id, replace_headers(row.payload, check_headers(request.headers), encoding))
+            jobs.promote_now(row.job_id)
+
+
+class NoticeService(Feature):
+    """Runs a `NoticeReader` that is enabled."""
+
+    def __init__(
+        self,
+        reader: NoticeReader,
+        fetch: FetchStatus,
+        context: ServiceContext,
+        leadership: Leadership,
+        poll_interval_ms: int,
+    ) -> None:
+        self._reader = reader
+        interval_ms = min(_INTERVAL_MS, poll_interval_ms)
+        self._service = context.periodic(
+            "notices",
+            reader.step,
+            interval_ms=interval_ms,
+            is_suspended=lambda: fetch.tracks_due_times and not reader.expects_notices,
+            min_gap_ms=partial(leadership.gap_ms, interval_ms),
+        )
+        self._service.trigger()
+        self.services = [self._service]
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether notices are likely to be waiting."""
+        return self._reader.is_busy
+
+    def sweep(self, in_use: Collection[str]) -> None:
+        """Renew the subscriptions."""
+        self._service.trigger()
+
+    async def fire(self, fire: Callable[[], Awaitable[BatchResult]]) -> BatchResult:
+        """Pass the jobs of schedules through the hooks."""
+        return await self._reader.fire(fire, self._service.trigger)
+
+    def stop(self) -> None:
+        """Leave further notices to other workers."""
+        self._service.stop()

@@ -1,0 +1,163 @@
+"""Worker configuration."""
+
+import os
+import re
+from dataclasses import dataclass, field
+from typing import Final
+
+from echomq._utils.validation import MAX_CONCURRENCY, Duration, check_number, to_ms
+from echomq.engine.tasks.retry import Backoff
+from echomq.errors import InvalidOptionError
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.validation import MAX_LEASE_MS
+
+DEFAULT_DEAD_TTL: Final = 90 * 86_400
+
+_MAX_REPORT_INTERVAL_MS: Final = 300_000
+_MIN_DURATIONS_MS: Final = {
+    "lease": 300,
+    "poll_interval": 1,
+    "shutdown_timeout": 0,
+    "cancel_timeout": 0,
+    "maintenance_interval": 1,
+    "cleanup_interval": 1,
+    "batch_window": 0,
+    "report_interval": 10,
+}
+_RELEASE: Final = re.compile(r"[ -~]{0,64}")
+_MIN_OPTIONAL_NUMBERS: Final = {
+    "process_pool_size": 1,
+    "max_jobs_per_child": 1,
+    "retention_bytes": 1024 * 1024,
+}
+_MIN_OPTIONAL_DURATIONS_MS: Final = {
+    "failover_grace": 0,
+    "result_ttl": 1,
+    "dead_ttl": 1,
+    "loop_lag_threshold": 1,
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerOptions:
+    """Settings for a `Worker`. Durations are given in seconds or as a `timedelta`.
+
+    Args:
+        concurrency: Maximum number of jobs that run at the same time, from 1 to 10,000. A batch counts as one.
+        max_prefetch: Maximum number of jobs to claim ahead of the free slots, up to 1,000. Jobs are only prefetched
+            from a backlog, and only while they take less than 20 ms on average. 0 disables prefetching.
+        process_pool_size: Maximum number of subprocesses for process tasks. None uses one per CPU that the process may
+            use, given its affinity and the CPU limit of its container.
+        max_jobs_per_child: Replace a task process after it has run this many jobs. None sets no limit.
+        lease: How long a job stays reserved without a heartbeat, from 0.3 seconds to one week. If the worker is
+            killed, its jobs run again after this time. Leases are renewed, so this does not limit a job's run time.
+        failover_grace: How long a job keeps running after its lease has expired if the server is unavailable, so that
+            it survives a failover. Any value above 0 also covers slot migrations of any length. None uses 60 seconds,
+            or 0 with the embedded server or a Unix socket.
+        poll_interval: How long an idle worker blocks on the server before it fetches again. New jobs wake the worker
+            immediately, so this only bounds the delay after a missed wake-up. It is multiplied by the number of queues,
+            or by up to 6 for sharded queues.
+        max_attempts: Attempt limit for jobs that do not set their own. Failures and crashes count as attempts. With
+            the default backoff, 20 attempts span between 76 and 152 minutes.
+        max_crashes: Dead-letter a job after this many crashes, even if it has attempts left. A crash is a started
+            attempt whose process died or whose lease expired.
+        backoff: Retry delay for tasks that do not set their own.
+        result_ttl: How long the results of raw handlers are stored. None stores no results.
+        shutdown_timeout: How long running jobs may continue after `Worker.stop` before they are cancelled and released.
+        cancel_timeout: How long a handler may take to exit after a cancellation, or after a timeout if the task has no
+            `hard_timeout`.
+        maintenance_interval: How often a busy worker checks for expired leases, due jobs and changed schedules.
+        dead_ttl: Delete jobs that have been dead for this long, by default 90 days. None keeps them,
+            even beyond `retention_bytes`.
+        retention_bytes: How much of a server's memory the history, charts, finished workflows, results and dead jobs
+            of all queues may take, at least 1 MiB. None uses a third of it, or 64 MiB if the server hides its size.
+        cleanup_interval: How often to check for dead jobs and unused unique keys to delete.
+        maintenance_batch_size: Maximum number of jobs or schedules per maintenance call, from 1 to 1,000.
+        batch_window: How long acknowledgements and fetches may be delayed to form a larger batch. 0 disables the delay,
+            and also that of up to 0.1 seconds for successful jobs that nothing is waiting for.
+        loop_lag_threshold: Log a warning if the event loop is blocked for this long. None uses a third of the lease,
+            up to one second.
+        record_metrics: Whether to count and time jobs per task, for `Worker.metrics` and the per-minute series.
+        report_interval: How often the worker reports its state and adds to the series, up to 5 minutes. An idle
+            worker skips three of four reports. A worker that is silent for ten intervals is no longer listed.
+        name: A name under which tools can find the worker, as `WorkerInfo.name`. Workers may share one.
+        release: A label of up to 64 characters for the deployed code, such as a commit. It is recorded with each
+            attempt, and a new one is marked on the charts. None uses the `ECHOMQ_RELEASE` environment variable.
+
+    Raises:
+        InvalidOptionError: A value has the wrong type or is out of range.
+    """
+
+    concurrency: int = 10
+    max_prefetch: int = 500
+    process_pool_size: int | None = None
+    max_jobs_per_child: int | None = None
+    lease: Duration = 30
+    failover_grace: Duration | None = None
+    poll_interval: Duration = 2
+    max_attempts: int = 20
+    max_crashes: int = 3
+    backoff: Backoff = Backoff()  # noqa: RUF009 - immutable
+    result_ttl: Duration | None = None
+    shutdown_timeout: Duration = 20
+    cancel_timeout: Duration = 2
+    maintenance_interval: Duration = 0.5
+    dead_ttl: Duration | None = DEFAULT_DEAD_TTL
+    retention_bytes: int | None = None
+    cleanup_interval: Duration = 60
+    maintenance_batch_size: int = 100
+    batch_window: Duration = 0.002
+    loop_lag_threshold: Duration | None = None
+    record_metrics: bool = True
+    report_interval: Duration = 2
+    name: str | None = None
+    release: str | None = None
+
+    # The durations above in milliseconds, converted once because some are read for every job.
+    lease_ms: int = field(init=False, repr=False)
+    failover_grace_ms: int | None = field(init=False, repr=False)
+    poll_interval_ms: int = field(init=False, repr=False)
+    result_ttl_ms: int | None = field(init=False, repr=False)
+    shutdown_timeout_ms: int = field(init=False, repr=False)
+    cancel_timeout_ms: int = field(init=False, repr=False)
+    maintenance_interval_ms: int = field(init=False, repr=False)
+    dead_ttl_ms: int | None = field(init=False, repr=False)
+    cleanup_interval_ms: int = field(init=False, repr=False)
+    batch_window_ms: int = field(init=False, repr=False)
+    loop_lag_threshold_ms: int | None = field(init=False, repr=False)
+    report_interval_ms: int = field(init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        check_number("concurrency", self.concurrency, minimum=1, maximum=MAX_CONCURRENCY)
+        check_number("max_prefetch", self.max_prefetch, minimum=0, maximum=MAX_BATCH_SIZE)
+        check_number("max_attempts", self.max_attempts, minimum=1)
+        check_number("max_crashes", self.max_crashes, minimum=1)
+        check_number("maintenance_batch_size", self.maintenance_batch_size, minimum=1, maximum=MAX_BATCH_SIZE)
+        for name, minimum in _MIN_OPTIONAL_NUMBERS.items():
+            if (value := getattr(self, name)) is not None:
+                check_number(name, value, minimum=minimum)
+        if not isinstance(self.record_metrics, bool):
+            raise InvalidOptionError("record_metrics", self.record_metrics, "True or False")
+        if not isinstance(self.name, str | None):
+            raise InvalidOptionError("name", self.name, "a string or None")
+        object.__setattr__(
+            self, "release", _check_release(self.release or os.environ.get("ECHOMQ_RELEASE", "").strip())
+        )
+        if not isinstance(self.backoff, Backoff):
+            raise InvalidOptionError("backoff", self.backoff, "a Backoff instance")
+
+        for name, minimum_ms in _MIN_DURATIONS_MS.items():
+            object.__setattr__(self, f"{name}_ms", to_ms(name, getattr(self, name), minimum=minimum_ms))
+        for name, minimum_ms in _MIN_OPTIONAL_DURATIONS_MS.items():
+            value = getattr(self, name)
+            object.__setattr__(self, f"{name}_ms", None if value is None else to_ms(name, value, minimum=minimum_ms))
+        if self.lease_ms > MAX_LEASE_MS:
+            raise InvalidOptionError("lease", self.lease, "at most one week")
+        if self.report_interval_ms > _MAX_REPORT_INTERVAL_MS:
+            raise InvalidOptionError("report_interval", self.report_interval, "at most 5 minutes")
+
+
+def _check_release(release: str) -> str | None:
+    if not isinstance(release, str) or not _RELEASE.fullmatch(release):
+        raise InvalidOptionError("release", release, "up to 64 printable ASCII characters")
+    return release or None

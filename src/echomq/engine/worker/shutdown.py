@@ -1,0 +1,122 @@
+"""The phases of a worker's shutdown, and the report of what happened to its jobs."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, fields
+from enum import IntEnum, auto
+from typing import Literal, get_args
+
+from echomq.engine.worker.log import LOG
+from echomq.protocol import Completed, Corrupt, Dead, Gone, Scheduled, Stale
+from echomq.protocol.ack.records import Delayed, Released
+from echomq.protocol.ids import JobId
+
+_Category = Literal["completed", "failed", "released", "abandoned", "lost"]
+
+
+class ShutdownPhase(IntEnum):
+    """The argument of a callback registered with `Worker.add_shutdown_callback`. Phases only advance."""
+
+    DRAINING = auto()
+    """The worker is being recycled or drained. It has stopped fetching, and running jobs have no deadline."""
+    GRACEFUL = auto()
+    """`stop()` was called. Running jobs have `shutdown_timeout` to finish."""
+    IMMEDIATE = auto()
+    """`stop()` was called again. Running jobs are cancelled now."""
+    CLEANUP = auto()
+    """Job processing is over. The pools and lifespans are closed next."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShutdownReport:
+    """What happened to the jobs that a worker held when it began to shut down.
+
+    Each job appears in at most one of the first five attributes.
+
+    Attributes:
+        completed: Jobs that finished successfully.
+        failed: Jobs that failed and were retried or dead-lettered.
+        released: Jobs that were returned to the queue without using an attempt.
+        abandoned: Jobs that could not be acknowledged in time. They are recovered when their lease expires, which
+            may use an attempt.
+        lost: Jobs whose lease the worker had lost.
+        still_running: Jobs whose handler did not stop when cancelled. A shutdown cannot stop a sync task, and its
+            thread keeps the process alive until it returns. The job stays active until then, and is released
+            afterwards.
+    """
+
+    completed: tuple[JobId, ...] = ()
+    failed: tuple[JobId, ...] = ()
+    released: tuple[JobId, ...] = ()
+    abandoned: tuple[JobId, ...] = ()
+    lost: tuple[JobId, ...] = ()
+    still_running: tuple[JobId, ...] = ()
+
+
+class ShutdownReportBuilder:
+    """Builds the report for one queue or shard. Ignores everything recorded before `start`."""
+
+    def __init__(self) -> None:
+        self.is_started = False
+        self._categories: dict[JobId, _Category] = {}
+
+    def start(self) -> None:
+        """Start recording. Idempotent."""
+        self.is_started = True
+
+    def record(self, category: _Category, job_id: JobId) -> None:
+        """Put a job in a category. A fetch in flight can claim a released job again, so the last call counts."""
+        if self.is_started:
+            self._categories[job_id] = category
+
+    def record_ack(self, job_id: JobId, verdict: object, *, maybe_delivered: bool = False) -> None:
+        """Categorize a job by the server's verdict. None means that the acknowledgement was abandoned."""
+        match verdict:
+            case Completed():
+                self.record("completed", job_id)
+            case Scheduled() | Dead() | Corrupt():
+                self.record("failed", job_id)
+            case Released() | Delayed():
+                self.record("released", job_id)
+            case Stale() | Gone():
+                self.record("completed" if maybe_delivered else "lost", job_id)
+            case None:
+                self.record("abandoned", job_id)
+
+    def snapshot(self, still_running: Sequence[JobId], *, held: Sequence[JobId] = ()) -> ShutdownReport:
+        """Return the report so far, counting the `held` jobs as abandoned. Thread-safe."""
+        recorded = self._categories | dict.fromkeys(held, "abandoned")
+        categories = {
+            name: tuple(job_id for job_id, category in recorded.items() if category == name)
+            for name in get_args(_Category)
+        }
+        return ShutdownReport(**categories, still_running=tuple(still_running))
+
+
+def merge_reports(reports: Sequence[ShutdownReport]) -> ShutdownReport:
+    """Combine the reports of several queues or shards."""
+    merged = {
+        field.name: tuple(job_id for report in reports for job_id in getattr(report, field.name))
+        for field in fields(ShutdownReport)
+    }
+    return ShutdownReport(**merged)
+
+
+def log_report(queue: str, report: ShutdownReport) -> None:
+    """Log the final report of a queue."""
+    abandoned = [job_id for job_id in report.abandoned if job_id not in report.still_running]
+    jobs = {name: getattr(report, name) for name in get_args(_Category)}
+    jobs |= {"abandoned": abandoned, "still running": report.still_running}
+    counts = ", ".join(f"{len(job_ids)} {name}" for name, job_ids in jobs.items() if job_ids)
+    LOG.info("Queue %s: worker stopped%s", queue, f" (during shutdown: {counts})" if counts else "")
+    if abandoned:
+        LOG.error(
+            "Queue %s: failed to acknowledge these jobs, which may run again when their leases expire: %s",
+            queue,
+            ", ".join(map(str, abandoned)),
+        )
+    if report.still_running:
+        LOG.error(
+            "Queue %s: these jobs did not stop and are still running: %s",
+            queue,
+            ", ".join(map(str, report.still_running)),
+        )

@@ -1,0 +1,158 @@
+"""Formats exceptions for storage as a job's error, and hides the worker's own frames in tracebacks.
+
+A task can raise anything, including exceptions with a broken `__str__`, huge messages or invalid Unicode.
+Formatting never raises and always produces valid UTF-8 of bounded size.
+"""
+
+import asyncio
+import contextlib
+import os
+import sys
+import traceback
+from collections.abc import Iterable, Sequence
+from itertools import takewhile
+from pathlib import Path
+from textwrap import indent
+from types import FrameType, TracebackType
+from typing import Any, Final
+
+from echomq._utils import interrupts, signals
+from echomq._utils.event_loop import walk_awaits
+from echomq._utils.text import truncate
+from echomq.engine.tasks.retry import ControlFlow, Retry
+
+_MAX_MESSAGE_LENGTH: Final = 2_000
+_MAX_TYPE_NAME_LENGTH: Final = 300
+_MAX_NOTES: Final = 10
+_MAX_NOTE_LENGTH: Final = 500
+_MAX_GROUP_DEPTH: Final = 5
+_MAX_GROUP_MEMBERS: Final = 10
+_MAX_DETAILED_MEMBERS: Final = 3
+_MAX_MEMBER_PREVIEW_LENGTH: Final = 200
+_MAX_FRAMES: Final = 12
+_MAX_NESTED_FRAMES: Final = 3
+_MAX_TRACEBACK_LENGTH: Final = 8_000
+_MAX_STACK_LENGTH: Final = 4_000
+
+_UNQUALIFIED_MODULES: Final = ("builtins", "__main__", "__mp_main__")
+_EXECUTION_DIRS: Final = tuple(
+    f"{Path(__file__).parents[2] / name}{os.sep}" for name in ("engine/worker/execution", "processes")
+)
+
+
+def format_error(error: BaseException) -> str:
+    """Format an exception with its notes, group members, traceback and cause.
+
+    The first line is a self-contained summary. For `Retry` and `Fail`, it is just the reason. A `Retry`
+    without a reason names the exception that was being handled.
+    """
+    try:
+        return _format_error(error)
+    except BaseException as format_failure:
+        return f"{_type_name(type(error))}: (formatting the exception raised {_type_name(type(format_failure))})"
+
+
+def format_thread_stack(thread_id: int) -> str:
+    """Format the application's frames in a running thread, innermost last. Empty if the thread has exited."""
+    frame = sys._current_frames().get(thread_id)  # noqa: SLF001 - documented despite the underscore
+    frames = [] if frame is None else reversed(list(traceback.walk_stack(frame)))
+    # Leave out the signal handler that may be asking for this stack.
+    return _format_stack(takewhile(lambda item: item[0].f_code.co_filename != signals.__file__, frames))
+
+
+def format_task_stack(task: "asyncio.Task[Any]") -> str:
+    """Like `format_thread_stack`, for a suspended task. `Task.get_stack` would return only the outermost frame."""
+    return _format_stack((frame, frame.f_lineno) for _, frame in walk_awaits(task))
+
+
+def _format_stack(frames: Iterable[tuple[FrameType, int]]) -> str:
+    stack = traceback.StackSummary.extract(frames, lookup_lines=False)
+    return "".join(traceback.format_list(_user_frames(stack)[-_MAX_FRAMES:]))[-_MAX_STACK_LENGTH:].rstrip()
+
+
+def user_traceback(trace: TracebackType | None) -> TracebackType | None:
+    """Strip the worker's leading frames from a traceback, unless that would leave nothing."""
+    remaining = trace
+    while remaining is not None and _is_internal(remaining.tb_frame.f_code.co_filename):
+        remaining = remaining.tb_next
+    return remaining or trace
+
+
+def _user_frames(frames: list[traceback.FrameSummary]) -> list[traceback.FrameSummary]:
+    """Return the part of a stack (outermost first) that the executor called, or the whole stack if there is none."""
+    end = len(frames)
+    executor_index = next((i for i in range(end) if frames[i].filename.startswith(_EXECUTION_DIRS)), end)
+    user_index = next((i for i in range(executor_index, end) if not _is_internal(frames[i].filename)), end)
+    return frames[user_index:] or frames
+
+
+def _is_internal(filename: str) -> bool:
+    return filename.startswith(_EXECUTION_DIRS) or filename in (contextlib.__file__, interrupts.__file__)
+
+
+def _list_members(error: BaseException) -> tuple[BaseException, ...]:
+    """Return the first members of a group. Those of nested groups, as nested `TaskGroup`s raise, take their place."""
+    members: tuple[BaseException, ...] = (error,) if isinstance(error, BaseExceptionGroup) else ()
+    for _ in range(_MAX_GROUP_DEPTH):
+        groups = [each.exceptions if isinstance(each, BaseExceptionGroup) else (each,) for each in members]
+        members = tuple(each for group in groups for each in group[:_MAX_GROUP_MEMBERS])[:_MAX_GROUP_MEMBERS]
+    return members
+
+
+def _format_error(error: BaseException) -> str:
+    members = _list_members(error)
+    cause = error.__cause__ or (None if error.__suppress_context__ else error.__context__)
+    summary = _summary(error) + _preview_members(members)
+    if cause is not None and type(error) is Retry and error.reason is None:  # Logs and listings show only this line.
+        summary += f" after {_summary(cause)}"
+    lines = [summary, *_notes(error)]
+    for index, member in enumerate(members):
+        lines.append(f"  Sub-exception: {_summary(member)}")
+        if index < _MAX_DETAILED_MEMBERS:
+            lines.append(indent(_format_traceback(member, _MAX_NESTED_FRAMES), "  "))
+    lines.append(_format_traceback(error, _MAX_FRAMES))
+    if cause is not None:
+        lines += [f"Caused by: {_summary(cause)}", _format_traceback(cause, _MAX_NESTED_FRAMES)]
+    return "\n".join(line for line in lines if line).encode("utf-8", "replace").decode()
+
+
+def _summary(error: BaseException) -> str:
+    try:
+        message = truncate(str(error), _MAX_MESSAGE_LENGTH)
+    except BaseException as str_failure:
+        message = f"(str() raised {_type_name(type(str_failure))})"
+    if message and issubclass(type(error), ControlFlow):
+        return message
+    name = _type_name(type(error))
+    return f"{name}: {message}" if message else name
+
+
+def _preview_members(members: Sequence[BaseException]) -> str:
+    previews = [
+        _summary(member).partition("\n")[0][:_MAX_MEMBER_PREVIEW_LENGTH] for member in members[:_MAX_DETAILED_MEMBERS]
+    ]
+    if len(members) > len(previews):
+        previews.append("…")
+    return f" [{'; '.join(previews)}]" if previews else ""
+
+
+def _notes(error: BaseException) -> list[str]:
+    notes = getattr(error, "__notes__", None)
+    if not isinstance(notes, list):
+        return []
+    return [note[:_MAX_NOTE_LENGTH] for note in notes if isinstance(note, str)][:_MAX_NOTES]
+
+
+def _type_name(cls: type) -> str:
+    try:
+        name = cls.__qualname__ if cls.__module__ in _UNQUALIFIED_MODULES else f"{cls.__module__}.{cls.__qualname__}"
+    except BaseException:
+        name = "<unknown exception type>"
+    return name[:_MAX_TYPE_NAME_LENGTH]
+
+
+def _format_traceback(error: BaseException, max_frames: int) -> str:
+    with contextlib.suppress(Exception):  # Source files may have changed or disappeared.
+        lines = traceback.format_tb(user_traceback(error.__traceback__), limit=-max_frames)
+        return "".join(lines)[-_MAX_TRACEBACK_LENGTH:].rstrip()
+    return ""

@@ -1,0 +1,1 @@
+"""Life-cycle events of jobs: publishing them, and subscribing to them."""

@@ -1,0 +1,119 @@
+# Generated from lookup_aio.py by tools/generate_sync.py. Do not edit.
+"""Look up jobs by id."""
+
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from typing import Protocol
+
+from echomq.errors import InvalidOptionError
+from echomq.history.record import (
+    JobRecord,
+    decode_completions,
+    record_from_completion,
+    record_from_result,
+    record_from_row,
+)
+from echomq.protocol import Finished
+from echomq.protocol.ids import JobId
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.results.records import HistoryBatches
+from echomq.protocol.shards import ShardLayout
+from echomq.queues.jobs_sync import Jobs
+from echomq.transactions.deferred import Outbox
+from echomq.transactions.sync import find_or_send
+
+
+class _Inspector(Protocol):
+    def queues(self) -> list[str]: ...
+    def layout(self, queue: str) -> ShardLayout: ...
+
+
+class History:
+    """Reads job records. Returned by `EchoMQ.ahistory` (asyncio) or `EchoMQ.history`.
+
+    Methods make as many small requests as they need, so they never block the server for long, and their results are
+    not atomic snapshots. They can raise `ConnectionFailedError`, `OutcomeUnknownError` and `ServerError`.
+    """
+
+    def __init__(
+        self,
+        get_jobs: Callable[[str], Jobs],
+        inspector: _Inspector,
+        known_queues: Callable[[], Iterable[str]],
+        get_outbox: Callable[[], Outbox | None] = lambda: None,
+    ) -> None:
+        self._get_jobs = get_jobs
+        self._inspector = inspector
+        self._known_queues = known_queues
+        self._get_outbox = get_outbox
+
+    def get(self, job_id: JobId | str, *, queues: Iterable[str] | None = None) -> JobRecord | None:
+        """Return a job in any state. One that is still in the transactional outbox is sent first.
+
+        Args:
+            job_id: The id of the job.
+            queues: The queues to search. By default, the queues of the application's tasks are searched first, and then
+                all other registered queues.
+
+        Returns:
+            The job, or None if it was removed, has been dropped from the history or never existed.
+
+        Raises:
+            ValidationError: The id is malformed.
+        """
+        job_id = JobId.parse(job_id)
+        if isinstance(queues, str):
+            raise InvalidOptionError("queues", queues, "a list of queue names")
+        names = None if queues is None else list(queues)
+        return find_or_send(job_id, lambda: self._find(job_id, names), self._get_outbox())
+
+    def _find(self, job_id: JobId, queues: list[str] | None) -> JobRecord | None:
+        first = sorted(self._known_queues()) if queues is None else queues
+        record = find_job(job_id, [self._get_jobs(queue) for queue in first])
+        if record is None and queues is None:
+            names = self._inspector.queues()
+            # These may belong to other applications, so this one need not know their shard counts.
+            others = [
+                self._get_jobs(name).with_layout(self._inspector.layout(name)) for name in names if name not in first
+            ]
+            record = find_job(job_id, others)
+        return record
+
+
+def find_job(job_id: JobId, queues: list[Jobs]) -> JobRecord | None:
+    """Return a job in any state from the first of these queues that has it."""
+    # Reading a row or a result is cheap, so try those in every queue before searching whole histories.
+    for queue in queues:
+        jobs = queue.locate(job_id)
+        if isinstance(row := jobs.get_job(job_id), StoredJob):
+            return record_from_row(jobs.queue, row)
+        if isinstance(finished := jobs.get_result(job_id), Finished):
+            record = find_completed(jobs, job_id) or record_from_result(jobs.queue, finished)
+            return replace(record, result=finished.result or record.result)
+    for queue in queues:
+        if (completed := find_completed(queue, job_id)) is not None:
+            return completed
+    return None
+
+
+def find_completed(jobs: Jobs, job_id: JobId) -> JobRecord | None:
+    """Return a job's most recent record in the history of one queue."""
+    for shard in jobs.shards():
+        if found := search_history(jobs.queue, shard.read_history, {job_id}):
+            return found[job_id]
+    return None
+
+
+def search_history(queue: str, read: Callable[..., HistoryBatches], job_ids: set[JobId]) -> dict[JobId, JobRecord]:
+    """Return the most recent records of up to 1,000 jobs. `read` is the `read_history` of one shard."""
+    found: dict[JobId, JobRecord] = {}
+    before = None
+    while missing := sorted(job_ids - found.keys()):
+        page = read(limit=len(missing), before=before, job_ids=missing)
+        for batch in page.batches:
+            for job_id, completion in decode_completions(batch):
+                if job_id in job_ids and job_id not in found:
+                    found[job_id] = record_from_completion(queue, job_id, completion)
+        if (before := page.before) is None:
+            break
+    return found

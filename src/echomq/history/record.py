@@ -1,0 +1,477 @@
+"""The job history: its options, the records that users read, and their stored form. See docs/protocol/history.md."""
+
+import re
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from functools import lru_cache
+from hashlib import blake2b
+from typing import Any, Final, NamedTuple, TypeVar
+
+import msgspec
+
+from echomq._utils.clock import from_unix_ms
+from echomq._utils.redaction import Redactor
+from echomq._utils.validation import Duration, check_number, to_ms
+from echomq.engine.tasks.states import JobState, is_stored_as_scheduled, to_job_state
+from echomq.errors import COMPENSATED, UNDO_INCOMPLETE, DecodeError
+from echomq.protocol import Finished
+from echomq.protocol.ids import JobId
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.results.calls import MAX_FAILURES_BYTES
+from echomq.protocol.results.records import HistoryBatch
+from echomq.protocol.states import StoredState
+from echomq.protocol.steps.records import Journal, Record, RecordKind
+from echomq.serialization.celery_calls import is_celery_call, read_celery_arguments, read_celery_id
+from echomq.serialization.codecs import Encoding
+from echomq.serialization.encryption import Keyring
+from echomq.serialization.envelope import (
+    EARLIER_ATTEMPTS_HEADER,
+    MAX_DISPLAYED_BYTES,
+    decode_envelope,
+    decrypt_payload,
+    peek_task_name,
+)
+from echomq.serialization.secrets import redactor_for
+from echomq.serialization.values import decode_stored_arguments
+
+T = TypeVar("T")
+
+MAX_SHOWN_STEPS: Final = 100
+"""How many of a job's latest steps and signals are listed, and kept in the history."""
+
+_MAX_STEP_VALUE_BYTES: Final = 1024
+_MAX_FAILURES: Final = 25
+_MAX_ERROR_BYTES: Final = 12 * 1024  # One error always fits the limit, even if it does not compress.
+_MAX_UNCOMPRESSED_BYTES: Final = 1024 * 1024
+_ERROR_TYPE: Final = re.compile(
+    r"((?:[\w<>]+\.)+\w+|[A-Z]\w*(?:Error|Exception|Group|Exit|Interrupt|Iteration))(?::|$)"
+)
+_MAX_PATTERN_LENGTH: Final = 300
+_VARIABLE_TEXT: Final = re.compile(
+    r"""
+    (?<!\w)'[^']*[^'\w.][^']*'(?!\w)                        # A quoted value, but not a name such as 'user_id'.
+    | (?<!\w)"[^"]*[^"\w.][^"]*"(?!\w)
+    | (?<=://)[^\s/]*@ | (?<=[\w/])\?\S+=\S*                  # The credentials and query of a URL.
+    | (?<![\w.+-])[\w.+-]+@[\w-]+(?:\.[\w-]+)+                # An email address.
+    | (?<![\w-])[\w-]*\d[\w-]*(?:[.:,][\w-]*\d[\w-]*)*        # A number, date or address, or an id with a digit.
+    | \b[0-9a-f]{8,}\b | \bJOB\w{11}\b                        # An id that happens to have no digit.
+    """,
+    re.VERBOSE,
+)
+_REPEATED_PLACEHOLDER: Final = re.compile(r"…(?:[\s,]*…)+")
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HistoryOptions:
+    """Limits for the history of completed jobs. They apply to each queue, and the oldest jobs are dropped first.
+
+    Attributes:
+        max_jobs: The maximum number of jobs.
+        max_age: How long to keep a job after it has completed, in seconds or as a timedelta.
+        max_bytes: The maximum size, at least 64 KiB. A payload or result is omitted if it is larger than 64 KiB or an
+            eighth of this limit.
+
+    Raises:
+        InvalidOptionError: A limit is out of range.
+    """
+
+    max_jobs: int = 10_000
+    max_age: Duration = timedelta(days=7)
+    max_bytes: int = 8 * 1024 * 1024
+
+    def __post_init__(self) -> None:
+        check_number("max_jobs", self.max_jobs, minimum=1)
+        to_ms("max_age", self.max_age, minimum=1)
+        check_number("max_bytes", self.max_bytes, minimum=64 * 1024)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Attempt:
+    """An attempt that completed or failed. Times are in UTC, on the worker's clock.
+
+    Attributes:
+        number: The attempt number, counting from 1.
+        worker: The worker process, as `hostname:pid`.
+        started_at: When the task started. Equal to `finished_at` if it never did.
+        finished_at: When the attempt ended.
+        error: None if the attempt succeeded. Otherwise a summary line such as `ValueError: no such user`, followed by
+            the traceback.
+        release: The worker's release label, if it had one.
+    """
+
+    number: int
+    worker: str
+    started_at: datetime
+    finished_at: datetime
+    error: str | None = None
+    release: str | None = None
+
+    @property
+    def error_type(self) -> str | None:
+        """The exception's class, such as `ValueError` or `shop.PaymentError`, if the error names one."""
+        return error_type(self.error)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobRecord:
+    """A job in any state, with its attempts. Fields are None if they are unknown or were not recorded.
+
+    Attributes:
+        job_id: The id of the job.
+        queue: The job's queue.
+        state: Where the job is in its life cycle.
+        task: The task name.
+        lane: The job's lane.
+        priority: The job's priority. It is not recorded for completed jobs.
+        payload: The encoded payload. See `arguments` and `headers`.
+        result: The encoded return value. Decode it with `task.handle(job_id).decode(result)`.
+        error: The error of the last failed attempt of a job that has not completed.
+        enqueued_at: When the job's id was created.
+        finished_at: When the job completed or was dead-lettered.
+        attempt_count: The number of attempts started, plus the `earlier-attempts` header that Celery's retries have.
+        attempts: The most recent attempts that completed or failed, oldest first. The numbers skip attempts that are
+            still running, were snoozed or released, or lost their worker.
+        is_flow_parent: Whether it awaits the children of a flow, and not a workflow in `Context.wait_for`. Internal.
+        stored_steps: The encoded steps of a completed job. Internal; `Inspector.job` decodes them.
+    """
+
+    job_id: JobId
+    queue: str
+    state: JobState
+    task: str | None = None
+    lane: str | None = None
+    priority: int | None = None
+    payload: bytes | None = None
+    result: bytes | None = None
+    error: str | None = None
+    enqueued_at: datetime | None = None
+    finished_at: datetime | None = None
+    attempt_count: int = 0
+    attempts: tuple[Attempt, ...] = ()
+    is_flow_parent: bool = False
+    stored_steps: bytes | None = None
+
+    @property
+    def is_scheduled(self) -> bool:
+        """Whether the protocol stores the job as `scheduled`, with a due time. Internal."""
+        return is_stored_as_scheduled(self.state, is_flow_parent=self.is_flow_parent)
+
+    @property
+    def started_at(self) -> datetime | None:
+        """When the first of `attempts` started."""
+        return self.attempts[0].started_at if self.attempts else None
+
+    @property
+    def error_type(self) -> str | None:
+        """The exception class that `error` names, if any."""
+        return error_type(self.error)
+
+    @property
+    def group(self) -> str:
+        """The `key` of the job's `ErrorGroup`. Like the inspector, it applies the hook that `ECHOMQ_REDACT` names."""
+        return error_group(self.task, summarize_error(self, Redactor()))
+
+    @property
+    def arguments(self) -> dict[str, Any] | None:
+        """The arguments by parameter name. Those that were passed without a name are listed under `"*"`.
+
+        Annotations and registered types are not applied, so an annotated UUID is a string and a dataclass is a dict.
+        """
+        return _read_arguments(self.payload, decode_stored_arguments)
+
+    @property
+    def display_arguments(self) -> dict[str, Any] | None:
+        """The arguments to show to a person. For a Celery task they are those of the call, otherwise `arguments`.
+
+        They are not redacted. None if they are larger than 1 MiB.
+        """
+        arguments = _read_arguments(self.payload, decode_stored_arguments, max_bytes=MAX_DISPLAYED_BYTES)
+        return read_celery_arguments(arguments) if arguments and is_celery_call(arguments) else arguments
+
+    @property
+    def external_id(self) -> str | None:
+        """The id under which another system knows the job. Only the jobs of Celery tasks have one: the task id."""
+        payload = self.payload or b""
+        return _read_arguments(payload, read_celery_id) if b"celery_id" in payload or b"zlib" in payload else None
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """The headers that the job was enqueued with."""
+        try:
+            return decode_envelope(self.payload)[0].headers or {}
+        except DecodeError:
+            return {}
+
+    @property
+    def tags(self) -> tuple[str, ...]:
+        """The tags that the job was enqueued with."""
+        try:
+            return tuple(decode_envelope(self.payload)[0].tags.split())
+        except DecodeError:
+            return ()
+
+    @property
+    def workflow_id(self) -> str | None:
+        """The id of the workflow that the job is a node of."""
+        try:
+            link = decode_envelope(self.payload)[0].workflow
+        except DecodeError:
+            return None
+        return None if link is None else link.id
+
+
+class StoredAttempt(NamedTuple):
+    """An attempt as it is stored. Times are Unix seconds, and `worker` ends with a space and any release."""
+
+    number: int
+    worker: str
+    started_s: float
+    finished_s: float
+    error: str | None
+
+
+class CompletedJob(NamedTuple):
+    """A job of the history, decoded just enough to rule it out in a search."""
+
+    task: str
+    lane: str | None
+    payload: bytes | None
+    result: bytes | None
+    failures: bytes | None
+    last: StoredAttempt
+    steps: bytes | None
+
+
+StoredCompletion = tuple[
+    bytes, int, str, str | None, bytes | None, bytes | None, float | None, float, bytes | None, int, bytes | None
+]
+"""Id, token, task, lane, payload, result, start, end, failures, attempt and steps. Workers build one for every job."""
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode_batch: Final = msgspec.msgpack.Decoder(tuple[str, float, list[StoredCompletion]]).decode
+_decode_records: Final = msgspec.msgpack.Decoder(list[Record]).decode
+_decode_attempts: Final = msgspec.msgpack.Decoder(list[StoredAttempt]).decode
+
+
+def encode_batch(worker: str, origin_s: float, jobs: Sequence[StoredCompletion]) -> bytes:
+    """Encode completed jobs, whose times are in seconds since the Unix time `origin_s`."""
+    return _encode((worker, origin_s, jobs))
+
+
+def decrypt_batch(keyring: Keyring, records: bytes) -> bytes:
+    """Decrypt the payloads, results, failures and steps of a batch, as far as the keys allow."""
+
+    def decrypt(job: StoredCompletion) -> StoredCompletion:
+        job_id, token, task, lane, payload, result, started_s, finished_s, failures, attempt, steps = job
+        payload = payload and decrypt_payload(keyring, payload)
+        result, failures, steps = (value and keyring.decrypt(value) for value in (result, failures, steps))
+        return job_id, token, task, lane, payload, result, started_s, finished_s, failures, attempt, steps
+
+    worker, origin_s, jobs = _decode_batch(records)
+    return encode_batch(worker, origin_s, [*map(decrypt, jobs)])
+
+
+def decode_completions(batch: HistoryBatch) -> Iterator[tuple[JobId, CompletedJob]]:
+    """Yield the jobs of a batch, newest first. A batch in an unknown format is empty."""
+    try:
+        worker, origin_s, jobs = _decode_batch(batch.records)
+    except (msgspec.DecodeError, ValueError):
+        return
+    # If two attempts of a job share a batch, only the later one can have been accepted.
+    by_id = {job[0]: job for job in sorted(jobs, key=lambda job: job[1])}
+    for job_id in reversed(batch.job_ids):
+        if (job := by_id.get(job_id.encode())) is not None:
+            _, _, task, lane, payload, result, started_s, finished_s, failures, attempt, steps = job
+            last = StoredAttempt(attempt, worker, origin_s + (started_s or finished_s), origin_s + finished_s, None)
+            yield job_id, CompletedJob(task, lane, payload, result, failures, last, steps)
+
+
+def record_from_completion(queue: str, job_id: JobId, job: CompletedJob) -> JobRecord:
+    """Describe a job of the history."""
+    enqueued_at, earlier = _enqueued_at(job_id), _earlier_attempts(job.payload)
+    attempts = _to_attempts([*_decode_failures(job.failures), job.last], enqueued_at, earlier)
+    return JobRecord(
+        job_id=job_id,
+        queue=queue,
+        state=JobState.COMPLETED,
+        task=job.task or peek_task_name(job.payload),
+        lane=job.lane,
+        payload=job.payload,
+        result=job.result,
+        enqueued_at=enqueued_at,
+        finished_at=attempts[-1].finished_at,
+        attempt_count=earlier + job.last.number,
+        attempts=attempts,
+        stored_steps=job.steps,
+    )
+
+
+def encode_journal(records: Iterable[Record], *, max_bytes: int, has_values: bool) -> bytes:
+    """Encode as many of a job's latest steps and signals as fit, without their large values."""
+
+    def shorten(record: Record) -> Record:
+        is_kept = len(record.value) <= _MAX_STEP_VALUE_BYTES and (has_values or record.kind is RecordKind.RECEIVED)
+        return record if is_kept else msgspec.structs.replace(record, value=b"")
+
+    listed = [record for record in records if record.kind not in (RecordKind.KEYS, RecordKind.DECLARED)]
+    kept = [*map(shorten, sorted(listed, key=lambda record: record.saved_at_ms)[-MAX_SHOWN_STEPS:])]
+    while len(encoded := zlib.compress(_encode(kept), 1)) > max_bytes:
+        del kept[: 1 + len(kept) // 4]
+    return encoded
+
+
+def decode_journal(encoded: bytes | None) -> Journal:
+    """Decode the result of `encode_journal`. Anything else is empty."""
+    records = _decode_compressed(encoded, _decode_records)
+    signals = tuple(record for record in records if record.kind is RecordKind.SIGNAL)
+    return Journal(steps=tuple(record for record in records if record.kind is not RecordKind.SIGNAL), signals=signals)
+
+
+def add_failure(failures: bytes | None, attempt: StoredAttempt) -> bytes:
+    """Add a failed attempt to the encoded earlier ones, dropping the oldest if necessary.
+
+    Retries usually repeat the same traceback, so the compressed list is barely larger than one error.
+    """
+    error = (attempt.error or "").encode("utf-8", "replace")[:_MAX_ERROR_BYTES].decode("utf-8", "ignore")
+    attempts = [*_decode_failures(failures), attempt._replace(error=error)][-_MAX_FAILURES:]
+    while len(encoded := zlib.compress(_encode(attempts))) > MAX_FAILURES_BYTES:
+        del attempts[0]
+    return encoded
+
+
+def record_from_row(queue: str, row: StoredJob) -> JobRecord:
+    """Describe a job that has not completed."""
+    enqueued_at, earlier = _enqueued_at(row.job_id), _earlier_attempts(row.payload)
+    return JobRecord(
+        job_id=row.job_id,
+        queue=queue,
+        state=to_job_state(row.state, row.wait),
+        task=peek_task_name(row.payload),
+        lane=row.lane,
+        priority=row.priority,
+        payload=row.payload,
+        error=row.last_error,
+        enqueued_at=enqueued_at,
+        finished_at=from_unix_ms(row.died_at_ms or None),
+        attempt_count=earlier + row.started_attempts,
+        attempts=_to_attempts(_decode_failures(row.extra.get(b"failures")), enqueued_at, earlier),
+        is_flow_parent=row.state is StoredState.AWAITING_CHILDREN,
+    )
+
+
+def record_from_result(queue: str, finished: Finished) -> JobRecord:
+    """Describe a completed job that is not in the history."""
+    return JobRecord(
+        job_id=finished.job_id,
+        queue=queue,
+        state=JobState.COMPLETED,
+        result=finished.result or None,
+        enqueued_at=_enqueued_at(finished.job_id),
+        finished_at=from_unix_ms(finished.completed_at_ms or None),
+        attempt_count=finished.attempts,
+    )
+
+
+def last_error(job: JobRecord) -> str:
+    """Return the error of a job's last failed attempt, even if it has completed since."""
+    return next(filter(None, (job.error, *(attempt.error for attempt in reversed(job.attempts)))), "")
+
+
+def summarize_error(job: JobRecord, redactor: Redactor) -> str:
+    """Return what may be shown of the first line of a job's last error."""
+    return redactor_for(job.payload, redactor).text(job.task, "error", last_error(job).partition("\n")[0])
+
+
+def error_pattern(error: str | None) -> str:
+    """Return the first line of an error without its exception class, and with `…` in place of variable parts."""
+    line = _summary_line(error)
+    message = line.removeprefix(error_type(line) or "").lstrip(": ")
+    return _REPEATED_PLACEHOLDER.sub("…", _VARIABLE_TEXT.sub("…", message))[: _MAX_PATTERN_LENGTH // 2]
+
+
+def _summary_line(error: str | None) -> str:
+    return (error or "")[:_MAX_PATTERN_LENGTH].partition("\n")[0]
+
+
+def error_group(task: str | None, error: str) -> str:
+    """Return a key that is equal for the errors of one task that differ only in ids, numbers and quoted values."""
+    return _group_key(task, _summary_line(error))
+
+
+@lru_cache(maxsize=1024)
+def _group_key(task: str | None, line: str) -> str:
+    identity = repr((task, error_type(line), error_pattern(line)))
+    return blake2b(identity.encode(), digest_size=6).hexdigest()
+
+
+def _read_arguments(
+    payload: bytes | None, read: Callable[[bytes | msgspec.Raw, Encoding], T], *, max_bytes: int | None = None
+) -> T | None:
+    with suppress(DecodeError, msgspec.MsgspecError, ValueError, RecursionError):
+        envelope, encoding = decode_envelope(payload)
+        return read(envelope.arguments(encoding, max_bytes=max_bytes), encoding)
+    return None
+
+
+def _decode_failures(failures: bytes | None) -> list[StoredAttempt]:
+    return _decode_compressed(failures, _decode_attempts)
+
+
+def _decode_compressed(encoded: bytes | None, decode: Callable[[bytes], list[T]]) -> list[T]:
+    if encoded:
+        with suppress(zlib.error, msgspec.DecodeError, ValueError):
+            return decode(zlib.decompressobj().decompress(encoded, _MAX_UNCOMPRESSED_BYTES))
+    return []
+
+
+def _earlier_attempts(payload: bytes | None) -> int:
+    if payload and EARLIER_ATTEMPTS_HEADER.encode() in payload:
+        with suppress(DecodeError, ValueError):
+            return max(int((decode_envelope(payload)[0].headers or {}).get(EARLIER_ATTEMPTS_HEADER, 0)), 0)
+    return 0
+
+
+def _to_attempts(stored: Sequence[StoredAttempt], enqueued_at: datetime | None, earlier: int) -> tuple[Attempt, ...]:
+    """Convert attempts, keeping their times in order although they come from different clocks."""
+    attempts: list[Attempt] = []
+    finished_at = enqueued_at or _EPOCH
+    for number, origin, started_s, finished_s, error in stored:
+        worker, _, release = origin.partition(" ")
+        started_at = max(finished_at, _from_unix_seconds(started_s) or _EPOCH)
+        finished_at = max(started_at, _from_unix_seconds(finished_s) or _EPOCH)
+        attempts.append(
+            Attempt(
+                number=earlier + number,
+                worker=worker,
+                started_at=started_at,
+                finished_at=finished_at,
+                error=error,
+                release=release or None,
+            )
+        )
+    return tuple(attempts)
+
+
+def _enqueued_at(job_id: JobId) -> datetime | None:
+    try:
+        return from_unix_ms(JobId.parse(str(job_id)).minted_at_ms)
+    except ValueError:  # The server accepts malformed ids from other clients.
+        return None
+
+
+def _from_unix_seconds(unix_s: float) -> datetime | None:
+    try:
+        return _EPOCH + timedelta(seconds=unix_s)
+    except (OverflowError, ValueError):
+        return None
+
+
+def error_type(error: str | None) -> str | None:
+    """Return the exception class that an error names, if any."""
+    summary = (error or "").partition("\n")[0]
+    match = _ERROR_TYPE.match(summary.removeprefix(f"{COMPENSATED}: ").removeprefix(f"{UNDO_INCOMPLETE}: "))
+    return None if match is None else match[1]

@@ -1,0 +1,183 @@
+"""Asks the server whether the jobs of limited tasks may start, and unblocks others when they have ended.
+
+The server never depends on these calls to free a slot. If a worker dies before it has advanced a gate, the sweep of
+another worker does so a few seconds later. See docs/protocol/gates.md.
+"""
+
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+from itertools import islice
+from typing import Final, NamedTuple
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.log_throttle import LogThrottle
+from echomq.engine.tasks.definition import TaskDefinition
+from echomq.engine.tasks.registry import TaskRegistry, TaskRequest
+from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction
+from echomq.engine.worker.stats import FetchStatus
+from echomq.errors import InvalidArgumentsError
+from echomq.limits.options import hash_gate
+from echomq.limits.reports import rule_of
+from echomq.protocol import Stale
+from echomq.protocol.gates.calls import MAX_GATES_PER_CALL, admit, advance_gates, sweep_gates
+from echomq.protocol.gates.records import Admitted, GatesAdvanced, Refused
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import split_pair
+from echomq.protocol.records import Token
+from echomq.queues.consumer_aio import AsyncConsumerClient
+from echomq.serialization.envelope import peek_task_name
+
+_log: Final = logging.getLogger("echomq.worker")
+
+
+class JobGates(NamedTuple):
+    """The names of the gates that a job has to pass.
+
+    Attributes:
+        declared: The gate of the task's own limit.
+        operator: The gate of an operator's rule for the task.
+    """
+
+    declared: str | None = None
+    operator: str | None = None
+
+    @property
+    def names(self) -> list[str]:
+        """Every name that the server may have used for them."""
+        return [name for gate in self if gate for name in split_pair(gate)]
+
+
+class GateKeeper:
+    """A worker's dealings with the gates of one queue or shard.
+
+    Attributes:
+        has_gates: Whether the shard is known to have gates, which need sweeping.
+    """
+
+    def __init__(self, jobs: AsyncConsumerClient, fetch: FetchStatus, registry: TaskRegistry) -> None:
+        self._jobs = jobs
+        self._fetch = fetch
+        limited = [(task.definition, task.definition.limit) for task in registry]
+        self._rules = {limit.name or task.name: rule_of(limit) for task, limit in limited if limit is not None}
+        self._limited_names = {name for task, limit in limited if limit is not None for name in task.names}
+        self._due: dict[tuple[str | None, JobId | None], None] = {}
+        self._requests = 0
+        self._late_log = LogThrottle(initial=60, maximum=3600)
+        self._hash_log = LogThrottle(initial=60, maximum=3600)
+        self._on_due: Callable[[], None] = lambda: None
+        self._on_scheduled: Callable[[int], None] = lambda _: None
+        self.has_gates = False
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a call that may unblock jobs is due or in progress."""
+        return bool(self._due or self._requests)
+
+    def watch(self, on_due: Callable[[], None], on_scheduled: Callable[[int], None]) -> None:
+        """Register what to call when `advance` has work, and with the delay of a job that waits for a token."""
+        self._on_due, self._on_scheduled = on_due, on_scheduled
+
+    def may_block(self, payload: bytes | None) -> bool:
+        """Return whether a job that has not been decoded yet belongs to a limited task."""
+        names = self._limited_names | self._fetch.ruled_tasks
+        return bool(names) and peek_task_name(payload) in names
+
+    def find_gates(self, request: TaskRequest, lane: str | None) -> JobGates | None:
+        """Return the gates of a job, or None if it has none."""
+        definition, ruled = request.definition, self._fetch.ruled_tasks
+        if definition.limit is None and not ruled:
+            return None
+        own = None
+        if definition.limit is not None:
+            try:
+                own = definition.gate(request.codec, request.arguments, lane)
+            except InvalidArgumentsError:  # Jobs from before the limit may lack its key. They share a gate.
+                own = definition.limit.gate(definition.name, lane, b"")
+            own = hash_gate(definition.keyring, own)
+        task = next((name for name in definition.names if name in ruled), None)
+        return JobGates(own, task) if own or task else None
+
+    async def admit(
+        self, job_id: JobId, token: Token, definition: TaskDefinition, gates: JobGates
+    ) -> Admitted | Refused | Stale:
+        """Ask whether a job may pass the gates that `find_gates` has returned."""
+        declared = (gates.declared, rule_of(definition.limit)) if gates.declared and definition.limit else None
+        self.has_gates = True
+        verdict = await self._jobs.run_for_job(admit, job_id, token, declared=declared, task=gates.operator)
+        if isinstance(verdict, Admitted) and verdict.needs_advance:
+            self._mark_due(gates.names, None)
+        if isinstance(verdict, Admitted) and verdict.has_other_hash:
+            self.warn_of_other_hash(job_id, definition)
+        elif isinstance(verdict, Admitted) and verdict.joined_late:
+            self._warn_of_late_job(job_id, definition)
+        return verdict
+
+    def warn_of_other_hash(self, job_id: JobId, definition: TaskDefinition) -> None:
+        """Report a job whose key has another name than this worker gives it. Refusing it would not undo that."""
+        if self._hash_log.should_log(now=int(SYSTEM_CLOCK.monotonic())):
+            _log.error(
+                "Job %s of %s was enqueued with other encryption settings or another key, so `unique` and `limit` do"
+                " not hold between it and newer jobs. Restore the hash secret if it has changed. If encryption is"
+                " being turned on, list `none` after the key until the earlier jobs have ended.",
+                job_id,
+                definition.name,
+            )
+
+    def _warn_of_late_job(self, job_id: JobId, definition: TaskDefinition) -> None:
+        """Such a job is not refused, because it may be from the release before the one that added the limit."""
+        if self._late_log.should_log(now=int(SYSTEM_CLOCK.monotonic())):
+            _log.warning(
+                "Job %s was enqueued without the ordered limit of %s and may run out of order. Unless that limit is"
+                " being deployed, give the task the same `limit` in every application that enqueues it.",
+                job_id,
+                definition.name,
+            )
+
+    def record_ack(self, job_id: JobId, gates: JobGates | None, action: AckAction) -> None:
+        """Have `advance` visit the gates of a job that was acknowledged. A blocked job keeps its reservations."""
+        if gates is not None:
+            self._mark_due(gates.names, None if type(action) is BlockAction else job_id)
+        elif type(action) is BuryAction:
+            self.record_dead(job_id)
+
+    def record_dead(self, job_id: JobId) -> None:
+        """Have `advance` look up and visit the gate of a job that died without being decoded by this worker."""
+        if self.has_gates:
+            self._mark_due([None], job_id)
+
+    def _mark_due(self, gates: Iterable[str | None], ended: JobId | None) -> None:
+        self._due.update(((gate, ended), None) for gate in gates)
+        self._on_due()
+
+    async def advance(self) -> bool:
+        """Advance a batch of the gates that were marked, and return whether more are. The sweep covers a failure."""
+        if not (batch := list(islice(self._due, MAX_GATES_PER_CALL))):
+            return False
+        for entry in batch:
+            del self._due[entry]
+        verdict = await self._record(self._jobs.run_on_only_shard(advance_gates, batch))
+        if verdict.more:
+            self._due.update(((gate, None), None) for gate, _ in batch if gate)
+        return bool(self._due)
+
+    async def flush(self) -> None:
+        """Advance all gates that were marked."""
+        while self._due:
+            await self.advance()
+
+    async def sweep(self) -> bool:
+        """Renew the declared limits, advance a batch of the gates that are due, and return whether more are."""
+        return (await self._record(self._jobs.run_on_only_shard(sweep_gates, self._rules))).more
+
+    async def _record(self, request: Awaitable[GatesAdvanced]) -> GatesAdvanced:
+        self._requests += 1
+        try:
+            verdict = await request
+        finally:
+            self._requests -= 1
+        self.has_gates = verdict.has_gates
+        if verdict.released:
+            self._fetch.is_queue_empty = False  # A burst worker must not exit before it has fetched again.
+        if verdict.due_in_ms is not None:
+            self._on_scheduled(verdict.due_in_ms)
+        return verdict

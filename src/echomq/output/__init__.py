@@ -1,0 +1,1 @@
+"""The chunks that a job emits while it runs, and their readers."""

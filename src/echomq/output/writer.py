@@ -1,0 +1,363 @@
+"""Buffers the output of an attempt, and sends it in batches.
+
+A background task sends the buffer. A caller that has to wait, because the buffer is full or its chunks must be stored
+before a step or the acknowledgement, sends it too instead of depending on an event loop that it may be blocking. Every
+request starts at the first unconfirmed chunk and the server skips the numbers that it has, so senders need no turns.
+"""
+
+import asyncio
+import contextlib
+import contextvars
+import hashlib
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq._utils.errors import OutOfMemoryError
+from echomq.engine.session.runner_aio import AsyncCallRunner
+from echomq.engine.session.runner_sync import SyncCallRunner
+from echomq.engine.worker.attempt.lease import Lease
+from echomq.errors import EchoMQError
+from echomq.output.owners import OutputChange
+from echomq.protocol.call import Call
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.output.calls import append_output
+from echomq.protocol.output.records import LOG, RESET, pack_chunk
+from echomq.protocol.records import Token, Updated
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+
+_MAX_BUFFERED_BYTES: Final = 128 * 1024
+_MAX_OUTAGE_S: Final = 30.0
+"""How long a full buffer holds up its task before it is dropped."""
+_SEND_INTERVAL_S: Final = 0.005
+_RETRY_DELAY_S: Final = 0.1
+_MAX_OPEN_PARTS: Final = 5_000
+"""More than a job can have steps. Beyond that, the oldest parts become final."""
+_STREAM_BYTES: Final = 5_000
+_RESET_PREFIX: Final = f"{RESET} ".encode()
+
+
+class _Attempt(Protocol):
+    """The parts of `ActiveJob` that its writer uses."""
+
+    job_id: JobId
+    token: Token
+    lease: Lease
+
+
+class _Backend(Protocol):
+    """The part of `LocalContextBackend` that writers use."""
+
+    def record_dropped(self, job: Any, count: int, error: EchoMQError) -> None: ...
+
+
+class _Retention(Protocol):
+    """The parts of `RetentionKeeper` that writers use."""
+
+    budget: int
+
+    def record_output(self, size: int) -> None: ...
+
+
+@dataclass(slots=True)
+class OutputChannel:
+    """What the writers of one queue or shard share.
+
+    Attributes:
+        get_runner: Returns the runner for the event loop.
+        get_sync_runner: Returns the one for threads.
+        retention: Keeps the output within the retention budget, unless this is a test's drain.
+        senders: The background tasks.
+    """
+
+    keys: QueueKeys
+    get_runner: Callable[[], AsyncCallRunner]
+    get_sync_runner: Callable[[], SyncCallRunner]
+    retention: _Retention | None = None
+    senders: set[asyncio.Task[None]] = field(default_factory=set)
+
+    async def close(self, timeout_s: float) -> None:
+        """Wait for the chunks that no acknowledgement has waited for, such as those of hooks."""
+        if self.senders:
+            await asyncio.wait(self.senders, timeout=timeout_s)
+        for sender in self.senders:
+            sender.cancel()
+
+
+class _Parts(msgspec.Struct, array_like=True):
+    """The parts that may still be reset, as stored in the job's row. Names and values appear only as digests.
+
+    Attributes:
+        count: The number of the latest part.
+        open: The number of each part, by its owner and its position.
+        checkpoint: An owner and a checkpoint. If the job has that checkpoint, the owner's parts are final.
+    """
+
+    count: int = 0
+    open: dict[str, dict[int, int]] = {}
+    checkpoint: tuple[str, str] | None = None
+
+
+class OutputWriter:
+    """The output of one attempt. Thread-safe.
+
+    Args:
+        job: The attempt.
+        channel: Reaches the server.
+        loop: The worker's event loop.
+        keep_ms: How long the output outlives the job.
+        backend: Counts and logs the chunks that are given up.
+    """
+
+    def __init__(
+        self,
+        job: _Attempt,
+        channel: OutputChannel,
+        loop: asyncio.AbstractEventLoop,
+        *,
+        keep_ms: int,
+        backend: _Backend,
+    ) -> None:
+        self._job_id, self._token, self._lease = job.job_id, job.token, job.lease
+        self._channel = channel
+        self._loop = loop
+        self._keep_ms = keep_ms
+        self._job, self._backend = job, backend
+        self._name = SYSTEM_RANDOM.token_hex(6)  # A failover can give two attempts the same token.
+        self._lock = threading.Lock()
+        self._chunks: list[bytes] = []
+        self._first = 1  # The number of the first of them.
+        self._bytes = 0
+        self._unreported_bytes = _STREAM_BYTES
+        self._parts = _Parts()
+        self._emptied: set[str] = set()  # Owners without a chunk since their reset. Their parts only hold places.
+        self._parts_changed_at = 0  # The chunk with this number has to carry them.
+        self._failing_since: float | None = None
+        self._has_sender = False
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the task has to call `make_room` before it continues."""
+        return self._bytes >= _MAX_BUFFERED_BYTES or len(self._chunks) >= MAX_BATCH_SIZE
+
+    def resume(self, stored: bytes, checkpoint: bytes | None) -> None:
+        """Take over the parts of earlier attempts, and reset those of the task's own function."""
+        with contextlib.suppress(msgspec.MsgspecError):
+            self._parts = parts = msgspec.json.decode(stored, type=_Parts)
+            if parts.checkpoint is not None and checkpoint is not None and parts.checkpoint[1] == _digest(checkpoint):
+                parts.open.pop(parts.checkpoint[0], None)
+            if parts.checkpoint is not None:
+                parts.checkpoint, self._parts_changed_at = None, 1
+        self.apply(OutputChange("restart"))
+
+    def apply(self, change: OutputChange, *, is_final: bool = False) -> None:
+        """Buffer a change without waiting. A chunk that `is_final` is never superseded."""
+        owner = change.owner and _digest(change.owner.encode(errors="replace"))
+        with self._lock:
+            parts, number = self._parts, self._first + len(self._chunks)
+            has_chunks = owner in parts.open and owner not in self._emptied
+            if change.action == "emit":
+                part = 0 if is_final or change.type == LOG else self._find_part(owner, change.position, number)
+                self._add(pack_chunk(change.type, part, change.data))
+            elif change.action == "restart":
+                for part in parts.open.get(owner, {}).values():
+                    self._add(pack_chunk(RESET, part))
+                    self._emptied.add(owner)
+            elif change.action == "keep":
+                if has_chunks:
+                    del parts.open[owner]
+                    parts.checkpoint, self._parts_changed_at = None, number
+            elif has_chunks or self._parts_changed_at == number:
+                parts.checkpoint = (owner, _digest(change.data)) if has_chunks else None
+                self._parts_changed_at = number
+                self._add(b"")
+            needs_sender = bool(self._chunks) and not self._has_sender
+            self._has_sender |= needs_sender
+        if needs_sender:
+            with contextlib.suppress(RuntimeError):  # The handler has outlived the event loop.
+                self._loop.call_soon_threadsafe(self._start_sender, context=contextvars.Context())
+
+    def make_room(self) -> None:
+        """Send chunks until the buffer is no longer full."""
+        while self.is_full:
+            if self._send() is not None:
+                SYSTEM_CLOCK.sleep(_RETRY_DELAY_S)
+
+    async def amake_room(self) -> None:
+        """Asynchronous version of `make_room`."""
+        while self.is_full:
+            if await self._asend() is not None:
+                await asyncio.sleep(_RETRY_DELAY_S)
+
+    def flush(self, should_stop: Callable[[], object]) -> None:
+        """Store the chunks so far, or the gap that they leave. Raises the error of an outage if `should_stop`."""
+        end = self._first + len(self._chunks)
+        while self._is_unsent(end):
+            if (error := self._send()) is not None:
+                if should_stop():
+                    raise error
+                SYSTEM_CLOCK.sleep(_RETRY_DELAY_S)
+
+    async def aflush(self, should_stop: Callable[[], object]) -> None:
+        """Asynchronous version of `flush`."""
+        end = self._first + len(self._chunks)
+        while self._is_unsent(end):
+            if (error := await self._asend()) is not None:
+                if should_stop():
+                    raise error
+                await asyncio.sleep(_RETRY_DELAY_S)
+
+    async def finish(self) -> bool:
+        """Flush before the acknowledgement, and return whether that may follow: not if an outage outlasts the lease.
+
+        This always sends a request, which reveals what a failover has lost.
+        """
+        with self._lock:
+            if not self._chunks and self._first > 1:
+                self._add(b"")
+        try:
+            await self.aflush(self._has_lost_lease)
+        except EchoMQError:
+            return False
+        return True
+
+    def _has_lost_lease(self) -> bool:
+        return self._lease.is_lost(SYSTEM_CLOCK.monotonic_ms())
+
+    def _is_unsent(self, end: int) -> bool:
+        """Return whether the chunks before a number are unconfirmed, or the gap in their place is."""
+        with self._lock:
+            return bool(self._chunks) and (self._first < end or not self._chunks[0])
+
+    def _find_part(self, owner: str, position: int, number: int) -> int:
+        self._emptied.discard(owner)
+        parts = self._parts
+        known = parts.open.get(owner, {})
+        if (part := known.get(position)) is None:
+            # An earlier attempt has emitted further on, but not here. A new part would be shown behind that one.
+            if later := [each for each in known if each > position]:
+                return known[min(later)]
+            if len(parts.open) >= _MAX_OPEN_PARTS:
+                del parts.open[next(filter(None, parts.open))]
+            parts.count = part = parts.open.setdefault(owner, {})[position] = parts.count + 1
+            self._parts_changed_at = number
+        return part
+
+    def _add(self, chunk: bytes) -> None:
+        self._chunks.append(chunk)
+        self._bytes += len(chunk)
+        self._unreported_bytes += len(chunk)
+
+    def _start_sender(self) -> None:
+        sender = self._loop.create_task(self._send_in_background(), name="echomq output")
+        self._channel.senders.add(sender)
+        sender.add_done_callback(self._channel.senders.discard)
+
+    async def _send_in_background(self) -> None:
+        while True:
+            self._report_size()
+            error = await self._asend()
+            with self._lock:
+                self._has_sender = has_more = bool(self._chunks)
+            if not has_more:
+                self._report_size()
+                return
+            await asyncio.sleep(_SEND_INTERVAL_S if error is None else _RETRY_DELAY_S)
+
+    def _report_size(self) -> None:
+        with self._lock:
+            size, self._unreported_bytes = self._unreported_bytes, 0
+        if self._channel.retention is not None:
+            self._channel.retention.record_output(size)
+
+    # Each of these makes one request, and returns its error if it has to be repeated.
+
+    def _send(self) -> EchoMQError | None:
+        end = None
+        try:
+            call, end = self._next_call()
+            if call is not None:
+                self._confirm(end, self._channel.get_sync_runner().run(call))
+        except EchoMQError as error:
+            return self._handle_error(end, error)
+        return None
+
+    async def _asend(self) -> EchoMQError | None:
+        end = None
+        try:
+            call, end = self._next_call()
+            if call is not None:
+                self._confirm(end, await self._channel.get_runner().run(call))
+        except EchoMQError as error:
+            return self._handle_error(end, error)
+        return None
+
+    def _next_call(self) -> tuple[Call[object] | None, int]:
+        with self._lock:
+            first, chunks = self._first, self._chunks[:MAX_BATCH_SIZE]
+            parts = msgspec.json.encode(self._parts) if self._parts_changed_at >= first else b""
+        if not chunks:
+            return None, first
+        call = append_output(
+            self._channel.keys,
+            self._job_id,
+            self._token,
+            chunks,
+            writer=self._name,
+            first=first,
+            keep_ms=self._keep_ms,
+            budget=0 if self._channel.retention is None else self._channel.retention.budget,
+            parts=parts,
+            force=not any(map(_has_value, chunks)),
+        )
+        return call, first + len(chunks)
+
+    def _confirm(self, end: int, verdict: object) -> None:
+        if not isinstance(verdict, Updated):
+            self._lease.reject_update()
+        with self._lock:
+            count = max(end - self._first, 0)
+            size = sum(map(len, self._chunks[:count]))
+            del self._chunks[:count]
+            self._first += count
+            self._bytes -= size
+            self._failing_since = None
+
+    def _handle_error(self, end: int | None, error: EchoMQError) -> EchoMQError | None:
+        """Drop the values unless the error is likely to pass. Only finishing jobs makes room on a full server.
+
+        A lost lease is no reason to forget them: the server accepts the attempt's steps until the next claim.
+        """
+        now = SYSTEM_CLOCK.monotonic()
+        max_outage_s = 0 if self._has_lost_lease() else _MAX_OUTAGE_S
+        is_outage = error.is_transient and not isinstance(error, OutOfMemoryError)
+        with self._lock:
+            if end is not None and end <= self._first:
+                return None  # Another sender has stored or dropped these chunks, and may have left a gap to send.
+            self._failing_since = since = now if self._failing_since is None else self._failing_since
+            count = sum(map(_has_value, self._chunks))
+            if is_outage and not (count and self.is_full and now - since >= max_outage_s):
+                return error
+            # The server turns the skipped numbers into a gap. Without the resets, readers would keep stale chunks.
+            resets = dict.fromkeys(chunk for chunk in self._chunks if chunk.startswith(_RESET_PREFIX))
+            self._first += len(self._chunks)
+            self._chunks = [b"", *resets] if count else []
+            self._bytes = sum(map(len, self._chunks))
+            if self._parts.count:
+                self._parts_changed_at = self._first
+        if count:
+            self._backend.record_dropped(self._job, count, error)
+        return None
+
+
+def _has_value(chunk: bytes) -> bool:
+    return bool(chunk) and not chunk.startswith(_RESET_PREFIX)
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.blake2b(data, digest_size=6).hexdigest()

@@ -1,0 +1,1 @@
+"""Task processes, which run the tasks that have `executor="process"`."""

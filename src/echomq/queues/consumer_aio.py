@@ -1,0 +1,335 @@
+"""The low-level client for claiming jobs, and for everything that needs the fencing token of a claim."""
+
+from collections.abc import Sequence
+
+from echomq.engine.session.runner_aio import AsyncCallRunner
+from echomq.errors import EchoMQError
+from echomq.protocol import Claimed, Completed, Completion, Corrupt, Dead, Empty, Gone, Paused, Scheduled, Stale, Taken
+from echomq.protocol.ack.calls import (
+    bury,
+    complete,
+    complete_many,
+    complete_recorded,
+    delay,
+    release,
+    retry,
+)
+from echomq.protocol.ack.records import Delayed, Released, Retention
+from echomq.protocol.attempt.calls import (
+    add_log,
+    extend,
+    extend_many,
+    mark_started,
+    update_progress,
+)
+from echomq.protocol.attempt.records import Extended, Logged, NotExtended
+from echomq.protocol.claim.calls import claim, take, wake
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import is_lane_name
+from echomq.protocol.limits.calls import pause_for, reserve_start
+from echomq.protocol.queues.calls import is_paused
+from echomq.protocol.records import Token, Updated
+from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, split_batches
+from echomq.protocol.steps.calls import save_step
+from echomq.protocol.steps.records import MIN_STEP_BYTES, Journal, JournalFull, NewRecord
+from echomq.protocol.workflows.calls import start_child
+from echomq.sharding.directory_aio import AsyncShardDirectory
+from echomq.sharding.router_aio import AsyncQueueBase
+
+
+class AsyncConsumerClient(AsyncQueueBase):
+    """Claims and acknowledges the jobs of one queue, as workers do. It is the `consumer` attribute of a jobs client.
+
+    Arguments, verdicts and errors are as for that client. `Stale` means that the fencing token no longer owns the job,
+    so nothing was changed.
+
+    For a sharded queue, methods that take a job id find its shard. The others need the client of one shard.
+    """
+
+    def __init__(
+        self,
+        queue: str,
+        runner: AsyncCallRunner,
+        *,
+        max_payload_bytes: int,
+        namespace: str | None = None,
+        directory: AsyncShardDirectory | None = None,
+    ) -> None:
+        super().__init__(queue, runner, namespace=namespace, directory=directory)
+        self._max_payload_bytes = max_payload_bytes
+
+    # For the transitions that only workers use.
+    run_for_job = AsyncQueueBase._run_for_job  # noqa: SLF001 - the base class
+    """Run a transition on the shard that has a job. Internal."""
+    run_on_only_shard = AsyncQueueBase._run_on_only_shard  # noqa: SLF001
+    """Run a transition on the one shard that this client addresses. Internal."""
+
+    # Claiming
+
+    async def claim(self, *, lease_ms: int) -> Claimed | Empty | Paused:
+        """Claim the first pending job that has no lane.
+
+        Not idempotent. If the reply is lost, the job becomes available again when its lease expires.
+
+        Args:
+            lease_ms: The lease duration.
+
+        Returns:
+            `Claimed` with the fencing token for this attempt, `Empty` if there is no such job, or `Paused`.
+        """
+        if await self._run_on_only_shard(is_paused):
+            return Paused()
+        return await self._run_on_only_shard(claim, lease_ms=lease_ms)
+
+    async def take(
+        self,
+        *,
+        lease_ms: int,
+        size: int,
+        wakeups: bytes = b"",
+        watcher: str | None = None,
+        park_ms: int = 1000,
+        prefetch: bool = False,
+    ) -> Taken | Paused:
+        """Claim jobs round-robin from all lanes and the jobs without a lane, as workers do. Not idempotent.
+
+        Args:
+            lease_ms: The lease duration.
+            size: The maximum number of jobs, from 1 to 1000.
+            wakeups: The wake-up token that the caller received, or `b"beat"` if its wait timed out.
+            watcher: The caller's name, if it offers to watch for due jobs and expired leases. A watcher must call
+                `wake` before it leaves.
+            park_ms: The longest time the caller will wait before calling again.
+            prefetch: Whether the jobs may wait in the caller before they start. An expired lease then counts neither as
+                an attempt nor as a crash, unless the caller has called `mark_started`.
+
+        Returns:
+            `Taken` or `Paused`. If `more` is set, call again. If `due` is set, call `promote` and `reap` on the jobs
+            client. Otherwise wait up to `wait_ms` for a wake-up token.
+        """
+        return await self._run_on_only_shard(
+            take, lease_ms=lease_ms, size=size, wakeups=wakeups, watcher=watcher, park_ms=park_ms, prefetch=prefetch
+        )
+
+    async def wake(self, *, wakeups: int, watcher: str | None = None) -> bool:
+        """Pass a wake-up on to another consumer before the caller stops waiting. Idempotent. Internal.
+
+        Args:
+            wakeups: The number of jobs that the wake-up token stands for, from 1 to 1000.
+            watcher: The name passed to `take`, to give up the watcher role.
+
+        Returns:
+            Whether a token was added. None is added if there is no work or a token already exists.
+        """
+        return await self._run_on_only_shard(wake, wakeups=wakeups, watcher=watcher)
+
+    # Acknowledging
+
+    async def complete(
+        self, job_id: JobId | str, token: Token, *, result: bytes | None = None, result_ttl_ms: int | None = None
+    ) -> Completed | Gone | Stale:
+        """Complete an active job.
+
+        Args:
+            job_id: The job to complete.
+            token: The fencing token from the claim.
+            result: The result to store.
+            result_ttl_ms: How long `jobs.get_result` can read the result. None stores nothing.
+        """
+        if result is not None:
+            check_size("result", result, self._max_payload_bytes)
+        return await self._run_for_job(complete, job_id, token, result=result, result_ttl_ms=result_ttl_ms)
+
+    async def complete_many(self, items: Sequence[Completion]) -> list[Completed | Gone | Stale | Corrupt]:
+        """Complete several jobs independently, and return one verdict per job, in order."""
+        for item in items:
+            if item.result is not None:
+                check_size("result", item.result, self._max_payload_bytes)
+        keys = await self._only_shard()
+        calls = [complete_many(keys, batch) for batch in split_batches(items, _result_bytes)]
+        return [verdict for batch in await self._run_all(calls) for verdict in batch]
+
+    async def complete_recorded(
+        self, items: Sequence[Completion], records: bytes, retention: Retention
+    ) -> list[Completed | Gone | Stale | Corrupt]:
+        """Like `complete_many` for up to 1000 jobs, and record them in the history, as workers do.
+
+        Args:
+            items: The jobs to complete.
+            records: The encoded details of the jobs. If empty, only receipts are written.
+            retention: The limits of the history.
+        """
+        for item in items:
+            if item.result is not None:
+                check_size("result", item.result, self._max_payload_bytes)
+        return list(await self._run_on_only_shard(complete_recorded, items, records, retention))
+
+    async def retry(
+        self, job_id: JobId | str, token: Token, *, delay_ms: int, max_attempts: int, error: str, crashed: bool = False
+    ) -> Scheduled | Dead | Stale:
+        """Record a failed attempt.
+
+        Args:
+            job_id: The job that failed.
+            token: The fencing token from the claim.
+            delay_ms: The delay before the next attempt.
+            max_attempts: The limit for jobs that do not have their own. 0 dead-letters any job immediately.
+            error: The error message to store.
+            crashed: Add one to the job's crash count, because the attempt killed the process that ran it.
+
+        Returns:
+            `Scheduled`, `Dead` if no attempts remain, or `Stale`.
+        """
+        return await self._run_for_job(
+            retry, job_id, token, delay_ms=delay_ms, max_attempts=max_attempts, error=error, crashed=crashed
+        )
+
+    async def bury(self, job_id: JobId | str, token: Token, *, error: str) -> Dead | Scheduled | Gone | Stale:
+        """Dead-letter an active job, regardless of its remaining attempts. It runs any outstanding undos first.
+
+        Args:
+            job_id: The job to dead-letter.
+            token: The fencing token from the claim.
+            error: The error message to store.
+        """
+        return await self._run_for_job(bury, job_id, token, error=error)
+
+    async def release(
+        self, job_id: JobId | str, token: Token, *, unstarted: bool = False, held_ms: int | None = None
+    ) -> Released | Stale | Gone:
+        """Return an active job to the queue without counting the attempt.
+
+        Args:
+            job_id: The job to release.
+            token: The fencing token from the claim.
+            unstarted: The handler never ran, so the job can still expire.
+            held_ms: The time since the claim. If given, an unstarted job returns its rate limit tokens.
+        """
+        return await self._run_for_job(release, job_id, token, unstarted=unstarted, held_ms=held_ms)
+
+    async def reserve_start(self, job_id: JobId | str, token: Token, *, held_ms: int) -> int | None:
+        """Apply the rate limits again to a job that starts `held_ms` after its claim. Internal.
+
+        Returns:
+            How many milliseconds the job must wait, or None if neither the queue nor any lane has a rate limit.
+        """
+        return await self._run_for_job(reserve_start, job_id, token, held_ms=held_ms)
+
+    async def pause_and_release(
+        self, job_id: JobId | str, token: Token, *, lane: str | None, duration_ms: int
+    ) -> Released | Stale | Gone:
+        """Pause an active job's lane for a time, and then `release` the job, which keeps its place. Internal.
+
+        Without a lane, the whole queue is paused, including the other shards that can be reached.
+        """
+        parsed = JobId.parse(job_id)
+        own = await self._locate_job(parsed)
+        release_call = release(own, parsed, token)  # Built first, so that invalid arguments pause nothing.
+        known = None if self._directory is None else self._directory.checked().get(self.queue)
+        lane = lane if lane is not None and is_lane_name(lane) else None
+        others = known.shards if known is not None and lane is None else ()
+        shards = [own, *(keys for keys in others if keys.shard != own.shard)]
+        paused = await self._runner.run_all([pause_for(keys, duration_ms=duration_ms, lane=lane) for keys in shards])
+        if isinstance(paused[0], EchoMQError):
+            raise paused[0]
+        return await self._runner.run(release_call)
+
+    async def delay(
+        self,
+        job_id: JobId | str,
+        token: Token,
+        *,
+        delay_ms: int | None = None,
+        at_ms: int | None = None,
+        uncounted: bool = False,
+        unknown_deferrals: int | None = None,
+        unstarted: bool = False,
+        unbatched: bool = False,
+    ) -> Delayed | Gone | Stale:
+        """Defer an active job. Pass either `delay_ms` or `at_ms`.
+
+        Args:
+            job_id: The job to defer.
+            token: The fencing token from the claim.
+            delay_ms: The delay before the next attempt.
+            at_ms: The time of the next attempt, in Unix milliseconds.
+            uncounted: Do not count this attempt toward the maximum.
+            unknown_deferrals: The number of consecutive deferrals, including this one, by workers that lack the job's
+                task.
+            unstarted: The handler never started, so the attempt is not numbered either. Ignored unless `uncounted`.
+            unbatched: The job must run in a batch of its own from now on.
+        """
+        return await self._run_for_job(
+            delay,
+            job_id,
+            token,
+            delay_ms=delay_ms,
+            at_ms=at_ms,
+            uncounted=uncounted,
+            unknown_deferrals=unknown_deferrals,
+            unstarted=unstarted,
+            unbatched=unbatched,
+        )
+
+    # During an attempt
+
+    async def extend(self, job_id: JobId | str, token: Token, *, lease_ms: int) -> Extended | Gone | Stale:
+        """Extend the lease of an active job.
+
+        Args:
+            job_id: The active job.
+            token: The fencing token from the claim.
+            lease_ms: The new lease duration, measured from now on the server clock.
+
+        Returns:
+            `Extended`, or `Stale` or `Gone` if the caller has lost the job and must stop working on it.
+        """
+        return await self._run_for_job(extend, job_id, token, lease_ms=lease_ms)
+
+    async def extend_many(self, jobs: Sequence[tuple[JobId, Token]], *, lease_ms: int) -> NotExtended:
+        """Extend several leases to `lease_ms` from now, and return the jobs that could not be extended."""
+        keys = await self._only_shard()
+        calls = [
+            extend_many(keys, jobs[start : start + MAX_BATCH_SIZE], lease_ms=lease_ms)
+            for start in range(0, len(jobs), MAX_BATCH_SIZE)
+        ]
+        return NotExtended(tuple(job_id for batch in await self._run_all(calls) for job_id in batch.job_ids))
+
+    async def save_step(
+        self, job_id: JobId | str, token: Token, record: NewRecord
+    ) -> Journal | Updated | JournalFull | Gone | Stale:
+        """Store a step for later attempts, and return a journal with only that step, or `Updated` for a checkpoint."""
+        if record.submission is not None:
+            return await self._run_for_job(start_child, job_id, token, record)
+        return await self._run_for_job(save_step, job_id, token, record, max(self._max_payload_bytes, MIN_STEP_BYTES))
+
+    async def mark_started(self, jobs: Sequence[tuple[JobId, Token]]) -> list[JobId]:
+        """Record that attempts claimed with `prefetch` have started, and return the jobs that were lost. Internal."""
+        keys = await self._only_shard()
+        calls = [mark_started(keys, jobs[at : at + MAX_BATCH_SIZE]) for at in range(0, len(jobs), MAX_BATCH_SIZE)]
+        return [job_id for rejected in await self._run_all(calls) for job_id in rejected]
+
+    async def update_progress(
+        self, job_id: JobId | str, progress: bytes, *, token: Token | None = None
+    ) -> Updated | Gone | Stale:
+        """Store and publish a job's progress. If `token` is given, it must belong to the current attempt."""
+        check_size("progress", progress, self._max_payload_bytes)
+        return await self._run_for_job(update_progress, job_id, progress, token=token)
+
+    async def add_log(
+        self, job_id: JobId | str, line: bytes, *, keep: int | None = 1000, token: Token | None = None
+    ) -> Logged | Gone | Stale:
+        """Append a line to a job's log.
+
+        Args:
+            job_id: The job to log for.
+            line: The line to append.
+            keep: The number of most recent lines to retain. None retains all.
+            token: If given, it must belong to the current attempt.
+        """
+        check_size("log line", line, self._max_payload_bytes)
+        return await self._run_for_job(add_log, job_id, line, keep=keep, token=token)
+
+
+def _result_bytes(item: Completion) -> int:
+    return len(item.result or b"")

@@ -1,0 +1,71 @@
+"""Delete the waiting jobs of a shard or a lane, in batches.
+
+Blocked jobs go first, because deleting the jobs ahead of them would let them start. Each loop ends after about as many
+jobs as were there when it began, because producers may enqueue faster than it deletes. A final pump fails the
+workflows that have lost a node, whose callers would otherwise wait for a worker to notice.
+"""
+
+from collections.abc import Sequence
+
+from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
+from echomq.protocol.call import Call
+from echomq.protocol.jobs.calls import remove_in_state
+from echomq.protocol.jobs.records import Removed
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.lanes.calls import depth, gdrain, lanes
+from echomq.protocol.queries.calls import overview
+from echomq.protocol.queues.calls import drain
+from echomq.protocol.records import Drained
+from echomq.protocol.search.calls import scan_jobs
+from echomq.protocol.search.records import ScanPosition, ScanSource
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.states import StoredState
+from echomq.sharding.router_aio import PIPELINE_SIZE
+from echomq.workflows.queue_aio import pump_change
+
+
+async def purge_shard(runner: AsyncCallRunner, keys: QueueKeys, *, schedule: bool) -> int:
+    """Delete the blocked and pending jobs of a shard, with `schedule` also the scheduled ones, and count them."""
+    count = await _remove_blocked(runner, keys)
+    sizes = await runner.run(overview(keys))
+    size = sizes.pending + (sizes.scheduled if schedule else 0)
+    calls, cursor = [(drain(keys, schedule=schedule), size)], None
+    while True:  # All lanes are listed first, because emptying one can make the next page skip another.
+        page = await runner.run(lanes(keys, cursor=cursor, limit=MAX_BATCH_SIZE))
+        calls += [(gdrain(keys, info.lane), info.depth) for info in page.lanes if info.depth]
+        if (cursor := page.cursor) is None:
+            break
+    count += await _repeat(runner, calls)
+    await pump_change(runner, keys, count)
+    return count
+
+
+async def purge_lane(runner: AsyncCallRunner, keys: QueueKeys, lane: str) -> int:
+    """Delete the blocked and pending jobs that a lane has on a shard, and count them."""
+    count = await _remove_blocked(runner, keys, lane)
+    count += await _repeat(runner, [(gdrain(keys, lane), await runner.run(depth(keys, lane)))])
+    await pump_change(runner, keys, count)
+    return count
+
+
+async def _remove_blocked(runner: AsyncCallRunner, keys: QueueKeys, lane: str = "") -> int:
+    count, left = 0, (await runner.run(overview(keys))).blocked
+    after: ScanPosition | None = ScanPosition()
+    while left > 0 and after is not None:
+        batch = await runner.run(scan_jobs(keys, ScanSource.BLOCKED, lane=lane, after=after))
+        calls = [remove_in_state(keys, job.job_id, StoredState.SCHEDULED) for job in batch.jobs]
+        verdicts = await run_or_raise(runner, calls, pipeline_size=MAX_BATCH_SIZE)
+        count += sum(isinstance(verdict, Removed) for verdict in verdicts)
+        left, after = left - batch.examined, batch.after
+    return count
+
+
+async def _repeat(runner: AsyncCallRunner, calls: Sequence[tuple[Call[Drained], int]]) -> int:
+    """Run each call until it has deleted the given number of jobs or finds no more, and return the total."""
+    count = 0
+    while calls:
+        verdicts = await run_or_raise(runner, [call for call, _ in calls], pipeline_size=PIPELINE_SIZE)
+        count += sum(verdict.count for verdict in verdicts)
+        pairs = zip(calls, verdicts, strict=True)
+        calls = [(call, left - done.count) for (call, left), done in pairs if done.more and left > done.count]
+    return count

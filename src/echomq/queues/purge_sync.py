@@ -1,0 +1,72 @@
+# Generated from purge_aio.py by tools/generate_sync.py. Do not edit.
+"""Delete the waiting jobs of a shard or a lane, in batches.
+
+Blocked jobs go first, because deleting the jobs ahead of them would let them start. Each loop ends after about as many
+jobs as were there when it began, because producers may enqueue faster than it deletes. A final pump fails the
+workflows that have lost a node, whose callers would otherwise wait for a worker to notice.
+"""
+
+from collections.abc import Sequence
+
+from echomq.engine.session.runner_sync import SyncCallRunner, run_or_raise
+from echomq.protocol.call import Call
+from echomq.protocol.jobs.calls import remove_in_state
+from echomq.protocol.jobs.records import Removed
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.lanes.calls import depth, gdrain, lanes
+from echomq.protocol.queries.calls import overview
+from echomq.protocol.queues.calls import drain
+from echomq.protocol.records import Drained
+from echomq.protocol.search.calls import scan_jobs
+from echomq.protocol.search.records import ScanPosition, ScanSource
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.states import StoredState
+from echomq.sharding.router_sync import PIPELINE_SIZE
+from echomq.workflows.queue_sync import pump_change
+
+
+def purge_shard(runner: SyncCallRunner, keys: QueueKeys, *, schedule: bool) -> int:
+    """Delete the blocked and pending jobs of a shard, with `schedule` also the scheduled ones, and count them."""
+    count = _remove_blocked(runner, keys)
+    sizes = runner.run(overview(keys))
+    size = sizes.pending + (sizes.scheduled if schedule else 0)
+    calls, cursor = [(drain(keys, schedule=schedule), size)], None
+    while True:  # All lanes are listed first, because emptying one can make the next page skip another.
+        page = runner.run(lanes(keys, cursor=cursor, limit=MAX_BATCH_SIZE))
+        calls += [(gdrain(keys, info.lane), info.depth) for info in page.lanes if info.depth]
+        if (cursor := page.cursor) is None:
+            break
+    count += _repeat(runner, calls)
+    pump_change(runner, keys, count)
+    return count
+
+
+def purge_lane(runner: SyncCallRunner, keys: QueueKeys, lane: str) -> int:
+    """Delete the blocked and pending jobs that a lane has on a shard, and count them."""
+    count = _remove_blocked(runner, keys, lane)
+    count += _repeat(runner, [(gdrain(keys, lane), runner.run(depth(keys, lane)))])
+    pump_change(runner, keys, count)
+    return count
+
+
+def _remove_blocked(runner: SyncCallRunner, keys: QueueKeys, lane: str = "") -> int:
+    count, left = 0, (runner.run(overview(keys))).blocked
+    after: ScanPosition | None = ScanPosition()
+    while left > 0 and after is not None:
+        batch = runner.run(scan_jobs(keys, ScanSource.BLOCKED, lane=lane, after=after))
+        calls = [remove_in_state(keys, job.job_id, StoredState.SCHEDULED) for job in batch.jobs]
+        verdicts = run_or_raise(runner, calls, pipeline_size=MAX_BATCH_SIZE)
+        count += sum(isinstance(verdict, Removed) for verdict in verdicts)
+        left, after = left - batch.examined, batch.after
+    return count
+
+
+def _repeat(runner: SyncCallRunner, calls: Sequence[tuple[Call[Drained], int]]) -> int:
+    """Run each call until it has deleted the given number of jobs or finds no more, and return the total."""
+    count = 0
+    while calls:
+        verdicts = run_or_raise(runner, [call for call, _ in calls], pipeline_size=PIPELINE_SIZE)
+        count += sum(verdict.count for verdict in verdicts)
+        pairs = zip(calls, verdicts, strict=True)
+        calls = [(call, left - done.count) for (call, left), done in pairs if done.more and left > done.count]
+    return count

@@ -1,0 +1,58 @@
+"""Correct what base clients leave out of date: the `lanes` registry and the lanes' counts of active jobs."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.maintenance.calls import index_lanes, recount_lanes
+from echomq.protocol.maintenance.records import MiscountedLane
+
+_MAX_ACTIVE_TO_CHECK: Final = 10_000  # Blocks the server for up to 50 ms.
+
+
+class AsyncLaneIndexer:
+    """One pass that updates the `lanes` registry of some shards. Run it before relying on the registry."""
+
+    def __init__(self, runner: AsyncCallRunner, shards: Sequence[QueueKeys]) -> None:
+        self._runner = runner
+        self._cursors: dict[QueueKeys, bytes | None] = dict.fromkeys(shards)
+
+    @property
+    def is_done(self) -> bool:
+        """Whether every lane has been examined."""
+        return not self._cursors
+
+    async def advance(self) -> None:
+        """Continue until a batch needs no changes.
+
+        This finishes the pass for up to 500 lanes. With more, it still finds the newest lanes, which are examined
+        first, and takes only one round trip if nothing is missing.
+        """
+        while self._cursors and await self._run_batch():
+            pass
+
+    async def finish(self) -> bool:
+        """Run the rest of the pass, and return whether that changed anything."""
+        has_changed = False
+        while self._cursors:
+            has_changed |= await self._run_batch()
+        return has_changed
+
+    async def _run_batch(self) -> bool:
+        calls = [index_lanes(keys, cursor=cursor) for keys, cursor in self._cursors.items()]
+        batches = dict(zip(self._cursors, await run_or_raise(self._runner, calls), strict=True))
+        self._cursors = {keys: batch.cursor for keys, batch in batches.items() if batch.cursor is not None}
+        return any(batch.changes for batch in batches.values())
+
+
+async def find_miscounts(runner: AsyncCallRunner, shards: Sequence[QueueKeys]) -> list[MiscountedLane]:
+    """Return up to 500 wrong counts per shard. Shards with more than 10,000 active jobs are skipped."""
+    calls = [recount_lanes(keys, max_active=_MAX_ACTIVE_TO_CHECK, dry_run=True) for keys in shards]
+    return [lane for found in await run_or_raise(runner, calls) for lane in found or ()]
+
+
+async def correct_counts(runner: AsyncCallRunner, keys: QueueKeys) -> None:
+    """Correct every wrong count of a shard for an operator, who accepts that this blocks the server for longer."""
+    while await runner.run(recount_lanes(keys, max_active=100 * _MAX_ACTIVE_TO_CHECK)):
+        pass

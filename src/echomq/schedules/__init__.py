@@ -1,0 +1,1 @@
+"""Periodic tasks: declaring them, storing them and enqueueing their jobs on time."""

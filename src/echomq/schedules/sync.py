@@ -1,0 +1,416 @@
+# Generated from aio.py by tools/generate_sync.py. Do not edit.
+"""The client for periodic schedules.
+
+Cron ticks are computed on the client, starting from its own clock. If that gives a different next tick than the server
+clock would, the server returns `StaleReferenceTime` with its time, and the call is repeated.
+"""
+
+import builtins
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from msgspec.structs import replace
+
+from echomq._utils.clock import SYSTEM_CLOCK, Clock
+from echomq._utils.errors import UnexpectedReplyError
+from echomq.audit.sync import audited
+from echomq.engine.session.node_lease import NodeIdLease
+from echomq.engine.session.runner_sync import SyncCallRunner
+from echomq.errors import EchoMQError, ServerError
+from echomq.events.publisher_sync import publish
+from echomq.protocol import Deferred, Duplicate, NewSchedule, ScheduleGone
+from echomq.protocol.call import Call
+from echomq.protocol.events import EventType, encode_event
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import LaneName, QueueKeys, lane_name
+from echomq.protocol.notices.records import Subscription
+from echomq.protocol.schedules.calls import (
+    due_schedules,
+    fire_repeats,
+    fire_schedule,
+    get_schedule,
+    list_schedules,
+    pause_schedule,
+    register_schedule,
+    remove_schedule,
+    resume_schedule,
+    run_schedule,
+)
+from echomq.protocol.schedules.records import (
+    DueSchedule,
+    DueSchedules,
+    FireDueResult,
+    Occurrence,
+    OccurrenceOutcome,
+    RepeatsFired,
+    ScheduleCursor,
+    ScheduleEarly,
+    ScheduleFired,
+    ScheduleMoved,
+    SchedulePage,
+    SchedulePaused,
+    ScheduleRegistered,
+    ScheduleRemoved,
+    ScheduleResumed,
+    StaleReferenceTime,
+    StoredSchedule,
+)
+from echomq.protocol.shards import merge_schedule_pages
+from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
+from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, Cron, FiringPlan, MisfirePolicy, Trigger, plan_firing
+from echomq.queues.enqueue_sync import MAX_COLLISION_RETRIES
+from echomq.queues.jobs_sync import Jobs
+from echomq.schedules.firing import first_batch, skip_cursor
+from echomq.sharding.directory_sync import SyncShardDirectory
+from echomq.sharding.router_sync import SyncQueueBase
+from echomq.transactions.rows import Action, Change
+from echomq.transactions.selection import OnCommit
+
+# The first retry uses the server's time, so another is only needed if a tick passes during the round trip.
+_MAX_CLOCK_RETRIES = 8
+
+
+class Schedules(SyncQueueBase):
+    """The schedules of one queue. Returned by `EchoMQ.aschedules` (asyncio) or `EchoMQ.schedules`.
+
+    Schedule names are 1 to 128 characters from `A-Z a-z 0-9 . _ @ + - :`. Other names raise `InvalidNameError`. Every
+    method can also raise `ConnectionFailedError`, `OutcomeUnknownError` or `ServerError`. All are safe to retry, except
+    `run_now` without a job id.
+
+    `remove`, `pause` and `resume` take `on_commit` and wait for a database transaction, like `JobHandle.cancel`.
+
+    In a sharded queue, a schedule is stored on the shard of its lane. `due`, `fire_due` and `fire_repeats` need the
+    client of one shard; see `shard`.
+    """
+
+    def __init__(
+        self,
+        jobs: Jobs,
+        runner: SyncCallRunner,
+        node_lease: Callable[[], NodeIdLease],
+        *,
+        max_payload_bytes: int,
+        clock: Clock = SYSTEM_CLOCK,
+        directory: SyncShardDirectory | None = None,
+        subscription: Subscription | None = None,
+        defer: Callable[[Change, OnCommit], bool] | None = None,
+    ) -> None:
+        super().__init__(jobs.queue, runner, namespace=jobs.keys.namespace, directory=directory)
+        self._jobs = jobs
+        self._node_lease = node_lease
+        self._max_payload_bytes = max_payload_bytes
+        self._clock = clock
+        self._subscription = subscription
+        self._defer = defer
+
+    # Managing schedules
+
+    def register(
+        self,
+        name: str,
+        trigger: Trigger,
+        payload: bytes,
+        *,
+        lane: LaneName | None = None,
+        max_attempts: int | None = None,
+        priority: int = 0,
+        misfire: MisfirePolicy = DEFAULT_MISFIRE_POLICY,
+        overlaps: bool = True,
+    ) -> ScheduleRegistered:
+        """Create or update a schedule.
+
+        If the trigger is unchanged, the next run time, pause state and counters are preserved. Otherwise the next run
+        is the new trigger's first tick after now.
+
+        Args:
+            name: The schedule's name.
+            trigger: A `Cron` or `Every`.
+            payload: The payload of each job.
+            lane: The lane of each job.
+            max_attempts: The maximum number of attempts for each job.
+            priority: The priority of each job, from -100 to 100.
+            misfire: What to do with ticks that were missed.
+            overlaps: If False, skip a tick while the previous job is unfinished.
+        """
+        schedule = NewSchedule(
+            name=name,
+            trigger=trigger,
+            payload=payload,
+            lane=None if lane is None else lane_name(lane),
+            max_attempts=max_attempts,
+            priority=priority,
+            misfire=misfire,
+            overlaps=overlaps,
+        )
+        verdicts = self.register_many([schedule])
+        return verdicts[0]
+
+    def register_many(self, schedules: Iterable[NewSchedule]) -> builtins.list[ScheduleRegistered]:
+        """Pipeline `register` for several schedules, and return the verdicts in order. Internal.
+
+        All schedules are validated first. The call is not atomic: if it raises, some may have been registered.
+        """
+        new = list(schedules)
+        for schedule in new:
+            check_size("payload", schedule.payload, self._max_payload_bytes)
+        verdicts = list(self._register(new, self._clock.unix_ms()))
+        for _ in range(_MAX_CLOCK_RETRIES):
+            stale = {
+                index: verdict.now_ms
+                for index, verdict in enumerate(verdicts)
+                if isinstance(verdict, StaleReferenceTime)
+            }
+            if not stale:
+                break
+            retried = self._register([new[index] for index in stale], max(stale.values()))
+            for index, verdict in zip(stale, retried, strict=True):
+                verdicts[index] = verdict
+        registered = [self._require_registered(verdict) for verdict in verdicts]
+        moved = self._remove_other_copies(new)
+        return [replace(verdict, next_at_ms=None) if moved.get(verdict.name) else verdict for verdict in registered]
+
+    def remove(self, name: str, *, on_commit: OnCommit = None) -> ScheduleRemoved | ScheduleGone | Deferred:
+        """Delete a schedule, but not the jobs it has enqueued.
+
+        Workers restore the schedules that they declare within seconds. Use `pause` for those.
+        """
+        return self._try_defer(Action.REMOVE_SCHEDULE, name, on_commit) or self._remove(name)
+
+    def pause(self, name: str, *, on_commit: OnCommit = None) -> SchedulePaused | ScheduleGone | Deferred:
+        """Pause a schedule until `resume`, even if it is registered again. Ticks during the pause are skipped."""
+        return self._try_defer(Action.PAUSE_SCHEDULE, name, on_commit) or self._pause(name)
+
+    def resume(self, name: str, *, on_commit: OnCommit = None) -> ScheduleResumed | ScheduleGone | Deferred:
+        """Resume a schedule at its next tick. An interval keeps its original phase."""
+        return self._try_defer(Action.RESUME_SCHEDULE, name, on_commit) or self._resume(name)
+
+    def _try_defer(self, action: Action, name: str, on_commit: OnCommit) -> Deferred | None:
+        self._validate(lambda keys: get_schedule(keys, name))
+        is_deferred = self._defer is not None and self._defer(Change(action, self.queue, name), on_commit)
+        return Deferred() if is_deferred else None
+
+    @audited("delete_schedule", routine=True)
+    def _remove(self, name: str) -> ScheduleRemoved | ScheduleGone:
+        return self._runner.run(remove_schedule(self._locate_schedule(name), name))
+
+    @audited("pause_schedule")
+    def _pause(self, name: str) -> SchedulePaused | ScheduleGone:
+        return self._runner.run(pause_schedule(self._locate_schedule(name), name))
+
+    @audited("resume_schedule")
+    def _resume(self, name: str) -> ScheduleResumed | ScheduleGone:
+        keys = self._locate_schedule(name)
+        stored = self._runner.run(get_schedule(keys, name))
+        if isinstance(stored, ScheduleGone):
+            return stored
+        after_ms = self._clock.unix_ms()
+        for _ in range(_MAX_CLOCK_RETRIES):
+            verdict = self._runner.run(resume_schedule(keys, name, trigger=stored.trigger, after_ms=after_ms))
+            if not isinstance(verdict, StaleReferenceTime):
+                return verdict
+            after_ms = verdict.now_ms
+        raise UnexpectedReplyError(f"resume_schedule of {name} of {self.queue}", [b"now", b"%d" % after_ms])
+
+    # Queries
+
+    def get(self, name: str) -> StoredSchedule | ScheduleGone:
+        """Return a stored schedule."""
+        return self._runner.run(get_schedule(self._locate_schedule(name), name))
+
+    def list(self, *, after: ScheduleCursor | None = None, limit: int = 100) -> SchedulePage:
+        """Return a page of schedules ordered by next run. Paused and corrupt schedules come last.
+
+        Args:
+            after: The `after` value of the previous page.
+            limit: The page size, from 1 to 1000.
+        """
+        pages = self._run_on_shards(lambda keys: list_schedules(keys, limit=limit, after=after))
+        return merge_schedule_pages(pages, limit)
+
+    def list_all(self, *, limit: int = MAX_BATCH_SIZE) -> Iterator[StoredSchedule]:
+        """Iterate over all schedules, reading `limit` per call. One that fires meanwhile may appear twice."""
+        after: ScheduleCursor | None = None
+        while True:
+            page = self.list(after=after, limit=limit)
+            yield from page.schedules
+            if page.after is None:
+                return
+            after = page.after
+
+    # Firing
+
+    @audited("run_schedule", routine=True)
+    def run_now(
+        self, name: str, *, job_id: JobId | str | None = None, tick_ms: int | None = None
+    ) -> Occurrence | Duplicate | ScheduleGone:
+        """Enqueue a schedule's job now, even if it is paused or would overlap. Its regular ticks are unaffected.
+
+        Args:
+            name: The schedule's name.
+            job_id: An id that makes the call idempotent until the job completes. Defaults to a new id.
+            tick_ms: The scheduled time to record, in Unix milliseconds. Defaults to the server time.
+
+        Returns:
+            The `Occurrence`, `Duplicate` if `job_id` already exists or a job holds the schedule's unique key, or
+            `ScheduleGone`.
+        """
+        keys = self._locate_schedule(name)
+        if self._subscription is not None and self._subscription.ticks:  # In case no worker has done so yet.
+            self._jobs.subscribe_to_notices(self._subscription)
+        verdict = self._run_now(keys, name, job_id, tick_ms)
+        if isinstance(verdict, Occurrence):
+            self._publish_enqueued(keys, [(name, verdict)])
+        return verdict
+
+    def due(self, *, limit: int = 100, after: ScheduleCursor | None = None) -> DueSchedules:
+        """Return up to `limit` due schedules following the cursor `after`, most overdue first."""
+        return self._run_on_only_shard(due_schedules, limit=limit, after=after)
+
+    def fire_due(
+        self,
+        *,
+        limit: int = 100,
+        after: ScheduleCursor | None = None,
+        predicate: Callable[[StoredSchedule], bool] | None = None,
+    ) -> FireDueResult:
+        """Enqueue the jobs of due schedules, up to about 1,000 per call. Workers do this automatically.
+
+        Each tick fires once, however many callers run concurrently.
+
+        Args:
+            limit: The maximum number of schedules.
+            after: The `cursor` of the previous result, to get past schedules that `predicate` rejected.
+            predicate: Only fire schedules for which this returns True. The others stay due. Costs one more round trip.
+
+        Returns:
+            The schedules that fired or failed. Call again while `more` is set.
+        """
+        due = self.due(limit=limit, after=after)
+        selected = due.schedules if predicate is None else self._select(due.schedules, predicate)
+        plans = first_batch([(schedule, _plan(schedule, due.now_ms)) for schedule in selected])
+        calls = [self._fire_call(schedule, plan) for schedule, plan in plans]
+        verdicts = self._runner.run_all(calls) if calls else []
+        fired: list[ScheduleFired] = []
+        failed: list[tuple[str, ServerError]] = []
+        for (schedule, _), verdict in zip(plans, verdicts, strict=True):
+            if isinstance(verdict, ServerError):
+                failed.append((schedule.name, verdict))
+            elif isinstance(verdict, EchoMQError):
+                raise verdict
+            elif isinstance(verdict, ScheduleFired):
+                fired.append(self._retry_collisions(verdict))
+        self._publish_enqueued(self._only_shard(), [(f.name, job) for f in fired for job in f.occurrences])
+        runs = [run for run in [due.next_at_ms, *[schedule.next_at_ms for schedule in fired]] if run is not None]
+        return FireDueResult(
+            fired=tuple(fired),
+            more=len(plans) < len(selected) or any(run <= due.now_ms for run in runs),
+            now_ms=due.now_ms,
+            next_at_ms=min(runs, default=None),
+            failed=tuple(failed),
+            corrupt=due.corrupt,
+            unreadable=due.unreadable,
+            repeats=due.repeats,
+            cursor=skip_cursor(due.schedules, selected, fired=len(plans)),
+        )
+
+    def fire_repeats(self, *, limit: int = 10) -> RepeatsFired:
+        """Fire up to `limit` due repeatable jobs registered by other client implementations.
+
+        Missed periods produce a single job, and the phase is preserved. If the other implementation also fires them, an
+        occurrence can be duplicated. Call again while the verdict has `more` set.
+        """
+        ids = [self._jobs.mint() for _ in range(limit)]
+        return self._run_on_only_shard(fire_repeats, ids)
+
+    def _run_now(
+        self, keys: QueueKeys, name: str, job_id: JobId | str | None, tick_ms: int | None
+    ) -> Occurrence | Duplicate | ScheduleGone:
+        if job_id is not None:
+            return self._runner.run(run_schedule(keys, name, JobId.parse(job_id), tick_ms=tick_ms))
+        new_id = self._jobs.mint()
+        verdict = self._runner.run(run_schedule(keys, name, new_id, tick_ms=tick_ms))
+        for _ in range(MAX_COLLISION_RETRIES):
+            if verdict != Duplicate(new_id):
+                break
+            new_id = self._jobs.mint_after_collision(new_id)
+            verdict = self._runner.run(run_schedule(keys, name, new_id, tick_ms=tick_ms))
+        return verdict
+
+    def _publish_enqueued(self, keys: QueueKeys, occurrences: Sequence[tuple[str, Occurrence]]) -> None:
+        if self._jobs.publishes_events:
+            messages = [
+                encode_event(EventType.ENQUEUED, job.job_id, state="pending", schedule=name)
+                for name, job in occurrences
+                if job.outcome is OccurrenceOutcome.ENQUEUED
+            ]
+            publish(self._runner, {keys: messages})
+
+    def _register(self, new: Sequence[NewSchedule], after_ms: int) -> Sequence[ScheduleRegistered | StaleReferenceTime]:
+        calls = [register_schedule(self._home(schedule), schedule, after_ms=after_ms) for schedule in new]
+        return self._run_all(calls, pipeline_size=MAX_BATCH_SIZE)
+
+    def _home(self, schedule: NewSchedule) -> QueueKeys:
+        return self._route(lambda layout: layout.for_schedule(schedule.name, schedule.lane))
+
+    def _locate_schedule(self, name: str) -> QueueKeys:
+        return self._locate(
+            lambda layout: layout.for_schedule(name, None), lambda keys: get_schedule(keys, name), missing=ScheduleGone
+        )
+
+    def _remove_other_copies(self, new: Sequence[NewSchedule]) -> dict[str, bool]:
+        """Finish moving schedules whose shard has changed, and return whether each of those is paused.
+
+        An unavailable shard is skipped, so that it cannot block the others. The next registration cleans it up.
+        """
+        if not new or (layout := self._layout()).only is not None:
+            return {}
+        homes = {schedule.name: layout.for_schedule(schedule.name, schedule.lane) for schedule in new}
+        others = [(name, keys) for name, home in homes.items() for keys in layout.shards if keys is not home]
+        moved: dict[str, bool] = {}
+        for start in range(0, len(others), MAX_BATCH_SIZE):
+            batch = others[start : start + MAX_BATCH_SIZE]
+            found = self._run_until_failure(
+                [get_schedule(keys, name) for name, keys in batch], pipeline_size=MAX_BATCH_SIZE
+            )
+            calls: builtins.list[Call[object]] = []
+            for (name, keys), stored in zip(batch, found, strict=True):
+                if isinstance(stored, StoredSchedule):
+                    moved[name] = stored.paused
+                    if stored.paused:
+                        self._runner.run(pause_schedule(homes[name], name))
+                    calls.append(remove_schedule(keys, name))
+            self._run_all(calls, pipeline_size=MAX_BATCH_SIZE)
+        return moved
+
+    def _select(self, due: Sequence[DueSchedule], predicate: Callable[[StoredSchedule], bool]) -> Sequence[DueSchedule]:
+        """Apply the predicate. Unreadable schedules are kept, so that firing them reports the error."""
+        stored = self._runner.run_all([get_schedule(self._keys, schedule.name) for schedule in due]) if due else []
+        pairs = zip(due, stored, strict=True)
+        return [schedule for schedule, record in pairs if not isinstance(record, StoredSchedule) or predicate(record)]
+
+    def _fire_call(
+        self, due: DueSchedule, plan: FiringPlan
+    ) -> Call[ScheduleFired | ScheduleMoved | ScheduleEarly | ScheduleGone]:
+        ids = [self._jobs.mint() for _ in plan.ticks]
+        cron_plan = plan if isinstance(due.trigger, Cron) else None
+        return fire_schedule(self._keys, due.name, due_ms=due.due_at_ms, jobs=ids, plan=cron_plan)
+
+    def _retry_collisions(self, fired: ScheduleFired) -> ScheduleFired:
+        """Enqueue occurrences whose id collided again under a new id, so that no tick is lost."""
+        occurrences = list(fired.occurrences)
+        for index, occurrence in enumerate(occurrences):
+            if occurrence.outcome is OccurrenceOutcome.DUPLICATE:
+                self._node_lease().report_collision(occurrence.job_id)
+                verdict = self.run_now(fired.name, tick_ms=occurrence.tick_ms)
+                occurrences[index] = verdict if isinstance(verdict, Occurrence) else occurrence
+        return replace(fired, occurrences=tuple(occurrences))
+
+    def _require_registered(self, verdict: ScheduleRegistered | StaleReferenceTime) -> ScheduleRegistered:
+        if isinstance(verdict, ScheduleRegistered):
+            return verdict
+        raise UnexpectedReplyError(
+            f"register_schedule of {verdict.name} of {self.queue}", [b"now", b"%d" % verdict.now_ms]
+        )
+
+
+def _plan(due: DueSchedule, now_ms: int) -> FiringPlan:
+    return plan_firing(due.trigger, due.misfire, due_ms=due.due_at_ms, now_ms=now_ms)

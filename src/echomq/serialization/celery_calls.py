@@ -1,0 +1,136 @@
+"""Reads the call that the job of a Celery task stands for, and its periodic tasks, without Celery.
+
+The real arguments are in an opaque message, which may be a pickle, and may contain what the caller has hidden with
+`argsrepr`. Tools show Celery's representations instead. These are parsed, never evaluated, so that they can be redacted
+by name. `echomq.contrib.celery.jobs` writes the format.
+"""
+
+import ast
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import datetime
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from echomq._utils.redaction import ENCRYPTED
+from echomq.serialization.codecs import Encoding
+from echomq.serialization.encryption import Keyring, is_encrypted
+
+BEAT_INDEX: Final = "celery-beats"
+"""The election whose state is a JSON list of the elections of all schedulers."""
+
+_FIELDS: Final = frozenset({"celery_id", "args", "kwargs", "message"})
+_MAX_LENGTH: Final = 64 * 1024
+# What is not valid Python: strings, in which Celery only escapes quotes; objects in brackets; and omitted items.
+# An unclosed string takes the rest, so that each of its quotes does not start another scan.
+_TOKEN: Final = re.compile(r"""(?:\bb)?'((?:\\'|[^'])*+)'|"[^"]*"|(<[^<>]*>)|(, \.\.\.(?=}))|'(?s:.*)""")
+
+
+class BeatEntry(msgspec.Struct, frozen=True):
+    """What the server stores about a periodic task. Until its first run, `last_run_at` is when it was first seen."""
+
+    task: str
+    schedule: str
+    last_run_at: datetime
+    runs: int
+
+
+def write_beat_entries(entries: Mapping[str, BeatEntry], keyring: Keyring) -> bytes:
+    """Encode the state of a scheduler's election. Equal entries have equal states.
+
+    A schedule is encrypted because it is the `repr` of any object. Every leader can read the last runs.
+    """
+
+    def encrypt(entry: BeatEntry) -> BeatEntry:
+        return replace(entry, schedule=keyring.encrypt(entry.schedule.encode(), is_repeatable=True).decode())
+
+    return msgspec.json.encode({name: encrypt(entry) for name, entry in entries.items()})
+
+
+def read_beat_entries(state: bytes, keyring: Keyring) -> dict[str, BeatEntry]:
+    """Decode the state of a scheduler's election, which may be empty."""
+
+    def decrypt(entry: BeatEntry) -> BeatEntry:
+        schedule = keyring.decrypt_text(entry.schedule)
+        return replace(entry, schedule=ENCRYPTED if is_encrypted(schedule.encode()) else schedule)
+
+    try:
+        return {name: decrypt(entry) for name, entry in msgspec.json.decode(state, type=dict[str, BeatEntry]).items()}
+    except msgspec.DecodeError:
+        return {}
+
+
+class _Message(msgspec.Struct):
+    parameters: tuple[str, ...] = ()
+
+
+class _Call(msgspec.Struct, forbid_unknown_fields=True):
+    celery_id: str
+    args: str
+    kwargs: str
+    message: str
+
+
+def read_celery_id(arguments: bytes | msgspec.Raw, encoding: Encoding) -> str:
+    """Return the Celery id in encoded arguments. Those of any other job raise a msgspec error at their first value."""
+    call: _Call = (msgspec.json if encoding == "json" else msgspec.msgpack).decode(arguments, type=_Call)
+    return call.celery_id
+
+
+def is_celery_call(arguments: Mapping[str, object]) -> bool:
+    """Return whether these are the arguments of a Celery task's job."""
+    return arguments.keys() == _FIELDS and all(isinstance(value, str) for value in arguments.values())
+
+
+def is_celery_id(text: str) -> bool:
+    """Return whether a string looks like the ids that Celery generates. Callers can choose others."""
+    return re.fullmatch(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", text) is not None
+
+
+def read_celery_arguments(arguments: Mapping[str, str]) -> dict[str, Any]:
+    """Return the Celery task's arguments by name. Those whose name the caller did not know are listed under `"*"`."""
+    names: tuple[str, ...] = ()
+    with suppress(msgspec.MsgspecError, RecursionError):
+        names = msgspec.json.decode(arguments["message"], type=_Message).parameters
+    args, kwargs = _parse(arguments["args"] or "()"), _parse(arguments["kwargs"] or "{}")
+    if not isinstance(args, list):
+        args, names = ["(not shown)"], ()
+    found = dict(zip(names, args, strict=False))
+    if unnamed := args[len(names) :]:
+        found["*"] = unnamed
+    return found | (kwargs if isinstance(kwargs, dict) else {"**": "(not shown)"})
+
+
+def _parse(text: str) -> object:
+    with suppress(SyntaxError, ValueError, RecursionError, MemoryError):
+        if len(text) <= _MAX_LENGTH:
+            return _convert(ast.parse(_TOKEN.sub(_repair, text), mode="eval").body)
+    return None
+
+
+def _repair(token: re.Match[str]) -> str:
+    if token.lastindex is None:
+        return token[0]
+    return ", '...': '...'" if token[3] else repr(token[token.lastindex].replace("\\'", "'"))
+
+
+def _convert(node: ast.expr | None) -> object:
+    match node:
+        case ast.Constant(value):
+            return "..." if value is ... else value
+        case ast.UnaryOp(ast.USub(), ast.Constant(int() | float() as value)):
+            return -value
+        case ast.List(items) | ast.Tuple(items) | ast.Set(items):
+            return [_convert(item) for item in items]
+        case ast.Dict(keys, values):
+            return {str(_convert(key)): _convert(value) for key, value in zip(keys, values, strict=True)}
+        case ast.Call(function, args, keywords) if keywords or any(
+            isinstance(arg, ast.Dict | ast.List) for arg in args
+        ):
+            fields = {str(keyword.arg): _convert(keyword.value) for keyword in keywords}
+            return {ast.unparse(function): ({"*": [_convert(arg) for arg in args]} if args else {}) | fields}
+        case _:
+            return ast.unparse(node) if node else None

@@ -1,0 +1,400 @@
+"""The envelope: the language-neutral payload format of a task's job.
+
+    {"task": "shop.welcome", "args": {"user_id": 42}}
+
+The same map can be written in msgpack; the first byte identifies the format. The arguments stay undecoded until the
+task, and therefore their types, are known. Large ones may be compressed, and they and the headers may be encrypted,
+which leaves the other fields readable.
+"""
+
+import zlib
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+from msgspec import Meta, Raw
+
+from echomq._utils.errors import task_mismatch_error
+from echomq._utils.validation import MAX_SAFE_INTEGER
+from echomq.errors import DecodeError
+from echomq.protocol.ids import JobId
+from echomq.protocol.tags import TAGS_FIELD
+from echomq.protocol.validation import MAX_PRIORITY
+from echomq.protocol.workflows.calls import MAX_NODES
+from echomq.serialization.codecs import Encoding, describe_codec_error, encode, make_decoder, split_map
+from echomq.serialization.encryption import MARKER, Keyring, is_encrypted, undecrypted_error
+
+MAX_VERSION: Final = 2**31 - 1
+
+MAX_DISPLAYED_BYTES: Final = 1024 * 1024
+"""Larger arguments and results are not decoded for display, because their objects can take 50 times the memory."""
+
+EARLIER_ATTEMPTS_HEADER: Final = "earlier-attempts"
+"""On a job that retries other jobs, their number."""
+
+RERUN_HEADER: Final = "rerun-of"
+"""On the copy of a completed job, the id of the original."""
+
+Compression = Literal["zlib"]
+"""The format in which a task's large arguments are compressed."""
+
+_MIN_COMPRESSED_BYTES: Final = 1024
+_MAX_DECOMPRESSED_BYTES: Final = 8 * 1024 * 1024
+_ZLIB_LEVEL: Final = 1  # Producers may compress on an event loop.
+
+_NodeIndex = Annotated[int, Meta(ge=0, le=MAX_NODES)]
+_MISSING: Final = Raw()
+_READABLE_HEADERS: Final = (EARLIER_ATTEMPTS_HEADER, RERUN_HEADER)
+_EMPTY_MAP: Final[dict[Encoding, bytes]] = {"json": b"{}", "msgpack": b"\x80"}
+
+
+class NodeInput(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A value that is made of the outcomes of other workflow nodes. One field is set.
+
+    Attributes:
+        node: The result of this node.
+        range: A list of the results of the nodes in `range(start, stop, stride)`.
+        items: A list of other inputs.
+        failure: A description of the failure that triggered this node.
+    """
+
+    node: _NodeIndex | None = msgspec.field(default=None, name="step")
+    range: tuple[_NodeIndex, _NodeIndex, Annotated[int, Meta(ge=1)]] | None = None
+    items: "list[NodeInput] | None" = None
+    failure: _NodeIndex | None = None
+
+
+class NodeLink(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The workflow that a job belongs to.
+
+    Attributes:
+        id: The id of the workflow.
+        queue: The queue that stores the workflow.
+        node: The index of the job's node.
+        shard: The shard of that queue.
+        inputs: The arguments that other nodes supply, by stored name.
+        previous: Room for the result of the only dependency, which the server may add. It must end the payload.
+    """
+
+    id: Annotated[str, Meta(pattern="^JOB[0-9A-Za-z]{11}$")]
+    queue: str
+    node: _NodeIndex = msgspec.field(name="step")
+    shard: Annotated[int, Meta(ge=0)] = 0
+    inputs: dict[str, NodeInput] | None = None
+    previous: list[Raw] | None = None
+
+
+class _CompressedValue(msgspec.Struct, tag_field="$echomq", tag="$compressed"):
+    value: bytes
+
+
+class _CompressedArguments(msgspec.Struct):
+    """Looks like an unknown argument of an unknown type, so that a worker which cannot decompress defers the job."""
+
+    compressed: _CompressedValue = msgspec.field(name="$compressed")
+
+
+class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """A decoded envelope. Unknown keys are ignored. Internal.
+
+    Attributes:
+        task: The task name.
+        args: The arguments, still encoded.
+        encrypted: The ciphertext of `args` and `headers`, which are then null, except for echomq's own headers.
+        v: The version of the task's argument schema.
+        by_name: Whether the producer only knew the name of the task, and so not its limit.
+        compression: The format of the arguments, if they are compressed.
+        expires_at: The deadline for starting the job, in Unix milliseconds on the server clock.
+        expires_in_ms: For the job of a schedule, the deadline for starting it, counted from its tick.
+        timeout_ms: Overrides the task's timeout.
+        grace_ms: Overrides the time from the task's timeout to its hard timeout.
+        max_attempts: A copy of the job's attempt limit if it overrides the task's. The server enforces the original.
+        priority: A copy of the priority that the job was enqueued with, which a rerun takes from the history.
+        delay_ms: A copy of the delay that the job was enqueued with, which does not count as wait time.
+        due_at: Likewise, a copy of the time that the job was scheduled for, in Unix milliseconds.
+        headers: User-defined metadata.
+        secrets: The paths of the arguments that must not be shown.
+        workflow: Set if the job is a node of a workflow.
+        tags: The job's tags, separated by spaces. The server only indexes them if they are the first field.
+    """
+
+    tags: str = msgspec.field(default="", name=TAGS_FIELD)
+    task: Annotated[str, Meta(min_length=1, max_length=128)]
+    args: Raw = _MISSING
+    encrypted: str | None = None
+    v: Annotated[int, Meta(ge=1, le=MAX_VERSION)] = 1
+    by_name: bool = False
+    compression: str | None = None
+    expires_at: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
+    expires_in_ms: Annotated[int, Meta(ge=1, le=MAX_SAFE_INTEGER)] | None = None
+    timeout_ms: Annotated[int, Meta(ge=1, le=MAX_SAFE_INTEGER)] | None = None
+    grace_ms: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
+    max_attempts: Annotated[int, Meta(ge=1)] | None = None
+    priority: Annotated[int, Meta(ge=-MAX_PRIORITY, le=MAX_PRIORITY)] = 0
+    delay_ms: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
+    due_at: Annotated[int, Meta(ge=0, le=MAX_SAFE_INTEGER)] | None = None
+    headers: dict[str, str] | None = None
+    secrets: tuple[str, ...] | None = None
+    workflow: NodeLink | None = None
+
+    def arguments(self, encoding: Encoding, *, max_bytes: int | None = None) -> bytes | Raw:
+        """Return the encoded arguments, or an empty map if `args` is absent.
+
+        Raises:
+            DecodeError: The arguments are encrypted or exceed `max_bytes`, or compressed ones are corrupt or too large.
+        """
+        if self.encrypted is not None:
+            raise undecrypted_error(self.task, self.encrypted, "payload")
+        if self.compression == "zlib":
+            return self._decompress(encoding, max_bytes or _MAX_DECOMPRESSED_BYTES)
+        if max_bytes is not None and len(self.args) > max_bytes:
+            raise DecodeError(self.task, f"its arguments are larger than {max_bytes:,} bytes")
+        return _EMPTY_MAP[encoding] if self.args is _MISSING else self.args
+
+    def _decompress(self, encoding: Encoding, max_bytes: int) -> bytes:
+        stream = zlib.decompressobj()
+        try:
+            data = _COMPRESSED_DECODERS[encoding](self.args).compressed.value
+            arguments = stream.decompress(data, max_bytes + 1)
+            if encoding == "msgpack" and stream.eof:  # Typed decoding would allocate the lengths that arrays claim.
+                msgspec.msgpack.decode(arguments, type=Raw)
+        except (msgspec.DecodeError, RecursionError, UnicodeError, zlib.error) as error:
+            raise DecodeError(self.task, f"invalid compressed arguments: {describe_codec_error(error)}") from error
+        if len(arguments) > max_bytes:
+            raise DecodeError(self.task, f"its arguments decompress to more than {max_bytes:,} bytes")
+        if not stream.eof:
+            raise DecodeError(self.task, "its compressed arguments are truncated")
+        return arguments
+
+
+_JSON_DECODER: Final = msgspec.json.Decoder(Envelope)
+_MSGPACK_DECODER: Final = msgspec.msgpack.Decoder(Envelope)
+_COMPRESSED_DECODERS: Final = {encoding: make_decoder(encoding, _CompressedArguments) for encoding in _EMPTY_MAP}
+_JSON_FIRST_BYTES: Final = frozenset(b"{ \t\r\n")
+_MSGPACK_FIRST_BYTES: Final = frozenset([*range(0x80, 0x90), 0xDE, 0xDF])  # fixmap, map 16, map 32
+
+
+def decode_envelope(payload: bytes | None) -> tuple[Envelope, Encoding]:
+    """Return a payload's envelope and its encoding, or raise `DecodeError`."""
+    if not payload:
+        raise DecodeError(None, "it is empty")
+    try:
+        if payload[0] in _JSON_FIRST_BYTES:
+            return _JSON_DECODER.decode(payload), "json"
+        if payload[0] in _MSGPACK_FIRST_BYTES:
+            return _MSGPACK_DECODER.decode(payload), "msgpack"
+    except Exception as error:
+        raise DecodeError(None, f"invalid envelope: {describe_codec_error(error)}") from error
+    raise DecodeError(None, f"expected a JSON object or a msgpack map, but it starts with {payload[:1]!r}")
+
+
+def decompress_payload(payload: bytes | None) -> bytes | None:
+    """Return a payload with uncompressed arguments, for display. One that cannot be decompressed is returned as is."""
+    try:
+        envelope, encoding = decode_envelope(payload)
+        if payload is None or envelope.compression != "zlib":
+            return payload
+        return replace_arguments(payload, envelope.arguments(encoding), encoding)
+    except (DecodeError, msgspec.DecodeError, UnicodeError):  # `replace_arguments` also decodes unknown keys.
+        return payload
+
+
+_READABLE_FIELDS: Final = frozenset(Envelope.__struct_encode_fields__) - {"args", "headers"}
+
+
+def encrypt_payload(keyring: Keyring, payload: bytes, *, is_repeatable: bool = False) -> bytes:
+    """Encrypt the arguments, headers and unknown keys of an envelope, or all of another payload. See `Keyring.seal`."""
+    try:
+        envelope, encoding = decode_envelope(payload)
+        fields: dict[str, object] = {**split_map(encoding, payload)}
+    except (DecodeError, msgspec.DecodeError, UnicodeError):
+        return keyring.encrypt(payload, is_repeatable=is_repeatable)
+    if envelope.encrypted is not None:
+        return payload
+    private = {name: value for name, value in fields.items() if name not in _READABLE_FIELDS}
+    ciphertext = keyring.seal(encode(encoding, private), envelope.task.encode(), is_repeatable=is_repeatable)
+    # The fields keep their order, because the server looks for tags at the start and for a workflow at the end.
+    own = {name: text for name, text in (envelope.headers or {}).items() if name in _READABLE_HEADERS}
+    readable = {**dict.fromkeys(private), "headers": own or None}
+    items = [(name, readable.get(name, value)) for name, value in fields.items()]
+    items.insert(1 if items[0][0] == TAGS_FIELD else 0, ("encrypted", ciphertext))
+    return encode(encoding, dict(items))
+
+
+def decrypt_payload(keyring: Keyring, payload: bytes) -> bytes:
+    """Reverse `encrypt_payload` as far as the keys allow. Headers that were added without the key are kept."""
+    if payload.find(b"encrypted") < 0:
+        return payload
+    try:
+        envelope, encoding = decode_envelope(payload)
+        fields: dict[str, object] = {**split_map(encoding, payload)}
+    except (DecodeError, msgspec.DecodeError, UnicodeError):
+        return keyring.decrypt(payload)
+    if envelope.encrypted is None:
+        return payload
+    if isinstance(opened := keyring.open(envelope.encrypted, envelope.task.encode()), str):
+        return encode(encoding, {**fields, "encrypted": opened})
+    del fields["encrypted"]
+    payload = encode(encoding, {**fields, **split_map(encoding, opened)})
+    if envelope.headers:
+        return replace_headers(payload, {**(decode_envelope(payload)[0].headers or {}), **envelope.headers}, encoding)
+    return payload
+
+
+def find_undecrypted(payload: bytes | None) -> DecodeError | None:
+    """Return why `decrypt_payload` has left a payload encrypted, if it has."""
+    if payload is None or payload.find(b"encrypted") < 0:
+        return None
+    if is_encrypted(payload):
+        return undecrypted_error(None, payload.removeprefix(MARKER).decode(errors="replace"), "payload")
+    try:
+        envelope = decode_envelope(payload)[0]
+    except DecodeError:
+        return None
+    return None if envelope.encrypted is None else undecrypted_error(envelope.task, envelope.encrypted, "payload")
+
+
+def replace_arguments(payload: bytes, arguments: bytes | Raw, encoding: Encoding) -> bytes:
+    """Return a valid envelope with other, uncompressed arguments. Unknown keys are preserved."""
+    fields = split_map(encoding, payload)
+    fields.pop("compression", None)
+    fields["args"] = Raw(arguments)
+    return encode(encoding, fields)
+
+
+def replace_headers(payload: bytes, headers: Mapping[str, str], encoding: Encoding) -> bytes:
+    """Return a valid envelope with other headers. Unknown keys are preserved."""
+    return encode(encoding, {**split_map(encoding, payload), "headers": headers})
+
+
+def replace_secrets(payload: bytes, paths: Sequence[str]) -> bytes:
+    """Return a valid envelope that lists other secret arguments. Unknown keys are preserved."""
+    encoding = decode_envelope(payload)[1]
+    return encode(encoding, {**split_map(encoding, payload), "secrets": paths})
+
+
+def copy_payload(payload: bytes, *, tags: Sequence[str], headers: Mapping[str, str]) -> bytes:
+    """Return a valid envelope for a new job that is due now, never expires, and counts as enqueued by name."""
+    encoding = decode_envelope(payload)[1]
+    replaced = (TAGS_FIELD, "expires_at", "expires_in_ms", "delay_ms", "due_at")
+    kept = {name: value for name, value in split_map(encoding, payload).items() if name not in replaced}
+    return encode(encoding, {TAGS_FIELD: " ".join(tags), **kept, "headers": headers, "by_name": True})
+
+
+def peek_node_link(payload: bytes | None) -> NodeLink | None:
+    """Return the workflow that a job belongs to, if any."""
+    # The search saves decoding most payloads twice, which takes 14 us for 10 kB of structured arguments.
+    if payload is None or payload.find(b"workflow") < 0:  # `in` is three times slower on bytes.
+        return None
+    try:
+        return decode_envelope(payload)[0].workflow
+    except DecodeError:
+        return None
+
+
+def peek_task_name(payload: bytes | None) -> str | None:
+    """Return the task name in a payload, or None if the payload is not an envelope."""
+    try:
+        return decode_envelope(payload)[0].task
+    except DecodeError:
+        return None
+
+
+def check_task(payload: bytes | None, job_id: JobId, names: Sequence[str]) -> None:
+    """Raise `ValidationError` unless the payload is raw or for the task with this name and aliases."""
+    actual_task = peek_task_name(payload)
+    if actual_task is not None and actual_task not in names:
+        raise task_mismatch_error(str(job_id), names[0], actual_task)
+
+
+class EnvelopeWriter:
+    """Wraps the encoded arguments of one task in envelopes."""
+
+    __slots__ = ("_encoding", "_fields", "_prefix", "_suffix")
+
+    def __init__(
+        self,
+        task: str,
+        version: int,
+        encoding: Encoding,
+        *,
+        by_name: bool = False,
+        compression: Compression | None = None,
+    ) -> None:
+        self._encoding = encoding
+        self._fields: dict[str, object] = {"task": task} if version == 1 else {"task": task, "v": version}
+        if by_name:
+            self._fields["by_name"] = True
+        if compression is not None:  # Only labels the arguments, which the caller compresses.
+            self._fields["compression"] = compression
+        # Precompute the bytes around the arguments, so that the common case is a concatenation.
+        placeholder = encode(encoding, None)
+        self._prefix, self._suffix = encode(encoding, {**self._fields, "args": None}).rsplit(placeholder, 1)
+
+    def write(self, arguments: bytes) -> bytes:
+        """Return an envelope without optional fields."""
+        return b"%b%b%b" % (self._prefix, arguments, self._suffix)
+
+    def write_with_options(
+        self,
+        arguments: bytes,
+        *,
+        expires_at: int | None = None,
+        expires_in_ms: int | None = None,
+        timeout_ms: int | None = None,
+        grace_ms: int | None = None,
+        max_attempts: int | None = None,
+        priority: int = 0,
+        delay_ms: int | None = None,
+        due_at: int | None = None,
+        headers: Mapping[str, str] | None = None,
+        workflow: NodeLink | None = None,
+        tags: Sequence[str] = (),
+        secrets: Sequence[str] = (),
+    ) -> bytes:
+        """Return an envelope that includes the optional fields that are set."""
+        optional = {
+            "expires_at": expires_at,
+            "expires_in_ms": expires_in_ms,
+            "timeout_ms": timeout_ms,
+            "grace_ms": grace_ms,
+            "max_attempts": max_attempts,
+            "priority": priority or None,
+            "delay_ms": delay_ms,
+            "due_at": due_at,
+            "headers": dict(headers) if headers else None,
+            "secrets": secrets or None,
+            "workflow": workflow,
+        }
+        present = {key: value for key, value in optional.items() if value is not None}
+        first = {TAGS_FIELD: " ".join(tags)} if tags else {}
+        return encode(self._encoding, {**first, **self._fields, "args": Raw(arguments), **present})
+
+
+class CompressingWriter(EnvelopeWriter):
+    """An `EnvelopeWriter` that compresses large arguments if that makes them smaller."""
+
+    __slots__ = ("_compressed",)
+
+    def __init__(self, task: str, version: int, encoding: Encoding, *, by_name: bool = False) -> None:
+        super().__init__(task, version, encoding, by_name=by_name)
+        self._compressed = EnvelopeWriter(task, version, encoding, by_name=by_name, compression="zlib")
+
+    def write(self, arguments: bytes) -> bytes:
+        """Return an envelope without optional fields."""
+        compressed = self._compress(arguments)
+        return super().write(arguments) if compressed is None else self._compressed.write(compressed)
+
+    def write_with_options(self, arguments: bytes, **options: Any) -> bytes:
+        """Return an envelope that includes the optional fields that are set."""
+        if (compressed := self._compress(arguments)) is None:
+            return super().write_with_options(arguments, **options)
+        return self._compressed.write_with_options(compressed, **options)
+
+    def _compress(self, arguments: bytes) -> bytes | None:
+        # Arguments that a worker would refuse to decompress are left to the payload size limit.
+        if not _MIN_COMPRESSED_BYTES <= len(arguments) <= _MAX_DECOMPRESSED_BYTES:
+            return None
+        value = _CompressedValue(zlib.compress(arguments, _ZLIB_LEVEL))
+        compressed = encode(self._encoding, _CompressedArguments(value))
+        return compressed if len(compressed) + len(',"compression":"zlib"') < len(arguments) else None

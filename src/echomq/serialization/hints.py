@@ -1,0 +1,357 @@
+"""Resolve, adapt and validate type annotations, and use them to improve msgspec's error messages.
+
+Supported types are those that msgspec knows, plus pydantic models, paths, job ids, subclasses of scalars, `Iterable`,
+arbitrary unions and the types that the application registers.
+"""
+
+import collections.abc
+import inspect
+import re
+import types
+import typing
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from decimal import Decimal
+from functools import reduce
+from operator import or_
+from pathlib import Path, PurePath
+from typing import Annotated, Any, Final, ParamSpec, TypeVar, TypeVarTuple
+from uuid import UUID
+
+import msgspec
+from msgspec.inspect import (
+    AnyType,
+    CustomType,
+    DataclassType,
+    DecimalType,
+    DictType,
+    FloatType,
+    FrozenSetType,
+    IntType,
+    Metadata,
+    NamedTupleType,
+    SetType,
+    StrType,
+    StructType,
+    TupleType,
+    Type,
+    TypedDictType,
+    UnionType,
+    UUIDType,
+    VarTupleType,
+    type_info,
+)
+
+from echomq._utils.introspection import get_annotations
+from echomq.protocol.ids import JobId
+from echomq.serialization.codecs import type_name
+from echomq.serialization.models import is_pydantic_constraint, is_pydantic_model
+from echomq.serialization.tags import TypeRegistry
+
+_NUMBER_TYPES: Final = {IntType: int, FloatType: float, DecimalType: Decimal, UUIDType: UUID}
+_MAX_TYPES: Final = 10_000
+_RECORD_TYPES: Final = (StructType, DataclassType, TypedDictType)
+# Platform-specific classes such as WindowsPath might not be usable on the worker.
+_EXTRA_CLASSES: Final = (object, Path, PurePath, JobId)
+# Linters move these imports under `if TYPE_CHECKING`.
+_STANDARD_NAMES: Final = {
+    name: getattr(module, name) for module in (typing, collections.abc) for name in module.__all__
+}
+
+# Parts of msgspec's messages, such as "Expected `object`, got `str` - at `$.order.items[0]`".
+_OBJECT_ERROR: Final = re.compile(
+    r"(?:Expected `(?:[\w| ]+\| )?|)(?P<word>object|Object)\b.*?(?: - at `\$(?P<path>.*)`)?"
+)
+_ACTUAL_TYPE: Final = re.compile(r", got `\w+`$")
+_PATH_SEGMENT: Final = re.compile(r"\.(\w+)|\[")
+
+
+class UnresolvedHintError(Exception):
+    """An annotation refers to an undefined name. `parameter` is "return" for the return annotation."""
+
+    def __init__(self, parameter: str, name: str) -> None:
+        super().__init__(
+            f"refers to {name}, which is not defined at runtime. Import or define it at module level, outside"
+            " `if TYPE_CHECKING`."
+        )
+        self.parameter = parameter
+
+
+class UnsupportedHintError(Exception):
+    """An annotation cannot be used in a task. `parameter` is "return" for the return annotation."""
+
+    def __init__(self, parameter: str, reason: str) -> None:
+        super().__init__(reason)
+        self.parameter = parameter
+
+
+class UnregisteredTypeError(UnsupportedHintError):
+    """An annotation has a type that cannot be serialized unless the application registers it."""
+
+
+class OneOf(type):
+    """Stands in for a union or a registered class that msgspec cannot decode, so that it calls the decode hook."""
+
+    members: tuple[Any, ...]
+
+    def __instancecheck__(cls, instance: object) -> bool:
+        return True  # msgspec checks the hook's result against the class.
+
+
+class _Undefined(type):
+    """Stands in for a name that is not defined at runtime, in any expression that an annotation can contain."""
+
+    def __getattr__(cls, name: str) -> "_Undefined":
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return cls
+
+    def __getitem__(cls, _: object) -> "_Undefined":
+        return cls
+
+    def __call__(cls, *_args: object, **_kwargs: object) -> "_Undefined":
+        return cls
+
+
+def resolve_hints(
+    function: Callable[..., object], names: Iterable[str], fallbacks: Mapping[str, object] | None = None
+) -> dict[str, object]:
+    """Evaluate the annotations of the named parameters.
+
+    Args:
+        function: The annotated function, which may be decorated.
+        names: The parameters, and "return" for the return annotation.
+        fallbacks: Values for names that the function's module does not define. If this is given, any other undefined
+            name is accepted too, and `adapt_hint` treats it as `Any`.
+
+    Raises:
+        UnresolvedHintError: An annotation refers to a name that is not defined, or not defined yet.
+        UnsupportedHintError: An annotation is malformed.
+    """
+    inner = inspect.unwrap(function)
+    namespace = getattr(inner, "__globals__", {})
+    annotations = get_annotations(inner)
+    return {name: resolve_hint(name, annotations[name], namespace, fallbacks) for name in names if name in annotations}
+
+
+def returns_none(function: Callable[..., object]) -> bool:
+    """Return whether the function is annotated `-> None`. False if the annotation is missing or unresolved."""
+    try:
+        return resolve_hints(function, ["return"]).get("return") is types.NoneType
+    except (UnresolvedHintError, UnsupportedHintError):
+        return False
+
+
+def adapt_hint(hint: Any, registry: TypeRegistry) -> Any:
+    """Rewrite the parts of an annotation that msgspec does not support. The fields of classes are not rewritten."""
+    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+    if isinstance(hint, _Undefined):
+        return Any
+    if registry.find(origin or hint) is not None:
+        return _one_of(hint)
+    if hint is Iterable or origin is Iterable:
+        return list[adapt_hint(arguments[0], registry)] if arguments else list  # type: ignore[misc]  # built at runtime
+    if origin is Annotated:
+        return Annotated[(adapt_hint(arguments[0], registry), *arguments[1:])]
+    if origin is None or origin is typing.Literal or not arguments:
+        return hint
+    adapted = tuple(adapt_hint(argument, registry) for argument in arguments)
+    if origin not in (typing.Union, types.UnionType):
+        return hint if adapted == arguments else origin[adapted]
+    if Any in adapted:
+        return Any
+    union = typing.Union[adapted]  # type: ignore[valid-type]  # noqa: UP007 - built at runtime
+    try:
+        msgspec.json.Decoder(union)
+    except TypeError:  # msgspec only accepts members that have distinct JSON types.
+        return _one_of(*adapted)
+    return union
+
+
+def check_hint(parameter: str, hint: object, registry: TypeRegistry) -> None:
+    """Check that a type, including its nested fields, can be serialized.
+
+    Raises:
+        UnsupportedHintError: It cannot be serialized.
+        UnresolvedHintError: A nested class has an unresolved forward reference.
+    """
+    prefix = f"has type {format_hint(hint)}"
+    for part in _walk_hint(hint):
+        if isinstance(part, TypeVar | ParamSpec | TypeVarTuple):
+            raise UnsupportedHintError(parameter, f"{prefix}, but {part} is a type variable. Use a concrete type.")
+        if is_pydantic_constraint(part):
+            raise UnsupportedHintError(
+                parameter,
+                f"{prefix}, but the pydantic constraint {part!r} would not be enforced. Use `msgspec.Meta` or a"
+                " pydantic model.",
+            )
+    try:
+        unsupported = next(_find_unsupported(adapt_hint(hint, registry), registry), None)
+    except NameError as error:
+        raise UnresolvedHintError(parameter, error.name or str(error)) from None
+    except Exception as error:
+        raise UnregisteredTypeError(parameter, f"{prefix}: {error}") from error
+    if unsupported is not None:
+        subject = "which" if unsupported is hint else f"and {format_hint(unsupported)}"
+        raise UnregisteredTypeError(
+            parameter,
+            f"{prefix}, {subject} cannot be serialized. Use an id or a dataclass instead, or register the type with"
+            " `app.register_type`.",
+        )
+
+
+def walk_types(root: Type) -> Iterator[Type]:
+    """Yield a type and every type nested in it. Recursive types are visited once."""
+    seen: set[int] = set()
+    stack: list[Any] = [root]
+    while stack and len(seen) < _MAX_TYPES:
+        node = stack.pop()
+        if isinstance(node, tuple):
+            stack.extend(node)
+        elif isinstance(node, msgspec.Struct) and id(node) not in seen:
+            seen.add(id(node))
+            if isinstance(node, Type):
+                yield node
+            stack.extend(getattr(node, name) for name in node.__struct_fields__)
+
+
+def find_key_hints(hint: object) -> Iterator[tuple[Any, bool]]:
+    """Yield the key type of each set and dict in an annotation unless it is `str`, and whether it is a dict."""
+    for part in walk_types(type_info(hint)):
+        if isinstance(part, CustomType) and isinstance(part.cls, OneOf):
+            for member in part.cls.members:
+                yield from find_key_hints(member)
+        elif isinstance(part, SetType | FrozenSetType) and not isinstance(part.item_type, StrType):
+            yield _to_key_hint(part.item_type), False
+        elif isinstance(part, DictType) and not isinstance(part.key_type, StrType | AnyType):
+            yield _to_key_hint(part.key_type), True
+
+
+def _to_key_hint(part: Type) -> Any:
+    """Return an annotation whose values collide if those of this type do."""
+    generic: Any = frozenset if isinstance(part, FrozenSetType) else tuple
+    match part:
+        case Metadata():
+            return _to_key_hint(part.type)
+        case UnionType():
+            return reduce(or_, map(_to_key_hint, part.types))
+        case TupleType():
+            return generic[tuple(map(_to_key_hint, part.item_types))]
+        case VarTupleType():
+            return generic[_to_key_hint(part.item_type), ...]
+        case FrozenSetType():
+            return generic[_to_key_hint(part.item_type)]
+    return getattr(part, "cls", None) or _NUMBER_TYPES.get(type(part), Any)
+
+
+def is_undefined(hint: object) -> bool:
+    """Return whether a resolved annotation stands for a name that is not defined at runtime."""
+    return isinstance(hint, _Undefined)
+
+
+def format_hint(hint: object) -> str:
+    """Format a type as it would appear in source code, qualified with its module."""
+    if hint is types.NoneType:
+        return "None"
+    if isinstance(hint, OneOf):
+        return " | ".join(map(format_hint, hint.members))
+    if isinstance(hint, type) and not typing.get_args(hint):
+        return hint.__qualname__ if hint.__module__ == "builtins" else f"{hint.__module__}.{hint.__qualname__}"
+    return str(hint)
+
+
+def name_expected_class(message: str, hint: object) -> str:
+    """Replace "object" in a msgspec error with the class that `hint` expects at the error's path."""
+    match = _OBJECT_ERROR.fullmatch(message)
+    if match is None:
+        return message
+    candidates = _types_at(type_info(hint), match["path"] or "")
+    names = [info.cls.__name__ for info in candidates if isinstance(info, _RECORD_TYPES)]
+    if not names:
+        return message
+    start, end = match.span("word")
+    return f"{message[:start]}{' | '.join(dict.fromkeys(names))}{message[end:]}"
+
+
+def name_actual_class(message: str, value: object) -> str:
+    """Replace the JSON type after "got" with the Python type of the value."""
+    return _ACTUAL_TYPE.sub(lambda _: f", got `{type_name(value)}`", message)
+
+
+def _one_of(*members: object) -> OneOf:
+    return OneOf("OneOf", (), {"members": members})
+
+
+def _find_unsupported(hint: object, registry: TypeRegistry) -> Iterator[object]:
+    for nested in walk_types(type_info(hint)):
+        if not isinstance(nested, CustomType) or registry.find(cls := nested.cls) is not None:
+            continue
+        if isinstance(cls, OneOf):
+            for member in cls.members:
+                if registry.find(typing.get_origin(member) or member) is None:
+                    yield from _find_unsupported(member, registry)
+        elif not (cls in _EXTRA_CLASSES or is_pydantic_model(cls) or issubclass(cls, str | int | float)):
+            yield cls
+
+
+def resolve_hint(
+    parameter: str, hint: object, namespace: dict[str, object], fallbacks: Mapping[str, object] | None
+) -> Any:
+    """Evaluate one annotation in a module's namespace. See `resolve_hints`."""
+    if type(hint) is type:
+        return hint
+    # Resolve one annotation at a time so that the error can name the parameter.
+    holder = types.SimpleNamespace(__annotations__={parameter: hint})
+    missing: dict[str, object] = {}
+    while True:
+        try:
+            return typing.get_type_hints(holder, namespace, missing, include_extras=True)[parameter]
+        except NameError as error:
+            name = error.name
+            if fallbacks is None or name is None or name in missing:
+                raise UnresolvedHintError(parameter, name or str(error)) from None
+            missing[name] = fallbacks.get(name) or _STANDARD_NAMES.get(name) or _Undefined(name, (), {})
+        except Exception as error:
+            problem = f"has an invalid annotation ({type(error).__name__}: {error})"
+            raise UnsupportedHintError(parameter, problem) from error
+
+
+def _walk_hint(hint: object) -> Iterator[object]:
+    """Yield an annotation and, recursively, its type arguments."""
+    stack = [hint]
+    while stack:
+        part = stack.pop()
+        yield part
+        if typing.get_origin(part) is not typing.Literal:
+            stack.extend(part if isinstance(part, list) else typing.get_args(part))
+
+
+def _types_at(root: Type, path: str) -> list[Type]:
+    """Return the types that are allowed at a path such as `.items[0]`."""
+    candidates = list(_flatten_unions([root]))
+    for segment in _PATH_SEGMENT.finditer(path):
+        candidates = list(_flatten_unions(_child_types(candidates, segment[1])))
+    return candidates
+
+
+def _flatten_unions(infos: Iterable[Type]) -> Iterator[Type]:
+    for info in infos:
+        if isinstance(info, UnionType):
+            yield from _flatten_unions(info.types)
+        else:
+            yield info
+
+
+def _child_types(parents: Iterable[Type], field_name: str | None) -> Iterator[Type]:
+    """Yield the types of the named field, or the item types if `field_name` is None."""
+    for parent in parents:
+        if field_name is not None:
+            fields: Any = getattr(parent, "fields", ())
+            yield from (field.type for field in fields if field.encode_name == field_name)
+        elif isinstance(parent, TupleType):
+            yield from parent.item_types
+        elif isinstance(parent, NamedTupleType):
+            yield from (field.type for field in parent.fields)
+        elif isinstance(parent, DictType):
+            yield parent.value_type
+        elif hasattr(parent, "item_type"):
+            yield parent.item_type

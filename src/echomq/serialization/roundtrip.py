@@ -1,0 +1,172 @@
+"""Detect values that serialization would silently change.
+
+`==` alone is too strict for this: it fails for NaN, for datetimes in a DST fold, for classes without `__eq__`, and for
+a tuple that is decoded as the annotated list. It also cannot report where two values differ.
+"""
+
+import math
+from collections.abc import Callable, Iterable
+from dataclasses import fields, is_dataclass
+from datetime import datetime, time
+from decimal import Decimal
+from enum import Enum
+from functools import cache
+from typing import Any, Final
+from zoneinfo import ZoneInfo
+
+import msgspec
+from msgspec import Struct
+
+from echomq.serialization.codecs import SCALAR_TYPES, InvalidValueError, type_name
+from echomq.serialization.models import is_pydantic_model
+
+_SEQUENCES: Final = (list, tuple)
+
+
+def check_equivalent(
+    original: object,
+    decoded: object,
+    *,
+    find_type: Callable[[type], object],
+    dicts_as_records: bool = False,
+    exact_sequences: bool = False,
+    skip_root: bool = False,
+) -> None:
+    """Raise `InvalidValueError` for the first difference between a value and its decoded copy.
+
+    `RecursionError` and exceptions from a custom `__eq__` propagate.
+
+    Args:
+        original: The value that was serialized.
+        decoded: What the reader would receive.
+        find_type: Returns the registration of a class, if any. A value with its own encoder only has to keep its class.
+        dicts_as_records: Accept a dict that is decoded as a dataclass or model with the same fields.
+        exact_sequences: Reject a tuple that is decoded as a list, and the reverse.
+        skip_root: Compare the contents of `original` even if its class is registered.
+    """
+    comparison = _Comparison(find_type, dicts_as_records, exact_sequences)
+    (comparison.check_contents if skip_root else comparison.check)(original, decoded)
+
+
+def field_names(value: Any) -> Iterable[str] | None:
+    """Return the field names of a Struct, dataclass, pydantic or attrs instance, and None for anything else."""
+    cls: Any = type(value)
+    if issubclass(cls, msgspec.Struct):
+        return tuple(cls.__struct_fields__)
+    if is_dataclass(cls):
+        return [field.name for field in fields(cls)]
+    if is_pydantic_model(cls):
+        return [*cls.model_fields, *(value.__pydantic_extra__ or ()), *(value.__pydantic_private__ or ())]
+    return [attribute.name for attribute in getattr(cls, "__attrs_attrs__", ())] or None
+
+
+@cache
+def has_partial_equality(cls: Any) -> bool:
+    """Return whether `==` may ignore fields of a record class, as with `compare=False` or a handwritten `__eq__`."""
+    if is_dataclass(cls):
+        is_compared = [field.compare for field in fields(cls)]
+    elif hasattr(cls, "__attrs_attrs__"):
+        is_compared = [attribute.eq for attribute in cls.__attrs_attrs__]
+    elif issubclass(cls, msgspec.Struct):
+        is_compared = []
+    else:
+        return False
+    code = getattr(cls.__eq__, "__code__", None)
+    return not all(is_compared) or (code is not None and not code.co_filename.startswith("<"))  # Not generated.
+
+
+class _Comparison(Struct, frozen=True):
+    find_type: Callable[[type], object]
+    dicts_as_records: bool
+    exact_sequences: bool
+
+    def check(self, original: Any, decoded: Any) -> None:
+        custom = self.find_type(type(original))
+        if custom is None or getattr(custom, "encode", None) is None:
+            self.check_contents(original, decoded)
+        elif type(original) is not type(decoded):
+            raise InvalidValueError(f"{type_name(original)} would be decoded as {type_name(decoded)}")
+
+    def check_contents(self, original: Any, decoded: Any) -> None:
+        same_type = type(original) is type(decoded)
+        are_sequences = isinstance(original, _SEQUENCES) and isinstance(decoded, _SEQUENCES)
+        must_keep_type = are_sequences and (self.exact_sequences or hasattr(original, "_fields"))
+        if are_sequences and (same_type or not must_keep_type):
+            if len(original) != len(decoded):
+                raise InvalidValueError(f"{len(original)} items would be decoded as {len(decoded)}")
+            self._check_items(zip(range(len(original)), original, decoded, strict=True), "[{}]")
+        elif isinstance(original, dict) and isinstance(decoded, dict):
+            self._check_dicts(original, decoded)
+        elif same_type and (names := field_names(original)) is not None:
+            pairs = ((name, getattr(original, name, None), getattr(decoded, name, None)) for name in names)
+            self._check_items(pairs, ".{}")
+            if is_pydantic_model(type(original)) and original.model_fields_set != decoded.model_fields_set:
+                raise InvalidValueError(f"{type_name(original)} would not remember which of its fields were set")
+        elif self.dicts_as_records and isinstance(original, dict) and (names := field_names(decoded)) is not None:
+            self._check_dicts(original, {name: getattr(decoded, name) for name in names if name in original})
+        elif are_sequences or not _is_equal(original, decoded):
+            changed = f"{type_name(original)} changes when serialized"
+            raise InvalidValueError(changed if same_type else _describe_conversion(original, decoded))
+
+    def _check_dicts(self, original: dict[Any, Any], decoded: dict[Any, Any]) -> None:
+        for key in original:
+            if key not in decoded:
+                raise InvalidValueError(f"key {key!r:.50} would be changed or dropped")
+        if len(original) != len(decoded):
+            raise InvalidValueError(f"{len(original)} keys would be decoded as {len(decoded)}")
+        self._check_items(((key, value, decoded[key]) for key, value in original.items()), "[{!r:.50}]")
+
+    def _check_items(self, pairs: Iterable[tuple[object, object, object]], step: str) -> None:
+        for key, original, decoded in pairs:
+            if type(original) in SCALAR_TYPES and type(original) is type(decoded) and original == decoded:
+                continue
+            try:
+                self.check(original, decoded)
+            except InvalidValueError as error:
+                error.path = step.format(key) + error.path
+                raise
+
+
+def _describe_conversion(original: object, decoded: object) -> str:
+    message = f"{type_name(original)} would be decoded as {type_name(decoded)}"
+    if isinstance(original, dict) and field_names(decoded) is not None:
+        return f"{message}; pass `{type_name(decoded)}(...)` instead"
+    if isinstance(original, Enum) or field_names(original) is not None or hasattr(original, "_fields"):
+        name = type_name(original)
+        return f"{message}. Annotate it as `{name}`, or call `app.register_type({name})`"
+    if type(original) is str:
+        return f"{message}. Convert it to {type_name(decoded)} first"
+    return message
+
+
+def _is_equal(original: Any, decoded: Any) -> bool:
+    if (
+        isinstance(original, time)
+        and isinstance(decoded, time)
+        and (original.tzinfo is None) != (decoded.tzinfo is None)
+    ):
+        return False
+    if isinstance(original, datetime | time) and _zone_key(original) != _zone_key(decoded):
+        return False
+    if isinstance(original, Decimal) and isinstance(decoded, float):
+        return False  # Otherwise 0.5 would be accepted and 0.1 rejected.
+    if original == decoded:
+        return True
+    if isinstance(decoded, float) and math.isnan(decoded):
+        return bool(original != original)
+    if isinstance(original, Decimal) and isinstance(decoded, Decimal):
+        return original.is_nan() and decoded.is_nan()
+    return isinstance(original, datetime) and isinstance(decoded, datetime) and _is_same_utc_time(original, decoded)
+
+
+def _zone_key(value: object) -> str | None:
+    zone = getattr(value, "tzinfo", None)
+    return zone.key if isinstance(zone, ZoneInfo) else None
+
+
+def _is_same_utc_time(first: datetime, second: datetime) -> bool:
+    # During a DST fold, datetimes in different zones never compare equal.
+    first_offset, second_offset = first.utcoffset(), second.utcoffset()
+    if first_offset is None or second_offset is None:
+        return False
+    return first.replace(tzinfo=None) - first_offset == second.replace(tzinfo=None) - second_offset

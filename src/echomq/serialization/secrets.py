@@ -1,0 +1,180 @@
+"""`Secret`: find the parameters that are declared secret, and their values in a job.
+
+The CLI has no task definitions, so the envelope lists the paths of those values in the stored arguments.
+"""
+
+import inspect
+import re
+import sys
+import typing
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from inspect import Parameter
+from typing import Annotated, Any, Final, TypeAlias, TypeVar
+
+import msgspec
+
+from echomq._utils.introspection import get_annotations, get_signature
+from echomq._utils.redaction import ALL_ARGUMENTS, Redactor, SecretValues, select_secrets
+from echomq.errors import DecodeError, InvalidOptionError
+from echomq.serialization.envelope import MAX_DISPLAYED_BYTES, decode_envelope, peek_task_name
+from echomq.serialization.hints import UnsupportedHintError, is_undefined, resolve_hint
+from echomq.serialization.models import is_pydantic_model
+from echomq.serialization.roundtrip import field_names
+from echomq.serialization.values import decode_stored_arguments
+
+T = TypeVar("T")
+
+
+class _SecretMarker:
+    pass
+
+
+Secret: TypeAlias = Annotated[T, _SecretMarker]
+"""Declares that an argument of a task must not be shown. Type checkers and the task see `Secret[str]` as `str`.
+
+An argument is hidden as a whole if `Secret` occurs anywhere in its type, including the fields of a class.
+
+Example:
+    ```py
+    @app.task
+    def unlock(card_id: int, code: Secret[str]) -> None: ...
+    ```
+"""
+
+NOT_A_PARAMETER: Final = "contains a `Secret`, but only the arguments of a task can be hidden. Use the secret's id."
+
+_IN_SOURCE: Final = re.compile(r"\bSecret\[")
+_MAX_TYPES: Final = 10_000
+
+
+def is_secret(hint: object) -> bool:
+    """Return whether an annotation is itself a `Secret[...]`."""
+    return typing.get_origin(hint) is Annotated and any(item is _SecretMarker for item in typing.get_args(hint))
+
+
+def has_secret(hint: object) -> bool:
+    """Return whether `Secret` occurs anywhere in a resolved annotation."""
+    return any(map(is_secret, _walk(hint)))
+
+
+def find_secret_parameters(
+    function: Callable[..., object], skipped: Sequence[str] = (), *, with_wrappers: bool = True
+) -> frozenset[str]:
+    """Return the parameters whose type contains a `Secret`, or a wrapper such as pydantic's `SecretStr`."""
+    inner, names = inspect.unwrap(function), get_signature(function).parameters
+    return frozenset(
+        name
+        for name, annotation in get_annotations(inner).items()
+        if name in names
+        and name not in skipped
+        and any(
+            is_secret(part) or (with_wrappers and _is_wrapper(part))
+            for part in _walk(_resolve(annotation, getattr(inner, "__globals__", {})))
+        )
+    )
+
+
+def check_registered_class(cls: object) -> None:
+    """Raise `InvalidOptionError` for a class whose secret could be passed where no annotation declares it."""
+    if has_secret(cls):
+        hint = "A registered class can be passed without an annotation. Use `Secret[...]` on the parameter instead."
+        raise InvalidOptionError("cls", cls, "a class without `Secret` fields", hint=hint)
+
+
+def stored_paths(
+    parameters: Iterable[tuple[str, Any]], secret: frozenset[str], *, args: str = "*", kwargs: str = ""
+) -> tuple[str, ...]:
+    """Return everywhere that the secret ones among these names and kinds can be, given the paths of both containers."""
+    paths = []
+    for position, (name, kind) in enumerate(parameters):
+        if name not in secret:
+            continue
+        if kind is Parameter.VAR_POSITIONAL:
+            paths.append(args)
+        elif kind is Parameter.VAR_KEYWORD:
+            paths.append(kwargs or ALL_ARGUMENTS)
+        if kind in (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY):
+            paths.append(f"{kwargs}.{name}" if kwargs else name)
+        if kind in (Parameter.POSITIONAL_OR_KEYWORD, Parameter.POSITIONAL_ONLY):
+            paths.append(f"{args}.{position}")
+    return tuple(paths)
+
+
+def read_secrets(payload: bytes | None, declared: Sequence[str] = ()) -> tuple[tuple[str, ...], list[object]]:
+    """Return the paths that a payload lists or its task has `declared`, and the values at those paths."""
+    paths, values = tuple(declared), []
+    if payload and (paths or payload.find(b"secrets") >= 0):
+        with suppress(DecodeError, msgspec.MsgspecError, ValueError, RecursionError):
+            envelope, encoding = decode_envelope(payload)
+            if paths := (*paths, *(envelope.secrets or ())):
+                encoded = envelope.arguments(encoding, max_bytes=MAX_DISPLAYED_BYTES)
+                values = [*list_parts(select_secrets(decode_stored_arguments(encoded, encoding), paths))]
+    return paths, values
+
+
+def redactor_for(payload: bytes | None, redactor: Redactor) -> Redactor:
+    """Return a redactor that also hides the declared secrets of the job or schedule with this payload."""
+    find = redactor.find_declared
+    paths, values = read_secrets(payload, find(task) if find and (task := peek_task_name(payload)) else ())
+    return redactor.with_secrets(paths, SecretValues(values)) if paths else redactor
+
+
+def list_parts(value: object) -> Iterator[object]:
+    """Yield the strings, numbers and other single values that a value consists of."""
+    stack: list[Any] = [value]
+    seen: dict[int, object] = {}
+    while stack:
+        if id(part := stack.pop()) in seen:
+            continue
+        seen[id(part)] = part
+        if isinstance(part, Mapping):
+            stack.extend(item for key, item in part.items() if key != "$echomq")
+        elif isinstance(part, list | tuple | set | frozenset):
+            stack.extend(part)
+        elif _is_wrapper(type(part)):
+            stack.append(part.get_secret_value())
+        elif (names := field_names(part)) is not None:
+            stack.extend(getattr(part, name, None) for name in names)
+        else:
+            yield part
+
+
+def _is_wrapper(cls: object) -> bool:
+    return isinstance(cls, type) and not is_undefined(cls) and hasattr(cls, "get_secret_value")
+
+
+def _resolve(annotation: object, namespace: dict[str, object]) -> object:
+    """Resolve an annotation although `Secret`, or the class around it, may only be imported for type checkers."""
+    source = annotation.__forward_arg__ if isinstance(annotation, typing.ForwardRef) else annotation
+    if isinstance(source, str) and _IN_SOURCE.search(source):
+        return Secret[object]
+    try:
+        return resolve_hint("", annotation, namespace, {"Secret": Secret})
+    except UnsupportedHintError:  # Such as `ClassVar[int]`.
+        return annotation
+
+
+def _walk(hint: object) -> Iterator[object]:
+    """Yield an annotation, and those of its type arguments, aliases and fields."""
+    stack: list[Any] = [hint]
+    seen: dict[int, object] = {}
+    while stack and len(seen) < _MAX_TYPES:
+        if id(part := stack.pop()) in seen or typing.get_origin(part) in (typing.Literal, typing.ClassVar):
+            continue
+        seen[id(part)] = part
+        yield part
+        if (origin := typing.get_origin(part)) is not None:
+            stack += (origin, *typing.get_args(part)[: 1 if origin is Annotated else None])
+        elif isinstance(part, typing.NewType):
+            stack.append(part.__supertype__)
+        elif type(part).__name__ == "TypeAliasType":
+            with suppress(NameError):
+                stack.append(part.__value__)
+        elif is_pydantic_model(part) and part.__pydantic_complete__:
+            stack += (field.rebuild_annotation() for field in part.model_fields.values())
+        elif isinstance(part, type):
+            for base in part.__mro__:
+                if base.__module__.partition(".")[0] not in ("builtins", "msgspec", "pydantic", "typing"):
+                    namespace = getattr(sys.modules.get(base.__module__), "__dict__", {})
+                    stack += (_resolve(annotation, namespace) for annotation in get_annotations(base).values())

@@ -1,0 +1,444 @@
+"""Serialize one value according to its annotation, and verify that the reader will get the same value.
+
+Most values take the fast route, on which msgspec writes and reads them directly. If that fails or would change the
+value, it is written with type tags instead. A reader restores the tagged values first and then converts the result to
+the annotated type, so it accepts both forms at every position, whether or not the writer knew the annotation.
+"""
+
+import re
+import typing
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from contextlib import suppress
+from enum import Enum
+from functools import cache, partial
+from itertools import islice
+from pathlib import PurePath
+from types import UnionType
+from typing import Annotated, Any, Final, TypeVar
+
+import msgspec
+from msgspec import UNSET
+from msgspec import inspect as info
+
+from echomq.protocol.ids import JobId
+from echomq.serialization.codecs import (
+    Encoding,
+    InvalidValueError,
+    UnknownNameError,
+    describe_codec_error,
+    get_encoder,
+    make_decoder,
+    reraise_if_from_signal_handler,
+    type_name,
+)
+from echomq.serialization.hashing import KeyChecker, decode_untyped
+from echomq.serialization.hints import (
+    OneOf,
+    adapt_hint,
+    find_key_hints,
+    format_hint,
+    name_expected_class,
+    walk_types,
+)
+from echomq.serialization.models import ModelFields, is_pydantic_model, load_model
+from echomq.serialization.roundtrip import check_equivalent, field_names, has_partial_equality
+from echomq.serialization.tags import UNCHECKED_TAG, Packer, TypeRegistry, find_tag, tagged
+
+T = TypeVar("T")
+
+Warn = Callable[[str, str], None]
+"""Reports a type mismatch, given the name of the parameter, or "return", and the problem."""
+
+_MAX_ITERATED_ITEMS: Final = 1_000_000
+"""Stops an endless generator. The default payload limit is reached long before."""
+
+_MESSAGE_END_LENGTH: Final = 1000
+_ARRAY_ORIGINS: Final = (list, tuple, Sequence, Iterable, Collection)
+_SET_ORIGINS: Final = (set, frozenset, AbstractSet)
+_SCALARS: Final = frozenset({str, int, bool, type(None)})
+_MAPPING_ORIGINS: Final = (dict, Mapping)
+_NOT_ITERATED: Final = (str, bytes, bytearray, memoryview, Mapping, list, tuple, set, frozenset)
+
+# Parts of msgspec's messages, such as "Invalid enum value 'gold' - at `$.plan`".
+_LOCATED_MESSAGE: Final = re.compile(r"(.*?)(?: - at `(key` in `)?\$(.*)`)?", re.DOTALL)
+_UNKNOWN_NAME_MESSAGE: Final = re.compile(r"Invalid (?:enum )?value|Object (?:contains unknown|missing required) field")
+
+
+class RandomizedValueError(InvalidValueError):
+    """Equal values have different encodings, so no key can be derived from them."""
+
+
+class ValueCodec:
+    """Encodes and decodes the values of one annotation. All methods raise `InvalidValueError`.
+
+    Attributes:
+        hint: The annotation in the form that msgspec understands.
+        may_have_slow_keys: Whether msgspec could build a set or dict that `KeyChecker` has to check first.
+    """
+
+    __slots__ = (
+        "_annotation",
+        "_decode_plain",
+        "_decode_untyped",
+        "_dicts_as_records",
+        "_encode",
+        "_has_classes",
+        "_has_custom",
+        "_has_dicts",
+        "_has_iterables",
+        "_is_untyped",
+        "_key_checker",
+        "_needs_inspection",
+        "_packer",
+        "_types",
+        "hint",
+        "may_have_slow_keys",
+    )
+
+    def __init__(
+        self, hint: object, encoding: Encoding, types: TypeRegistry, *, dicts_as_records: bool = False
+    ) -> None:
+        self._annotation = hint
+        self.hint: Any = adapt_hint(hint, types)
+        self._types = types
+        self._dicts_as_records = dicts_as_records
+        self._packer = Packer(types, encoding, _convert)
+        self._encode = get_encoder(encoding)
+        self._decode_untyped = partial(decode_untyped, encoding=encoding)
+        self._decode_plain = make_decoder(encoding, self.hint, decode_hook)
+        parts = list(walk_types(info.type_info(self.hint)))
+        custom = [part.cls for part in parts if isinstance(part, info.CustomType)]
+        self._is_untyped = any(isinstance(part, info.AnyType) for part in parts) or any(
+            cls is object or isinstance(cls, OneOf) for cls in custom
+        )
+        self._has_dicts = any(isinstance(part, info.DictType) for part in parts)
+        # Equality ignores the name of a time zone, and the order of an OrderedDict.
+        is_lossy = self._has_dicts or any(isinstance(part, info.DateTimeType | info.TimeType) for part in parts)
+        classes = [typing.get_origin(part.cls) or part.cls for part in parts if hasattr(part, "cls")]
+        is_lossy = is_lossy or any(isinstance(cls, type) and has_partial_equality(cls) for cls in classes)
+        self._needs_inspection = self._is_untyped or is_lossy or bool(custom)
+        self._key_checker = KeyChecker(find_key_hints(self.hint), encoding, decode_hook)
+        has_any_keys = encoding == "msgpack" and (self._is_untyped or bool(custom))
+        self.may_have_slow_keys = has_any_keys or self._key_checker.has_typed_keys
+        self._has_custom = bool(custom)
+        self._has_classes = bool(classes)
+        self._has_iterables = bool(custom) or any(
+            isinstance(part, info.CollectionType | info.TupleType | info.DictType) for part in parts
+        )
+
+    @property
+    def may_need_tags(self) -> bool:
+        """Whether `needs_tags` can be true for some value, now or once another class is registered."""
+        return self._needs_inspection or self._has_classes
+
+    @property
+    def accepts_objects(self) -> bool:
+        """Whether msgspec could mistake a tagged value for a dict or record instead of rejecting it."""
+        return self._is_untyped or self._has_classes or self._has_dicts
+
+    def may_use_custom_encoder(self, encoded: bytes) -> bool:
+        """Return whether a registered type or a model's serializer may have written a value in this data."""
+        return self._has_custom or (bool(self._types.by_class) and find_tag(encoded) is not None)
+
+    def needs_tags(self, value: object) -> bool:
+        """Return whether a value must be tagged even if its untagged form decodes to an equal value."""
+        is_inspected = self._needs_inspection or (self._has_classes and bool(self._types.by_class))
+        return is_inspected and self._packer.needs_tags(value)
+
+    def encode(self, value: object, *, with_tags: bool = False) -> bytes:
+        """Serialize a value, and decode it once to verify that nothing is lost.
+
+        `with_tags` writes the tags that this annotation makes redundant, for a reader that has another one.
+        """
+        try:
+            if self._has_iterables:
+                value = self._collect(value, self._annotation)
+            if with_tags:
+                try:
+                    return self._encode_tagged(value)
+                except Exception as error:  # A few types, such as `msgspec.Raw`, only have the plain form.
+                    reraise_if_from_signal_handler(error)
+            encoded = None if self.needs_tags(value) else self._encode_plain(value)
+            return self._encode_tagged(value) if encoded is None else encoded
+        except Exception as error:
+            raise self._translate(error) from _root_cause(error)
+
+    def encode_unchecked(self, value: object) -> bytes:
+        """Serialize a value with type tags, leaving it to `decode` to validate it."""
+        try:
+            return self._encode(self._packer.pack(value))
+        except Exception as error:
+            raise self._translate(error) from _root_cause(error)
+
+    def decode(self, encoded: bytes | msgspec.Raw) -> Any:
+        """Deserialize and validate a value. Raises `UnknownNameError` if another release may accept it."""
+        try:
+            return self._decode(encoded)
+        except Exception as error:
+            raise self._translate(error) from _root_cause(error)
+
+    def canonicalize(self, value: Any) -> bytes:
+        """Return bytes that identify a decoded value, whatever the order of its dicts and sets.
+
+        Raises:
+            RandomizedValueError: The encoder of a registered type returns something else each time.
+        """
+        encoded_types: set[str] = set()
+        canonical = self._canonicalize(value, encoded_types)
+        if encoded_types and canonical != self._canonicalize(value, encoded_types):
+            raise RandomizedValueError(f"{' or '.join(sorted(encoded_types))} is encoded differently each time")
+        return canonical
+
+    def _canonicalize(self, value: Any, encoded_types: set[str]) -> bytes:
+        def canonicalize(part: object) -> bytes:
+            return self._canonicalize(part, encoded_types)
+
+        custom = self._types.find(type(value))
+        if custom is not None and custom.encode is not None:
+            encoded_types.add(custom.name)
+            kind, parts = custom.name, [canonicalize(custom.encode(value))]
+        elif isinstance(value, dict):
+            kind, parts = "dict", sorted(map(canonicalize, value.items()))
+        elif isinstance(value, set | frozenset):
+            kind, parts = "set", sorted(map(canonicalize, value))
+        elif isinstance(value, list | tuple):
+            kind, parts = "list", list(map(canonicalize, value))
+        elif (names := field_names(value)) is not None:
+            fields = dict(value) if is_pydantic_model(type(value)) else {n: getattr(value, n, UNSET) for n in names}
+            kind = type(value).__name__
+            parts = sorted(canonicalize(field) for field in fields.items() if field[1] is not UNSET)
+        else:
+            kind, parts = "", [self.encode_unchecked(value)]
+        return msgspec.msgpack.encode([kind, parts])
+
+    def _decode(self, encoded: bytes | msgspec.Raw) -> Any:
+        if find_tag(encoded) is None:
+            self._key_checker.check_encoded(encoded)
+            return self._decode_plain(encoded)
+        value = self._packer.unpack(self._decode_untyped(encoded))
+        self._key_checker.check_decoded(value)
+        return _convert(value, self.hint)
+
+    def _encode_tagged(self, value: object) -> bytes:
+        encoded = self._encode(self._packer.pack(value))
+        self._check(value, self._decode(encoded))
+        return encoded
+
+    def _encode_plain(self, value: object) -> bytes | None:
+        """Serialize a value without tags, or return None if it would not survive that."""
+        try:
+            encoded = self._encode(value)
+            if find_tag(encoded) is not None:
+                return None
+            decoded = self._decode_plain(encoded)
+            if decoded != value:
+                if self._is_untyped:  # Nothing would turn a list back into a tuple.
+                    return None
+                self._check(value, decoded)
+        except Exception as error:
+            reraise_if_from_signal_handler(error)
+            return None
+        return encoded
+
+    def _check(self, value: object, decoded: object) -> None:
+        if type(value) in _SCALARS and type(decoded) is type(value) and decoded == value:
+            return
+        check_equivalent(value, decoded, find_type=self._types.find, dicts_as_records=self._dicts_as_records)
+
+    def _collect(self, value: Any, hint: Any) -> Any:
+        """Replace generators, ranges, views and similar objects wherever the annotation asks for a collection."""
+        origin, arguments = typing.get_origin(hint) or hint, typing.get_args(hint)
+        if origin is Annotated:
+            return self._collect(value, arguments[0])
+        if origin in (typing.Union, UnionType):
+            for member in arguments:
+                value = self._collect(value, member)
+            return value
+        if self._types.find(type(value)) is not None:
+            return value
+        value = _to_collection(value, origin)
+        if not arguments or not typing.get_args(item_hint := arguments[-1]):
+            return value
+        if type(value) is dict and origin in _MAPPING_ORIGINS:
+            return {key: self._collect(item, item_hint) for key, item in value.items()}
+        if type(value) is list and len(arguments) == 1:
+            return [self._collect(item, item_hint) for item in value]
+        return value
+
+    def _translate(self, error: Exception) -> InvalidValueError:
+        """Convert any error from msgspec or from user code to an `InvalidValueError` with a one-line reason."""
+        reraise_if_from_signal_handler(error)
+        located = _locate(error, self.hint)
+        return type(located)(describe_codec_error(located), located.path)
+
+
+class LenientCodec(ValueCodec):
+    """Warns about a value that does not match the annotation, and passes it on as if it had none.
+
+    `can_mark` is False for `*args` and `**kwargs`, whose containers are taken apart and so cannot be wrapped in a tag.
+    """
+
+    __slots__ = ("_can_mark", "_mark", "_name", "_untyped", "_warn")
+
+    def __init__(
+        self, hint: object, encoding: Encoding, types: TypeRegistry, warn: Warn, name: str, *, can_mark: bool = True
+    ) -> None:
+        super().__init__(hint, encoding, types, dicts_as_records=name == "return")
+        self._untyped = ValueCodec(Any, encoding, types)
+        self._warn = warn
+        self._name = name
+        self._can_mark = can_mark
+        self._mark = self._encode(tagged(UNCHECKED_TAG, 0)).rstrip(b"0}\0")  # Everything before the value.
+
+    def encode(self, value: object, *, with_tags: bool = False) -> bytes:
+        """Serialize a value. Raises `InvalidValueError` only if it cannot be serialized without the annotation."""
+        try:
+            return super().encode(value, with_tags=with_tags)
+        except InvalidValueError as error:
+            encoded = self._fall_back(error, lambda: self._untyped.encode(value, with_tags=with_tags))
+        # Without the mark, the reader would convert what it can, such as a string to a UUID.
+        return self._encode(tagged(UNCHECKED_TAG, msgspec.Raw(encoded))) if self._can_mark else encoded
+
+    def decode(self, encoded: bytes | msgspec.Raw) -> Any:
+        """Deserialize a value. Raises `InvalidValueError` only if that also fails without the annotation."""
+        if memoryview(encoded)[: len(self._mark)] == self._mark:
+            return self._untyped.decode(encoded)
+        try:
+            return super().decode(encoded)
+        except InvalidValueError as error:
+            return self._fall_back(error, lambda: self._untyped.decode(encoded))
+
+    def _fall_back(self, mismatch: InvalidValueError, convert: Callable[[], T]) -> T:
+        try:
+            converted = convert()
+        except InvalidValueError:
+            raise mismatch from mismatch.__cause__
+        self._warn(self._name, mismatch.describe())
+        return converted
+
+
+def decode_stored_arguments(encoded: bytes | msgspec.Raw, encoding: Encoding) -> dict[str, Any]:
+    """Deserialize arguments without knowing their task. One that needs a registered type keeps its tags."""
+    decode = msgspec.json.decode if encoding == "json" else msgspec.msgpack.decode
+    arguments = decode(encoded, type=dict[str, msgspec.Raw])
+    return {name: decode_stored_value(raw, encoding) for name, raw in arguments.items()}
+
+
+def decode_stored_value(encoded: bytes | msgspec.Raw, encoding: Encoding) -> Any:
+    """Deserialize a value without an annotation. If it needs a registered type, it keeps its tags."""
+    try:
+        return _untyped_codec(encoding).decode(encoded)
+    except InvalidValueError:
+        return decode_untyped(encoded, encoding)
+
+
+@cache
+def _untyped_codec(encoding: Encoding) -> ValueCodec:
+    return ValueCodec(Any, encoding, TypeRegistry())
+
+
+def decode_hook(cls: Any, value: Any) -> object:
+    """Convert a decoded value to a class that msgspec does not support natively."""
+    if isinstance(cls, OneOf):
+        return _convert_to_member(value, cls.members)
+    cls = typing.get_origin(cls) or cls
+    if isinstance(value, cls):
+        return value
+    if is_pydantic_model(cls):
+        return load_model(cls, value)
+    expected = str if cls is JobId or issubclass(cls, PurePath) else _scalar_base(cls)
+    if type(value) is not expected and (expected, type(value)) != (float, int):
+        raise InvalidValueError(f"Expected `{cls.__name__}`, got `{type_name(value)}`")
+    return cls(value)
+
+
+def _scalar_base(cls: type) -> type | None:
+    return next((base for base in (str, int, float) if issubclass(cls, base)), None)
+
+
+def _convert(value: object, hint: Any) -> Any:
+    try:
+        return msgspec.convert(value, hint, str_keys=True, dec_hook=decode_hook)
+    except msgspec.ValidationError as error:
+        # msgspec rejects a member of an enum with integer values, which a tag has restored, unless it is an `IntEnum`.
+        if "Expected `int" in str(error):
+            with suppress(msgspec.ValidationError, RecursionError):
+                return msgspec.convert(_unwrap_int_members(value), hint, str_keys=True, dec_hook=decode_hook)
+        raise _locate(error, hint) from error
+
+
+def _unwrap_int_members(value: Any) -> Any:
+    if type(value) is dict:
+        return {_unwrap_int_members(key): _unwrap_int_members(item) for key, item in value.items()}
+    if type(value) in (list, tuple, set, frozenset):
+        return type(value)(map(_unwrap_int_members, value))
+    return value.value if isinstance(value, Enum) and type(value.value) is int else value
+
+
+def _convert_to_member(value: object, members: tuple[Any, ...]) -> object:
+    """Convert a value to the member of a union that has its class, or else to the first member that accepts it."""
+    errors: list[InvalidValueError] = []
+    for member in sorted(members, key=lambda member: not _is_instance(value, member)):
+        if _is_instance(value, member) and type(value).__module__ != "builtins" and not isinstance(value, ModelFields):
+            return value  # It was restored from its tag.
+        try:
+            return _convert(value, member)
+        except InvalidValueError as error:
+            errors.append(error)
+        except Exception as error:
+            reraise_if_from_signal_handler(error)
+            errors.append(InvalidValueError(describe_codec_error(error)))
+    if len(errors) == 1:
+        raise errors[0]
+    problem = f"Expected `{' | '.join(map(format_hint, members))}`, got `{type_name(value)}`"
+    unknown = next((error for error in errors if isinstance(error, UnknownNameError)), None)
+    raise InvalidValueError(problem) if unknown is None else UnknownNameError(f"{problem} ({unknown.reason})")
+
+
+def _is_instance(value: object, hint: object) -> bool:
+    cls = typing.get_origin(hint) or hint
+    return is_pydantic_model(cls) if isinstance(value, ModelFields) else cls in type(value).__mro__
+
+
+def _to_collection(value: Any, origin: object) -> object:
+    cls = type(value)
+    if origin in _MAPPING_ORIGINS:
+        is_view = issubclass(cls, Mapping) and not issubclass(cls, dict) and not hasattr(cls, "getlist")
+        return dict(value) if is_view else value
+    if origin in (Iterable, Collection) and issubclass(cls, set | frozenset):
+        return list(value)
+    if origin not in (*_ARRAY_ORIGINS, *_SET_ORIGINS) or not _is_lazy_iterable(cls):
+        return value
+    items = list(islice(value, _MAX_ITERATED_ITEMS + 1))
+    if len(items) > _MAX_ITERATED_ITEMS:
+        raise InvalidValueError(f"{cls.__name__} yields more than {_MAX_ITERATED_ITEMS:,} items")
+    return set(items) if origin in _SET_ORIGINS else items
+
+
+def _is_lazy_iterable(cls: type) -> bool:
+    # Models, files and proxies such as Django's lazy strings are iterable too, but are not collections of items.
+    if issubclass(cls, _NOT_ITERATED) or not issubclass(cls, Iterable):
+        return False
+    return not (is_pydantic_model(cls) or hasattr(cls, "read") or hasattr(cls, "encode"))
+
+
+def _locate(error: Exception, hint: object) -> InvalidValueError:
+    """Split an error into its reason and its path."""
+    if isinstance(error, InvalidValueError):
+        return error
+    if not isinstance(error, msgspec.ValidationError):
+        return InvalidValueError(describe_codec_error(error))
+    message = str(error)
+    if len(message) > 2 * _MESSAGE_END_LENGTH:  # It quotes a value, on which the patterns could take quadratic time.
+        message = f"{message[:_MESSAGE_END_LENGTH]}…{message[-_MESSAGE_END_LENGTH:]}"
+    match = _LOCATED_MESSAGE.fullmatch(name_expected_class(message, hint))
+    assert match is not None
+    reason, path = f"{match[1]} as a key" if match[2] else match[1], match[3] or ""
+    if isinstance(cause := error.__cause__, InvalidValueError):  # Raised by decode_hook().
+        return type(cause)(cause.reason, path + cause.path)
+    return (UnknownNameError if _UNKNOWN_NAME_MESSAGE.match(str(error)) else InvalidValueError)(reason, path)
+
+
+def _root_cause(error: Exception) -> BaseException | None:
+    return error.__cause__ if isinstance(error, InvalidValueError) else error

@@ -1,0 +1,1 @@
+"""Sharding spreads one queue over several ordinary queues, so that it can outgrow one server."""

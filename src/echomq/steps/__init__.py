@@ -1,0 +1,1 @@
+"""Durable tasks: steps, sleeps, signals, loops and undos."""

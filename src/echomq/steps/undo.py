@@ -1,0 +1,107 @@
+"""What an attempt knows of the undos that it has to run, after its job has failed for good or was cancelled. No I/O.
+
+Functions cannot be stored, so the attempt replays the task until it has reached each step whose undo is outstanding.
+"""
+
+import threading
+from collections.abc import Callable
+from types import CellType, FunctionType
+from typing import Any, Final, NamedTuple
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.engine.tasks.retry import Fail, RetryPolicy
+from echomq.protocol.steps.records import IN_BRANCH, Journal, Record, RecordKind, UndoChange, undo_name
+from echomq.serialization.codecs import InvalidValueError
+from echomq.serialization.values import ValueCodec
+
+_REACH_TIMEOUT_S: Final = 30.0
+"""When to report a step of a concurrent branch as missing, if the replay reaches no step at all."""
+
+
+class StepCall(NamedTuple):
+    """The function of a step or of an undo, with its options. Without a codec, its result is discarded."""
+
+    name: str
+    function: Callable[[], Any]
+    codec: ValueCodec | None
+    policy: RetryPolicy
+    undo: Callable[[Any], object] | None = None
+    is_irreversible: bool = False
+
+    @property
+    def affects_undos(self) -> bool:
+        """Whether the step has an undo or is irreversible."""
+        return self.undo is not None or self.is_irreversible
+
+    def call_undo(self, stored: bytes) -> object:
+        """Call the undo with the step's stored result. If that cannot be read, only this undo fails."""
+        assert self.undo is not None
+        assert self.codec is not None
+        try:
+            result = self.codec.decode(stored)
+        except InvalidValueError as error:
+            raise Fail(f"its stored result cannot be read: {error.describe()}") from None
+        return self.undo(result)
+
+    def change_for(self, outcome: RecordKind, *, is_undoing: bool) -> UndoChange:
+        """Return what an outcome does to the outstanding undos. While undoing, a step stays unsettled until final."""
+        if self.codec is None:
+            return UndoChange.UNDONE if outcome is RecordKind.RESULT else UndoChange.NONE
+        if not self.affects_undos or (is_undoing and outcome is RecordKind.RETRYING):
+            return UndoChange.NONE
+        if outcome is not RecordKind.RESULT:
+            return UndoChange.FAILED
+        return UndoChange.IRREVERSIBLE if self.is_irreversible else UndoChange.UNDOABLE
+
+
+class Undos:
+    """Collects the steps of a replay that have an undo or are irreversible.
+
+    Attributes:
+        reached: Those steps by name.
+        refused: The first step or wait at which the replay could not go on, because it has not finished.
+        lock: Held by the branch that runs the undos.
+    """
+
+    def __init__(self) -> None:
+        self.reached: dict[str, StepCall] = {}
+        self.refused: str | None = None
+        self.lock = threading.Lock()
+        self._captured: dict[int, tuple[str, CellType, object]] = {}  # By the id of the cell.
+        self._reached_at = SYSTEM_CLOCK.monotonic()
+
+    def reach(self, call: StepCall) -> None:
+        """Take note of a step that the task has called."""
+        self._reached_at = SYSTEM_CLOCK.monotonic()
+        if call.affects_undos:
+            self.reached[call.name] = call
+
+    def find_unbound(self, undo: Callable[[Any], object]) -> str | None:
+        """Return a variable that this undo or an earlier one has captured, and that has changed or has no value yet.
+
+        All undos are called from within the last step that has one, where a loop variable has its last value.
+        """
+        if isinstance(undo, FunctionType):
+            for name, cell in zip(undo.__code__.co_freevars, undo.__closure__ or (), strict=True):
+                try:
+                    self._captured.setdefault(id(cell), (name, cell, cell.cell_contents))
+                except ValueError:
+                    return name
+        return next(
+            (name for name, cell, value in list(self._captured.values()) if cell.cell_contents is not value), None
+        )
+
+    def find_missing(self, journal: Journal) -> list[str]:
+        """Return the steps that the undos depend on, and that the task has not declared yet."""
+        reached = self.reached
+        missing = [name for name in journal.outstanding if name not in reached or reached[name].undo is None]
+        return missing + [name for name in journal.unsettled if name not in reached]
+
+    def expects_any(self, journal: Journal, steps: dict[str, Record], *, before: float, is_main: bool) -> bool:
+        """Return whether another branch may yet reach a missing step whose first record precedes a number."""
+        if SYSTEM_CLOCK.monotonic() - self._reached_at >= _REACH_TIMEOUT_S:
+            return False
+        records = [record for name in self.find_missing(journal) if (record := steps[undo_name(name)]).number < before]
+        if is_main:  # It must not wait for its own steps. A record shows the branch until the undo has run.
+            return any(record.kind is not RecordKind.DECLARED or record.value == IN_BRANCH for record in records)
+        return bool(records)

@@ -1,0 +1,348 @@
+"""The supervisor's view of one worker process, and the only place where its state changes.
+
+    STARTING -> SERVING -> REPLACING -> DRAINING -> STOPPING -> ABORTING -> KILLED -> EXITED
+
+A process may skip states, but never goes back.
+"""
+
+import asyncio
+import contextlib
+import os
+import signal
+from dataclasses import replace
+from enum import IntEnum, auto
+from typing import Final, Protocol
+
+import msgspec
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.event_loop import in_background
+from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
+from echomq.admin.workers.control import DesiredState, ReportedControl
+from echomq.connector.credentials import Credentials
+from echomq.engine.worker.fetch.run_queue import MAX_PENDING_ACKS
+from echomq.engine.worker.fetch.slots import MAX_WORKER_SHARDS
+from echomq.engine.worker.job_table import JobTable, TableField
+from echomq.engine.worker.shutdown import ShutdownPhase
+from echomq.processes.subprocesses import ChildInterpreter, Launch
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.supervisor import process
+from echomq.supervisor.config import RuntimeConfig
+from echomq.supervisor.control import (
+    CredentialsUpdate,
+    HealthRequest,
+    ShutdownRequest,
+    SupervisorMessage,
+    WorkerFailed,
+    WorkerMessage,
+    WorkerReady,
+)
+from echomq.supervisor.exit import REASON_STUCK, ExitReport, WorkerExitCode
+from echomq.supervisor.health import HealthReport
+from echomq.supervisor.log_config import LOG
+from echomq.supervisor.metrics_report import ExitCause, MetricsReport
+from echomq.supervisor.watchdog import Watchdog, is_suspended
+
+_HEALTHY_UPTIME_S: Final = 60.0  # A crash after this much uptime resets the backoff.
+_HEALTH_TIMEOUT_S: Final = 2.0
+_POLL_INTERVAL_S: Final = 0.1
+_DECODER: Final = msgspec.msgpack.Decoder(WorkerMessage)
+
+
+class ProcessState(IntEnum):
+    """The life cycle of a worker process."""
+
+    STARTING = auto()
+    """It is loading the application."""
+    SERVING = auto()
+    """It fetches jobs."""
+    REPLACING = auto()
+    """It has a stuck job, and fetches others until its replacement is ready."""
+    DRAINING = auto()
+    """It finishes its running jobs. There is no deadline unless its replacement has to wait for it."""
+    STOPPING = auto()
+    """Its running jobs have `shutdown_timeout` to finish."""
+    ABORTING = auto()
+    """It cancels its running jobs."""
+    KILLED = auto()
+    """The supervisor has sent it SIGKILL."""
+    EXITED = auto()
+
+
+_STATE_BY_PHASE: Final = {
+    ShutdownPhase.DRAINING: ProcessState.DRAINING,
+    ShutdownPhase.GRACEFUL: ProcessState.STOPPING,
+    ShutdownPhase.IMMEDIATE: ProcessState.ABORTING,
+}
+
+
+class ChildListener(Protocol):
+    """Receives what a worker process tells its supervisor."""
+
+    def handle_ready(self, child: "ChildProcess") -> None:
+        """Answer a process that has loaded the application."""
+
+    def handle_control(self, number: int, state: DesiredState) -> None:
+        """Remember what an operator has asked of a worker, for the processes that replace it."""
+
+    def handle_metrics(self, child: "ChildProcess", metrics: MetricsReport) -> None:
+        """Take the latest metrics of a process."""
+
+
+class ChildProcess:
+    """A worker process, with its control channel and job table.
+
+    Attributes:
+        report: What the process reported when it exited.
+        watchdog: Present once the process has started.
+    """
+
+    def __init__(
+        self,
+        number: int,
+        config: RuntimeConfig,
+        launch: Launch,
+        *,
+        lock_fd: int,
+        control: ReportedControl,
+        listener: ChildListener,
+    ) -> None:
+        self.number = number
+        self.report: ExitReport | None = None
+        self.watchdog: Watchdog | None = None
+        self._config = config
+        self._listener = listener
+        self._state = self._last_live_state = ProcessState.STARTING
+        self._reached = {state: asyncio.Event() for state in ProcessState}
+        self._ready_at = 0.0
+        self._has_failed = False
+        self._credentials: Credentials | None = None
+        self._health_reply: asyncio.Future[HealthReport] | None = None
+        self._writer: asyncio.StreamWriter | None = None
+        # Each queue can hold running jobs, jobs that await acknowledgement, and as many inherited ones.
+        concurrency = config.options.concurrency
+        capacity = 2 * MAX_WORKER_SHARDS * (MAX_PENDING_ACKS + 2 * concurrency)
+        self._table = JobTable.create(capacity + concurrency * MAX_BATCH_SIZE)  # A slot can hold a batch.
+        kwargs = {"table_fd": self._table.fd, "lock_fd": lock_fd, "config_json": msgspec.json.encode(config).decode()}
+        kwargs["control_json"] = msgspec.json.encode(control).decode()
+        try:
+            self._interpreter = ChildInterpreter(
+                process.main, "echomq-worker", kwargs, pass_fds=[self._table.fd, lock_fd], launch=launch
+            )
+        except BaseException:
+            self._table.close()
+            raise
+        self._popen = self._interpreter.popen
+        self.pid = self._popen.pid
+
+    def __str__(self) -> str:
+        return f"Worker process {self.number} (pid {self.pid})"
+
+    @property
+    def state(self) -> ProcessState:
+        """The current state."""
+        return self._state
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the process completed its startup. Stays true after it exits."""
+        return self.watchdog is not None
+
+    @property
+    def is_retired(self) -> bool:
+        """Whether the process was taken out of service, as opposed to exiting while it started or served."""
+        return self._last_live_state >= ProcessState.REPLACING
+
+    @property
+    def exit_code(self) -> int:
+        """The return code of the exited process."""
+        return self._popen.returncode
+
+    @property
+    def has_crashed(self) -> bool:
+        """Whether the exited process ended without a shutdown, and not because the supervisor killed it."""
+        return self.has_started and self.report is None and self._last_live_state is not ProcessState.KILLED
+
+    @property
+    def exit_cause(self) -> ExitCause:
+        """Why the process exited, for the metrics."""
+        if self._last_live_state is ProcessState.KILLED or (self.report and self.report.reason == REASON_STUCK):
+            return ExitCause.STUCK
+        is_orderly = self._has_exited_cleanly or (self.is_retired and not self.has_crashed)
+        return ExitCause.RECYCLED if is_orderly else ExitCause.CRASHED
+
+    @property
+    def has_finished_burst(self) -> bool:
+        """Whether the exited process must not be replaced. A burst ends at an error, which could repeat forever."""
+        has_finished = self._has_failed or (self.report is not None and self.exit_code != WorkerExitCode.LIMIT_REACHED)
+        return self._config.burst and has_finished and self._last_live_state is ProcessState.SERVING
+
+    @property
+    def _has_exited_cleanly(self) -> bool:
+        """Whether the process shut down without a problem. The code alone is no proof: a task can exit with any."""
+        return self.report is not None and self.exit_code in (WorkerExitCode.OK, WorkerExitCode.LIMIT_REACHED)
+
+    @property
+    def was_healthy(self) -> bool:
+        """Whether the exited process can be replaced without a delay."""
+        uptime_s = SYSTEM_CLOCK.monotonic() - self._ready_at
+        return self.has_started and (self._has_exited_cleanly or uptime_s >= _HEALTHY_UPTIME_S)
+
+    async def wait_until(self, state: ProcessState) -> None:
+        """Wait until the process has reached or passed a state."""
+        await self._reached[state].wait()
+
+    def shut_down(self, phase: ShutdownPhase) -> None:
+        """Ask the process to enter a shutdown phase, and kill it if it overruns that phase's deadline."""
+        if not self._advance(_STATE_BY_PHASE[phase]):
+            return
+        self.send(ShutdownRequest(phase))
+        if not self.has_started:  # It reads no messages while it imports the application.
+            self._popen.send_signal(signal.SIGTERM)
+        if phase is not ShutdownPhase.DRAINING:
+            asyncio.get_running_loop().call_later(self._config.kill_timeout(phase), self._kill, "did not exit in time")
+
+    def end_draining(self) -> None:
+        """Kill the process if it is draining. Its running jobs time out, so that they cannot do this without bound."""
+        if self._state is ProcessState.DRAINING:
+            if self.watchdog is not None:
+                self.watchdog.time_out_running_jobs()
+            self._kill("exceeded --drain-timeout")
+
+    def log_stacks(self) -> None:
+        """Have the process log the stack of each running job."""
+        self._popen.send_signal(signal.SIGUSR1)
+
+    def poll(self) -> None:
+        """Notice if the process has retired itself or exited."""
+        if self._state is not ProcessState.EXITED:
+            has_exited = self._popen.poll() is not None
+            if self._table[TableField.WANTS_REPLACEMENT] and self.has_started:
+                self._advance(ProcessState.REPLACING)
+            if self._table[TableField.IS_RETIRING]:
+                self._advance(ProcessState.DRAINING)
+            if has_exited:
+                self._advance(ProcessState.EXITED)
+
+    def send(self, message: SupervisorMessage) -> None:
+        """Send a message, unless the channel is not open."""
+        if self._writer is not None and not self._writer.is_closing():
+            self._writer.write(encode_frame(message))
+
+    def close(self) -> None:
+        """Free the resources of the exited process."""
+        self._interpreter.liveness_pipe.close()
+        self._table.close()
+
+    async def watch(self) -> None:
+        """Follow the process until it has exited. Kill it if a job blocks it beyond a timeout."""
+        reader, self._writer = await asyncio.open_connection(sock=self._interpreter.socket)
+        reading = asyncio.create_task(self._read_messages(reader))
+        async with in_background(self._follow_table()), in_background(self._watch_jobs()):
+            await self.wait_until(ProcessState.EXITED)
+
+        # Do not wait indefinitely for EOF: a process forked by a task may still hold the socket open.
+        await asyncio.wait({reading}, timeout=1)
+        reading.cancel()
+        self._writer.close()
+        if not self._has_exited_cleanly or (self.report and self.report.jobs.get("released")):
+            self._signal_group(signal.SIGKILL)  # Programs that an unfinished job started must not run beside its retry.
+
+    async def get_health(self) -> HealthReport:
+        """Request a health report. A serving process that does not reply in time fails the liveness check."""
+        if self.has_started and self._state < ProcessState.KILLED:
+            if self._health_reply is None or self._health_reply.done():  # Concurrent probes share a request.
+                self._health_reply = asyncio.get_running_loop().create_future()
+                self.send(HealthRequest())
+            reply = self._health_reply
+            await asyncio.wait({reply}, timeout=_HEALTH_TIMEOUT_S)
+            if reply.done() and not reply.cancelled():
+                return reply.result()
+        if self._state is not ProcessState.SERVING:
+            return HealthReport(pid=self.pid, readiness_error=f"{self} is starting or stopping")
+        return HealthReport(pid=self.pid, liveness_error=f"{self} is not responding; its event loop may be blocked")
+
+    def _advance(self, state: ProcessState) -> bool:
+        """Move on to a state. Return False if the process has already reached it."""
+        if state <= self._state:
+            return False
+        self._state = state
+        if state is not ProcessState.EXITED:
+            self._last_live_state = state
+        for passed, event in self._reached.items():
+            if passed <= state:
+                event.set()
+        return True
+
+    def _kill(self, problem: str) -> None:
+        if self._advance(ProcessState.KILLED):
+            LOG.error("%s %s; killing it", self, problem)
+            self._signal_group(signal.SIGKILL)
+
+    async def _watch_jobs(self) -> None:
+        await self.wait_until(ProcessState.SERVING)
+        if self.watchdog is not None:
+            async with in_background(self.watchdog.keep_leases(self._is_running)):
+                timed_out = await self.watchdog.wait_until_hung(self._is_running)
+            self._kill(f"is blocked by {', '.join(str(record.job_id) for record in timed_out)} beyond a timeout")
+
+    async def _follow_table(self) -> None:
+        while True:
+            self.poll()
+            if self._table[TableField.IS_SUSPENDED] and is_suspended(self.pid):
+                self._table[TableField.IS_SUSPENDED] = False
+                self._signal_group(signal.SIGCONT)
+            await asyncio.sleep(_POLL_INTERVAL_S)
+
+    def _is_running(self) -> bool:
+        return self._state is not ProcessState.EXITED and not is_suspended(self.pid)
+
+    def _signal_group(self, signum: signal.Signals) -> None:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(self.pid, signum)
+
+    def _get_credentials(self) -> str | tuple[str, str]:
+        if self._credentials is None:
+            raise LookupError("The worker process has not sent any credentials")
+        return self._credentials.as_result()
+
+    async def _read_messages(self, reader: asyncio.StreamReader) -> None:
+        frames = FrameBuffer()
+        try:
+            while data := await reader.read(RECV_BYTES):
+                frames.feed(data)
+                while (body := frames.pop()) is not None:
+                    self._handle_message(_DECODER.decode(body))
+        except OSError:
+            pass
+        except (ValueError, msgspec.DecodeError) as error:
+            LOG.warning("%s sent an invalid control message: %s", self, error)
+        if self._health_reply is not None:
+            self._health_reply.cancel()
+
+    def _handle_message(self, message: WorkerMessage) -> None:
+        match message:
+            case WorkerReady() as ready:
+                if ready.has_credentials_callback:
+                    connection = replace(ready.connection, credentials=self._get_credentials)
+                    ready = msgspec.structs.replace(ready, connection=connection)
+                options = self._config.options
+                self.watchdog = Watchdog(
+                    self._table, ready, lease_ms=options.lease_ms, max_attempts=options.max_attempts
+                )
+                self._ready_at = SYSTEM_CLOCK.monotonic()
+                self._advance(ProcessState.SERVING)
+                self._listener.handle_ready(self)
+                LOG.info("%s started", self)
+            case CredentialsUpdate(credentials):
+                self._credentials = credentials
+            case DesiredState() as state:
+                self._listener.handle_control(self.number, state)
+            case MetricsReport() as metrics:
+                self._listener.handle_metrics(self, metrics)
+            case WorkerFailed():
+                self._has_failed = True
+            case ExitReport() as report:
+                self.report = report
+            case HealthReport() as health if self._health_reply is not None and not self._health_reply.done():
+                self._health_reply.set_result(health)

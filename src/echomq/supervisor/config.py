@@ -1,0 +1,134 @@
+"""The settings of `echomq worker`, and parsers for their command-line syntax."""
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from echomq._utils.validation import check_number, to_ms
+from echomq.engine.worker.fetch.slots import check_weights
+from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.shutdown import ShutdownPhase
+from echomq.errors import InvalidOptionError, ValidationError
+from echomq.protocol.keys import check_queue
+from echomq.supervisor.log_config import LogFormat
+
+_MAX_PROCESSES: Final = 256
+_MIN_STALL_MS: Final = 5_000
+_MIN_STALL_POLL_INTERVALS: Final = 2.5  # An idle worker fetches only once per interval.
+_CLEANUP_MARGIN_S: Final = 5.0  # For the final acknowledgements, lifespans and exit hooks.
+_KILL_MARGIN_S: Final = 1.0  # Lets a process that forces its own exit report first.
+_RELEASE_MARGIN_S: Final = 1.5  # For the supervisor to release the jobs of a killed process.
+_SIZE: Final = re.compile(r"(\d{1,12})\s*([KMGT]?)(?:i?B)?", re.IGNORECASE)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RuntimeConfig:
+    """The settings of `echomq worker`. Each field corresponds to a flag in docs/reference/cli.md.
+
+    Raises:
+        InvalidOptionError: A value is out of range.
+    """
+
+    app: str
+    queues: Mapping[str, int] | None = None
+    strict_priority: bool = False
+    options: WorkerOptions = field(default_factory=WorkerOptions)
+    processes: int = 1
+    single_process: bool = False
+    preload: bool = False
+    burst: bool = False
+    reload: bool = False
+    max_jobs: int | None = None
+    max_memory_bytes: int | None = None
+    max_draining: int = 2
+    drain_timeout: float = 900.0
+    health_port: int | None = None
+    health_host: str = "127.0.0.1"
+    health_stall: float = 30.0
+    metrics_port: int | None = None
+    metrics_host: str = "127.0.0.1"
+    log_format: LogFormat = LogFormat.TEXT
+    log_level: str = "info"
+    log_completed: bool = True
+
+    def __post_init__(self) -> None:
+        check_number("--processes", self.processes, minimum=1, maximum=_MAX_PROCESSES)
+        check_number("--max-draining", self.max_draining, maximum=_MAX_PROCESSES)
+        to_ms("--drain-timeout", self.drain_timeout, minimum=1)
+        to_ms("--health-stall", self.health_stall, minimum=_MIN_STALL_MS)
+        for flag, port in (("--health-port", self.health_port), ("--metrics-port", self.metrics_port)):
+            if port is not None:
+                check_number(flag, port, maximum=65_535)
+        if self.metrics_port and self.metrics_port == self.health_port:
+            raise InvalidOptionError("--metrics-port", self.metrics_port, "different from --health-port")
+        for flag, limit in (("--max-jobs", self.max_jobs), ("--max-memory", self.max_memory_bytes)):
+            if limit is not None:
+                check_number(flag, limit, minimum=1)
+        supervised = {
+            "--processes": self.processes > 1,
+            "--preload": self.preload,
+            "--reload": self.reload,
+            "--max-memory": self.max_memory_bytes is not None,
+            "--health-port": self.health_port is not None,
+            "--metrics-port": self.metrics_port is not None,
+        }
+        if self.single_process and (flags := [flag for flag, is_set in supervised.items() if is_set]):
+            raise ValidationError(f"--single-process has no supervisor, so remove {' and '.join(flags)}")
+
+    def exit_timeout(self, phase: ShutdownPhase) -> float:
+        """Return the seconds from the start of a shutdown phase until a worker process forces its own exit."""
+        wait_ms = self.options.shutdown_timeout_ms if phase is ShutdownPhase.GRACEFUL else 0
+        return (wait_ms + self.options.cancel_timeout_ms) / 1000 + _CLEANUP_MARGIN_S
+
+    def kill_timeout(self, phase: ShutdownPhase) -> float:
+        """Return the seconds from the start of a shutdown phase until the supervisor kills the process."""
+        return self.exit_timeout(phase) + _KILL_MARGIN_S
+
+    def total_timeout(self, phase: ShutdownPhase) -> float:
+        """Return the seconds from the start of a shutdown phase until the supervisor exits too."""
+        return self.kill_timeout(phase) + _RELEASE_MARGIN_S
+
+    def stall_ms(self, poll_scale: int) -> int:
+        """Return the liveness threshold for a worker whose poll interval is multiplied by `poll_scale`."""
+        poll_ms = poll_scale * self.options.poll_interval_ms
+        return round(max(self.health_stall * 1000, poll_ms * _MIN_STALL_POLL_INTERVALS))
+
+
+def parse_queues(text: str) -> dict[str, int]:
+    """Parse a comma-separated list of queues with optional weights.
+
+    Args:
+        text: For example, `critical:6,default:3,low`. The default weight is 1.
+
+    Returns:
+        A mapping from queue name to weight, in input order.
+
+    Raises:
+        InvalidOptionError: The list is malformed, repeats a queue or has an invalid weight.
+        InvalidNameError: A queue name is invalid.
+    """
+    weights: dict[str, int] = {}
+    for item in text.split(","):
+        if len(item.split()) > 1:
+            raise InvalidOptionError("--queues", text, "comma-separated, as in critical:6,default:3,low")
+        name, colon, weight = item.strip().partition(":")
+        if colon and not re.fullmatch(r"[0-9]{1,4}", weight):
+            raise InvalidOptionError(f"the weight of queue {name}", weight, "an integer between 1 and 1000")
+        if check_queue(name) in weights:
+            raise InvalidOptionError("--queues", text, "a list without duplicates")
+        weights[name] = int(weight) if colon else 1
+    return check_weights(weights)
+
+
+def parse_size(option: str, text: str) -> int:
+    """Parse a size such as `512M` into bytes. The suffixes K, M, G and T are powers of 1024.
+
+    Raises:
+        InvalidOptionError: The size is malformed or zero.
+    """
+    match = _SIZE.fullmatch(text.strip())
+    size = int(match[1]) * 1024 ** " KMGT".index(match[2].upper() or " ") if match else 0
+    if not size:
+        raise InvalidOptionError(option, text, "a positive size such as 512M or 2G")
+    return size

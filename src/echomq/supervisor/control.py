@@ -1,0 +1,115 @@
+"""The control channel between the supervisor and a worker process.
+
+    supervisor                  worker process
+                <-------------  WorkerReady
+    Handover ---------------->                  once before the first fetch, and whenever a process was replaced
+                <-------------  CredentialsUpdate   regularly, if the application has a credentials callback
+                <-------------  DesiredState    whenever an operator has changed it
+    ShutdownRequest --------->                  for each phase, so that a signal always comes from someone else
+    HealthRequest ----------->
+                <-------------  HealthReport
+                <-------------  MetricsReport   every second and before exiting, with --metrics-port
+                <-------------  ExitReport      or WorkerFailed; after a crash, neither
+
+The channel is a socket pair with the framing of `echomq.processes.ipc`. Anything that the supervisor must know
+about a process that can no longer send messages is in the `JobTable` instead.
+"""
+
+import contextlib
+import socket
+import struct
+import threading
+from collections.abc import Callable
+from typing import Final, TypeAlias
+
+import msgspec
+
+from echomq._utils.framing import FrameBuffer, encode_frame
+from echomq.admin.workers.control import DesiredState
+from echomq.connector.credentials import Credentials
+from echomq.connector.options import ConnectionOptions
+from echomq.engine.worker.shutdown import ShutdownPhase
+from echomq.supervisor.exit import ExitReport
+from echomq.supervisor.health import HealthReport
+from echomq.supervisor.metrics_report import MetricsReport
+
+_SEND_TIMEOUT_S: Final = 10
+
+
+class HealthRequest(msgspec.Struct, frozen=True, tag=True):
+    """Requests a `HealthReport`."""
+
+
+class ShutdownRequest(msgspec.Struct, frozen=True, tag=True):
+    """Asks the process to enter a shutdown phase."""
+
+    phase: ShutdownPhase
+
+
+class TimedOutJob(msgspec.Struct, frozen=True):
+    """An attempt whose process was replaced. `reason` is None if the job exceeded its own timeout."""
+
+    queue: str
+    job_id: str
+    token: int
+    reason: str | None
+    shard: int = 0
+
+
+class Handover(msgspec.Struct, frozen=True, tag=True):
+    """Asks a process to fail another process's attempts, because the supervisor has no retry policies or hooks."""
+
+    jobs: list[TimedOutJob]
+
+
+class WorkerReady(msgspec.Struct, frozen=True, tag=True):
+    """Reports that the worker has started, and where its jobs are. The `JobTable` numbers `shards` from 0."""
+
+    connection: ConnectionOptions
+    shards: list[tuple[str, int]]
+    """The name of each queue with the index of each of its shards."""
+    namespace: str | None
+    has_credentials_callback: bool = False
+
+
+class WorkerFailed(msgspec.Struct, frozen=True, tag=True):
+    """Reports that the process is exiting because of an error of its own, such as a rejected password."""
+
+
+class CredentialsUpdate(msgspec.Struct, frozen=True, tag=True):
+    """Passes on the result of the credentials callback, which the supervisor cannot call because it is user code."""
+
+    credentials: Credentials
+
+
+SupervisorMessage: TypeAlias = HealthRequest | Handover | ShutdownRequest
+WorkerMessage: TypeAlias = (
+    WorkerReady | CredentialsUpdate | DesiredState | HealthReport | MetricsReport | ExitReport | WorkerFailed
+)
+
+
+class ControlChannel:
+    """The worker's end of the channel. It stays open until the process exits, for a late second Ctrl-C."""
+
+    def __init__(self, fd: int) -> None:
+        self._socket = socket.socket(fileno=fd)
+        self._socket.set_inheritable(False)
+        self._send_lock = threading.Lock()  # The force-exit timer sends from its own thread.
+        # Unlike `settimeout`, this does not affect reads.
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", _SEND_TIMEOUT_S, 0))
+
+    def send(self, message: WorkerMessage) -> None:
+        """Send a message, dropping it if the supervisor is dead or unresponsive."""
+        with self._send_lock, contextlib.suppress(OSError):
+            self._socket.sendall(encode_frame(message))
+
+    def listen(self, on_message: Callable[[SupervisorMessage], None]) -> None:
+        """Start a thread that passes the supervisor's messages to a callback."""
+        frames, decode = FrameBuffer(), msgspec.msgpack.Decoder(SupervisorMessage).decode
+
+        def read_messages() -> None:
+            with contextlib.suppress(OSError, EOFError):
+                while True:
+                    on_message(decode(frames.recv(self._socket)))
+
+        threading.Thread(target=read_messages, name="echomq-control", daemon=True).start()

@@ -1,0 +1,423 @@
+"""The entry point of a worker process, which loads the application and runs a `Worker` under the supervisor."""
+
+import asyncio
+import contextlib
+import gc
+import os
+import signal
+import threading
+from collections.abc import Coroutine, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+import psutil
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import CredentialsError
+from echomq._utils.event_loop import new_event_loop, run_in_thread
+from echomq._utils.signals import (
+    CONTROL_SIGNALS,
+    STACK_SIGNALS,
+    STOP_SIGNALS,
+    handle_signals,
+    ignore_signal,
+    unblock_signals,
+)
+from echomq.admin.workers.control import ReportedControl
+from echomq.app import EchoMQ
+from echomq.connector.credentials import fetch_credentials
+from echomq.connector.options import ConnectionOptions
+from echomq.engine.worker.execution.hooks import ProcessHooks
+from echomq.engine.worker.execution.isolation import Replacement
+from echomq.engine.worker.execution.programs import PROGRAMS
+from echomq.engine.worker.job_table import NO_POSITION, JobTable, TableField
+from echomq.engine.worker.shutdown import ShutdownPhase
+from echomq.engine.worker.stats import rss_bytes
+from echomq.errors import EchoMQError, InvalidOptionError
+from echomq.processes.fork_server import ForkServer, TaskProcessExit
+from echomq.processes.subprocesses import available_cpus, exit_with_parent, kill_on_hangup
+from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
+from echomq.sharding.worker import list_shards, poll_scale
+from echomq.supervisor.config import RuntimeConfig
+from echomq.supervisor.control import (
+    ControlChannel,
+    CredentialsUpdate,
+    Handover,
+    HealthRequest,
+    ShutdownRequest,
+    SupervisorMessage,
+    WorkerFailed,
+    WorkerReady,
+)
+from echomq.supervisor.exit import REASON_STUCK, ExitReason, ForceExitTimer, WorkerExitCode, report_fatal_error
+from echomq.supervisor.health import HealthMonitor
+from echomq.supervisor.loader import load_app, select_queues, wrap_lifespan
+from echomq.supervisor.log_config import LOG, configure_logging
+from echomq.supervisor.metrics_report import MetricsReport
+from echomq.supervisor.monitors import Monitor, enforce_memory_limit, run_monitors, stop_when_idle
+from echomq.supervisor.watchdog import is_suspended
+from echomq.wiring.worker import Supervision, Worker
+
+_BURST_POLL_INTERVAL_S: Final = 0.2  # Short, because a burst only ends after one more empty fetch.
+_TASK_CANCEL_TIMEOUT_S: Final = 1.0
+_TICK_S: Final = 0.25
+_METRICS_INTERVAL_S: Final = 1.0
+_GC_OBJECTS_PER_SLOT: Final = 20
+
+
+def main(socket_fd: int, liveness_fd: int, table_fd: int, lock_fd: int, config_json: str, control_json: str) -> int:
+    """Run until shutdown, send the exit report and return the exit code.
+
+    Args:
+        socket_fd: The control channel.
+        liveness_fd: The pipe for `exit_with_parent`.
+        table_fd: The file that holds the `JobTable`.
+        lock_fd: The file for `Replacement`.
+        config_json: The `RuntimeConfig`.
+        control_json: The `ReportedControl` to start with.
+    """
+    kill_on_hangup(liveness_fd)
+    for fd in (socket_fd, table_fd, lock_fd):
+        os.set_inheritable(fd, False)  # noqa: FBT003 - positional-only
+    handle_signals(CONTROL_SIGNALS, ignore_signal)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # There is nothing to finish while the application is loading.
+    unblock_signals()
+    config = msgspec.json.decode(config_json, type=RuntimeConfig)
+    configure_logging(config.log_format, config.log_level, log_completed=config.log_completed, with_pid=True)
+    fork_server, started_at = None, SYSTEM_CLOCK.monotonic()
+    app: EchoMQ | BaseException  # An error waits for the control channel, which a fork must not inherit.
+    try:
+        app = load_app(config.app)
+        if config.preload:
+            fork_server = _start_fork_server(app, config.app, [socket_fd, liveness_fd, table_fd, lock_fd])
+    except TaskProcessExit:
+        raise
+    except BaseException as error:
+        app = error
+    timer, channel = ForceExitTimer(), ControlChannel(socket_fd)
+    exit_with_parent(liveness_fd)  # This and the timer start threads, so they have to follow the fork.
+    timer.start()
+    code: int = WorkerExitCode.FAILED
+    try:
+        if isinstance(app, BaseException):
+            raise app  # noqa: TRY301 - it is reported like any later error
+        control = msgspec.json.decode(control_json, type=ReportedControl)
+        code = _WorkerProcess(
+            config,
+            timer,
+            channel,
+            JobTable(table_fd),
+            app=app,
+            fork_server=fork_server,
+            import_s=SYSTEM_CLOCK.monotonic() - started_at,
+            lock_fd=lock_fd,
+            control=control,
+        ).run()
+    except BaseException as error:
+        channel.send(WorkerFailed())
+        if not isinstance(error, EchoMQError | OSError):
+            raise
+        code = report_fatal_error(error)
+    finally:
+        for signum in CONTROL_SIGNALS:
+            signal.signal(signum, signal.SIG_IGN)  # A late signal must not change the exit code.
+        timer.limit_interpreter_shutdown(code)
+        if fork_server is not None:
+            fork_server.close()
+    return code
+
+
+def _start_fork_server(app: EchoMQ, target: str, private_fds: Sequence[int]) -> ForkServer:
+    ProcessHooks(app.middleware).close_connections()
+    server = ForkServer(target, private_fds)
+    # Counted afterwards, because libraries that are prepared for a fork, such as OpenBLAS, stop their threads for it.
+    if count := psutil.Process().num_threads() - 1:
+        names = [thread.name for thread in threading.enumerate() if thread is not threading.current_thread()]
+        LOG.warning(
+            "The import has started threads that the task processes of --preload will lack: %s."
+            " A task that needs one, or a lock that it holds, can hang. Start them on first use, or remove --preload.",
+            ", ".join([*names, f"{count - len(names)} in native code"] if count > len(names) else names),
+        )
+    return server
+
+
+class _WorkerProcess:
+    """Connects one `Worker` to signals, monitors and the supervisor."""
+
+    def __init__(
+        self,
+        config: RuntimeConfig,
+        timer: ForceExitTimer,
+        channel: ControlChannel,
+        table: JobTable,
+        *,
+        app: EchoMQ,
+        fork_server: ForkServer | None,
+        import_s: float,
+        lock_fd: int,
+        control: ReportedControl,
+    ) -> None:
+        self._app = app
+        self._fork_server = fork_server
+        self._config = config
+        self._timer = timer
+        self._channel = channel
+        self._table = table
+        self._queues = select_queues(self._app, config.queues)
+        retire = partial(self._retire, "a job has to run alone")
+        replacement = Replacement(retire, lock_fd) if config.max_draining and not config.burst else None
+        supervision = Supervision(
+            table,
+            config.app,
+            fork_server,
+            import_s,
+            on_started=self._report_ready,
+            on_stuck=self._retire_when_replaced,
+            control=control,
+            on_control=channel.send,
+            replacement=replacement,
+        )
+        self._worker = create_worker(self._app, self._queues, config, supervision)
+        self._health = HealthMonitor(
+            self._app, self._worker, stall_ms=config.stall_ms(poll_scale(self._app, self._queues))
+        )
+        self._reason = ExitReason(self._worker)
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._handed_over = asyncio.Event()
+        self._has_reported = False
+
+    def run(self) -> WorkerExitCode:
+        self._timer.limit_worker_shutdown(self._worker, self._config)
+        self._timer.on_timeout = self._send_report
+        self._worker.add_shutdown_callback(self._request_replacement)
+        handle_signals([*STOP_SIGNALS, signal.SIGUSR2], self._handle_signal)
+        handle_signals(STACK_SIGNALS, lambda _: self._worker.log_stacks())
+        self._channel.listen(self._receive)
+
+        with _tune_garbage_collector(self._config.options.concurrency):
+            blockers = run_event_loop(self._serve(), self._reason)
+
+        self._send_report()
+        blockers += [f"job {job_id}" for job_id in self._worker.current_report().still_running]
+        if blockers:
+            self._timer.exit_now(blockers)
+        return self._reason.code if self._reason.build_report().is_clean else WorkerExitCode.FAILED
+
+    async def _serve(self) -> None:
+        loop = self._loop = asyncio.get_running_loop()
+        threading.Thread(target=self._watch, args=(loop,), name="echomq-monitor", daemon=True).start()
+        async with self._app, PROGRAMS.watch(), run_monitors(self._reason, self._create_monitors()):
+            await self._worker.arun(ctrl_c_raises=False)
+
+    def _create_monitors(self) -> list[Monitor]:
+        monitors = [self._health.run(self._retire), self._tick(), self._crash_if_cancelled()]
+        if self._config.max_memory_bytes is not None:
+            monitors.append(enforce_memory_limit(self._config.max_memory_bytes, self._reason, self._handed_over))
+        if self._app.session.sync.credentials is not None:
+            monitors.append(self._share_credentials())
+        if self._config.metrics_port is not None:
+            monitors.append(self._share_metrics())
+        if self._config.burst:
+            monitors.append(stop_when_idle(self._app, self._worker, self._reason))
+        if self._fork_server is not None:
+            monitors.append(self._watch_fork_server(self._fork_server))
+        return monitors
+
+    async def _watch_fork_server(self, server: ForkServer) -> None:
+        """Have this process replaced if its fork server dies. It has threads by now, so it cannot fork another."""
+        await server.wait_exited()
+        LOG.error("The fork server has died; replacing this worker process")
+        self._retire("the fork server has died")
+
+    async def _report_ready(self) -> None:
+        if (limit := self._config.max_memory_bytes) is not None and (used := rss_bytes()) > limit:
+            expected = f"more than the {used} bytes that a worker process and its task processes have used at startup"
+            raise InvalidOptionError("--max-memory", limit, expected)
+        options = self._app.session.sync.resolve_options()
+        await self._send_credentials(options)  # Before the first job, which may never release the GIL.
+        connection, has_callback = replace(options, credentials=None), options.credentials is not None
+        shards = list_shards(self._app, self._queues)
+        self._channel.send(WorkerReady(connection, shards, self._app.namespace, has_callback))
+        await self._handed_over.wait()
+
+    async def _share_credentials(self) -> None:
+        options = self._app.session.sync.resolve_options()
+        while True:
+            is_sent = await self._send_credentials(options)
+            await asyncio.sleep(options.reauth_interval_s if is_sent else options.max_reconnect_delay_s)
+
+    async def _send_credentials(self, options: ConnectionOptions) -> bool:
+        """Send the supervisor the callback's result. A failure is not logged, because the connections report it."""
+        if options.credentials is not None:
+            with contextlib.suppress(CredentialsError, TimeoutError):
+                async with asyncio.timeout(options.connect_timeout_s):
+                    credentials = await run_in_thread(partial(fetch_credentials, options.credentials))
+                self._channel.send(CredentialsUpdate(credentials))
+                return True
+        return False
+
+    async def _share_metrics(self) -> None:
+        """Send reports unasked, so that a scrape never waits for this process and a kill loses only the last second."""
+        while True:
+            self._send_metrics()
+            await asyncio.sleep(_METRICS_INTERVAL_S)
+
+    def _send_metrics(self) -> None:
+        tasks = [(task.definition.queue, task.name) for task in self._app.registry]
+        declared = [(queue, name) for queue, name in tasks if queue in self._queues]
+        self._channel.send(MetricsReport.from_workers(self._worker, declared=declared))
+
+    def _receive(self, message: SupervisorMessage) -> None:
+        """Handle a message in the channel's thread, so that a shutdown starts even if the event loop is blocked."""
+        if isinstance(message, ShutdownRequest):
+            if message.phase is not ShutdownPhase.DRAINING:
+                PROGRAMS.record_stop()
+            self._worker.shut_down(message.phase)
+        elif self._loop is not None:
+            with contextlib.suppress(RuntimeError):  # The loop is closed, so the process is already exiting.
+                self._loop.call_soon_threadsafe(self._handle_message, message)
+
+    def _handle_message(self, message: HealthRequest | Handover) -> None:
+        if isinstance(message, HealthRequest):
+            self._channel.send(self._health.report())  # From the event loop, so that a blocked one fails the check.
+        else:
+            for job in message.jobs:
+                self._worker.fail_timed_out(
+                    job.queue, job.shard, JobId.parse(job.job_id), Token(job.token), reason=job.reason
+                )
+            self._handed_over.set()
+
+    def _handle_signal(self, signum: int) -> None:
+        """Drain. Only the supervisor sets a deadline: a job that signals its own process would restart forever."""
+        if signum in STOP_SIGNALS:
+            PROGRAMS.record_signal()
+        self._worker.shut_down(ShutdownPhase.DRAINING)
+
+    def _request_replacement(self, phase: ShutdownPhase) -> None:
+        if phase is ShutdownPhase.DRAINING:
+            self._table[TableField.IS_RETIRING] = True
+
+    def _retire(self, reason: str = REASON_STUCK) -> None:
+        """Drain and exit, because this process cannot go on running new jobs."""
+        self._reason.request_stop(reason, WorkerExitCode.LIMIT_REACHED)
+
+    def _retire_when_replaced(self) -> None:
+        """Go on fetching until another process is ready, because the application may take long to load."""
+        self._reason.record(REASON_STUCK, WorkerExitCode.LIMIT_REACHED)
+        self._table[TableField.WANTS_REPLACEMENT] = True
+
+    async def _tick(self) -> None:
+        """Show the supervisor that the event loop is responsive."""
+        while True:
+            self._table[TableField.LOOP_TICKS] += 1
+            self._table[TableField.BLOCKING_POSITION] = NO_POSITION
+            await asyncio.sleep(_TICK_S)
+
+    async def _crash_if_cancelled(self) -> None:
+        """Crash as soon as a job cancels all asyncio tasks, while the table still shows that job as running."""
+        worker, timer = self._worker, self._timer
+
+        class Sentinel(asyncio.Future[None]):
+            def cancel(self, msg: object = None) -> bool:
+                if worker.running:  # A shutdown would release the job that did this, again and again.
+                    timer.exit_now(["a job that has cancelled the worker's asyncio tasks"])
+                return super().cancel(msg)
+
+        await Sentinel()
+
+    def _watch(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Record which job is blocking the event loop, and suspend the process along with the supervisor."""
+        table, ticks = self._table, -1
+        while True:
+            SYSTEM_CLOCK.sleep(2 * _TICK_S)
+            previous, ticks = ticks, table[TableField.LOOP_TICKS]
+            if ticks == previous:
+                job = self._worker.find_job(asyncio.current_task(loop))
+                table[TableField.BLOCKING_POSITION] = NO_POSITION if job is None else job.lease.position
+            if is_suspended(os.getppid()):  # Ctrl-Z and SIGSTOP do not reach this process group.
+                table[TableField.IS_SUSPENDED] = True
+                os.killpg(0, signal.SIGSTOP)
+
+    def _send_report(self) -> None:
+        """Deliver the exit report once, from either the main thread or the force-exit timer."""
+        if not self._has_reported:
+            self._has_reported = True
+            if self._config.metrics_port is not None:
+                self._send_metrics()
+            self._channel.send(self._reason.build_report())
+
+
+def create_worker(
+    app: EchoMQ, queues: Mapping[str, int], config: RuntimeConfig, supervision: Supervision | None
+) -> Worker:
+    """Create the worker that the command line describes."""
+    options = config.options
+    if options.process_pool_size is None:
+        options = replace(options, process_pool_size=max(1, available_cpus() // config.processes))
+    if config.burst:
+        options = replace(options, poll_interval=_BURST_POLL_INTERVAL_S / poll_scale(app, queues))
+    return Worker(
+        app,
+        queues,
+        strict_priority=config.strict_priority,
+        max_jobs=config.max_jobs,
+        options=options,
+        lifespans=[wrap_lifespan(lifespan) for lifespan in app.lifespans],
+        use_subprocesses=not config.single_process,
+        supervision=supervision,
+    )
+
+
+@contextlib.contextmanager
+def _tune_garbage_collector(concurrency: int) -> Iterator[None]:
+    """Keep the collector from scanning the loaded application, and from mistaking running jobs for new garbage.
+
+    The threshold grows with the concurrency, so that the garbage of only a few jobs per slot can accumulate.
+    """
+    threshold, *others = gc.get_threshold()
+    if threshold:  # 0 disables automatic collection.
+        gc.set_threshold(threshold + _GC_OBJECTS_PER_SLOT * concurrency, *others)
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()  # Frozen objects would not be finalized at exit.
+
+
+def run_event_loop(main: Coroutine[Any, Any, None], reason: ExitReason) -> list[str]:
+    """Like `asyncio.run`, but return the names of coroutines that ignore cancellation instead of waiting for them.
+
+    If other code ends the loop, as `sys.exit` in a background task does, the loop resumes and the worker drains.
+    """
+    loop = new_event_loop()
+    executor = ThreadPoolExecutor(thread_name_prefix="asyncio")
+    loop.set_default_executor(executor)
+    main_task = loop.create_task(main)
+    try:
+        while not main_task.done():
+            try:
+                loop.run_until_complete(main_task)
+            except (SystemExit, KeyboardInterrupt, RuntimeError) as error:  # RuntimeError follows `loop.stop()`.
+                if not main_task.done():
+                    LOG.error("The event loop was interrupted by %r; exiting after the running jobs", error)
+                    reason.request_stop("event loop interrupted", WorkerExitCode.LIMIT_REACHED)
+        main_task.result()
+    finally:
+        stuck = loop.run_until_complete(_cancel_remaining_tasks())
+        executor.shutdown(wait=False, cancel_futures=True)
+        if not stuck:
+            loop.close()
+    return stuck
+
+
+async def _cancel_remaining_tasks() -> list[str]:
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
+        task.cancel()
+    tasks.add(asyncio.create_task(asyncio.get_running_loop().shutdown_asyncgens()))
+    _, pending = await asyncio.wait(tasks, timeout=_TASK_CANCEL_TIMEOUT_S)
+    return [f"coroutine {getattr(task.get_coro(), '__qualname__', task.get_name())}" for task in pending]

@@ -1,0 +1,54 @@
+"""Start each worker process in the release that a link such as `current -> releases/1` points to at that moment.
+
+The system resolves the working directory once, so only `$PWD` still names the link. A worker process is given resolved
+paths, which keeps its later imports and its task processes in one release when the link is switched again.
+"""
+
+import contextlib
+import os
+import site
+import sys
+import sysconfig
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from echomq.processes.subprocesses import Launch
+
+_PATH_VARIABLES: Final = ("PWD", "PATH", "PYTHONPATH", "VIRTUAL_ENV")
+
+
+class ReleaseLocator:
+    """Knows the links in `$PWD`, and where they pointed when the command started."""
+
+    def __init__(self, environ: Mapping[str, str]) -> None:
+        self._environ = environ
+        self._links: dict[Path, Path] = {}  # Innermost first.
+        directory = Path(environ.get("PWD", ""))
+        with contextlib.suppress(OSError):
+            # A parent that changes the directory does not always update the variable.
+            if directory.is_absolute() and directory.samefile("."):
+                self._links = {path: path.resolve() for path in (directory, *directory.parents) if path.is_symlink()}
+        # Only the release's own virtualenv knows where its libraries are, since it may be for another Python version.
+        self._libraries = (sysconfig.get_path("stdlib"), *site.getsitepackages())
+
+    def locate(self) -> Launch:
+        """Return how to start a process in the current release."""
+        if not self._links:
+            return Launch(self._environ)
+        targets = {link: Path(os.path.realpath(link)) for link in self._links}
+
+        def move(entry: str) -> str:
+            for link, target in targets.items():
+                for root in (link, self._links[link]):
+                    if Path(entry).is_relative_to(root):
+                        return str(target / Path(entry).relative_to(root))
+            return entry
+
+        environ = dict(self._environ)
+        for name in environ.keys() & _PATH_VARIABLES:
+            environ[name] = os.pathsep.join(map(move, environ[name].split(os.pathsep)))
+        executable = move(sys.executable)
+        libraries = self._libraries if executable != sys.executable else ()
+        path = [None if any(map(Path(entry).is_relative_to, libraries)) else move(entry) for entry in sys.path]
+        return Launch(environ, move(self._environ["PWD"]), executable, path)

@@ -1,0 +1,407 @@
+"""Start worker processes, act on signals, and replace processes that exit, reach a limit or run outdated code.
+
+The supervisor never imports the application, so no task can block it.
+
+A credentials callback is user code too, so worker processes call it and send the result over the control channel.
+
+What an operator asks of a process also holds for its replacements. They share a control id, and each starts with the
+desired state that the last one has passed on, which the server may have lost.
+"""
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+from collections.abc import Callable
+from functools import partial
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from echomq._utils.backoff import ExponentialBackoff
+from echomq._utils.clock import SYSTEM_RANDOM
+from echomq._utils.event_loop import in_background, run_in_thread, wait_event, wait_for_any
+from echomq._utils.signals import (
+    CONTROL_SIGNALS,
+    STACK_SIGNALS,
+    STOP_SIGNALS,
+    InterruptCounter,
+    block_signals,
+    respect_nohup,
+    unblock_signals,
+)
+from echomq.admin.workers.control import DesiredState, ReportedControl
+from echomq.engine.worker.job_table import create_anonymous_file
+from echomq.engine.worker.shutdown import ShutdownPhase
+from echomq.errors import ValidationError
+from echomq.processes.subprocesses import describe_exit
+from echomq.supervisor.child import ChildProcess, ProcessState
+from echomq.supervisor.config import RuntimeConfig
+from echomq.supervisor.control import Handover, TimedOutJob
+from echomq.supervisor.exit import REASON_IDLE, REASON_OPERATOR, REASON_SIGNAL, ExitReport, WorkerExitCode
+from echomq.supervisor.health import HealthReport, serve_health
+from echomq.supervisor.log_config import LOG
+from echomq.supervisor.metrics import MetricsRenderer, serve_metrics
+from echomq.supervisor.metrics_report import MetricsAggregator, MetricsReport
+from echomq.supervisor.release import ReleaseLocator
+from echomq.supervisor.watchdog import Watchdog
+
+_INITIAL_RESTART_DELAY_MS: Final = 1_000
+_MAX_RESTART_DELAY_MS: Final = 30_000
+_MAX_REAPED_PER_SIGNAL: Final = 1_000
+_POLL_INTERVAL_S: Final = 0.1
+_HANDOVER_TIMEOUT_S: Final = 60.0  # If no process fails them in this time, timed-out jobs are left to lease expiry.
+
+
+class Supervisor:
+    """Keeps `config.processes` worker processes running.
+
+    Args:
+        config: The settings.
+        on_report: Receives the report of each process that is replaced, and finally the combined report.
+        render_metrics: Formats the metrics of all processes. Required for `config.metrics_port`.
+
+    Raises:
+        ValidationError: `--reload` is set but watchfiles is not installed.
+    """
+
+    def __init__(
+        self,
+        config: RuntimeConfig,
+        on_report: Callable[[ExitReport], None],
+        render_metrics: MetricsRenderer | None = None,
+    ) -> None:
+        if config.reload and find_spec("watchfiles") is None:
+            raise ValidationError('--reload requires the "reload" extra. Install it with: pip install watchfiles')
+        self._config = config
+        self._on_report = on_report
+        self._render_metrics = render_metrics
+        self._metrics = MetricsAggregator()
+        self._children: set[ChildProcess] = set()
+        self._timed_out: dict[TimedOutJob, ChildProcess | None] = {}  # With the process that was asked to fail each.
+        self._desired = dict.fromkeys(range(1, config.processes + 1), DesiredState())
+        self._stopping = asyncio.Event()
+        self._out_of_time = asyncio.Event()
+        self._is_quiet = False
+        self._interrupts = InterruptCounter()
+        self._wakeup = asyncio.Event()  # Cuts restart delays short. Replaced whenever the processes are shut down.
+        self._reason = REASON_IDLE
+        self._exit_code = WorkerExitCode.OK
+        self._total = ExitReport()
+        self._has_started = False
+        # Bytecode caches use one-second timestamps, so they could hide a quick edit.
+        self._release = ReleaseLocator({**os.environ, "PYTHONDONTWRITEBYTECODE": "1"} if config.reload else os.environ)
+
+    async def run(self) -> WorkerExitCode:
+        """Run until all processes have exited for good. Call this once, from the main thread."""
+        config, loop = self._config, asyncio.get_running_loop()
+        signums = respect_nohup(CONTROL_SIGNALS)
+        if _is_in_foreground():
+            signums.remove(signal.SIGTSTP)  # Ctrl-Z suspends the command, like any other.
+        for signum in signums:
+            loop.add_signal_handler(signum, self._handle_signal, signal.Signals(signum))
+        loop.add_signal_handler(signal.SIGCHLD, self._reap)
+        unblock_signals()
+        self._reap()  # An orphan may have exited before there was a handler.
+        watcher = asyncio.create_task(self._reload_on_change()) if config.reload else None
+        try:
+            async with (
+                serve_health(self._get_health, config.health_host, config.health_port),
+                serve_metrics(self._get_metrics, config.metrics_host, config.metrics_port, flag="--metrics-port"),
+                in_background(self._run_processes()) as running,
+            ):
+                await wait_for_any(asyncio.wait([running]), self._out_of_time.wait())
+        finally:
+            self._stopping.set()
+            if watcher is not None:
+                await watcher
+            with block_signals():  # A late signal must not change the exit code.
+                for signum in signums:
+                    loop.remove_signal_handler(signum)
+                    signal.signal(signum, signal.SIG_IGN)
+        if self._has_started:
+            self._on_report(msgspec.structs.replace(self._total, reason=self._reason))
+        return self._exit_code or (WorkerExitCode.OK if self._total.is_clean else WorkerExitCode.FAILED)
+
+    async def _run_processes(self) -> None:
+        with contextlib.ExitStack() as stack:
+            lock_fds = [create_anonymous_file("echomq-isolation") for _ in range(self._config.processes)]
+            for fd in lock_fds:
+                stack.callback(os.close, fd)
+            await asyncio.gather(*(self._keep_running(index + 1, fd) for index, fd in enumerate(lock_fds)))
+        if self._is_quiet:  # Exiting would make the process manager start the command again.
+            await self._stopping.wait()
+
+    async def _keep_running(self, number: int, lock_fd: int) -> None:
+        """Keep one process serving until shutdown, while those that it has replaced drain."""
+        backoff = ExponentialBackoff(SYSTEM_RANDOM, initial_ms=_INITIAL_RESTART_DELAY_MS, max_ms=_MAX_RESTART_DELAY_MS)
+        retired: set[asyncio.Task[None]] = set()
+        control_id = SYSTEM_RANDOM.token_hex(8)
+        while not (self._stopping.is_set() or self._is_out_of_service(number)):
+            wakeup = self._wakeup  # Captured first, so that a change during a failing startup is not missed.
+            try:
+                child = ChildProcess(
+                    number,
+                    self._config,
+                    self._release.locate(),
+                    lock_fd=lock_fd,
+                    control=ReportedControl(control_id, self._desired[number]),
+                    listener=self,
+                )
+            except OSError as error:
+                await self._delay_restart(f"Worker process {number} failed to start ({error})", backoff, wakeup)
+                continue
+            self._children.add(child)  # Before any await, or `_reap` could mistake it for an orphan.
+            supervising = asyncio.create_task(self._supervise(child))
+            await child.wait_until(ProcessState.SERVING)
+            has_predecessors = bool(retired)
+            await child.wait_until(ProcessState.REPLACING)
+            if child.is_retired:
+                retired.add(supervising)
+                supervising.add_done_callback(retired.discard)
+                if not (max_draining := 0 if self._config.reload else self._config.max_draining):
+                    child.shut_down(ShutdownPhase.DRAINING)  # Its replacement has to wait for it.
+                await self._wait_for_draining(number, max_draining)
+                continue
+            await supervising
+            if not (child.has_finished_burst or self._stopping.is_set()):
+                await self._handle_exit(child, backoff, wakeup)
+            elif has_predecessors:  # They may leave jobs behind, which need another process.
+                for predecessor in self._draining(number):
+                    await predecessor.wait_until(ProcessState.EXITED)
+            else:
+                break
+        await asyncio.gather(*retired)
+
+    def _is_out_of_service(self, number: int) -> bool:
+        """Return whether a process is not to be replaced, and so may drain for as long as it needs."""
+        return self._is_quiet or self._desired[number].is_ending
+
+    def handle_metrics(self, child: ChildProcess, metrics: MetricsReport) -> None:
+        """Implement `ChildListener`."""
+        self._metrics.update(child, metrics)
+
+    def handle_control(self, number: int, state: DesiredState) -> None:
+        """Implement `ChildListener`."""
+        self._desired[number] = state
+        if not state.is_ending:
+            return
+        if not self._stopping.is_set():
+            self._reason = REASON_OPERATOR
+        for child in self._children:
+            if child.number == number:
+                child.shut_down(ShutdownPhase.GRACEFUL if state.stop else ShutdownPhase.DRAINING)
+
+    def _draining(self, number: int) -> list[ChildProcess]:
+        children = [child for child in self._children if child.number == number]
+        return [child for child in children if child.is_retired and child.state is not ProcessState.EXITED]
+
+    async def _wait_for_draining(self, number: int, limit: int) -> None:
+        """Wait until at most `limit` earlier processes are still draining, which bounds the memory used.
+
+        After `drain_timeout`, all of them are ended. Their jobs are then retried in one process, instead of one each.
+        """
+        timeout_s = self._config.drain_timeout
+        while len(draining := self._draining(number)) > limit:
+            if limit and not (self._stopping.is_set() or self._is_out_of_service(number)):
+                pids = ", ".join(str(child.pid) for child in draining)
+                LOG.warning("Reached --max-draining: process %d is replaced when one of pids %s exits", number, pids)
+            await wait_for_any(*(child.wait_until(ProcessState.EXITED) for child in draining), timeout_s=timeout_s)
+            if len(self._draining(number)) == len(draining) and not self._is_out_of_service(number):
+                for child in draining:
+                    child.end_draining()
+
+    async def _supervise(self, child: ChildProcess) -> None:
+        """Follow a process until it has exited and its jobs are recovered."""
+        with contextlib.closing(child):
+            await child.watch()
+            self._children.remove(child)
+            self._metrics.remove(child, child.exit_cause)
+            if child.is_retired and child.has_crashed:
+                LOG.error("%s %s while shutting down", child, describe_exit(child.exit_code))
+            if child.watchdog is None:
+                self._collect_report(child)
+                return
+            async with contextlib.aclosing(child.watchdog):
+                try:
+                    timed_out = await self._recover_jobs(child, child.watchdog)
+                finally:
+                    self._collect_report(child)
+                if timed_out:
+                    await self._hand_over(child.watchdog, timed_out)
+
+    async def _recover_jobs(self, child: ChildProcess, watchdog: Watchdog) -> list[TimedOutJob]:
+        """Release the jobs that an exited process leaves behind, except for the timed-out ones, which are returned."""
+        if child.has_crashed:
+            await watchdog.recover_after_crash()
+            return []
+        return await watchdog.recover_jobs()
+
+    async def _hand_over(self, watchdog: Watchdog, timed_out: list[TimedOutJob]) -> None:
+        """Have a running process fail the jobs that got another one replaced. Their handlers are gone by now."""
+        self._timed_out.update(dict.fromkeys(timed_out))
+
+        async def repeat_until_failed() -> None:
+            # The successor may itself be stopped or killed before it gets to them.
+            while attempts := await watchdog.renew_remaining():
+                for job in timed_out:
+                    if (job.job_id, job.token) not in attempts:
+                        self._timed_out.pop(job, None)
+                successor = next((child for child in self._children if child.state is ProcessState.SERVING), None)
+                if successor is not None and (jobs := self._assign_timed_out(successor)):
+                    successor.send(Handover(jobs))
+                await asyncio.sleep(_POLL_INTERVAL_S)
+
+        async with in_background(repeat_until_failed()) as task:
+            await wait_for_any(asyncio.wait([task]), self._stopping.wait(), timeout_s=_HANDOVER_TIMEOUT_S)
+        for job in timed_out:
+            self._timed_out.pop(job, None)
+
+    def handle_ready(self, child: ChildProcess) -> None:
+        """Implement `ChildListener`."""
+        self._has_started = True
+        for predecessor in self._draining(child.number):
+            if predecessor is not child:
+                predecessor.shut_down(ShutdownPhase.DRAINING)
+        # A new process waits for this, because the first job that it fetches may block it too.
+        child.send(Handover(self._assign_timed_out(child)))
+
+    def _assign_timed_out(self, child: ChildProcess) -> list[TimedOutJob]:
+        jobs = [job for job, assignee in self._timed_out.items() if assignee not in self._children]
+        for job in jobs:
+            LOG.debug("Handing over timed-out job %s to process %d", job.job_id, child.pid)
+            self._timed_out[job] = child
+        return jobs
+
+    async def _handle_exit(self, child: ChildProcess, backoff: ExponentialBackoff, wakeup: asyncio.Event) -> None:
+        """Decide whether and when to replace a process that exited by itself."""
+        code = child.exit_code
+        is_invalid = code == WorkerExitCode.USAGE and not self._draining(child.number)  # That one may hold a port.
+        has_failed_to_start = not child.has_started and code != -signal.SIGTERM
+        if has_failed_to_start and not self._config.reload and (is_invalid or not self._has_started):
+            # A replacement would fail in the same way. Exiting lets a deployment notice.
+            if code < 0:
+                LOG.error("%s %s during startup", child, describe_exit(code))
+            self._exit_code = WorkerExitCode.USAGE if code == WorkerExitCode.USAGE else WorkerExitCode.FAILED
+            self._stop("startup failed")
+        elif child.was_healthy:
+            backoff.reset()
+            LOG.info("%s %s; restarting now", child, describe_exit(code))
+        else:
+            await self._delay_restart(f"{child} {describe_exit(code)}", backoff, wakeup)
+
+    async def _delay_restart(self, failure: str, backoff: ExponentialBackoff, wakeup: asyncio.Event) -> None:
+        if self._config.reload:
+            LOG.error("%s; waiting for a code change", failure)
+            await wakeup.wait()
+        else:
+            delay_s = backoff.next_delay_ms() / 1000
+            LOG.error("%s; restarting in %.1fs", failure, delay_s)
+            await wait_event(wakeup, delay_s)
+
+    def _collect_report(self, child: ChildProcess) -> None:
+        is_stopped = self._stopping.is_set() or self._desired[child.number].is_ending
+        is_final = child.has_finished_burst or is_stopped
+        if is_final and child.exit_code == WorkerExitCode.FAILED:
+            self._exit_code = self._exit_code or WorkerExitCode.FAILED
+        report = child.report
+        if report is None and child.has_started and is_stopped:
+            report = ExitReport(killed=[child.pid])
+        if report is None:
+            return
+        if child.watchdog is not None:
+            report = report.with_released(child.watchdog.released)
+        if is_final:
+            self._total += report
+        else:
+            # Keep only the counters. Job ids would accumulate without bound across restarts.
+            self._on_report(report)
+            self._total += ExitReport(counts=report.counts)
+
+    async def _reload_on_change(self) -> None:
+        from watchfiles import PythonFilter, awatch  # noqa: PLC0415 - optional dependency
+
+        logging.getLogger("watchfiles").setLevel(logging.WARNING)
+        directory = Path.cwd()
+        LOG.info("Watching %s for code changes", directory)
+        try:
+            async for changes in awatch(
+                directory, watch_filter=PythonFilter(), stop_event=self._stopping, ignore_permission_denied=True
+            ):
+                LOG.info("%s changed; reloading", min(path for _, path in changes))
+                self._shut_down_processes(ShutdownPhase.GRACEFUL)
+        except (OSError, RuntimeError):
+            LOG.exception("Shutting down: cannot watch for code changes. Try WATCHFILES_FORCE_POLLING=1.")
+            self._exit_code = WorkerExitCode.FAILED
+            self._stop("file watcher failed")
+
+    async def _get_health(self) -> list[HealthReport]:
+        children = sorted(self._children, key=lambda child: child.number)
+        reports = await asyncio.gather(*(child.get_health() for child in children))
+        return reports or [HealthReport(pid=os.getpid(), readiness_error="no worker process is running")]
+
+    async def _get_metrics(self) -> bytes:
+        assert self._render_metrics is not None
+        return await run_in_thread(partial(self._render_metrics, self._metrics.total()))
+
+    def _handle_signal(self, signum: signal.Signals) -> None:
+        if signum in STACK_SIGNALS:
+            action = "logging the stacks of running jobs"
+            for child in self._children:
+                child.log_stacks()
+        elif self._interrupts.record(signum) > 1:
+            action = "cancelling running jobs"
+            self._stop(REASON_SIGNAL, ShutdownPhase.IMMEDIATE)
+        elif self._stopping.is_set():
+            action = "already stopping"
+        elif signum in STOP_SIGNALS:
+            action = "stopping gracefully"
+            self._stop(REASON_SIGNAL)
+        else:
+            self._is_quiet |= signum is signal.SIGTSTP
+            action = "starting no more jobs" if self._is_quiet else "replacing the worker processes"
+            self._shut_down_processes(ShutdownPhase.DRAINING)
+        if self._has_started:
+            LOG.info("Received %s; %s", signum.name, action)
+
+    def _stop(self, reason: str, phase: ShutdownPhase = ShutdownPhase.GRACEFUL) -> None:
+        """Shut down for good. The first reason and the earliest deadline count."""
+        if not self._stopping.is_set():
+            self._reason = reason
+        self._stopping.set()
+        self._shut_down_processes(phase)
+        asyncio.get_running_loop().call_later(self._config.total_timeout(phase), self._out_of_time.set)
+
+    def _shut_down_processes(self, phase: ShutdownPhase) -> None:
+        self._wakeup.set()
+        self._wakeup = asyncio.Event()
+        for child in self._children:
+            child.shut_down(phase)
+
+    def _reap(self) -> None:
+        """Handle SIGCHLD. As PID 1, the supervisor also inherits orphaned processes and must reap them."""
+        for child in self._children:
+            child.poll()
+        if not hasattr(os, "waitid"):
+            return
+        child_pids = {child.pid for child in self._children}
+        for _ in range(_MAX_REAPED_PER_SIGNAL):
+            try:
+                exited = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            except ChildProcessError:
+                return
+            if exited is None or exited.si_pid in child_pids:
+                return
+            os.waitpid(exited.si_pid, os.WNOHANG)
+            LOG.debug("Reaped orphaned process %d", exited.si_pid)
+        asyncio.get_running_loop().call_soon(self._reap)
+
+
+def _is_in_foreground() -> bool:
+    """Return whether this process group owns a terminal."""
+    with contextlib.suppress(OSError), Path("/dev/tty").open("rb", buffering=0) as terminal:
+        return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    return False

@@ -1,0 +1,221 @@
+"""The supervisor's view of one worker process's jobs: their leases and their hard timeouts.
+
+A responsive process handles both itself. The watchdog steps in when a task holds the GIL or blocks the event loop, and
+recovers the jobs that a replaced or crashed process leaves behind.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from itertools import starmap
+from typing import Final
+
+import psutil
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.log_throttle import LogThrottle
+from echomq._utils.text import pluralize
+from echomq.connector.aio.connector import AsyncConnector
+from echomq.engine.worker.job_table import JobTable, RecordState, TableField, TableRecord
+from echomq.engine.worker.leases.heartbeat import renewal_timeout_ms
+from echomq.errors import EchoMQError
+from echomq.protocol.ack.calls import bury, release, retry
+from echomq.protocol.ack.records import Released
+from echomq.protocol.attempt.calls import extend_many, mark_started
+from echomq.protocol.call import Call
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.records import Token
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.supervisor.control import TimedOutJob, WorkerReady
+from echomq.supervisor.log_config import LOG
+
+_MAX_TICK_MS: Final = 250
+_MAX_LOGGED_JOBS: Final = 10
+_UNRESPONSIVE_MS: Final = 2_000
+"""How long the event loop must be silent before an overdue job gets the process killed instead of drained."""
+_BLOCKED_OTHERS: Final = "Job blocked the event loop beyond the timeout of another job"
+_BLOCKED_REPLACEMENT: Final = "Job kept its process from exiting beyond --drain-timeout"
+_ERROR_LOST: Final = "The attempt failed, but its worker process exited before it could record the error"
+
+
+class Watchdog:
+    """Renews the leases that a worker process cannot renew, and detects when it cannot enforce a timeout.
+
+    Args:
+        table: The process's jobs.
+        ready: The server and queues of the process.
+        lease_ms: The lease duration.
+        max_attempts: The attempt limit for jobs that have none.
+
+    Attributes:
+        released: The ids of the jobs that were released after the process had exited.
+    """
+
+    def __init__(self, table: JobTable, ready: WorkerReady, *, lease_ms: int, max_attempts: int) -> None:
+        self.released: list[str] = []
+        self._table = table
+        self._keys = [QueueKeys(queue, ready.namespace, shard) for queue, shard in ready.shards]
+        self._connector = AsyncConnector(ready.connection)  # Connects on first use, which is normally never.
+        self._lease_ms = lease_ms
+        self._max_attempts = max_attempts
+        self._tick_ms = min(lease_ms // 10, _MAX_TICK_MS)
+        self._log_throttles = [LogThrottle() for _ in self._keys]
+        self._timed_out: list[TableRecord] | None = None
+        self._blame = _BLOCKED_OTHERS  # The error of a job that is timed out before its own deadline.
+
+    async def aclose(self) -> None:
+        """Disconnect from the server."""
+        await self._connector.close()
+
+    async def keep_leases(self, is_alive: Callable[[], bool]) -> None:
+        """Renew leases that are half over for as long as `is_alive` returns true. Runs until cancelled.
+
+        The process's own heartbeat renews them after a third, so this has nothing to do unless that is stalled.
+        """
+        renewals: dict[int, asyncio.Task[None]] = {}  # One per queue, so that a failed node delays no other.
+        async with asyncio.TaskGroup() as group:
+            while True:
+                cutoff_ms = SYSTEM_CLOCK.monotonic_ms() + self._lease_ms // 2
+                due = [record for record in self._table.records() if 0 < record.lease_deadline_ms <= cutoff_ms]
+                if due and is_alive():
+                    for number, records in _by_queue(due).items():
+                        if number not in renewals or renewals[number].done():
+                            renewals[number] = group.create_task(self._renew(number, records))
+                await asyncio.sleep(self._tick_ms / 1000)
+
+    async def wait_until_hung(self, is_alive: Callable[[], bool]) -> list[TableRecord]:
+        """Wait until a job is overdue and the event loop is not responding, and return the jobs that are to blame."""
+        loop_ticks, silent_ms = -1, 0
+        while True:
+            await asyncio.sleep(_MAX_TICK_MS / 1000)
+            # Count checks rather than elapsed time, which also passes while the supervisor itself is not running.
+            previous, loop_ticks = loop_ticks, self._table[TableField.LOOP_TICKS]
+            silent_ms = silent_ms + _MAX_TICK_MS if loop_ticks == previous and is_alive() else 0
+            if silent_ms >= _UNRESPONSIVE_MS and (timed_out := self._find_timed_out()):
+                self._timed_out = timed_out
+                return timed_out
+
+    def time_out_running_jobs(self) -> None:
+        """Have `recover_jobs` treat every job that is running now as timed out."""
+        running = (RecordState.RUNNING, RecordState.INACTIVE)
+        self._timed_out = [record for record in self._table.records() if record.state in running]
+        self._blame = _BLOCKED_REPLACEMENT
+
+    async def recover_jobs(self) -> list[TimedOutJob]:
+        """After any exit but a crash, release the jobs that are left. Return the timed-out ones instead."""
+        now_ms = SYSTEM_CLOCK.monotonic_ms()
+        timed_out = self._find_timed_out() if self._timed_out is None else self._timed_out
+        positions = {record.position for record in timed_out}
+        others = [record for record in self._table.records() if record.position not in positions]
+        for record in others:
+            self._table.remove(record.position)
+        await self._release(others)
+        return [
+            TimedOutJob(
+                self._keys[record.queue_number].queue,
+                str(record.job_id),
+                record.token,
+                None if record.is_overdue(now_ms) else self._blame,
+                self._keys[record.queue_number].shard,
+            )
+            for record in timed_out
+        ]
+
+    async def recover_after_crash(self) -> None:
+        """Return the jobs of a crashed process to their queues. Only a job that was running alone is charged."""
+        records = self._table.records()
+        running = [record for record in records if record.state is RecordState.RUNNING]
+        if len(running) == 1:
+            records.remove(running[0])
+            await self._charge(running[0])
+        elif running:
+            job_ids = ", ".join(str(record.job_id) for record in running[:_MAX_LOGGED_JOBS])
+            LOG.warning("%d jobs were running when the process crashed, including %s", len(running), job_ids)
+        await self._release(records, has_crashed=True)
+
+    async def renew_remaining(self) -> set[tuple[str, Token]]:
+        """After `recover_jobs`, renew the remaining leases and return the attempts that have yet to be failed."""
+        remaining = _by_queue([record for record in self._table.records() if record.lease_deadline_ms])
+        await asyncio.gather(*starmap(self._renew, remaining.items()))
+        return {(str(record.job_id), record.token) for record in self._table.records() if record.lease_deadline_ms}
+
+    def _find_timed_out(self) -> list[TableRecord]:
+        blocking = self._table[TableField.BLOCKING_POSITION]
+        return find_timed_out(self._table.records(), blocking, now_ms=SYSTEM_CLOCK.monotonic_ms())
+
+    async def _renew(self, queue_number: int, due: Sequence[TableRecord]) -> None:
+        records = due[:MAX_BATCH_SIZE]  # The rest are still due at the next tick.
+        leases = [(record.job_id, record.token) for record in records]
+        call = extend_many(self._keys[queue_number], leases, lease_ms=self._lease_ms)
+        deadline_ms = SYSTEM_CLOCK.monotonic_ms() + self._lease_ms
+        log_throttle = self._log_throttles[queue_number]
+        try:
+            verdict = await self._connector.run(call, reply_timeout_ms=renewal_timeout_ms(self._lease_ms))
+        except EchoMQError as error:
+            LOG.log(log_throttle.level(error), "Supervisor failed to renew leases: %s", error)
+            return
+        rejected, current = set(verdict.job_ids), set(self._table.records())
+        for record in current.intersection(records):  # The others were acknowledged or renewed meanwhile.
+            self._table.set_lease_deadline(record.position, 0 if record.job_id in rejected else deadline_ms)
+        log_throttle.reset()
+
+    async def _charge(self, record: TableRecord) -> None:
+        """Let a job's lease expire now. The worker that reaps it applies the limits and runs the failure hooks."""
+        LOG.error("Job %s was the only one running when the process crashed", record.job_id)
+        keys, attempt = self._keys[record.queue_number], [(record.job_id, record.token)]
+        try:
+            await self._connector.run(mark_started(keys, attempt))
+            await self._connector.run(extend_many(keys, attempt, lease_ms=1))
+        except EchoMQError as error:
+            LOG.error("Failed to record the crash of job %s; it runs after its lease expires: %s", record.job_id, error)
+
+    def _release_call(self, record: TableRecord, *, has_crashed: bool) -> Call[object]:
+        """Return the call that ends a lease. It uses no attempt, unless the attempt had already failed."""
+        keys, job_id, token, state = self._keys[record.queue_number], record.job_id, record.token, record.state
+        if state is RecordState.DEAD:
+            return bury(keys, job_id, token, error=_ERROR_LOST)
+        if state is RecordState.FAILED:
+            return retry(keys, job_id, token, delay_ms=0, max_attempts=self._max_attempts, error=_ERROR_LOST)
+        crashed = has_crashed and state is RecordState.RUNNING
+        return release(keys, job_id, token, unstarted=state is RecordState.WAITING, crashed=crashed)
+
+    async def _release(self, records: Sequence[TableRecord], *, has_crashed: bool = False) -> None:
+        if not records:
+            return
+        calls = [self._release_call(record, has_crashed=has_crashed) for record in records]
+        try:
+            verdicts = await self._connector.run_all(calls)
+        except EchoMQError as error:
+            LOG.error(
+                "Failed to release %s; they run after their leases expire: %s", pluralize(len(calls), "job"), error
+            )
+        else:
+            outcomes = zip(records, verdicts, strict=True)
+            self.released += [str(record.job_id) for record, verdict in outcomes if isinstance(verdict, Released)]
+            LOG.info("Released %s of the exited process without using an attempt", pluralize(len(self.released), "job"))
+
+
+def find_timed_out(records: Sequence[TableRecord], blocking_position: int, *, now_ms: int) -> list[TableRecord]:
+    """Return the jobs whose attempt fails when their process is replaced, or none if no job is overdue.
+
+    If one job is blocking the event loop, it is to blame for the overdue jobs that need the loop to finish.
+    """
+    overdue = [record for record in records if record.is_overdue(now_ms)]
+    blocking = [record for record in records if record.position == blocking_position]
+    if not overdue or not blocking:
+        return overdue
+    return blocking + [record for record in overdue if not record.needs_loop and record not in blocking]
+
+
+def is_suspended(pid: int) -> bool:
+    """Return whether a process has been stopped by a signal."""
+    try:
+        return psutil.Process(pid).status() == psutil.STATUS_STOPPED
+    except (OSError, psutil.Error):
+        return False
+
+
+def _by_queue(records: Sequence[TableRecord]) -> dict[int, list[TableRecord]]:
+    groups: dict[int, list[TableRecord]] = {}
+    for record in records:
+        groups.setdefault(record.queue_number, []).append(record)
+    return groups

@@ -1,0 +1,61 @@
+"""The public names for defining tasks, their options and their retry policies."""
+
+from typing import TYPE_CHECKING
+
+from echomq._utils.lazy import lazy_exports
+from echomq.engine.tasks.batch import BatchItem
+from echomq.engine.tasks.context import Context, Depends, Signal
+from echomq.engine.tasks.definition import TaskDefaults, TaskOptions
+from echomq.engine.tasks.handle import JobHandle
+from echomq.engine.tasks.message import EnqueueOptions, Message
+from echomq.engine.tasks.middleware import DiscardedJob, EnqueueRequest, Middleware
+from echomq.engine.tasks.options.unique import Unique
+from echomq.engine.tasks.retry import Backoff, Fail, RateLimited, Retry, Snooze
+from echomq.engine.tasks.task import Task
+from echomq.limits.options import Limit, Rate
+from echomq.protocol.notices.records import DiscardReason
+
+if TYPE_CHECKING:
+    from echomq.admin.search.filters import JobFilter
+    from echomq.engine.tasks.status import JobChanged, JobProgressed, JobStatus
+    from echomq.history.record import HistoryOptions, JobRecord
+else:
+    __getattr__, __dir__ = lazy_exports(
+        __name__,
+        {
+            "echomq.admin.search.filters": ["JobFilter"],
+            "echomq.history.record": ["HistoryOptions", "JobRecord"],
+            "echomq.engine.tasks.status": ["JobChanged", "JobProgressed", "JobStatus"],
+        },
+    )
+
+__all__ = [
+    "Backoff",
+    "BatchItem",
+    "Context",
+    "Depends",
+    "DiscardReason",
+    "DiscardedJob",
+    "EnqueueOptions",
+    "EnqueueRequest",
+    "Fail",
+    "HistoryOptions",
+    "JobChanged",
+    "JobFilter",
+    "JobHandle",
+    "JobProgressed",
+    "JobRecord",
+    "JobStatus",
+    "Limit",
+    "Message",
+    "Middleware",
+    "Rate",
+    "RateLimited",
+    "Retry",
+    "Signal",
+    "Snooze",
+    "Task",
+    "TaskDefaults",
+    "TaskOptions",
+    "Unique",
+]

@@ -1,1 +1,0 @@
-"""What users read about a job, and the filters that select jobs."""

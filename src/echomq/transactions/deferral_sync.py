@@ -1,0 +1,143 @@
+# Generated from deferral_aio.py by tools/generate_sync.py. Do not edit.
+"""Hold jobs back until their transaction commits, or store them in the outbox."""
+
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+from echomq.engine.session.waits import SyncWaits
+from echomq.engine.tasks.handle import DeferredHandle, HandleBackend, JobHandle
+from echomq.engine.tasks.message import Message
+from echomq.engine.tasks.middleware import MiddlewareStack, id_of
+from echomq.engine.tasks.states import JobState
+from echomq.engine.tasks.status import JobStatus
+from echomq.limits.references_sync import SyncReferenceChecker
+from echomq.protocol.ids import JobId
+from echomq.protocol.sizes import check_sizes
+from echomq.queues.enqueue_sync import SyncEnqueuer, shard_of
+from echomq.transactions.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
+from echomq.transactions.rows import message_row
+from echomq.transactions.selection import Deferral
+from echomq.transactions.sync import check_shard_counts, divert, mint_ids
+
+R = TypeVar("R")
+
+
+class SyncJobDeferrer:
+    """Implements the producer's `AsyncDeferrer`.
+
+    Args:
+        middleware: The application's middleware.
+        get_jobs: Returns the enqueuer of a queue.
+        backend: Serves the handles of deferred jobs.
+        send_deferred: The synchronous producer's `send`.
+        references: Checks the jobs that only name their task.
+        deferred: Tracks the deferred jobs.
+        get_outbox: Returns the transactional outbox, if one is in use.
+        max_payload_bytes: The size limit of each payload.
+    """
+
+    def __init__(
+        self,
+        middleware: MiddlewareStack,
+        get_jobs: Callable[[str], SyncEnqueuer],
+        backend: HandleBackend,
+        send_deferred: Callable[[Sequence[Message[Any]], Sequence[Message[Any] | None]], list[JobHandle[Any]]],
+        *,
+        references: SyncReferenceChecker,
+        deferred: DeferredSends[JobStatus],
+        get_outbox: Callable[[], Outbox | None],
+        max_payload_bytes: int,
+    ) -> None:
+        self._references = references
+        self._middleware = middleware
+        self._get_jobs = get_jobs
+        self._backend = backend
+        self._send_deferred = send_deferred
+        self._deferred = deferred
+        self._get_outbox = get_outbox
+        self._max_payload_bytes = max_payload_bytes
+
+    def mint_ids(self, queue: str, count: int) -> list[JobId]:
+        """Return new job ids. With an outbox, that works without the server."""
+        return mint_ids(self._get_jobs(queue), count, self._get_outbox())
+
+    def defer(
+        self, messages: Sequence[Message[R]], originals: Sequence[Message[R] | None], deferral: Deferral | None
+    ) -> list[JobHandle[R]] | None:
+        """Return the handles of jobs that will be sent later, or None if the caller has to send them now."""
+        deferral = deferral or divert(messages, self._get_outbox())
+        return None if deferral is None else self._hand_over(messages, originals, deferral)
+
+    def _hand_over(
+        self, messages: Sequence[Message[R]], originals: Sequence[Message[R] | None], deferral: Deferral
+    ) -> list[JobHandle[R]]:
+        """Do everything that can fail before the send, then give the hook a function that sends the jobs."""
+        with self._middleware.reporting_unsent(messages):
+            payloads = [message.payload() for message in messages]
+            check_sizes("payload", payloads, self._max_payload_bytes)
+            handles = [self._deferred_handle(message) for message in messages]
+        entries = {
+            id_of(message): _describe_unsent(message, payload)
+            for message, payload in zip(messages, payloads, strict=True)
+        }
+        is_first_try, is_sent = True, False
+
+        def find_kept() -> list[int]:
+            return [index for index, message in enumerate(messages) if entries[id_of(message)].cancel_reason is None]
+
+        def send() -> None:
+            nonlocal is_first_try, is_sent
+            if is_sent or not (kept := find_kept()):
+                return
+            # After a failed try, an existing id is probably our own job.
+            unsent, is_first_try = [originals[index] if is_first_try else None for index in kept], False
+            for index, sent in zip(kept, self._send_deferred([messages[index] for index in kept], unsent), strict=True):
+                if sent.job_id != handles[index].job_id:
+                    handles[index].resolve(sent)
+            is_sent = True
+
+        outbox, now_ms = self._get_outbox(), 0
+        with self._middleware.reporting_unsent(messages):
+            check_shard_counts(messages, outbox)
+        if outbox is not None and any(message.options.expires_in_ms for message in messages):
+            now_ms = SyncWaits.for_call(outbox.server_time_ms)
+
+        def to_outbox() -> list[OutboxEntry]:
+            assert outbox is not None
+            if not (kept := find_kept()):
+                return []
+            with self._middleware.run_send_hooks([messages[index] for index in kept]) as (final, job_ids):
+                layouts = [outbox.layout(message.definition.queue) for message in final]
+                rows = [
+                    message_row(message, layout, now_ms, has_chosen_id=originals[index] is None)
+                    for index, message, layout in zip(kept, final, layouts, strict=True)
+                ]
+                job_ids.extend(map(id_of, final))
+            return [OutboxEntry(row, handles[index].resolve_duplicate) for index, row in zip(kept, rows, strict=True)]
+
+        deferral.apply(self._deferred.add(entries, send, to_outbox))
+        return [*handles]
+
+    def _deferred_handle(self, message: Message[R]) -> DeferredHandle[R]:
+        jobs, job = self._get_jobs(message.definition.queue), message.to_job(id_of(message), b"")
+        if self._get_outbox() is None:
+            self._references.check([message.definition])
+            jobs.keys_for(job.job_id, job.lane, job.unique)  # Checks the shard count.
+        shard = shard_of(jobs, job, job.job_id)
+        return DeferredHandle.expecting(
+            JobHandle[R](job.job_id, message.definition, backend=self._backend, shard=shard)
+        )
+
+
+def _describe_unsent(message: Message[Any], payload: bytes) -> Unsent[JobStatus]:
+    definition, options = message.definition, message.options
+    status = JobStatus(
+        job_id=id_of(message),
+        state=JobState.PENDING,
+        queue=definition.queue,
+        task=definition.name,
+        lane=options.lane,
+        priority=options.priority,
+        awaits_commit=True,
+    )
+    return Unsent(definition.name, status, payload)

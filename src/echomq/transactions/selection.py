@@ -1,0 +1,167 @@
+"""Decide which database transaction a call waits for. The integrations only report what is open.
+
+A call joins the transaction that `on_commit` names, or else the only one that its thread or asyncio task has open.
+If there are several, or it is unclear whether one will commit, it raises.
+"""
+
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
+
+from echomq.engine.tasks.context import CURRENT_STEP
+from echomq.errors import InvalidOptionError
+
+_Send = Callable[[], None]
+
+_FIRST_WORD: Final = re.compile(r"(?:[\s(]|/\*.*?\*/|--.*?\n)*+(\w*)", re.DOTALL)
+_READS: Final = frozenset(
+    {"select", "with", "show", "set", "pragma", "explain", "begin", "savepoint", "release", "rollback"}
+)
+_CHANGE: Final = re.compile(r"\b(?:insert\s+into|delete\s+from|merge\s+into|(?<!for )update)\s", re.IGNORECASE)
+
+
+@runtime_checkable
+class _Committable(Protocol):
+    def commit(self) -> object: ...
+
+
+OnCommit = bool | str | _Committable | None
+"""The transaction to wait for: a SQLAlchemy session or connection, or a Django alias. False waits for none."""
+
+
+class Deferral(NamedTuple):
+    """The arguments of `EnqueueRequest.defer`. Internal."""
+
+    schedule: Callable[[_Send], object]
+    schedule_async: Callable[[_Send], Awaitable[object]] | None = None
+
+    def apply(self, send: _Send) -> None:
+        """Hand over the function that sends the jobs."""
+        self.schedule(send)
+
+    async def aapply(self, send: _Send) -> None:
+        """Asynchronous version of `apply`."""
+        if self.schedule_async is None:
+            self.schedule(send)
+        else:
+            await self.schedule_async(send)
+
+
+class Transaction(Protocol):
+    """An open transaction. Objects for the same one are equal. Internal."""
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether a rollback would lose writes, or calls that wait for the commit."""
+        ...
+
+    @property
+    def is_intended(self) -> bool:
+        """Whether the application has begun it, or has changed or locked something in it."""
+        ...
+
+    def join(self) -> Deferral:
+        """Return how to wait for its commit, or raise `InvalidOptionError` if that is not possible."""
+        ...
+
+
+class TransactionSource(ABC):
+    """The part of a database integration's middleware that follows transactions.
+
+    Attributes:
+        joins_by_default: Whether a call without `on_commit` joins them.
+    """
+
+    joins_by_default = True
+
+    @abstractmethod
+    def open_transactions(self) -> Sequence[Transaction]:
+        """Return those of the calling thread or asyncio task."""
+
+    @abstractmethod
+    def accepts(self, name: object) -> bool:
+        """Return whether an `on_commit` value is of a type that names its transactions."""
+
+    @abstractmethod
+    def find_named(self, name: Any) -> Transaction | None:
+        """Return the transaction of an `on_commit` value, or None if its statements commit by themselves."""
+
+    @abstractmethod
+    def find_fallback(self, unintended: Sequence[Transaction], *, is_required: bool) -> Transaction | None:
+        """Decide a call that has no intended transaction: return one, None to send now, or raise `ambiguity_error`."""
+
+    @abstractmethod
+    def outbox_databases(self) -> Sequence[Callable[[], Any]]:
+        """Return a factory of a `Database` for each outbox table."""
+
+
+class Transactions:
+    """The transactions of all of an application's integrations. Internal."""
+
+    def __init__(self, sources: Sequence[TransactionSource] = ()) -> None:
+        self.sources = sources
+
+    def list_open(self) -> list[Transaction]:
+        """Return those of the calling thread or asyncio task."""
+        return [transaction for source in self.sources for transaction in source.open_transactions()]
+
+    def find(self, on_commit: OnCommit) -> Deferral | None:
+        """Return how a call waits for its transaction, or None if it has none. Raises `InvalidOptionError`."""
+        if on_commit is False:
+            return None
+        if on_commit is None or on_commit is True:
+            found = self._find_open(is_required=bool(on_commit))
+        elif source := next((each for each in self.sources if each.accepts(on_commit)), None):
+            found = source.find_named(on_commit)
+        else:
+            raise missing_integration_error(on_commit)
+        return None if found is None else found.join()
+
+    def _find_open(self, *, is_required: bool) -> Transaction | None:
+        # A durable step is recorded whatever becomes of the transactions around it, so its calls must not wait.
+        step = CURRENT_STEP.get()
+        outer = () if step is None else step.outer_transactions
+        by_source = {
+            source: [each for each in source.open_transactions() if each not in outer or each.has_changes]
+            for source in self.sources
+            if is_required or source.joins_by_default
+        }
+        found = [each for candidates in by_source.values() for each in candidates if each.is_intended] or [
+            fallback
+            for source, candidates in by_source.items()
+            if (fallback := source.find_fallback(candidates, is_required=is_required and not outer))
+        ]
+        if len(found) > 1:
+            raise ambiguity_error("several transactions are open")
+        return found[0] if found else None
+
+
+def ambiguity_error(situation: str) -> InvalidOptionError:
+    """Return the error for a call whose transaction would have to be guessed."""
+    hint = (
+        "If no commit follows this call, act now: `task.options(on_commit=False).enqueue(...)`."
+        " Otherwise name the session, connection or Django alias that you will commit: `on_commit=session`."
+    )
+    return InvalidOptionError("on_commit", None, f"given when {situation}", hint=hint)
+
+
+def missing_integration_error(on_commit: OnCommit) -> InvalidOptionError:
+    """Return the error for an `on_commit` that nothing would honor."""
+    hint = "Use `echomq.contrib.django`, or call `echomq.contrib.sqlalchemy.install(app, engine)`."
+    return InvalidOptionError("on_commit", on_commit, "unset without an integration for its database", hint=hint)
+
+
+def check_on_commit(value: object) -> OnCommit:
+    """Validate the `on_commit` option."""
+    if value is None or isinstance(value, bool | str | _Committable):
+        return value
+    raise InvalidOptionError("on_commit", value, "a SQLAlchemy session or connection, a Django alias, a bool or None")
+
+
+def is_write(statement: str) -> bool:
+    """Return whether an SQL statement may change data."""
+    word = match[1].lower() if (match := _FIRST_WORD.match(statement)) else ""
+    if word not in _READS:
+        return True
+    return (word == "with" or ";" in statement) and bool(_CHANGE.search(statement))

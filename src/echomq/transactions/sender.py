@@ -1,0 +1,186 @@
+"""Send rows of the outbox to the server. Producers and relays may both send a row, and only the first has an effect."""
+
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import groupby
+from operator import attrgetter
+from typing import Final
+
+import msgspec
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import ShardCountError
+from echomq.engine.session.session import SessionManager
+from echomq.errors import DecodeError, EchoMQError, InvalidNameError
+from echomq.events.publisher_sync import publish_enqueued
+from echomq.protocol import Enqueued, Scheduled
+from echomq.protocol.call import Call
+from echomq.protocol.keys import DATA_VERSION, QueueKeys
+from echomq.protocol.outbox.calls import SEND_WINDOW_MS, finish_relay, relay
+from echomq.protocol.outbox.records import MarkRule, NotRelayed, Relayed, StoredCall
+from echomq.protocol.shards import ShardLayout
+from echomq.protocol.sizes import split_batches
+from echomq.transactions.rows import OutboxRow, RowData
+from echomq.wiring.clients_sync import SyncClients
+
+LOG: Final = logging.getLogger("echomq.outbox")
+
+Outcome = Relayed | NotRelayed | EchoMQError
+
+_DECODER: Final = msgspec.msgpack.Decoder(RowData)
+_NO_CALL: Final = StoredCall("none", [], [])
+_MAX_PUMP_ROUNDS: Final = 5
+
+
+class RowSender:
+    """Sends rows, without retries. Thread-safe."""
+
+    def __init__(self, clients: SyncClients, sessions: SessionManager, *, publishes_events: bool) -> None:
+        self._clients = clients
+        self._sessions = sessions
+        self._publishes_events = publishes_events
+        self._shards: dict[bytes, QueueKeys] = {}
+
+    def send(
+        self, rows: Sequence[OutboxRow], read_at_ms: int, *, is_durable: bool, cancels: bool = False
+    ) -> list[Outcome]:
+        """Send rows in order, and return the outcome of each.
+
+        Args:
+            rows: The rows.
+            read_at_ms: A local time at which no relay had finished with them.
+            is_durable: Whether to wait for the application's durability level.
+            cancels: Whether to only set the markers, so that the rows of these jobs are never sent.
+
+        Raises:
+            EchoMQError: The server is unavailable.
+        """
+        deadline_ms = max(self._sessions.now_ms() - (SYSTEM_CLOCK.unix_ms() - read_at_ms) + SEND_WINDOW_MS, 0)
+        outcomes: list[Outcome] = []
+        for is_change, group in groupby(rows, attrgetter("is_change")):
+            if is_change:
+                outcomes += [self._send_change(row, deadline_ms) for row in group]
+            else:
+                outcomes += self._send_calls([*group], deadline_ms, is_durable=is_durable, cancels=cancels)
+        return outcomes
+
+    def _send_change(self, row: OutboxRow, deadline_ms: int) -> Outcome:
+        """Check the marker, make the change and set the marker. A crash or a race in between repeats the change."""
+        try:
+            keys, data = self._decode(row)
+            if data.change is None:
+                return DecodeError(row.name, "its row in the outbox has no change")
+            use_marker = partial(
+                relay,
+                keys,
+                row.job_id,
+                _NO_CALL,
+                marker_id=row.marker_id,
+                previous=row.previous,
+                deadline_ms=deadline_ms,
+            )
+            if (outcome := self._clients.runner.run(use_marker(mark=MarkRule.NEVER))) != Relayed(is_first=True):
+                return outcome
+            self._clients.apply_change(data.change)
+            return self._clients.runner.run(use_marker(mark=MarkRule.CREATED))
+        except EchoMQError as error:
+            if error.is_transient:  # Each further row would wait for the server again.
+                raise
+            return error
+
+    def _send_calls(
+        self, rows: Sequence[OutboxRow], deadline_ms: int, *, is_durable: bool, cancels: bool
+    ) -> list[Outcome]:
+        self._clients.limits.before_enqueue(row.queue for row in rows)
+        outcomes: dict[OutboxRow, Outcome] = {}
+        decoded: dict[OutboxRow, tuple[QueueKeys, RowData]] = {}
+        shard_errors: dict[QueueKeys, EchoMQError | None] = {}
+        for row in rows:
+            try:
+                keys, data = self._decode(row)
+            except DecodeError as error:
+                outcomes[row] = error
+                continue
+            if keys not in shard_errors:
+                shard_errors[keys] = self._check_shard(keys)
+            if (shard_error := shard_errors[keys]) is None:
+                decoded[row] = keys, data
+            else:
+                outcomes[row] = shard_error
+        calls = [
+            (row, call)
+            for row, target in decoded.items()
+            for call in _relay_calls(row, *target, deadline_ms, cancels=cancels)
+        ]
+        run_all: Callable[[Sequence[Call[Relayed | NotRelayed]]], Sequence[Outcome]]
+        run_all = self._clients.runner.run_all if is_durable else self._sessions.current.sync.run_all
+        for batch in split_batches(calls, lambda item: sum(len(arg) for arg in item[1].args if isinstance(arg, bytes))):
+            for (row, _), outcome in zip(batch, run_all([call for _, call in batch]), strict=True):
+                if not isinstance(outcomes.get(row), EchoMQError):  # The later calls of a workflow hide the cause.
+                    outcomes[row] = outcome
+        if not cancels:
+            self._announce([(row, *rest) for row, rest in decoded.items() if outcomes[row] == Relayed(is_first=True)])
+        return [outcomes[row] for row in rows]
+
+    def finish(self, rows: Sequence[OutboxRow]) -> set[OutboxRow]:
+        """Let the markers of up to 1,000 rows that are done expire, and return the rows that can be deleted."""
+        by_shard: dict[QueueKeys, list[OutboxRow]] = {}
+        for row in rows:
+            with suppress(DecodeError):  # Such a row has been dropped.
+                by_shard.setdefault(self._decode(row)[0], []).append(row)
+        calls = [finish_relay(keys, [row.marker_id for row in group]) for keys, group in by_shard.items()]
+        results = zip(by_shard.values(), self._clients.runner.run_all(calls) if calls else [], strict=True)
+        return {*rows}.difference(*(group for group, result in results if isinstance(result, EchoMQError)))
+
+    def _decode(self, row: OutboxRow) -> tuple[QueueKeys, RowData]:
+        try:
+            data = _DECODER.decode(row.data)
+            if data.version > DATA_VERSION + 1:
+                raise DecodeError(row.name, f"its row in the outbox has data version {data.version}; upgrade echomq")
+            if data.change is not None:
+                return QueueKeys(data.change.home, self._sessions.namespace), data
+            base = data.calls[-1].keys[0].partition(b"}:")[0] + b"}:"
+            return self._shards.get(base) or self._shards.setdefault(base, QueueKeys.from_key(base)), data
+        except (msgspec.DecodeError, UnicodeError, IndexError, InvalidNameError) as error:
+            raise DecodeError(row.name, f"its row in the outbox is malformed: {error}") from error
+
+    def _check_shard(self, keys: QueueKeys) -> EchoMQError | None:
+        """Return an error unless the shard exists. It may not be the one that a new job would go to."""
+        directory = self._clients.directory
+        try:
+            try:
+                layout = directory.checked().get(keys.queue) or directory.load(keys.queue)
+            except ShardCountError:  # Another release or application has stored the row.
+                layout = directory.load_stored(keys.queue)
+        except EchoMQError as error:
+            return error
+        count = len(layout.shards)
+        return None if keys.shard < count else ShardCountError(keys.queue, keys.shard + 1, count)
+
+    def _announce(self, created: Sequence[tuple[OutboxRow, QueueKeys, RowData]]) -> None:
+        """Start new workflows and publish the events of new jobs."""
+        for home in {keys for _, keys, data in created if data.is_workflow}:
+            with suppress(EchoMQError):  # Workers pump too.
+                self._clients.workflows(home.queue).with_layout(ShardLayout([home])).pump(max_rounds=_MAX_PUMP_ROUNDS)
+        if self._publishes_events:
+            jobs = [
+                (keys, (Scheduled if data.is_scheduled else Enqueued)(row.job_id), data.calls[0].args[1], data.lane)
+                for row, keys, data in created
+                if not data.is_workflow
+            ]
+            publish_enqueued(self._clients.runner, jobs)
+
+
+def _relay_calls(
+    row: OutboxRow, keys: QueueKeys, data: RowData, deadline_ms: int, *, cancels: bool
+) -> list[Call[Relayed | NotRelayed]]:
+    last = MarkRule.CANCEL if cancels else MarkRule.EXISTS if data.has_chosen_id else MarkRule.CREATED
+    marks = [MarkRule.NEVER] * (len(data.calls) - 1) + [last]
+    return [
+        relay(
+            keys, row.job_id, call, marker_id=row.marker_id, previous=row.previous, deadline_ms=deadline_ms, mark=mark
+        )
+        for call, mark in zip(data.calls, marks, strict=True)
+    ]

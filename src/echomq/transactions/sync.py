@@ -1,0 +1,127 @@
+# Generated from aio.py by tools/generate_sync.py. Do not edit.
+"""What the clients do differently if the application has a transactional outbox, whose methods block."""
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+from echomq.audit.entries import ACTOR
+from echomq.engine.session.runner_sync import SyncCallRunner
+from echomq.engine.session.waits import SyncWaits
+from echomq.engine.tasks.message import Message
+from echomq.engine.tasks.middleware import MiddlewareStack
+from echomq.errors import EchoMQError
+from echomq.protocol.ids import JobId
+from echomq.protocol.outbox.calls import find_duplicated
+from echomq.protocol.outbox.records import Relayed
+from echomq.queues.enqueue_sync import SyncEnqueuer
+from echomq.queues.jobs_sync import Jobs
+from echomq.serialization.encryption import Keyring
+from echomq.transactions.deferred import DeferredSend, DeferredSends, Outbox, OutboxEntry
+from echomq.transactions.rows import Change, change_row, order_keys_of
+from echomq.transactions.selection import Deferral, OnCommit, check_on_commit, missing_integration_error
+
+T = TypeVar("T")
+
+
+def mint_ids(jobs: SyncEnqueuer, count: int, outbox: Outbox | None) -> list[JobId]:
+    """Return new job ids. With an outbox, that works without the server."""
+    if count == 1 and (job_id := jobs.try_mint()):  # Faster than `mint_many`.
+        return [job_id]
+    if outbox is None or not count:
+        return jobs.mint_many(count)
+    return SyncWaits.for_call(partial(outbox.mint_many, jobs.queue, count))
+
+
+def divert(messages: Sequence[Message[Any]], outbox: Outbox | None) -> Deferral | None:
+    """Divert jobs that no transaction holds to the outbox, in an outage or if they would overtake its rows."""
+    if outbox is None:
+        return None
+    keys = {key for message in messages for key in order_keys_of(message, outbox.layout(message.definition.queue))}
+    in_outage = all(message.options.on_commit is not False for message in messages)
+    return SyncWaits.for_call(partial(outbox.divert, keys, in_outage=in_outage)) if keys or in_outage else None
+
+
+class SyncChangeDeferrer:
+    """Makes signals, cancellations and the like wait for their transaction, or in the outbox, as enqueues do.
+
+    Args:
+        middleware: The application's middleware.
+        get_outbox: Returns the transactional outbox, if one is in use.
+        apply: The synchronous clients' `apply_change`.
+        namespace: The application's namespace.
+        keyring: The application's encryption keys.
+    """
+
+    def __init__(
+        self,
+        middleware: MiddlewareStack,
+        get_outbox: Callable[[], Outbox | None],
+        apply: Callable[[Change], None],
+        namespace: str | None,
+        keyring: Keyring,
+    ) -> None:
+        self._keyring = keyring
+        self._middleware = middleware
+        self._get_outbox = get_outbox
+        self._apply = apply
+        self._namespace = namespace
+
+    def defer(self, change: Change, on_commit: OnCommit) -> bool:
+        """Return whether a valid change will be made later. If not, the caller makes it now, as operators always do."""
+        if check_on_commit(on_commit) is False or ACTOR.get() is not None:
+            return False
+        if (deferral := self._find_transaction(on_commit)) is None and (outbox := self._get_outbox()) is not None:
+            deferral = SyncWaits.for_call(partial(outbox.divert, [change.order_key(self._namespace)]))
+        if deferral is None:
+            return False
+        send = DeferredSend(
+            partial(self._apply, change),
+            lambda: [OutboxEntry(change_row(change.encrypted(self._keyring), self._namespace))],
+        )
+        deferral.apply(send)
+        return True
+
+    def swap_cancel_reason(
+        self, unsent: DeferredSends[Any], job_id: JobId, reason: str | None, on_commit: OnCommit
+    ) -> tuple[bool, str | None]:
+        """Like `DeferredSends.swap_cancel_reason`, but a rollback of the caller's transaction undoes it."""
+        if unsent.find(job_id) is None:
+            return False, None
+        deferral = self._find_transaction(check_on_commit(on_commit))
+        is_unsent, previous = unsent.swap_cancel_reason(job_id, reason)
+        if is_unsent and deferral is not None:
+            deferral.apply(unsent.undo_unless_committed(job_id, previous))
+        return is_unsent, previous
+
+    def _find_transaction(self, on_commit: OnCommit) -> Deferral | None:
+        transactions = self._middleware.transactions
+        if on_commit and not transactions.sources:
+            raise missing_integration_error(on_commit)
+        return transactions.find(on_commit)
+
+
+def find_or_send(job_id: JobId, find: Callable[[], T | None], outbox: Outbox | None) -> T | None:
+    """Look up a job or a workflow. If the server does not know it, send its row and look again."""
+    if (found := find()) is not None or outbox is None:
+        return found
+    SyncWaits.for_call(partial(outbox.send_stored, job_id))
+    return find()
+
+
+def follow_duplicate(runner: SyncCallRunner, jobs: Jobs, job_id: JobId) -> JobId:
+    """Return the job in whose favor a relay has dropped this one, or else the same id."""
+    for outcome in runner.run_all([find_duplicated(shard.keys, job_id) for shard in jobs.shards()]):
+        if isinstance(outcome, EchoMQError) and outcome.is_transient:  # A user who may only read is refused.
+            raise outcome
+        if isinstance(outcome, Relayed) and outcome.duplicate_of:
+            return outcome.duplicate_of
+    return job_id
+
+
+def check_shard_counts(messages: Iterable[Message[Any]], outbox: Outbox | None) -> None:
+    """Raise `ShardCountError` before rows are stored for the wrong shards, if the server responds."""
+    if outbox is not None:
+        for queue in dict.fromkeys(message.definition.queue for message in messages):
+            if outbox.needs_shard_check(queue):
+                SyncWaits.for_call(partial(outbox.check_shards, queue))

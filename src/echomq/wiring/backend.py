@@ -1,0 +1,290 @@
+"""Connect tasks and job handles, which do no I/O themselves, to the current session."""
+
+import asyncio
+import math
+from collections.abc import AsyncGenerator, Generator
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from echomq._utils.blocking import blocking_client
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.event_loop import BlockingCallGuard
+from echomq._utils.interrupts import limit_wait
+from echomq.admin.bulk.aio import AsyncBulk
+from echomq.admin.bulk.sync import Bulk
+from echomq.admin.inspection.inspector_aio import AsyncInspector
+from echomq.admin.inspection.inspector_sync import Inspector
+from echomq.admin.shared_state_aio import AsyncSharedState
+from echomq.admin.shared_state_sync import SharedState
+from echomq.admin.workers.control_aio import AsyncWorkers
+from echomq.admin.workers.control_sync import Workers
+from echomq.audit.aio import AsyncAuditLog
+from echomq.audit.sync import AuditLog
+from echomq.engine.session.results import diagnostics
+from echomq.engine.session.results.common import MAX_POLL_INTERVAL_S, TerminalState
+from echomq.engine.session.results.diagnostics import (
+    DEADLOCK_CHECK,
+    LOOKUP_ERRORS,
+    WaitDiagnostics,
+    describe_lookup_error,
+)
+from echomq.engine.session.session import ClientSettings, SessionManager
+from echomq.engine.tasks.handle import JobHandle
+from echomq.engine.tasks.status import JobChanged, JobEvent, JobStatus
+from echomq.errors import EchoMQError
+from echomq.events.job_stream import astream_events, stream_events
+from echomq.events.subscription import AsyncSubscription, Subscription
+from echomq.history.lookup_aio import AsyncHistory
+from echomq.history.lookup_sync import History
+from echomq.output.chunks import Chunk
+from echomq.output.reader import afollow_output, follow_output
+from echomq.protocol import Waiting
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.states import StoredState
+from echomq.queues.consumer_aio import AsyncConsumerClient
+from echomq.queues.consumer_sync import ConsumerClient
+from echomq.queues.jobs_aio import AsyncJobs
+from echomq.queues.jobs_sync import Jobs
+from echomq.queues.lanes_aio import AsyncLanes
+from echomq.queues.lanes_sync import Lanes
+from echomq.schedules.aio import AsyncSchedules
+from echomq.schedules.sync import Schedules
+from echomq.transactions.database import GuardedDatabase
+from echomq.transactions.deferred import DeferredSends
+from echomq.transactions.producer import OutboxProducer
+from echomq.transactions.relay import Relay
+from echomq.transactions.sender import RowSender
+from echomq.wiring.clients_aio import AsyncClients
+from echomq.wiring.clients_sync import SyncClients
+from echomq.workflows.backend import ClientWorkflowBackend
+from echomq.workflows.handle import WorkflowHandle, WorkflowStatus
+from echomq.workflows.queue_aio import AsyncWorkflows
+from echomq.workflows.queue_sync import Workflows
+
+
+class ClientBackend:
+    """Implements `TaskBackend` and `HandleBackend`.
+
+    Attributes:
+        sync: The synchronous clients of the application.
+        aio: Its asyncio clients.
+        deferred_jobs: Its jobs that wait for a commit.
+        deferred_workflows: Its workflows that do.
+    """
+
+    def __init__(self, sessions: SessionManager, settings: ClientSettings) -> None:
+        self.middleware = settings.middleware
+        self.sessions = sessions
+        self._settings = settings
+        self.guard = BlockingCallGuard()
+        self._diagnostics = WaitDiagnostics()
+        self.deferred_jobs = DeferredSends[JobStatus]()
+        self.deferred_workflows = DeferredSends[WorkflowStatus]()
+        self.sync = SyncClients(sessions, settings, self)
+        self.aio = AsyncClients(sessions, settings, self)
+        self.producer, self.aproducer = self.sync.producer, self.aio.producer
+        self.workflow_backend = ClientWorkflowBackend(
+            self.sync.graphs,
+            self.aio.graphs,
+            self.middleware,
+            settings.registry,
+            output=self.output,
+            aoutput=self.aoutput,
+        )
+        self._row_sender = RowSender(self.sync, sessions, publishes_events=settings.publishes_events)
+        self._outbox = OutboxProducer(self._row_sender, sessions, self.sync, self.middleware)
+        self.subscription = partial(Subscription, sessions)
+        self.asubscription = partial(AsyncSubscription, sessions)
+
+    def with_stored_shards(self) -> "ClientBackend":
+        """Return a backend that shares this one's connections but follows the server's shard counts."""
+        settings = replace(self._settings, shards="stored", layouts=self.sessions.recent_layouts)
+        return ClientBackend(self.sessions, settings)
+
+    def get_outbox(self) -> OutboxProducer | None:
+        """Return the transactional outbox, if any. Tests have none: a row left behind would run on the real server."""
+        return self._outbox if self.middleware.outbox_databases and not self.sessions.is_overridden else None
+
+    def create_relays(self) -> list[Relay]:
+        """Return a relay for each database with an outbox table."""
+        databases = self.middleware.outbox_databases if self.get_outbox() else ()
+        return [
+            Relay(GuardedDatabase(create), self._row_sender, self.middleware, self.sessions.namespace)
+            for create in databases
+        ]
+
+    def wait_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str:
+        """Return the job's terminal state, or the reason why it has none at the timeout.
+
+        A blocking call cannot be interrupted, so once a call fails after the deadline, no further calls are made.
+        """
+        self.guard.check("result", "aresult")
+        now = SYSTEM_CLOCK.monotonic()
+        deadline = math.inf if timeout_ms is None else now + timeout_ms / 1000
+        try:
+            self.sync.check_task(handle)
+        except LOOKUP_ERRORS as error:
+            if error.is_transient and SYSTEM_CLOCK.monotonic() >= deadline:
+                return describe_lookup_error(error)
+        outcome = self._wait(handle, min(now + diagnostics.SLOW_WAIT_S, deadline))
+        if not isinstance(outcome, TerminalState) and SYSTEM_CLOCK.monotonic() < deadline:
+            self._diagnostics.report_slow_wait(handle, outcome)
+            if SYSTEM_CLOCK.monotonic() < deadline:
+                outcome = self._wait(handle, deadline)
+        return self.sync.read_outcome(handle, outcome or self._final_check(handle))
+
+    async def await_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str:
+        """Asynchronous version of `wait_finished`."""
+        timeout_s = None if timeout_ms is None else timeout_ms / 1000
+        timer = None
+        if timeout_s is None or timeout_s > diagnostics.SLOW_WAIT_S:
+            loop = asyncio.get_running_loop()
+            timer = loop.call_later(diagnostics.SLOW_WAIT_S, self._diagnostics.areport_slow_wait, handle)
+        state: TerminalState | None = None
+        try:
+            async with asyncio.timeout(timeout_s):
+                if not handle.is_new:
+                    with suppress(*LOOKUP_ERRORS):
+                        await self.aio.check_task(handle)
+                state = await self._await(handle)
+        except TimeoutError:
+            pass
+        finally:
+            if timer is not None:
+                timer.cancel()
+        return await self.aio.read_outcome(handle, state or await self._afinal_check(handle))
+
+    def events(self, handle: JobHandle[Any]) -> Generator[JobEvent, None, None]:
+        """Stream the job's events until it finishes."""
+        if status := self.sync.unsent_status(handle):
+            yield JobChanged(status)
+            self.deferred_jobs.wait(handle.job_id)
+        handle = self.sync.locate(handle)
+        yield from stream_events(self.sessions, self.sync.jobs_for(handle), handle, self.sync.read_phase)
+
+    async def aevents(self, handle: JobHandle[Any]) -> AsyncGenerator[JobEvent, None]:
+        """Asynchronous version of `events`."""
+        if status := self.sync.unsent_status(handle):
+            yield JobChanged(status)
+            await self.deferred_jobs.await_(handle.job_id)
+        handle = await self.aio.locate(handle)
+        keys = await self._await_for_keys(handle)
+        async with aclosing(astream_events(self.sessions.current, keys, handle, self.aio.read_phase)) as events:
+            async for event in events:
+                yield event
+
+    def output(
+        self, handle: JobHandle[Any] | WorkflowHandle[Any], cursor: str, keepalive_ms: int | None
+    ) -> Generator[Chunk, None, None]:
+        """Follow the output of a job, or of a workflow's last node, until it has ended."""
+        return follow_output(self.sessions, self.sync.output_reader(handle, cursor), keepalive_ms)
+
+    def aoutput(
+        self, handle: JobHandle[Any] | WorkflowHandle[Any], cursor: str, keepalive_ms: int | None
+    ) -> AsyncGenerator[Chunk, None]:
+        """Asynchronous version of `output`."""
+        return afollow_output(self.sessions, self.aio.output_reader(handle, cursor), keepalive_ms)
+
+    async def _find_keys(self, handle: JobHandle[Any]) -> QueueKeys:
+        jobs = self.aio.jobs_for(handle)
+        return jobs.keys if jobs.declared_shards == 1 else (await jobs.locate(handle.job_id)).keys
+
+    async def _await_for_keys(self, handle: JobHandle[Any]) -> QueueKeys:
+        """Find the job's shard, waiting out connection failures as the result waiters do."""
+        while True:
+            try:
+                return await self._find_keys(handle)
+            except EchoMQError as error:
+                if not error.is_transient:
+                    raise
+            await asyncio.sleep(MAX_POLL_INTERVAL_S)
+
+    def _wait_for_keys(self, handle: JobHandle[Any], deadline: float) -> QueueKeys | str:
+        """Like `_await_for_keys`, but return the reason for the last failure at the deadline."""
+        jobs = self.sync.jobs_for(handle)
+        while True:
+            try:
+                return jobs.keys if jobs.declared_shards == 1 else jobs.locate(handle.job_id).keys
+            except EchoMQError as error:
+                if not error.is_transient:
+                    raise
+                SYSTEM_CLOCK.sleep(limit_wait(max(0, min(MAX_POLL_INTERVAL_S, deadline - SYSTEM_CLOCK.monotonic()))))
+                if SYSTEM_CLOCK.monotonic() >= deadline:
+                    return describe_lookup_error(error)
+
+    async def _await(self, handle: JobHandle[Any]) -> TerminalState:
+        """Return the terminal state. Inside a task, check for a deadlock while waiting."""
+        keys = await self._await_for_keys(handle)
+        waiter = await self.sessions.current.aresult_waiter(keys)
+        if (deadlock_check := DEADLOCK_CHECK.get()) is None:
+            return await waiter.wait(keys, handle.job_id)
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(diagnostics.DEADLOCK_CHECK_INTERVAL_S):
+                    return await waiter.wait(keys, handle.job_id)
+            await deadlock_check.acheck(keys.queue, handle.job_id)
+
+    def _wait(self, handle: JobHandle[Any], deadline: float) -> TerminalState | str | None:
+        """Return the terminal state. On timeout, return None, or a reason if the server was unreachable."""
+        if isinstance(keys := self._wait_for_keys(handle, deadline), str):
+            return keys
+        deadlock_check = DEADLOCK_CHECK.get()
+        interval_s = math.inf if deadlock_check is None else diagnostics.DEADLOCK_CHECK_INTERVAL_S
+        while True:
+            until = min(deadline, SYSTEM_CLOCK.monotonic() + interval_s)
+            outcome: TerminalState | str | None
+            try:
+                outcome = self.sessions.current.result_waiter(keys).wait(keys, handle.job_id, deadline=until)
+            except EchoMQError as error:
+                if not error.is_transient:
+                    raise
+                outcome = describe_lookup_error(error)
+            if isinstance(outcome, TerminalState) or deadlock_check is None or until == deadline:
+                return outcome
+            deadlock_check.check(keys.queue, handle.job_id)
+
+    async def _afinal_check(self, handle: JobHandle[Any]) -> TerminalState | str:
+        """After a timeout, return the terminal state if there is one by now, or else the reason why not."""
+        try:
+            async with asyncio.timeout(diagnostics.LOOKUP_TIMEOUT_S):
+                keys = await self._find_keys(handle)
+                waiter = await self.sessions.current.aresult_waiter(keys)
+                verdict = await waiter.check(keys, handle.job_id)
+                if not isinstance(verdict, Waiting):
+                    return verdict
+                with self._diagnostics.lookup_slot() as acquired:
+                    return str(await self.aio.status(handle)) if acquired else _describe_briefly(verdict.state)
+        except (TimeoutError, *LOOKUP_ERRORS) as error:
+            return describe_lookup_error(error)
+
+    def _final_check(self, handle: JobHandle[Any]) -> TerminalState | str:
+        try:
+            verdict = self.sync.jobs_for(handle).get_result(handle.job_id)
+            if not isinstance(verdict, Waiting):
+                return verdict
+            with self._diagnostics.lookup_slot() as acquired:
+                return str(self.sync.status(handle)) if acquired else _describe_briefly(verdict.state)
+        except LOOKUP_ERRORS as error:
+            return describe_lookup_error(error)
+
+
+def _describe_briefly(state: StoredState) -> str:
+    """Only the job's row tells whether a scheduled job is delayed, retrying or sleeping."""
+    return "the job is waiting to run later" if state is StoredState.SCHEDULED else f"the job is {state}"
+
+
+blocking_client(AuditLog, AsyncAuditLog, "aaudit_log")
+blocking_client(Bulk, AsyncBulk, "abulk")
+blocking_client(ConsumerClient, AsyncConsumerClient, "ajobs")
+blocking_client(History, AsyncHistory, "ahistory")
+blocking_client(Inspector, AsyncInspector, "ainspector")
+blocking_client(Jobs, AsyncJobs, "ajobs")
+blocking_client(Lanes, AsyncLanes, "alanes")
+blocking_client(Schedules, AsyncSchedules, "aschedules")
+blocking_client(SharedState, AsyncSharedState, "ashared")
+blocking_client(Workers, AsyncWorkers, "aworkers")
+blocking_client(Workflows, AsyncWorkflows, "aworkflows")
+blocking_client(Subscription, AsyncSubscription, "aevents", runs=False)

@@ -1,0 +1,150 @@
+"""Deletes and repairs what jobs leave behind: dead jobs, unique keys, tags, output and lane data."""
+
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
+from typing import Final
+
+from echomq._utils.text import pluralize
+from echomq.engine.session.session import Session
+from echomq.engine.worker.feature import Feature
+from echomq.engine.worker.log import LOG
+from echomq.engine.worker.maintenance.leadership import Leadership
+from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.service import BatchResult, PeriodicService, ServiceContext
+from echomq.engine.worker.stats import WorkerStats
+from echomq.protocol.enqueue.calls import MAX_HOLD_MS
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.maintenance.calls import index_lanes, recount_lanes, sweep_expired
+from echomq.protocol.output.calls import sweep_output
+from echomq.protocol.search.calls import sweep_tags
+from echomq.queues.jobs_aio import AsyncJobs
+
+# Unique keys that are still held are checked less often, which keeps the cost of a large backlog low.
+_KEY_RECHECK_INTERVALS: Final = 10
+_TAG_RECHECK_MS: Final = 600_000
+
+_INDEX_INTERVAL_MS: Final = 60_000
+
+# A recount blocks the server for a few ms per 1,000 active jobs, so a queue with more is recounted less often.
+_ACTIVE_JOBS_PER_INTERVAL: Final = 1_000
+_MAX_RECOUNT_INTERVALS: Final = 20
+
+
+class LaneReconciler:
+    """Corrects the lane data of one shard that base clients leave out of date."""
+
+    def __init__(self, session: Session, keys: QueueKeys) -> None:
+        self._session = session
+        self._keys = keys
+        self._cursor: bytes | None = None
+        self._intervals = 1  # Since the last recount that found nothing wrong.
+
+    async def recount(self) -> BatchResult:
+        """Correct one batch of wrong counts of active jobs, which would block a lane or lift its limit."""
+        max_active = _ACTIVE_JOBS_PER_INTERVAL * self._intervals
+        wrong = await self._session.aio.run(recount_lanes(self._keys, max_active=max_active))
+        if wrong is None:
+            self._intervals = min(self._intervals + 1, _MAX_RECOUNT_INTERVALS)
+        elif wrong:
+            message = "Queue %s: corrected the count of active jobs in %s, such as %s (%d instead of %d)"
+            first = wrong[0]
+            LOG.warning(
+                message, self._keys.queue, pluralize(len(wrong), "lane"), first.lane, first.actual, first.stored
+            )
+        else:
+            self._intervals = 1
+        return BatchResult(moved=bool(wrong), more=bool(wrong))
+
+    async def index(self) -> BatchResult:
+        """Continue a pass over the `lanes` registry, which would otherwise keep every lane that base clients empty."""
+        batch = await self._session.aio.run(index_lanes(self._keys, cursor=self._cursor))
+        self._cursor = batch.cursor
+        return BatchResult(moved=False, more=batch.changes > 0 and batch.cursor is not None)
+
+
+class Cleanup(Feature):
+    """The clean-up of one shard. After the start, only the leader does it, and only for the features in use."""
+
+    def __init__(
+        self,
+        jobs: AsyncJobs,
+        session: Session,
+        options: WorkerOptions,
+        stats: WorkerStats,
+        *,
+        context: ServiceContext,
+        leadership: Leadership,
+    ) -> None:
+        self._jobs = jobs
+        self._session = session
+        self._options = options
+        self._stats = stats
+        self._batch_size = options.maintenance_batch_size
+        self._trim_cursor: JobId | None = None
+        self._in_use: Collection[str] = ()
+
+        def slowly(
+            name: str, step: Callable[[], Awaitable[BatchResult]], feature: str, interval_ms: int
+        ) -> PeriodicService:
+            def is_suspended() -> bool:
+                return not (leadership.is_leader and feature in self._in_use)
+
+            return context.periodic(name, step, interval_ms=interval_ms, is_suspended=is_suspended)
+
+        lanes = LaneReconciler(session, jobs.keys)
+        self._at_each_sweep = {
+            "lanes": context.periodic("lane recount", lanes.recount),
+            "tags": context.periodic("tag sweep", self._sweep_tags),
+            "output": context.periodic("output expiry", self._sweep_output),
+            "expiries": context.periodic("key expiry", self._sweep_expired),
+        }
+        unique = slowly("unique key sweep", self._sweep_unique, "unique", options.cleanup_interval_ms)
+        services = [
+            *self._at_each_sweep.values(),
+            unique,
+            slowly("lane index", lanes.index, "lanes", _INDEX_INTERVAL_MS),
+        ]
+        if options.dead_ttl_ms is not None:
+            trim = partial(self._trim_dead, options.dead_ttl_ms)
+            services.append(slowly("dead job sweep", trim, "dead", options.cleanup_interval_ms))
+        self.services = services
+        for service in (self._at_each_sweep["lanes"], unique):  # A burst worker may exit before their first run.
+            service.trigger()
+
+    def sweep(self, in_use: Collection[str]) -> None:
+        """Check the features in use."""
+        self._in_use = in_use
+        for feature, service in self._at_each_sweep.items():
+            if feature in in_use:
+                service.trigger()
+
+    def stop(self) -> None:
+        """Leave the rest to other workers."""
+        for service in self.services:
+            service.stop()
+
+    async def _sweep_unique(self) -> BatchResult:
+        recheck_ms = min(_KEY_RECHECK_INTERVALS * self._options.cleanup_interval_ms, MAX_HOLD_MS)
+        checked = await self._jobs.sweep_unique(recheck_ms=recheck_ms, limit=self._batch_size)
+        return BatchResult(moved=False, more=checked == self._batch_size)
+
+    async def _sweep_tags(self) -> BatchResult:
+        call = sweep_tags(self._jobs.keys, recheck_ms=_TAG_RECHECK_MS, limit=self._batch_size)
+        return BatchResult(moved=False, more=await self._session.aio.run(call) == self._batch_size)
+
+    async def _sweep_output(self) -> BatchResult:
+        call = sweep_output(self._jobs.keys, limit=self._batch_size)
+        return BatchResult(moved=False, more=await self._session.aio.run(call) == self._batch_size)
+
+    async def _sweep_expired(self) -> BatchResult:
+        call = sweep_expired(self._jobs.keys, limit=self._batch_size)
+        return BatchResult(moved=False, more=await self._session.aio.run(call) == self._batch_size)
+
+    async def _trim_dead(self, age_ms: int) -> BatchResult:
+        trimmed = await self._jobs.trim_dead(age_ms=age_ms, limit=self._batch_size, after=self._trim_cursor)
+        self._trim_cursor = trimmed.after
+        if trimmed.count:
+            self._stats.dead_trimmed += trimmed.count
+            LOG.info("Queue %s: deleted %s", self._jobs.queue, pluralize(trimmed.count, "old dead job"))
+        return BatchResult(moved=trimmed.count > 0, more=trimmed.after is not None)

@@ -1,0 +1,475 @@
+"""Create the clients of an application, and run the requests of job handles."""
+
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import cache, partial
+from typing import Any, Final, Protocol, TypeVar
+
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
+from echomq._utils.errors import task_mismatch_error
+from echomq._utils.interrupts import shield
+from echomq.admin.bulk.aio import AsyncBulk
+from echomq.admin.inspection.inspector_aio import AsyncInspector
+from echomq.admin.inspection.status_aio import AsyncStatusReader
+from echomq.admin.shared_state_aio import AsyncSharedState
+from echomq.admin.workers.control_aio import AsyncWorkers
+from echomq.audit.aio import AsyncAuditLog
+from echomq.audit.entries import Actor, acting_as, within_action
+from echomq.engine.producer.aio import AsyncProducer
+from echomq.engine.session.encryption import decrypt_verdict
+from echomq.engine.session.results.common import TerminalState
+from echomq.engine.session.runner_aio import AsyncSessionRunner
+from echomq.engine.session.session import ClientSettings, SessionManager
+from echomq.engine.session.waits import AsyncWaits
+from echomq.engine.tasks.definition import define_reference
+from echomq.engine.tasks.handle import CancelResult, HandleBackend, JobHandle, unwrap_result
+from echomq.engine.tasks.message import Message
+from echomq.engine.tasks.middleware import DiscardedJob
+from echomq.engine.tasks.states import JobState
+from echomq.engine.tasks.status import JobStatus
+from echomq.errors import EchoMQError, ResultNotFoundError, ResultTimeoutError, WorkflowNotFoundError
+from echomq.events.publisher_aio import publish_enqueued
+from echomq.history.budget import ServerMemory
+from echomq.history.lookup_aio import AsyncHistory, find_completed
+from echomq.history.retention_aio import AsyncRetention
+from echomq.limits.aio import AsyncLimitDeclarer
+from echomq.limits.references_aio import AsyncReferenceChecker
+from echomq.output.aio import AsyncOutputReader, AsyncWorkflowOutputReader, read_stored_output
+from echomq.output.snapshot import StoredOutput
+from echomq.protocol import Cancelled, Deferred, Finished, Gone, JournalFull, Locked
+from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import cancel
+from echomq.protocol.jobs.records import Removed
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.moves.calls import get_move
+from echomq.protocol.notices.records import DiscardReason
+from echomq.protocol.queries.records import StoredJob
+from echomq.protocol.results.calls import get_result
+from echomq.protocol.schedules.records import NewSchedule, ScheduleGone, ScheduleRegistered
+from echomq.protocol.shards import ShardLayout
+from echomq.protocol.sizes import check_size
+from echomq.protocol.steps.calls import SignalResult, check_signal
+from echomq.queues.enqueue_aio import AsyncEnqueuer
+from echomq.queues.jobs_aio import AsyncJobs
+from echomq.queues.lanes_aio import AsyncLanes
+from echomq.schedules.aio import AsyncSchedules
+from echomq.serialization.envelope import check_task
+from echomq.sharding.directory_aio import AsyncShardDirectory
+from echomq.steps.values import encode_signal
+from echomq.transactions.aio import AsyncChangeDeferrer, follow_duplicate
+from echomq.transactions.deferral_aio import AsyncJobDeferrer
+from echomq.transactions.deferred import DeferredSends, Outbox, RowOutcome
+from echomq.transactions.rows import Action, Change, decode_schedule, encode_schedule
+from echomq.transactions.selection import OnCommit
+from echomq.workflows.handle import WorkflowHandle, WorkflowStatus
+from echomq.workflows.queue_aio import AsyncWorkflows
+from echomq.workflows.submission_aio import AsyncGraphClient
+
+T = TypeVar("T")
+
+_OUTBOX_POLL_INTERVAL_MS = 200
+
+_log: Final = logging.getLogger("echomq.outbox")
+
+
+class _Backend(HandleBackend, Protocol):
+    """The parts of `ClientBackend` that the clients call back."""
+
+    deferred_jobs: DeferredSends[JobStatus]
+    deferred_workflows: DeferredSends[WorkflowStatus]
+
+    @property
+    def sync(self) -> Any: ...  # The class that is generated from the one below.
+    def get_outbox(self) -> Outbox | None: ...
+    async def await_finished(self, handle: JobHandle[Any], timeout_ms: int | None) -> TerminalState | str: ...
+
+
+class AsyncClients:
+    """The clients of an application, which share one runner and one shard directory."""
+
+    def __init__(self, sessions: SessionManager, settings: ClientSettings, backend: _Backend) -> None:
+        self._sessions = sessions
+        self._settings = settings
+        self._backend = backend
+        namespace, max_payload_bytes = sessions.namespace, settings.max_payload_bytes
+        self.runner = runner = AsyncSessionRunner(sessions)
+        self.directory = directory = AsyncShardDirectory(runner, settings.shards, settings.layouts, namespace=namespace)
+        self.jobs = partial(
+            AsyncJobs,
+            runner=runner,
+            node_lease=sessions.node_lease,
+            max_payload_bytes=max_payload_bytes,
+            namespace=namespace,
+            directory=directory,
+            publish_enqueued=partial(publish_enqueued, runner) if settings.publishes_events else None,
+        )
+        self.audit_log = AsyncAuditLog(runner, namespace, sessions.keyring)
+        self.shared = AsyncSharedState(runner, namespace)
+        self.lanes = partial(AsyncLanes, runner=runner, namespace=namespace, directory=directory)
+        self.workflows = cache(partial(AsyncWorkflows, runner=runner, namespace=namespace, directory=directory))
+        # Cached, because building a queue's keys costs more than a call.
+        self._jobs = jobs = cache(self.jobs)
+        self._shard = cache(lambda queue, index: jobs(queue).shard(index))
+        self._workflow_row = cache(
+            lambda queue: define_reference("workflow", queue=queue, version=1, types=settings.registry.types)
+        )
+        self._status_reader = AsyncStatusReader(
+            runner, lambda channel: runner.command("PUBSUB", "NUMSUB", channel, key=channel), sessions.describe_server
+        )
+        self.limits = AsyncLimitDeclarer(
+            runner, directory, settings.declared_limits, lambda: sessions.current.limits_due_at
+        )
+        self.references = AsyncReferenceChecker(runner, sessions.namespace, lambda: sessions.current.references_due_at)
+        # Unlike the public client, its base class does not check on every call whether it is being awaited.
+        enqueuers = cache(partial(AsyncEnqueuer, **self.jobs.keywords))
+        deferrer = AsyncJobDeferrer(
+            settings.middleware,
+            enqueuers,
+            backend,
+            partial(self._send_deferred, lambda sync: sync.producer.send),
+            references=self.references,
+            deferred=backend.deferred_jobs,
+            get_outbox=backend.get_outbox,
+            max_payload_bytes=max_payload_bytes,
+        )
+        self.producer = AsyncProducer(
+            enqueuers,
+            runner,
+            settings.middleware,
+            backend,
+            deferrer=deferrer,
+            declarer=self.limits,
+            check_references=self.references.check,
+            subscribed_until=lambda: sessions.current.subscribed_until,
+            max_payload_bytes=max_payload_bytes,
+        )
+        self._changes = AsyncChangeDeferrer(
+            settings.middleware,
+            backend.get_outbox,
+            partial(self._send_deferred, lambda sync: sync.apply_change),
+            namespace,
+            sessions.keyring,
+        )
+        self.graphs = AsyncGraphClient(
+            jobs,
+            self.workflows,
+            settings.middleware,
+            settings.registry,
+            references=self.references,
+            list_queues=self.inspector().queues,
+            wait=self._wait_for_workflow,
+            send_deferred=partial(self._send_deferred, lambda sync: sync.graphs.send),
+            deferred=backend.deferred_workflows,
+            changes=self._changes,
+            get_outbox=backend.get_outbox,
+            max_payload_bytes=max_payload_bytes,
+        )
+
+    def _send_deferred(self, select: Callable[[Any], Callable[..., Any]], *arguments: object) -> Any:
+        """Call a method of the synchronous clients, which send all that was deferred, even by `aenqueue`."""
+        return shield(select(self._backend.sync))(*arguments)
+
+    def schedules(self, queue: str) -> AsyncSchedules:
+        """Return a client for the schedules of a queue."""
+        return AsyncSchedules(
+            self.jobs(queue),
+            self.runner,
+            self._sessions.node_lease,
+            max_payload_bytes=self._settings.max_payload_bytes,
+            directory=self.directory,
+            subscription=self._settings.middleware.subscription,
+            defer=self._changes.defer,
+        )
+
+    def inspector(self) -> AsyncInspector:
+        """Return a client for inspecting queues, workers and jobs."""
+        return AsyncInspector(
+            self.runner,
+            get_jobs=self.jobs,
+            known_queues=lambda: self._settings.registry.used_queues,
+            now_ms=self._sessions.anow_ms,
+            status_reader=self._status_reader,
+            read_servers=self._read_servers,
+            namespace=self._sessions.namespace,
+            directory=self.directory,
+        )
+
+    async def _read_servers(self, layout: ShardLayout) -> list[ServerMemory]:
+        session = self._sessions.current
+        nodes = () if session.is_simulated else {await session.aio.node_for(keys.base) for keys in layout.shards}
+        return [await AsyncRetention(session.aio, self._sessions.namespace).read_server(node) for node in nodes]
+
+    def history(self) -> AsyncHistory:
+        """Return a client for finding jobs and listing finished ones."""
+        registry = self._settings.registry
+        return AsyncHistory(self.jobs, self.inspector(), lambda: registry.used_queues, self._backend.get_outbox)
+
+    def workers(self) -> AsyncWorkers:
+        """Return a client for controlling workers."""
+        return AsyncWorkers(self.runner, self.inspector().workers, self._sessions.namespace)
+
+    def bulk(self) -> AsyncBulk:
+        """Return a client for changing many jobs."""
+        return AsyncBulk(
+            self.runner,
+            self._jobs,
+            self.inspector(),
+            self.history(),
+            references=self.references,
+            registry=self._settings.registry,
+            namespace=self._sessions.namespace,
+            publishes_events=self._settings.publishes_events,
+        )
+
+    def jobs_for(self, handle: JobHandle[Any]) -> AsyncJobs:
+        """Return the client for the job's shard if the handle knows it, and otherwise for the whole queue."""
+        return self._jobs(handle.queue) if handle.shard is None else self._shard(handle.queue, handle.shard)
+
+    async def check_not_moved(self, handle: JobHandle[Any]) -> None:
+        """Raise an error that names the copy of a missing job, if it was moved to another queue."""
+        for shard in await self.jobs_for(handle).shards():
+            if copy := await self.runner.run(get_move(shard.keys, handle.job_id)):
+                reason = f"it was moved to queue {copy.target.queue}, where it is job {copy.job_id}"
+                raise ResultNotFoundError(str(handle.job_id), handle.definition.name, reason)
+
+    async def _find_missing(
+        self, handle: JobHandle[Any], *, cancels: bool = False
+    ) -> JobHandle[Any] | RowOutcome | None:
+        """Return the handle with which to repeat a request for a missing job, if it is elsewhere or in the outbox."""
+        await self.check_not_moved(handle)
+        if (outbox := self._backend.get_outbox()) is None:
+            return await self._search_queues(handle)
+        names = handle.definition.names if cancels else ()
+        found = await AsyncWaits.for_call(partial(outbox.send_stored, handle.job_id, cancel=names))
+        if isinstance(found, RowOutcome):
+            return found
+        await self.check_task(handle)
+        if found == handle.job_id:
+            found = await follow_duplicate(self.runner, self.jobs_for(handle), found)
+        sent = JobHandle[Any](found, handle.definition, handle.is_new, self._backend, handle.shard)
+        return await self._search_queues(sent) or sent
+
+    async def _search_queues(self, handle: JobHandle[Any]) -> JobHandle[Any] | None:
+        """Return a handle for another queue that has the job. One that was made from an id only assumes its queue."""
+        if handle.is_new:
+            return None
+        queues = [self.jobs(name) for name in await self.inspector().queues() if name != handle.queue]
+        shards = [
+            QueueKeys(jobs.queue, self._sessions.namespace, index)
+            for jobs in queues
+            for index in range(jobs.declared_shards or 1)
+        ]
+        verdicts = await self.runner.run_all([get_result(keys, handle.job_id) for keys in shards])
+        for keys, verdict in zip(shards, verdicts, strict=True):
+            if isinstance(verdict, EchoMQError) and verdict.is_transient:
+                raise verdict
+            if not isinstance(verdict, Gone | EchoMQError):  # The user may have no access to a queue.
+                await self.check_task(found := self._handle_on(keys, handle))
+                return found
+        return None
+
+    def _handle_on(self, keys: QueueKeys, handle: JobHandle[Any]) -> JobHandle[Any]:
+        definition = handle.definition.on_queue(keys.queue)
+        return JobHandle(handle.job_id, definition, handle.is_new, self._backend, keys.shard)
+
+    async def locate(self, handle: JobHandle[Any]) -> JobHandle[Any]:
+        """Return a handle for the queue that has the job, or else the same one."""
+        with suppress(EchoMQError):  # The caller's own requests tolerate or report it.
+            if await self.read_phase(handle) is None:
+                return await self._search_queues(handle) or handle
+        return handle
+
+    def output_reader(self, handle: JobHandle[Any] | WorkflowHandle[Any], cursor: str) -> AsyncOutputReader:
+        """Return a reader of the output of a job, or of a workflow's last node."""
+        if isinstance(handle, JobHandle):
+            return AsyncOutputReader(self, self._find_missing, handle, cursor)
+        row = JobHandle[Any](handle.workflow_id, self._workflow_row(handle.queue or "default"))
+        find_node = partial(self.graphs.find_last_node, handle)
+        return AsyncWorkflowOutputReader(self, self._find_missing, find_node, row, cursor)
+
+    async def stored_output(self, queue: str, job_id: JobId) -> StoredOutput:
+        """Return the output that a job has now, without waiting for more."""
+        return await read_stored_output(self.runner, self._jobs(queue), job_id)
+
+    async def read_phase(self, handle: JobHandle[Any]) -> object:
+        """Return a value that changes with the job's state and attempts, or None if it is missing."""
+        jobs = self.jobs_for(handle)
+        verdict = await jobs.get_result(handle.job_id)
+        return None if isinstance(verdict, Gone) else (verdict, await jobs.get_state(handle.job_id))
+
+    async def result(self, handle: JobHandle[Any], timeout_ms: int | None) -> Any:
+        """Wait for the job to finish and return its result."""
+        remaining_ms = await self._backend.deferred_jobs.await_(handle.job_id, timeout_ms)
+        started, may_be_unsent = SYSTEM_CLOCK.monotonic(), True
+        outcome = await self._backend.await_finished(handle, remaining_ms)
+        while may_be_unsent and isinstance(outcome, Gone):
+            if (found := await self._find_missing(handle)) is None:
+                break
+            left_ms = remaining_ms and max(remaining_ms - int((SYSTEM_CLOCK.monotonic() - started) * 1000), 0)
+            if isinstance(found, JobHandle):
+                outcome, may_be_unsent = await self._backend.await_finished(found, left_ms), False
+            elif left_ms == 0:
+                outcome = "it is waiting in the outbox"
+            else:
+                await AsyncWaits.sleep(min(left_ms or _OUTBOX_POLL_INTERVAL_MS, _OUTBOX_POLL_INTERVAL_MS) / 1000)
+        if isinstance(outcome, Gone | Removed):
+            await self.check_not_moved(handle)
+        if isinstance(outcome, str):
+            assert timeout_ms is not None
+            raise ResultTimeoutError(str(handle.job_id), handle.definition.name, timeout_ms, outcome)
+        return unwrap_result(handle, outcome)
+
+    async def status(self, handle: JobHandle[Any]) -> JobStatus:
+        """Return the job's current status."""
+        if status := self.unsent_status(handle):
+            return status
+        names = handle.definition.names
+        status = await self._status_reader.status(self.jobs_for(handle), handle.job_id, names=names)
+        if status.state is not JobState.ABSENT or (found := await self._find_missing(handle)) is None:
+            return status
+        if isinstance(found, JobHandle):
+            return await self._status_reader.status(self.jobs_for(found), found.job_id, names=names)
+        task = handle.definition.name
+        return JobStatus(job_id=handle.job_id, state=JobState.PENDING, queue=handle.queue, task=task, awaits_relay=True)
+
+    async def cancel(self, handle: JobHandle[Any], reason: str, on_commit: OnCommit) -> CancelResult:
+        """Cancel the job, or keep it from being sent if it is deferred or in the outbox."""
+        if self.unsent_status(handle):
+            is_unsent, previous = await self._changes.swap_cancel_reason(
+                self._backend.deferred_jobs, handle.job_id, reason, on_commit
+            )
+            if is_unsent and previous is None:
+                return self._report_cancelled(handle.job_id, reason)
+        cancel(QueueKeys(handle.queue), handle.job_id, reason=reason)  # Validates the reason.
+        change = Change(Action.CANCEL, handle.queue, str(handle.job_id), handle.definition.name, reason)
+        if self._backend.deferred_jobs.find(handle.job_id) is None and await self._changes.defer(change, on_commit):
+            return Deferred()
+        await self._backend.deferred_jobs.await_(handle.job_id)  # Another thread may be sending it.
+        return await self._cancel_now(handle, reason)
+
+    async def _cancel_now(self, handle: JobHandle[Any], reason: str) -> CancelResult:
+        await self.check_task(handle)
+        verdict = await self._change_job(handle, lambda jobs, id_: jobs.cancel(id_, reason=reason), cancels=True)
+        if verdict is RowOutcome.CANCELLED:
+            return self._report_cancelled(handle.job_id, reason)
+        return Locked(handle.job_id) if isinstance(verdict, RowOutcome) else verdict
+
+    def _report_cancelled(self, job_id: JobId, reason: str) -> Cancelled:
+        """Run the hooks for a job that never reaches the server."""
+        self._settings.middleware.run_discard_hooks(DiscardedJob(job_id, DiscardReason.CANCELLED, reason))
+        return Cancelled(job_id)
+
+    async def signal(
+        self, handle: JobHandle[Any], name: str, value: object, key: str | None, on_commit: OnCommit
+    ) -> SignalResult | Deferred:
+        """Send a signal to the job."""
+        encoded = encode_signal(value, handle.definition.schema.types)
+        check_signal(name, encoded, key)
+        target = handle.queue, str(handle.job_id), handle.definition.name
+        change = Change(Action.SIGNAL, *target, name, encoded, key or SYSTEM_RANDOM.token_hex(16), Actor.current())
+        if await self._changes.defer(change, on_commit):
+            return Deferred()
+        await self._backend.deferred_jobs.await_(handle.job_id)
+        return await self._signal_now(handle, name, encoded, key)
+
+    async def _signal_now(self, handle: JobHandle[Any], name: str, value: bytes, key: str | None) -> SignalResult:
+        await self.check_task(handle)
+        verdict = await self._change_job(handle, lambda jobs, id_: jobs.signal(id_, name, value, key=key))
+        return Locked(handle.job_id) if isinstance(verdict, RowOutcome) else verdict
+
+    async def register_schedule(self, message: Message[Any], schedule: NewSchedule) -> ScheduleRegistered | Deferred:
+        """Implement `EchoMQ.schedule`."""
+        queue = message.definition.queue
+        if self._settings.middleware.outbox_databases:
+            message.definition.check_beside_outbox()
+        await self.references.check([message.definition])
+        check_size("payload", schedule.payload, self._settings.max_payload_bytes)
+        change = Change(Action.REGISTER_SCHEDULE, queue, schedule.name, value=encode_schedule(schedule))
+        if await self._changes.defer(change, message.options.on_commit):
+            return Deferred()
+        return (await self.schedules(queue).register_many([schedule]))[0]
+
+    async def apply_change(self, change: Change) -> None:
+        """Make a deferred change. Its caller has moved on, so a missing target is only logged.
+
+        Raises:
+            EchoMQError: The change cannot be made now.
+        """
+        verdict: object
+        change = change.decrypted(self._sessions.keyring)
+        try:
+            if change.action.subject == "workflow":
+                verdict = await self.graphs.apply_change(change)
+            elif change.action.subject == "schedule":
+                verdict = await self._apply_to_schedule(change)
+            else:
+                verdict = await self._apply_to_job(change)
+        except WorkflowNotFoundError as error:
+            verdict = error
+        except ResultNotFoundError as error:
+            _log.warning("Did not %s %s. %s", change.action, change.target, error)
+            return
+        if isinstance(verdict, Locked | JournalFull):
+            problem = "is locked or still in the outbox" if isinstance(verdict, Locked) else "has too many signals"
+            raise EchoMQError(f"Cannot {change.action} {change.target}, which {problem}.")
+        if isinstance(verdict, Gone | ScheduleGone | WorkflowNotFoundError):
+            _log.warning("Did not %s %s, which has ended or does not exist", change.action, change.target)
+
+    async def _apply_to_schedule(self, change: Change) -> object:
+        schedules = self.schedules(change.home)
+        match change.action:
+            case Action.PAUSE_SCHEDULE:
+                return await schedules.pause(change.target, on_commit=False)
+            case Action.RESUME_SCHEDULE:
+                return await schedules.resume(change.target, on_commit=False)
+            case Action.REMOVE_SCHEDULE:
+                return await schedules.remove(change.target, on_commit=False)
+            case _:
+                return await schedules.register_many([decode_schedule(change.value)])
+
+    async def _apply_to_job(self, change: Change) -> object:
+        registry = self._settings.registry
+        task = registry.find(change.task)
+        definition = task.definition if task else registry.reference(change.task, queue=change.home, version=1)
+        job_id = JobId.parse(change.target)
+        handle = JobHandle[Any](job_id, definition.on_queue(change.home), is_new=False, backend=self._backend)
+        if change.action is Action.CANCEL:
+            return await self._cancel_now(handle, change.text)
+        with acting_as(change.sender or Actor.current()), within_action():
+            return await self._signal_now(handle, change.text, change.value, change.key)
+
+    async def _change_job(
+        self, handle: JobHandle[Any], change: Callable[[AsyncJobs, JobId], Awaitable[T]], *, cancels: bool = False
+    ) -> T | RowOutcome:
+        """Change a job wherever it is."""
+        verdict = await change(self.jobs_for(handle), handle.job_id)
+        if not isinstance(verdict, Gone) or (found := await self._find_missing(handle, cancels=cancels)) is None:
+            return verdict
+        return found if isinstance(found, RowOutcome) else await change(self.jobs_for(found), found.job_id)
+
+    def unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None:
+        """Return the status of a job that waits for a commit, or None if the server has the answer."""
+        entry = self._backend.deferred_jobs.find(handle.job_id)
+        if entry is None or entry.cancel_reason is not None:
+            return None
+        if entry.name not in handle.definition.names:
+            raise task_mismatch_error(str(handle.job_id), handle.definition.name, entry.name)
+        return entry.status
+
+    async def check_task(self, handle: JobHandle[Any]) -> None:
+        """Raise `ValidationError` if the handle was created from the id of another task's job."""
+        if not handle.is_new and isinstance(row := await self.jobs_for(handle).get_job(handle.job_id), StoredJob):
+            check_task(row.payload, handle.job_id, handle.definition.names)
+
+    async def read_outcome(self, handle: JobHandle[Any], outcome: TerminalState | str) -> TerminalState | str:
+        """Decrypt what a result waiter has received, and correct `Gone` for a job whose receipt has expired."""
+        if not isinstance(outcome, Gone) or handle.definition.result_ttl_ms is not None:
+            return decrypt_verdict(self._sessions.keyring, outcome)
+        record = await find_completed(self.jobs_for(handle), handle.job_id)
+        return outcome if record is None else Finished(handle.job_id, b"", record.attempt_count, 0)
+
+    async def _wait_for_workflow(self, queue: str, workflow_id: JobId, timeout_ms: int | None) -> object:
+        """A running workflow has the row of a job, so the result waiters can wait for it."""
+        row = JobHandle[Any](workflow_id, self._workflow_row(queue), backend=self._backend)
+        return await self._backend.await_finished(row, timeout_ms)

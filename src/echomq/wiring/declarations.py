@@ -1,0 +1,364 @@
+"""Keeps the server in line with the schedules, limits and shard counts that the application declares.
+
+Every few seconds, a worker renews its declarations and learns which of them are in effect: where workers with different
+code overlap, the server prefers the release that started last. For each of its shards, the worker then writes whatever
+is missing or outdated. The same loop therefore covers the first start, a deployment, a rollback and a loss of data.
+
+Nothing is removed because a worker does not declare it, since that worker may import only part of the application.
+A schedule that no live worker declares stays on the server, and `ScheduleFilter` keeps it from firing.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from typing import Final
+
+from msgspec.structs import replace
+
+from echomq._utils.clock import SYSTEM_RANDOM, RandomSource
+from echomq._utils.errors import NoPermissionError, ShardCountError, WrongTypeError
+from echomq._utils.event_loop import wait_event
+from echomq.app import EchoMQ
+from echomq.engine.session.encryption import encrypt_call
+from echomq.engine.worker.log import LOG, describe_shard
+from echomq.engine.worker.maintenance.leadership import Leadership
+from echomq.engine.worker.service import BatchResult, OutageLogger, PeriodicService
+from echomq.engine.worker.stats import WorkerStats
+from echomq.errors import EchoMQError
+from echomq.limits.options import DeclaredLimits, declare_limited_task
+from echomq.protocol import NewSchedule
+from echomq.protocol.declarations.calls import declare, digest
+from echomq.protocol.declarations.records import Declared, InEffect
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.queues.calls import declared_limits
+from echomq.protocol.schedules.calls import confirm_schedules, hand_over_schedule, register_schedule
+from echomq.protocol.schedules.records import ScheduleChange, ScheduleVersion
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.schedules.decorators import PeriodicTask
+from echomq.schedules.scheduler import ScheduleFilter
+
+_INTERVAL_MS: Final = 5_000
+_TTL_MS: Final = 15_000
+
+# A queue that is not sharded has no count to restore. But while it is unused, another process can create it
+# with shards.
+_UNSHARDED_INTERVALS: Final = 3
+_CHECKS_PER_INTERVAL: Final = 3
+
+# While a schedule is in another queue, nobody fires it between the exit of that queue's workers and the next renewal.
+_STANDBY_INTERVAL_MS: Final = 500
+
+_STARTUP_TIMEOUT_S: Final = 1.0
+_STOP_TIMEOUT_MS: Final = 1_000
+
+_IDLE: Final = BatchResult(moved=False, more=False)
+
+
+@dataclass(slots=True)
+class _Schedule:
+    """A schedule from this worker's code.
+
+    Attributes:
+        new: Its settings.
+        keys: The shard that stores it.
+        subjects: What it has to hold in order to be in effect.
+        in_effect: The declarations of those subjects while they are all its own, otherwise empty.
+        rival: The declaration that is in effect instead, if any.
+        registered_epoch: The epoch in which this worker last registered it, or 0.
+    """
+
+    new: NewSchedule
+    keys: QueueKeys
+    subjects: Sequence[Declared]
+    in_effect: Sequence[InEffect] = ()
+    rival: InEffect | None = None
+    registered_epoch: int = 0
+
+    @property
+    def epoch(self) -> int:
+        return max(found.epoch for found in self.in_effect)
+
+    @property
+    def is_elsewhere(self) -> bool:
+        return self.rival is not None and self.rival.location != self.subjects[0].location
+
+    @property
+    def version(self) -> str:
+        return self.subjects[0].version
+
+
+class Declarations:
+    """Reconciles a worker's declarations for the duration of an `async with` block.
+
+    Entering the block waits briefly for the first round, so that a misconfigured worker runs no jobs but an outage does
+    not keep a worker from starting. Each shard has its own loop, so that a failed node does not hold up the others.
+
+    Args:
+        app: The application.
+        queues: The queues that the worker consumes. It declares nothing for others.
+        is_raw: Whether the worker ignores the application's tasks.
+        stats: The worker's counters.
+        rng: Source of jitter.
+        outage: Logs connection failures.
+        leadership: Slows down the checks of each shard while another worker makes them.
+        on_mismatch: Called if the shard count of a queue turns out to differ after the block was entered. A worker that
+            knows too few shards would never see the jobs in the others.
+
+    Attributes:
+        filters: Which schedules to fire, by queue and shard index.
+    """
+
+    def __init__(
+        self,
+        app: EchoMQ,
+        queues: Collection[str],
+        *,
+        is_raw: bool,
+        stats: WorkerStats,
+        rng: RandomSource,
+        outage: OutageLogger,
+        leadership: Leadership,
+        on_mismatch: Callable[[ShardCountError], None],
+    ) -> None:
+        self._app = app
+        self._without_limits = set() if is_raw else {*queues} - app.declared_limits.keys()
+        self._leadership = leadership
+        self._on_mismatch = on_mismatch
+        self._new_service = partial(PeriodicService, stats=stats, rng=rng, outage=outage)
+        self._worker_id = SYSTEM_RANDOM.token_hex(8)
+        self._mismatch: ShardCountError | None = None
+        self._is_entered = False
+        self._first_rounds: list[asyncio.Event] = []
+        self._services: list[PeriodicService] = []
+        self._shard_services: dict[tuple[str, int], PeriodicService] = {}
+        self._withdrawal: asyncio.Task[None] | None = None
+
+        periodic = [] if is_raw else [item for item in app.periodic_registry if item.queue in queues]
+        self._schedules = [_declare_schedule(app, item) for item in periodic]
+        limits = [declared.to_declared(queue) for queue, declared in app.declared_limits.items() if queue in queues]
+        subjects = [subject for schedule in self._schedules for subject in schedule.subjects]
+        if not is_raw:
+            subjects += _declare_limited_tasks(app, queues)
+        self._declared = sorted({*subjects, *limits}, key=lambda item: item.subject)
+        self._in_effect: list[InEffect | None] = []
+        if self._declared:
+            self._renewal = self._add_service(
+                "declaration renewal", self._renew, next(iter(queues)), _INTERVAL_MS, is_shared=False
+            )
+            self._first_renewal = self._first_rounds[0]
+
+        self.filters: dict[tuple[str, int], ScheduleFilter] = {}
+        for queue in queues:
+            self._add_queue(queue, None if is_raw else app.registry.names)
+
+    async def __aenter__(self) -> None:
+        for service in self._services:
+            service.trigger()
+            service.start()
+        try:
+            await asyncio.gather(*(wait_event(event, _STARTUP_TIMEOUT_S) for event in self._first_rounds))
+            if self._mismatch is not None:
+                raise self._mismatch  # noqa: TRY301 - needs the same cleanup as a cancellation
+        except BaseException:
+            await self.__aexit__()
+            raise
+        self._is_entered = True
+
+    async def __aexit__(self, *_exc_info: object) -> None:
+        self.stop()
+        assert self._withdrawal is not None
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._withdrawal, _STOP_TIMEOUT_MS / 1000)
+        await asyncio.gather(*(service.join(timeout_ms=0) for service in self._services))
+        for service in self._services:
+            await service.wait_for_crash()  # Only retrieves a fatal error, which the fetchers get too and raise.
+
+    def stop(self) -> None:
+        """Withdraw the declarations, so that other code takes over while the last jobs finish. Idempotent."""
+        for service in self._services:
+            service.stop()
+        self._withdrawal = self._withdrawal or asyncio.create_task(self._withdraw())
+
+    def _add_queue(self, queue: str, tasks: frozenset[str] | None) -> None:
+        app = self._app
+        count = app.shard_count(queue)
+        interval_ms = _INTERVAL_MS * (
+            max(_UNSHARDED_INTERVALS, self._leadership.shard_count // _CHECKS_PER_INTERVAL) if count == 1 else 1
+        )
+        self._add_service("shard count check", partial(self._check_shard_count, queue), queue, interval_ms)
+        for shard in range(count):
+            keys = app.ajobs(queue).shard(shard).keys
+            schedules = [item for item in self._schedules if item.keys.base == keys.base]
+            names = {item.new.name for item in schedules}
+            self.filters[queue, shard] = ScheduleFilter(queue, names, tasks)
+            if schedules or queue in app.declared_limits:
+                step = partial(self._reconcile, keys, schedules)
+                service = self._add_service("declarations", step, describe_shard(keys), _INTERVAL_MS)
+                self._shard_services[queue, shard] = service
+
+    def _add_service(
+        self,
+        name: str,
+        step: Callable[[], Awaitable[BatchResult]],
+        queue: str,
+        interval_ms: int,
+        *,
+        is_shared: bool = True,
+    ) -> PeriodicService:
+        first_round = asyncio.Event()
+
+        async def run() -> BatchResult:
+            try:
+                return await step()
+            finally:
+                first_round.set()
+
+        self._first_rounds.append(first_round)
+        gap_ms = partial(self._leadership.gap_ms, interval_ms if is_shared else 0)
+        self._services.append(self._new_service(name, run, queue=queue, interval_ms=interval_ms, min_gap_ms=gap_ms))
+        return self._services[-1]
+
+    # Which declarations are in effect
+
+    async def _renew(self) -> BatchResult:
+        call = declare(self._app.namespace, self._declared, worker_id=self._worker_id, ttl_ms=_TTL_MS)
+        in_effect = await self._app.session.aio.run(call)
+        if in_effect != self._in_effect:
+            if self._first_renewal.is_set():
+                for service in self._shard_services.values():
+                    service.trigger()
+            self._in_effect = in_effect
+            by_subject = {item.subject: found for item, found in zip(self._declared, in_effect, strict=True) if found}
+            for schedule in self._schedules:
+                self._update_schedule(schedule, [by_subject[item.subject] for item in schedule.subjects])
+        is_on_standby = any(schedule.is_elsewhere for schedule in self._schedules)
+        return BatchResult(moved=False, more=False, next_ms=_STANDBY_INTERVAL_MS if is_on_standby else inf)
+
+    def _update_schedule(self, schedule: _Schedule, found: Sequence[InEffect]) -> None:
+        queue, name, previous = schedule.keys.queue, schedule.new.name, schedule.rival
+        schedule.rival = next((item for item in found if item.version != schedule.version), None)
+        schedule.in_effect = () if schedule.rival else found
+        # Either release may fire a schedule that has stayed in place, so that a rollback leaves no gap.
+        names = self.filters[queue, schedule.keys.shard].declared
+        (names.discard if schedule.is_elsewhere else names.add)(name)
+        if schedule.rival is not None and previous is None:
+            other_queue, _, other_name = schedule.rival.location.split("/")
+            LOG.log(
+                logging.WARNING if schedule.is_elsewhere else logging.INFO,
+                "Queue %s: schedule %s is superseded by workers with other code, which declare it as %s in queue %s;"
+                " unless this is a deployment, give each its own name or namespace",
+                *(queue, name, other_name, other_queue),
+            )
+
+    async def _withdraw(self) -> None:
+        if self._declared:
+            services = (self._renewal, *self._shard_services.values())
+            await asyncio.gather(*(service.join(timeout_ms=_STOP_TIMEOUT_MS) for service in services))
+            with suppress(EchoMQError):  # They expire instead.
+                call = declare(self._app.namespace, self._declared, worker_id=self._worker_id, ttl_ms=0)
+                await self._app.session.aio.run(call)
+
+    # Writing them to a shard
+
+    async def _check_shard_count(self, queue: str) -> BatchResult:
+        try:
+            await self._app.backend.aio.directory.load(queue)
+        except ShardCountError as error:
+            if self._mismatch is None:
+                self._mismatch = error
+                if self._is_entered:
+                    self._on_mismatch(error)
+        if queue in self._without_limits:
+            self._without_limits.remove(queue)
+            await self._warn_about_undeclared_limits(queue)
+        return _IDLE
+
+    async def _warn_about_undeclared_limits(self, queue: str) -> None:
+        with suppress(EchoMQError):
+            keys = self._app.ajobs(queue).keys
+            stored = DeclaredLimits.decode(await self._app.session.aio.run(declared_limits(keys)))
+            if stored is not None and (stored.queue or stored.lanes):
+                message = "Queue %s: limits that are no longer declared still apply; app.limits(%r) removes them"
+                LOG.warning(message, queue, queue)
+
+    async def _reconcile(self, keys: QueueKeys, schedules: Sequence[_Schedule]) -> BatchResult:
+        await self._first_renewal.wait()
+        await self._app.backend.aio.limits.store(keys.queue, keys.shard)
+        versions = [(schedule.new.name, schedule.version) for schedule in schedules if schedule.in_effect]
+        outdated: set[str] = set()
+        for start in range(0, len(versions), MAX_BATCH_SIZE):
+            call = confirm_schedules(keys, dict(versions[start : start + MAX_BATCH_SIZE]))
+            outdated.update(await self._app.session.aio.run(call))
+        if any(schedule.registered_epoch and schedule.new.name in outdated for schedule in schedules):
+            await self._renewal.run_batch_now()  # Other code may have taken over since the last renewal.
+        steps = [self._register(schedule, is_outdated=schedule.new.name in outdated) for schedule in schedules]
+        for error in await asyncio.gather(*steps, return_exceptions=True):  # A corrupt record must not block others.
+            if error is not None:
+                raise error
+        return _IDLE
+
+    async def _register(self, schedule: _Schedule, *, is_outdated: bool) -> None:
+        """Register a schedule if necessary, and once at startup in case the rules of its time zone have changed."""
+        if not schedule.in_effect or (schedule.epoch == schedule.registered_epoch and not is_outdated):
+            return
+        queue, name, epoch, state = schedule.keys.queue, schedule.new.name, schedule.epoch, b""
+        client = self._app.aschedules(queue).shard(schedule.keys.shard)
+        await client.check_shards()
+        # A new worker that finds its version in place has nothing to take over.
+        if epoch != schedule.registered_epoch and (is_outdated or schedule.registered_epoch):
+            for found in sorted(schedule.in_effect, key=lambda found: found.epoch):
+                if found.previous_location not in ("", found.location):
+                    state = await self._hand_over(found.previous_location, found.epoch) or state
+        new = replace(schedule.new, version=ScheduleVersion(schedule.version, epoch, state))
+        (verdict,) = await client.register_many([new])
+        if verdict.change is ScheduleChange.SUPERSEDED:
+            self._renewal.trigger()
+            return
+        if verdict.change is not ScheduleChange.KEPT:
+            is_lost = schedule.registered_epoch and verdict.change is ScheduleChange.CREATED
+            LOG.log(
+                logging.WARNING if is_lost else logging.INFO,
+                "Queue %s: schedule %s %s (declared in %s%s)",
+                queue,
+                name,
+                "was missing on the server and has been restored" if is_lost else verdict.change,
+                new.source,
+                ", paused" if verdict.next_at_ms is None else "",
+            )
+        schedule.registered_epoch = epoch
+        self.filters[queue, schedule.keys.shard].reset()
+
+    async def _hand_over(self, location: str, epoch: int) -> bytes:
+        queue, shard, name = location.split("/")
+        keys = QueueKeys(queue, self._app.namespace, int(shard))
+        try:
+            return await self._app.session.aio.run(hand_over_schedule(keys, name, epoch=epoch))
+        except (NoPermissionError, WrongTypeError) as error:  # Its workers stop firing it when they next renew.
+            LOG.warning("Queue %s: cannot take over the next run and pause of schedule %s: %s", queue, name, error)
+            return b""
+
+
+def _declare_limited_tasks(app: EchoMQ, queues: Collection[str]) -> Iterator[Declared]:
+    """Let producers that only know the name of a task find out that they would bypass its `limit` or `unique`."""
+    for task in app.registry:
+        definition, queue = task.definition, task.definition.queue
+        if (definition.limit or definition.unique) and queue in queues:
+            by_name_queue = queue if definition.accepts_by_name(queue, app.shard_count(queue)) else ""
+            yield from (declare_limited_task(name, by_name_queue) for name in definition.names)
+
+
+def _declare_schedule(app: EchoMQ, periodic: PeriodicTask) -> _Schedule:
+    """Name what a schedule has to hold: its place in its queue, and its identity, which it keeps in another queue."""
+    new, queue = periodic.to_schedule(), periodic.queue
+    layout = app.backend.aio.directory.layout_of(queue, app.shard_count(queue))
+    keys = layout.for_schedule(new.name, new.lane)
+    location = f"{queue}/{keys.shard}/{new.name}"
+    # A digest of the plain arguments would let anyone test a guess, and would not change with the encryption key.
+    version = digest([location, *encrypt_call(app.registry.keyring, register_schedule(keys, new)).args])
+    identities = [periodic.identity, *periodic.former_identities]
+    subjects = [f"schedule {queue} {new.name}", *(f"task {task} {name}" for task, name in identities)]
+    return _Schedule(new, keys, [Declared(subject, version, location) for subject in subjects])

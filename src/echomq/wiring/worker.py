@@ -1,0 +1,805 @@
+"""The `Worker` class, which sets up the shared resources and one consumer per queue or shard."""
+
+import asyncio
+import contextlib
+import signal
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from types import TracebackType
+from typing import Any, Final, Self
+
+from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
+from echomq._utils.errors import ShardCountError, already_running_error
+from echomq._utils.event_loop import run_coroutine
+from echomq._utils.redaction import Redactor
+from echomq._utils.signals import STOP_SIGNALS, InterruptCounter, respect_nohup
+from echomq._utils.text import pluralize
+from echomq._utils.validation import check_number
+from echomq.admin.reporting.listener import RemoteControl
+from echomq.admin.reporting.reporter import MarkWriter, SeriesWriter, StatusReporter, run_reporters
+from echomq.admin.reporting.stacks import StackReader
+from echomq.admin.workers.control import DesiredState, ReportedControl
+from echomq.app import EchoMQ, Lifespan
+from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK
+from echomq.engine.tasks.definition import TaskDefinition, TaskKind
+from echomq.engine.tasks.middleware import MiddlewareStack
+from echomq.engine.worker.attempt.outcome import RetryDefaults
+from echomq.engine.worker.cancellation import CancellationListener
+from echomq.engine.worker.consumer import QueueConsumer
+from echomq.engine.worker.consumer_set import ConsumerSet
+from echomq.engine.worker.execution.deadlock import DeadlockDetector
+from echomq.engine.worker.execution.dependencies import enter_lifespans
+from echomq.engine.worker.execution.executor import WorkerResources
+from echomq.engine.worker.execution.hooks import ProcessHooks
+from echomq.engine.worker.execution.invoke import RawHandler, RawInvoker, TaskResolver
+from echomq.engine.worker.execution.isolation import Isolation, Replacement
+from echomq.engine.worker.execution.programs import PROGRAMS
+from echomq.engine.worker.execution.thread_pool import ThreadPool
+from echomq.engine.worker.fetch.prefetch import PrefetchLimit
+from echomq.engine.worker.fetch.slots import JobLimit, QueueSlots, check_weights
+from echomq.engine.worker.fetch.wakeups import SharedWakeups
+from echomq.engine.worker.job import ActiveJob, ActiveJobSet, QueueResources
+from echomq.engine.worker.job_table import JobTable
+from echomq.engine.worker.leases.heartbeat import Heartbeat
+from echomq.engine.worker.log import LOG, enable_loggers, finish_logging_setup
+from echomq.engine.worker.maintenance.leadership import Leadership, group_name
+from echomq.engine.worker.maintenance.maintenance import warn_about_eviction
+from echomq.engine.worker.metrics import MetricsRecorder, TaskMetrics
+from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.service import OutageLogger
+from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport
+from echomq.engine.worker.stats import ConsumerHealth, WorkerStats
+from echomq.errors import InvalidOptionError
+from echomq.history.worker import RetentionKeeper
+from echomq.processes.fork_server import ForkServer
+from echomq.processes.ipc import TASK_PROCESS_HOOKS, LoadRequest
+from echomq.processes.process_main import is_task_process
+from echomq.processes.process_pool import ProcessPool, check_process_tasks, locate_app
+from echomq.processes.subprocesses import available_cpus, default_signals_in_forks
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import check_queue
+from echomq.protocol.records import Token
+from echomq.sharding.worker import list_shards, poll_scale
+from echomq.transactions.worker import OutboxRelays
+from echomq.wiring.declarations import Declarations
+
+_DEFAULT_OPTIONS: Final = WorkerOptions()
+_MAX_LOGGED_TASKS: Final = 20
+
+
+@dataclass(frozen=True, slots=True)
+class Supervision:
+    """Connects a worker to the supervisor of `echomq worker`. Internal.
+
+    Attributes:
+        table: Shows the worker's jobs to the supervisor.
+        app_target: The application's `module:attribute`, which task processes import.
+        fork_server: Starts the task processes with `--preload`. If None, they are fresh interpreters.
+        import_s: How long the import took.
+        on_started: Awaited when the lifespans and task processes are ready, before the first fetch.
+        on_stuck: Called when a handler is still running in this process after its hard timeout.
+        replacement: Used when a job has to run alone for long. If None, the other jobs wait for it.
+        control: The control id that this process shares with those that it replaces, and their desired state.
+        on_control: Called with each new desired state, from any thread.
+    """
+
+    table: JobTable
+    app_target: str
+    fork_server: ForkServer | None
+    import_s: float
+    on_started: Callable[[], Awaitable[None]]
+    on_stuck: Callable[[], None]
+    control: ReportedControl
+    on_control: Callable[[DesiredState], None]
+    replacement: Replacement | None = None
+
+
+class Worker:
+    """Runs an app's tasks.
+
+    Async tasks run on the event loop, sync tasks in threads and process tasks in subprocesses. In production,
+    start workers with `echomq worker`. Use this class to run a worker in your own process or in a test. An
+    in-process worker has no supervisor, so it cannot stop a stuck thread or a blocked event loop.
+
+    `stop`, `metrics` and `current_report` are thread-safe. Everything else must be used from the worker's event loop.
+
+    Example:
+        ```py
+        with app, Worker(app):  # or `async with`, to run it on the current event loop
+            print(greet.enqueue("world").result())
+        ```
+
+    Args:
+        app: The app whose tasks to run.
+        queues: A queue name, a sequence of names, or a mapping from name to weight. Defaults to every queue that has
+            a task when the worker starts. The queues share `options.concurrency` slots. When several have a backlog,
+            they start jobs in proportion to their weights. A sharded queue counts as one.
+        strict_priority: Ignore weights, and serve a queue only while all earlier queues are empty.
+        max_jobs: Start this many jobs, and stop once they have finished. None means no limit.
+        options: Concurrency, lease, retry and shutdown settings.
+        lifespans: The lifespans to enter while the worker runs. Defaults to those registered on `app`.
+        use_subprocesses: If False, process tasks run in threads, where debuggers and coverage tools can see them.
+        clock: The time source, replaceable in tests.
+        rng: The source of jitter, replaceable in tests.
+        supervision: Internal: used by `echomq worker`.
+
+    Raises:
+        InvalidNameError: A queue name is invalid.
+        InvalidOptionError: Another argument is invalid.
+    """
+
+    def __init__(
+        self,
+        app: EchoMQ,
+        queues: str | Sequence[str] | Mapping[str, int] | None = None,
+        *,
+        strict_priority: bool = False,
+        max_jobs: int | None = None,
+        options: WorkerOptions = _DEFAULT_OPTIONS,
+        lifespans: Sequence[Lifespan] | None = None,
+        use_subprocesses: bool = True,
+        clock: Clock = SYSTEM_CLOCK,
+        rng: RandomSource = SYSTEM_RANDOM,
+        supervision: Supervision | None = None,
+    ) -> None:
+        if not isinstance(options, WorkerOptions):
+            raise InvalidOptionError("options", options, "a WorkerOptions instance")
+        if max_jobs is not None:
+            check_number("max_jobs", max_jobs, minimum=1)
+        Redactor()  # Reject an invalid ECHOMQ_REDACT now, instead of when a job fails.
+        self._app = app
+        self._weights = None if queues is None else _queue_weights(queues)
+        self._name = "all queues" if self._weights is None else ", ".join(self._weights)
+        self._strict_priority = strict_priority
+        self._job_limit = (
+            None if max_jobs is None else JobLimit(max_jobs, partial(self.shut_down, ShutdownPhase.DRAINING))
+        )
+        self._options = options
+        self._lifespans = lifespans
+        self._use_subprocesses = use_subprocesses
+        self._clock = clock
+        self._rng = rng
+        self._supervision = supervision
+        self._raw_invoker: RawInvoker | None = None
+        self._shutdown_callbacks: list[Callable[[ShutdownPhase], None]] = []
+        self._stats = WorkerStats()
+        self._metrics = MetricsRecorder()
+        self._report = ShutdownReport()
+        self._phase: ShutdownPhase | None = None
+        self._phase_lock = threading.RLock()  # Reentrant for signal handlers.
+        self._desired = self._initial_state = DesiredState()
+        # Set only while the worker is running.
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._consumers: ConsumerSet | None = None
+        self._declarations: Declarations | None = None
+        self._leadership: Leadership | None = None
+        self._stacks: StackReader | None = None
+        self._starting_pool: ProcessPool | None = None
+        self._background: _BackgroundRun | None = None
+        self._thread: _BackgroundThread | None = None
+        self._error: KeyboardInterrupt | ShardCountError | None = None
+
+    @classmethod
+    def raw(
+        cls,
+        app: EchoMQ,
+        queue: str,
+        handler: RawHandler,
+        *,
+        options: WorkerOptions = _DEFAULT_OPTIONS,
+        clock: Clock = SYSTEM_CLOCK,
+        rng: RandomSource = SYSTEM_RANDOM,
+    ) -> Self:
+        """Create a worker that passes every job of one queue to a handler, without decoding the payload.
+
+        Use this for jobs enqueued through the low-level API or from another language. The app's tasks, lifespans and
+        middleware are not used. The worker fires all of the queue's schedules.
+
+        Args:
+            app: The app that provides the connection.
+            queue: The queue to consume.
+            handler: An async or sync function that takes a `Context`, reads `ctx.payload` and returns bytes or None.
+                If it raises, the job is retried according to `options`.
+            options: Concurrency, lease, retry and shutdown settings. Set `result_ttl` to store results.
+            clock: The time source, replaceable in tests.
+            rng: The source of jitter, replaceable in tests.
+
+        Raises:
+            InvalidNameError: The queue name is invalid.
+            InvalidOptionError: Another argument is invalid.
+        """
+        if not callable(handler):
+            raise InvalidOptionError("handler", handler, "a function that takes a Context")
+        worker = cls(app, check_queue(queue), options=options, lifespans=(), clock=clock, rng=rng)
+        worker._raw_invoker = RawInvoker(handler, options.result_ttl_ms)
+        return worker
+
+    def __repr__(self) -> str:
+        return f"Worker({self._name})"
+
+    @property
+    def options(self) -> WorkerOptions:
+        """The worker's settings."""
+        return self._options
+
+    @property
+    def stats(self) -> WorkerStats:
+        """A snapshot of the counters, which accumulate from the worker's creation."""
+        return self._stats.copy()
+
+    @property
+    def metrics(self) -> Sequence[TaskMetrics]:
+        """A snapshot of the counters and histograms of each queue and task. Empty if `record_metrics` is off."""
+        return self._metrics.snapshot()
+
+    @property
+    def running(self) -> int:
+        """The number of jobs currently running."""
+        return 0 if self._consumers is None else self._consumers.running
+
+    @property
+    def concurrency(self) -> int:
+        """The number of slots: `options.concurrency`, unless an operator has changed it."""
+        return self._desired.concurrency or self._options.concurrency
+
+    @property
+    def is_stopped_by_operator(self) -> bool:
+        """Whether an operator has drained or stopped the worker's latest run. Internal."""
+        return self._desired.is_ending
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether a shutdown has been requested and is not yet complete."""
+        return self._phase is not None
+
+    @property
+    def reached_max_jobs(self) -> bool:
+        """Whether the worker has started `max_jobs` jobs. Internal."""
+        return self._job_limit is not None and not self._job_limit.remaining
+
+    def health(self) -> Sequence[ConsumerHealth]:
+        """Return the state of each queue's consumer, or an empty sequence if the worker is not running."""
+        return () if self._consumers is None else self._consumers.health()
+
+    def current_report(self) -> ShutdownReport:
+        """Return the shutdown report as it would be if the process exited now.
+
+        While the worker runs, unacknowledged jobs are listed as abandoned. Afterwards, this is the final report.
+        """
+        consumers = self._consumers
+        return self._report if consumers is None else consumers.current_report()
+
+    def find_job(self, task: "asyncio.Task[Any] | None") -> ActiveJob | None:
+        """Return the job that occupies the event loop, whose current task is `task`. Thread-safe. Internal."""
+        consumers = self._consumers
+        jobs = () if consumers is None else consumers.running_jobs()
+        found = next((job for job in jobs if job.is_decoding or (task is not None and job.asyncio_task is task)), None)
+        # Of a batch, prefer a job that still has a record in the supervisor's table.
+        return None if found is None else min(found.members, key=lambda job: job.lease.table is None, default=None)
+
+    def fail_timed_out(self, queue: str, shard: int, job_id: JobId, token: Token, *, reason: str | None) -> None:
+        """Fail an attempt whose process was replaced. Internal: used by `echomq worker`."""
+        if self._consumers is not None:
+            self._consumers.fail_timed_out(queue, shard, job_id, token, reason=reason)
+
+    def inherit_pause(self, previous: "Worker") -> None:
+        """Start paused if an operator has paused the worker that this one replaces. Internal: used for Celery."""
+        self._desired = self._initial_state = DesiredState(paused=previous._desired.paused)  # noqa: SLF001 - same class
+
+    def add_shutdown_callback(self, callback: Callable[[ShutdownPhase], None]) -> None:
+        """Register a function to call as the shutdown progresses.
+
+        Args:
+            callback: Receives the `ShutdownPhase`. It runs wherever `stop` is called, which may be another thread or
+                a signal handler, so it must not block or raise.
+        """
+        self._shutdown_callbacks.append(callback)
+
+    def run(self, *, ctrl_c_raises: bool = True) -> ShutdownReport:
+        """Process jobs until `stop` is called. A stopped worker can be run again.
+
+        Connection failures and transient server errors are retried. If this call is interrupted or a fatal error
+        occurs, the worker releases its jobs immediately before the exception propagates.
+
+        Args:
+            ctrl_c_raises: Whether Ctrl-C raises `KeyboardInterrupt` in this process. If so, a `KeyboardInterrupt` in
+                an async task fails that attempt, stops the worker and is re-raised. Pass False if you handle SIGINT
+                yourself; it is then treated like any other exception.
+
+        Returns:
+            A report on the jobs that the worker held when it began to shut down.
+
+        Raises:
+            UsageError: The worker is already running, or this thread is running an event loop.
+            InvalidTaskError: A task has unusable type annotations or dependencies.
+            InvalidArgumentsError: A periodic task's arguments do not match its signature.
+            ValidationError: The app's shard count for a queue differs from the server's. If the count changes while
+                the worker runs, it shuts down gracefully first.
+            EchoMQError: A fatal error occurred, such as `HandshakeError` or `ClosedError`.
+        """
+        return run_coroutine(self.arun(ctrl_c_raises=ctrl_c_raises), "run")
+
+    async def arun(self, *, ctrl_c_raises: bool = True) -> ShutdownReport:
+        """Asynchronous version of `run`. Async tasks run on the caller's event loop."""
+        if self._loop is not None:
+            raise already_running_error(self._name)
+        self._loop = asyncio.get_running_loop()
+        self._desired = self._initial_state
+        try:
+            if self._raw_invoker is None:
+                _check_tasks(self._app, checks_imports=self._use_subprocesses and self._supervision is None)
+            weights = self._weights or _queue_weights(sorted(self._app.registry.queues))
+            async with contextlib.AsyncExitStack() as stack:
+                resources = await self._open_resources(stack, ctrl_c_raises=ctrl_c_raises)
+                await self._start_task_processes(resources, weights)
+                outage = OutageLogger(self._clock)
+                self._leadership = self._create_leadership(weights)
+                self._declarations = self._create_declarations(weights, outage, self._leadership)
+                await stack.enter_async_context(self._declarations)
+                await stack.enter_async_context(self._leadership)
+                stack.callback(asyncio.create_task(warn_about_eviction(self._app.session)).cancel)
+                self._consumers = await self._start_services(stack, resources, weights, outage)
+                stack.callback(self._notify_shutdown, ShutdownPhase.CLEANUP)
+                self._forward_stop()
+                if self._supervision is not None:
+                    await self._supervision.on_started()
+                    await self._consumers.wait_for_inherited()
+                self._report = await self._consumers.run()
+                self._consumers = None  # Makes the final report available even if the cleanup hangs.
+                if self._error is not None:
+                    raise self._error
+            return self._report
+        finally:
+            self._consumers = self._declarations = self._leadership = self._stacks = None
+            self._loop = self._error = self._phase = None
+
+    def stop(self) -> None:
+        """Request a shutdown without waiting for it. Safe to call from any thread or from a signal handler.
+
+        The first call stops fetching and gives running jobs `shutdown_timeout` to finish. A second call cancels and
+        releases them immediately. If the worker is not running, the request applies to the next `run`.
+        """
+        is_repeated = self._phase is not None and self._phase >= ShutdownPhase.GRACEFUL
+        self.shut_down(ShutdownPhase.IMMEDIATE if is_repeated else ShutdownPhase.GRACEFUL)
+
+    def shut_down(self, phase: ShutdownPhase) -> None:
+        """Like `stop`, but idempotent: request a phase, unless the shutdown has already reached it.
+
+        Args:
+            phase: `DRAINING`, `GRACEFUL` or `IMMEDIATE`.
+        """
+        with self._phase_lock:
+            if self._phase is not None and self._phase >= phase:
+                return
+            self._phase = phase
+        if (loop := self._loop) is not None:
+            with contextlib.suppress(RuntimeError):  # The loop is closed, so there is nothing left to stop.
+                loop.call_soon_threadsafe(self._forward_stop)
+        self._notify_shutdown(phase)
+
+    def log_stacks(self) -> None:
+        """Log the stack of each running job. Call it on the worker's event loop, or in a signal handler there."""
+        if self._stacks is None:
+            LOG.warning("Running 0 jobs")
+        else:
+            self._stacks.log()
+
+    def __enter__(self) -> Self:
+        """Run the worker in a background thread until the block ends, then shut it down gracefully.
+
+        If the worker crashes, its exception is logged at once and raised at the end of the block.
+        """
+        if self._thread is not None:
+            raise already_running_error(self._name)
+        self._thread = _BackgroundThread(self)
+        return self
+
+    def __exit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
+        thread, self._thread = self._thread, None
+        assert thread is not None
+        if thread.is_alive():
+            self.stop()
+        thread.join()
+        if thread.error is not None and exc_type is None:
+            raise thread.error
+
+    async def __aenter__(self) -> Self:
+        """Run the worker in the background until the block ends, then shut it down gracefully.
+
+        If the worker crashes, the block is cancelled and raises the worker's exception.
+        """
+        if self._background is not None:
+            raise already_running_error(self._name)
+        self._background = _BackgroundRun(self.arun())
+        return self
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        background, self._background = self._background, None
+        assert background is not None
+        if not background.task.done():
+            self.stop()
+        await background.join(block_raised=exc_type is not None)
+
+    async def _open_resources(self, stack: contextlib.AsyncExitStack, *, ctrl_c_raises: bool) -> WorkerResources:
+        app, options = self._app, self._options
+        stack.enter_context(app.backend.sessions.keep_open())  # A task that uses `with app:` must not close it.
+        stack.enter_context(default_signals_in_forks())
+        enable_loggers()
+        middleware = app.middleware if self._raw_invoker is None else MiddlewareStack()
+        early_middleware, imported = middleware.origins(*TASK_PROCESS_HOOKS), {"", *sys.modules}
+        started_at = SYSTEM_CLOCK.monotonic()
+        await stack.enter_async_context(ProcessHooks(middleware))
+        setup_s = SYSTEM_CLOCK.monotonic() - started_at + (self._supervision.import_s if self._supervision else 0)
+        lifespans = app.lifespans if self._lifespans is None else self._lifespans
+        lifespan_resources = await enter_lifespans(lifespans, stack)
+        late_middleware = [  # If a lifespan has imported the module that adds it, a task process can do so too.
+            name
+            for name, module in middleware.origins(*TASK_PROCESS_HOOKS).items()
+            if name not in early_middleware and module in imported
+        ]
+        finish_logging_setup()
+        threads = ThreadPool(options.concurrency, "echomq-job")
+        stack.callback(threads.close)
+        hook_threads = ThreadPool(options.concurrency, "echomq-hook")
+        stack.callback(hook_threads.close)
+        processes = ProcessPool(
+            options.process_pool_size or available_cpus(),
+            app_target=locate_app(app) if self._supervision is None else self._supervision.app_target,
+            fork_server=None if self._supervision is None else self._supervision.fork_server,
+            setup_s=setup_s,
+            max_jobs=options.max_jobs_per_child,
+        )
+        stack.callback(processes.close)
+        stack.push_async_callback(processes.stop_idle)
+        is_main_thread = threading.current_thread() is threading.main_thread()  # No other thread receives Ctrl-C.
+        return WorkerResources(
+            resolver=self._raw_invoker
+            or TaskResolver(
+                app.registry, lifespan_resources, late_middleware=late_middleware if self._use_subprocesses else ()
+            ),
+            options=options,
+            threads=threads,
+            processes=processes if self._use_subprocesses else None,
+            server_clock=app.session.server_clock,
+            stats=self._stats,
+            rng=self._rng,
+            lifespan_resources=lifespan_resources,
+            middleware=middleware,
+            hook_threads=hook_threads,
+            isolation=Isolation(None if self._supervision is None else self._supervision.replacement),
+            on_stuck=None if self._supervision is None else self._supervision.on_stuck,
+            on_interrupt=self._handle_interrupt if ctrl_c_raises and is_main_thread else None,
+        )
+
+    async def _start_task_processes(self, resources: WorkerResources, weights: Mapping[str, int]) -> None:
+        """Under `echomq worker`, have them import the application, so that a ready worker can run every job at once."""
+        if self._supervision is None or resources.processes is None or self.is_stopping:
+            return
+        options, middleware = self._options, resources.middleware.origins(*TASK_PROCESS_HOOKS)
+        defaults = RetryDefaults(options.max_attempts, options.backoff)
+        tasks = [task.definition for task in self._app.registry if task.definition.queue in weights]
+        if loads := [
+            LoadRequest.for_task(task, defaults, middleware) for task in tasks if task.kind is TaskKind.PROCESS
+        ]:
+            self._starting_pool = resources.processes
+            try:
+                await resources.processes.start(options.concurrency, loads)
+            finally:
+                self._starting_pool = None
+
+    def _create_leadership(self, weights: Mapping[str, int]) -> Leadership:
+        app, options = self._app, self._options
+        group = group_name(app, weights, options, is_raw=self._raw_invoker is not None)
+        shard_count = len(list_shards(app, weights))  # Rejects too many shards before anything is stored.
+        return Leadership(app.session, app.namespace, group, shard_count=shard_count, lease_ms=options.lease_ms)
+
+    def _create_declarations(
+        self, weights: Mapping[str, int], outage: OutageLogger, leadership: Leadership
+    ) -> Declarations:
+        return Declarations(
+            self._app,
+            weights,
+            is_raw=self._raw_invoker is not None,
+            stats=self._stats,
+            rng=self._rng,
+            outage=outage,
+            leadership=leadership,
+            on_mismatch=self._handle_shard_mismatch,
+        )
+
+    async def _start_services(
+        self,
+        stack: contextlib.AsyncExitStack,
+        resources: WorkerResources,
+        weights: Mapping[str, int],
+        outage: OutageLogger,
+    ) -> ConsumerSet:
+        """Create the consumers, and start what runs beside them."""
+        app, supervision = self._app, self._supervision
+        options = _scale_poll_interval(self._options, queue_count=len(weights), scale=poll_scale(app, weights))
+        resources = replace(resources, options=options)
+        heartbeat = Heartbeat(options, self._stats, clock=self._clock, session=app.session)
+        pool_size = options.concurrency if resources.processes is None else resources.processes.size
+        deadlocks = DeadlockDetector(concurrency=options.concurrency, pool_size=pool_size)
+        stack.callback(DEADLOCK_CHECK.reset, DEADLOCK_CHECK.set(deadlocks))  # The jobs inherit this context.
+        retention = RetentionKeeper(app.session, app.namespace, options, self._stats, rng=self._rng, outage=outage)
+        await stack.enter_async_context(retention.run())
+        consumers = self._create_consumers(resources, weights, outage, heartbeat, deadlocks, retention=retention)
+        self._stacks = StackReader(consumers.running_jobs, resources.processes)
+
+        def set_capacity(concurrency: int, is_paused: bool) -> None:  # noqa: FBT001 - called by the event loop
+            state = "paused" if is_paused else "fetching"
+            LOG.info("An operator has changed this worker: %s, concurrency %d", state, concurrency)
+            hook_threads = resources.hook_threads or resources.threads
+            resources.threads.size = hook_threads.size = deadlocks.concurrency = concurrency
+            consumers.set_capacity(concurrency, is_paused=is_paused)
+
+        relays = await stack.enter_async_context(OutboxRelays(app.backend.create_relays(), self._rng))
+        status, series = self._create_reporters(consumers, weights, relays)
+        initial = ReportedControl(status.id, self._initial_state) if supervision is None else supervision.control
+        self._desired = initial.applied
+        if initial.applied.paused or initial.applied.concurrency:
+            set_capacity(self.concurrency, initial.applied.paused)
+        keys, apply = app.ajobs(next(iter(weights))).keys, partial(self._apply_desired_state, set_capacity)
+        control = RemoteControl(keys, app.session, status, self._stacks, initial=initial, apply=apply)
+        heartbeat.while_blocked = control.serve_while_blocked
+        trackers = [consumer.cancellations for consumer in consumers.consumers]
+        await stack.enter_async_context(CancellationListener(trackers, app.session, control))
+        await stack.enter_async_context(run_reporters([status, MarkWriter(app, options), *series]))
+        await stack.enter_async_context(control)
+        if (keyring := app.registry.keyring).key_ids:
+            written = f"key {keyring.key_ids[0]}" if keyring.encrypts else "no key"
+            LOG.info("Encrypting with %s, and decrypting with %s", written, ", ".join(keyring.key_ids))
+        return consumers
+
+    def _apply_desired_state(self, set_capacity: Callable[[int, bool], None], state: DesiredState) -> None:
+        """Carry out an operator's request. Thread-safe."""
+        previous, self._desired = self._desired, state
+        if self._supervision is not None:
+            self._supervision.on_control(state)
+        if (state.concurrency, state.paused) != (previous.concurrency, previous.paused) and self._loop is not None:
+            self._loop.call_soon_threadsafe(set_capacity, self.concurrency, state.paused)
+        if state.is_ending and (state.drain, state.stop) != (previous.drain, previous.stop):
+            LOG.info("An operator has asked this worker to %s", "stop" if state.stop else "drain")
+            self.shut_down(ShutdownPhase.GRACEFUL if state.stop else ShutdownPhase.DRAINING)
+
+    def _create_consumers(
+        self,
+        resources: WorkerResources,
+        weights: Mapping[str, int],
+        outage: OutageLogger,
+        heartbeat: Heartbeat,
+        deadlocks: DeadlockDetector,
+        *,
+        retention: RetentionKeeper,
+    ) -> ConsumerSet:
+        app, options, is_raw = self._app, resources.options, self._raw_invoker is not None
+        shards = list_shards(app, weights)
+        assert self._declarations is not None
+        assert self._leadership is not None
+        schedule_filters, leadership = self._declarations.filters, self._leadership
+        wakeups = SharedWakeups(app.session, options.poll_interval_ms) if len(shards) > 1 else None
+        table = None if self._supervision is None else self._supervision.table
+        prefetch = PrefetchLimit(options.max_prefetch if self._can_prefetch() else 0, concurrency=options.concurrency)
+
+        def new_consumer(queue: str, shard: int, slots: QueueSlots) -> QueueConsumer:
+            active = ActiveJobSet(table, shards.index((queue, shard)))
+            deadlocks.add_queue(app.ajobs(queue), active)
+            return QueueConsumer(
+                app,
+                QueueResources.for_shard(app, queue, shard, active),
+                resources,
+                clock=self._clock,
+                slots=slots,
+                tasks=[] if is_raw else _expected_tasks(app, queue),
+                heartbeat=heartbeat,
+                leadership=leadership,
+                wakeups=wakeups,
+                retention=retention,
+                outage=outage,
+                schedule_filter=schedule_filters[queue, shard],
+                job_limit=self._job_limit,
+                metrics=self._metrics.for_queue(queue) if options.record_metrics else None,
+                task_summary="" if is_raw else _describe_tasks(app, queue),
+            )
+
+        return ConsumerSet(
+            weights,
+            new_consumer,
+            heartbeat,
+            concurrency=options.concurrency,
+            strict=self._strict_priority,
+            shard_counts={queue: app.shard_count(queue) for queue in weights},
+            prefetch=prefetch,
+        )
+
+    def _can_prefetch(self) -> bool:
+        """Return whether jobs may be claimed ahead of the free slots."""
+        return self._raw_invoker is None and self._job_limit is None  # `max_jobs` counts claims, not starts.
+
+    def _create_reporters(
+        self, consumers: ConsumerSet, weights: Mapping[str, int], relays: OutboxRelays
+    ) -> tuple[StatusReporter, list[SeriesWriter]]:
+        app, options, is_raw = self._app, self._options, self._raw_invoker is not None
+        queues = [app.ajobs(queue).keys for queue in weights]
+        tasks = [] if is_raw else [task.definition for task in app.registry]
+        status = StatusReporter(
+            app.session,
+            options,
+            self._stats,
+            queues=queues,
+            tasks=None if is_raw else [task.name for task in tasks],
+            aliases=[alias for task in tasks for alias in task.aliases],
+            publishes_events=self._app.publishes_events,
+            consumers=consumers,
+            outbox=relays,
+        )
+        recorded = queues if options.record_metrics else []
+        return status, [
+            SeriesWriter(app.session, options, keys, self._metrics.queues[keys.queue], len(queues)) for keys in recorded
+        ]
+
+    def _handle_shard_mismatch(self, error: ShardCountError) -> None:
+        LOG.error("Shutting down: %s", error)
+        self._error = self._error or error
+        self.shut_down(ShutdownPhase.GRACEFUL)
+
+    def _handle_interrupt(self, error: KeyboardInterrupt) -> None:
+        """Shut down immediately, as if `stop` had been called twice. `run` re-raises the exception."""
+        LOG.warning("Shutting down: a job raised KeyboardInterrupt")
+        self._error = error
+        self.shut_down(ShutdownPhase.IMMEDIATE)
+        self._forward_stop()
+
+    def _forward_stop(self) -> None:
+        if self._starting_pool is not None:
+            self._starting_pool.announce_shutdown()
+        if self._consumers is None or self._declarations is None or self._leadership is None or self._phase is None:
+            return
+        self._declarations.stop()
+        self._leadership.stop()
+        if self._phase is ShutdownPhase.GRACEFUL and self._options.shutdown_timeout_ms and self.running:
+            LOG.info(
+                "Shutting down: waiting up to %gs for %s to finish. A second Ctrl-C skips the wait.",
+                self._options.shutdown_timeout_ms / 1000,
+                pluralize(self.running, "job"),
+            )
+        self._consumers.stop(self._phase)
+
+    def _notify_shutdown(self, phase: ShutdownPhase) -> None:
+        for callback in self._shutdown_callbacks:
+            callback(phase)
+
+
+def run_until_signal(worker: Worker, *, signals: Sequence[signal.Signals] = STOP_SIGNALS) -> ShutdownReport:
+    """Run a worker until the process receives a signal. Must be called from the main thread.
+
+    A signal shuts the worker down gracefully, however often it arrives. Only a second Ctrl-C skips the wait. SIGUSR1
+    logs the stack of each running job, unless it already has a handler. The previous signal handlers are restored
+    afterwards. Exceptions from `Worker.run` propagate.
+
+    Args:
+        worker: The worker to run.
+        signals: The signals that stop it. Defaults to SIGTERM, SIGINT, SIGHUP and SIGQUIT.
+
+    Returns:
+        The worker's shutdown report.
+    """
+    return run_coroutine(arun_until_signal(worker, signals=signals), "run_until_signal")
+
+
+async def arun_until_signal(worker: Worker, *, signals: Sequence[signal.Signals] = STOP_SIGNALS) -> ShutdownReport:
+    """Asynchronous version of `run_until_signal`."""
+    loop, interrupts = asyncio.get_running_loop(), InterruptCounter()
+
+    def stop(signum: int) -> None:
+        PROGRAMS.record_signal()
+        PROGRAMS.record_stop()
+        worker.shut_down(ShutdownPhase.IMMEDIATE if interrupts.record(signum) > 1 else ShutdownPhase.GRACEFUL)
+
+    handlers: dict[int, Callable[[], None]] = {signum: partial(stop, signum) for signum in respect_nohup(signals)}
+    if signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:
+        handlers.setdefault(signal.SIGUSR1, worker.log_stacks)
+    previous_handlers = {signum: signal.getsignal(signum) for signum in handlers}
+    for signum, handler in handlers.items():
+        loop.add_signal_handler(signum, handler)
+    try:
+        async with PROGRAMS.watch():
+            return await worker.arun(ctrl_c_raises=signal.SIGINT not in signals)
+    finally:
+        # remove_signal_handler installs the default action. Block the signals so that a late one cannot trigger it.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, handlers)
+        for signum, previous in previous_handlers.items():
+            loop.remove_signal_handler(signum)
+            signal.signal(signum, previous or signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+class _BackgroundThread(threading.Thread):
+    """The thread behind `with worker`. It starts when it is created."""
+
+    def __init__(self, worker: Worker) -> None:
+        super().__init__(name="echomq worker", daemon=True)
+        self.error: BaseException | None = None
+        self._worker = worker
+        self.start()
+
+    def run(self) -> None:
+        try:
+            self._worker.run(ctrl_c_raises=False)  # Only the main thread receives Ctrl-C.
+        except BaseException as error:
+            self.error = error
+            LOG.error("The worker has crashed: %s", error)
+
+
+class _BackgroundRun:
+    """The task behind `async with worker`. A crash cancels the block, which might otherwise wait forever."""
+
+    def __init__(self, run: Coroutine[Any, Any, ShutdownReport]) -> None:
+        parent = asyncio.current_task()
+        assert parent is not None
+        self._parent = parent
+        self._cancelled_parent = False
+        self.task = asyncio.create_task(run, name="echomq worker")
+        self.task.add_done_callback(self._cancel_parent_on_crash)
+
+    async def join(self, *, block_raised: bool) -> None:
+        """Wait for the worker, and raise its exception unless the block has one of its own."""
+        self.task.remove_done_callback(self._cancel_parent_on_crash)
+        if self._cancelled_parent and self._parent.uncancel() > 0:
+            return  # The block was also cancelled from outside, and that cancellation must propagate.
+        if self._cancelled_parent or not block_raised:
+            await self.task
+        else:
+            await asyncio.wait([self.task])
+
+    def _cancel_parent_on_crash(self, task: asyncio.Task[ShutdownReport]) -> None:
+        if task.cancelled() or task.exception() is not None:
+            self._cancelled_parent = True
+            self._parent.cancel()
+
+
+def _check_tasks(app: EchoMQ, *, checks_imports: bool) -> None:
+    if is_task_process():
+        raise RuntimeError(
+            "Cannot start a worker in the subprocess of a process task. These subprocesses import the main script,"
+            ' so start the worker under `if __name__ == "__main__":`.'
+        )
+    app.registry.check()
+    app.periodic_registry.check()
+    if checks_imports:
+        check_process_tasks(app.registry)
+
+
+def _queue_weights(queues: str | Sequence[str] | Mapping[str, int]) -> dict[str, int]:
+    if isinstance(queues, str):
+        return check_weights({queues: 1})
+    if isinstance(queues, Mapping):
+        return check_weights(queues)
+    if len(set(queues)) < len(queues):
+        raise InvalidOptionError("queues", list(queues), "unique")
+    return check_weights(dict.fromkeys(queues, 1))
+
+
+def _scale_poll_interval(options: WorkerOptions, *, queue_count: int, scale: int) -> WorkerOptions:
+    # An idle worker finds expired leases by polling, so sharding must not stretch the interval beyond the lease.
+    interval_ms = min(options.poll_interval_ms * scale, options.lease_ms // 2)
+    return replace(options, poll_interval=max(interval_ms, options.poll_interval_ms * queue_count) / 1000)
+
+
+def _expected_tasks(app: EchoMQ, queue: str) -> list[TaskDefinition]:
+    """Return the queue's tasks. A queue that no task declares can receive any of them."""
+    definitions = [task.definition for task in app.registry]
+    return [item for item in definitions if item.queue == queue] or definitions
+
+
+def _describe_tasks(app: EchoMQ, queue: str) -> str:
+    """List a queue's tasks for the end of the startup log line."""
+    names = sorted(task.name for task in app.registry if task.definition.queue == queue)
+    more = f" and {len(names) - _MAX_LOGGED_TASKS} more" if len(names) > _MAX_LOGGED_TASKS else ""
+    return f"; tasks: {', '.join(names[:_MAX_LOGGED_TASKS]) or 'none'}{more}"

@@ -1,1 +1,0 @@
-"""The background work of the features that a queue may or may not use."""

@@ -1,1 +1,0 @@
-"""Background work beside the jobs: leases, cancellations, recovery, maintenance, schedules and workflows."""

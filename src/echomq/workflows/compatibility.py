@@ -1,0 +1,128 @@
+"""Check that a node's return annotation fits the parameter that receives its result.
+
+Only a definite mismatch is reported. An annotation that is missing or not understood here is accepted, and the worker
+validates the value itself.
+"""
+
+import collections.abc
+import dataclasses
+import types
+import typing
+from collections.abc import Iterator
+from itertools import cycle
+from typing import Any
+
+import msgspec
+
+from echomq.serialization.hints import format_hint, is_undefined
+from echomq.serialization.models import is_pydantic_model
+from echomq.serialization.tags import TypeRegistry
+
+
+def describe_mismatch(result: Any, parameter: Any, registry: TypeRegistry) -> str | None:
+    """Return why a value of type `result` cannot be passed to a parameter, or None if it may be."""
+    if result is parameter:
+        return None
+    if (lost := next(_find_unrestorable(result, parameter, registry), None)) is not None:
+        return f"the parameter's type does not name `{format_hint(lost)}`, so that cannot be restored. Annotate it."
+    if _fits(result, parameter):
+        return None
+    return f"expected `{format_hint(parameter)}`, got `{format_hint(result)}`."
+
+
+def _members(hint: Any) -> list[Any]:
+    """Return the alternatives of a type, without wrappers and with literals replaced by their types."""
+    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+    if origin is typing.Annotated:
+        return _members(arguments[0])
+    if origin in (typing.Union, types.UnionType):
+        return [member for argument in arguments for member in _members(argument)]
+    if origin is typing.Literal:
+        return [type(value) for value in arguments]
+    if isinstance(hint, typing.NewType):
+        return _members(hint.__supertype__)
+    return [types.NoneType if hint is None else hint]
+
+
+def _class_of(hint: Any) -> type | None:
+    cls = typing.get_origin(hint) or hint
+    return cls if isinstance(cls, type) and cls not in (Any, object) and not is_undefined(cls) else None
+
+
+def _find_unrestorable(result: Any, parameter: Any, registry: TypeRegistry) -> Iterator[type]:
+    """Yield the classes that need an annotation and are at a position where the parameter has none."""
+    targets = _members(parameter)
+    is_untyped = Any in targets or object in targets
+    for source in _members(result):
+        if (cls := _class_of(source)) is None:
+            continue
+        if not (_is_array(cls) or _is_mapping(cls)):
+            if is_untyped and not registry.can_restore(cls):
+                yield cls
+            continue
+        is_alike = _is_mapping if _is_mapping(cls) else _is_array
+        containers = [target for target in targets if is_alike(_class_of(target) or object)]
+        if not is_untyped and (len(containers) != 1 or not _is_standard(containers[0])):
+            continue
+        items = _item_types(source)
+        expected = [] if is_untyped else _item_types(containers[0])
+        for item, target in zip(items, cycle(expected or [Any])):
+            yield from _find_unrestorable(item, target, registry)
+
+
+def _is_standard(container: Any) -> bool:
+    """Unlike a typed dict or a named tuple, such a container has no item types but its type arguments."""
+    return (typing.get_origin(container) or container).__module__ in ("builtins", collections.abc.__name__)
+
+
+def _fits(result: Any, parameter: Any) -> bool:
+    targets = _members(parameter)
+    return all(any(_member_fits(source, target) for target in targets) for source in _members(result))
+
+
+def _member_fits(source: Any, target: Any) -> bool:
+    source_class, target_class = _class_of(source), _class_of(target)
+    if source_class is None or target_class is None:
+        return True
+    if _is_array(source_class) and _is_array(target_class):
+        return _items_fit(source, target)
+    if _is_mapping(source_class) and _is_mapping(target_class):
+        return all(map(_fits, typing.get_args(source), typing.get_args(target)))
+    if _is_mapping(source_class) or _is_mapping(target_class):  # Both are stored as objects.
+        return _is_record(source_class) or _is_record(target_class)
+    if source_class is int and target_class is float:
+        return True
+    return target_class in source_class.__mro__ and (source_class, target_class) != (bool, int)
+
+
+def _items_fit(source: Any, target: Any) -> bool:
+    sources, targets = _item_types(source), _item_types(target)
+    if _has_fixed_length(source) and _has_fixed_length(target):
+        return len(sources) == len(targets) and all(map(_fits, sources, targets))
+    return not targets or all(any(_fits(item, other) for other in targets) for item in _flatten(sources))
+
+
+def _flatten(hints: list[Any]) -> list[Any]:
+    return [member for hint in hints for member in _members(hint)]
+
+
+def _item_types(hint: Any) -> list[Any]:
+    return [argument for argument in typing.get_args(hint) if argument is not Ellipsis]
+
+
+def _has_fixed_length(hint: Any) -> bool:
+    arguments = typing.get_args(hint)
+    return typing.get_origin(hint) is tuple and bool(arguments) and Ellipsis not in arguments
+
+
+def _is_array(cls: type) -> bool:
+    is_abstract = cls.__module__ == collections.abc.__name__ and not _is_mapping(cls)
+    return is_abstract or issubclass(cls, list | tuple | set | frozenset)
+
+
+def _is_mapping(cls: type) -> bool:
+    return issubclass(cls, collections.abc.Mapping)
+
+
+def _is_record(cls: type) -> bool:
+    return dataclasses.is_dataclass(cls) or issubclass(cls, msgspec.Struct) or is_pydantic_model(cls)

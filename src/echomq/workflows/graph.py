@@ -1,0 +1,195 @@
+"""The dependency graph of a workflow, and its conversion to the nodes that the server stores."""
+
+from collections.abc import Collection, Sequence
+from graphlib import CycleError, TopologicalSorter
+from typing import Any, Final
+
+import msgspec
+
+from echomq._utils.errors import invalid_workflow_error
+from echomq.engine.tasks.message import Message
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import split_pair
+from echomq.protocol.workflows.calls import MAX_NODES
+from echomq.protocol.workflows.records import NewNode, NodeJob, Trigger
+from echomq.serialization.envelope import NodeInput, NodeLink
+
+_MIN_RANGE: Final = 4
+
+
+class Vertex:
+    """A node that has no index yet: a job, or a join if it has no message. Compared by identity. Internal."""
+
+    __slots__ = ("message", "trigger")
+
+    def __init__(self, message: Message[Any] | None = None, trigger: Trigger = Trigger.SUCCESS) -> None:
+        self.message = message
+        self.trigger = trigger
+
+
+Source = Vertex | list["Source"]
+"""Where a value comes from: a job's result, the failure that triggered a join, or a list of sources."""
+
+
+class Graph:
+    """The nodes of a workflow in topological order. The last one decides its outcome. Internal.
+
+    Args:
+        dependencies: The vertices that each vertex waits for. Every vertex is a key.
+        inputs: The sources of each job's arguments.
+        last: The vertex that completes if the workflow succeeds.
+        output: The source of the workflow's result.
+        cleanups: The jobs that run in every case.
+
+    Attributes:
+        messages: The message of each node that has a job, in order.
+        output: The encoded `NodeInput` that describes the workflow's result.
+
+    Raises:
+        ValidationError: The graph has a cycle, too many nodes, or parallel nodes that could block each other.
+    """
+
+    def __init__(
+        self,
+        dependencies: dict[Vertex, list[Vertex]],
+        inputs: dict[Vertex, dict[str, Source]],
+        last: Vertex,
+        output: Source,
+        cleanups: Collection[Vertex],
+    ) -> None:
+        self._inputs = inputs
+        self._cleanups = cleanups
+        self._indexes: dict[Vertex, int] = {}
+        self._nodes: list[tuple[Vertex, tuple[int, ...]]] = []
+        self._described: dict[int, NodeInput] = {}
+        for vertex in _sort(dependencies):
+            self._add(vertex, dependencies[vertex])
+        if self._indexes[last] != len(self._nodes) - 1:
+            self._nodes.append((Vertex(), (self._indexes[last],)))
+        if len(self._nodes) > MAX_NODES:
+            raise invalid_workflow_error(
+                f"it has {len(self._nodes):,} nodes and the limit is {MAX_NODES:,}."
+                " Give each node more items, or split the work with `ctx.wait_for`."
+            )
+        self._gates = {vertex: vertex.message.ordered_gate() for vertex, _ in self._nodes if vertex.message is not None}
+        self._check_ordered_nodes()
+        self.messages = [vertex.message for vertex, _ in self._nodes if vertex.message is not None]
+        self.output = msgspec.json.encode(self._describe(output))
+
+    @property
+    def default_name(self) -> str:
+        """The name of the first task."""
+        return self.messages[0].definition.name if self.messages else "empty"
+
+    @property
+    def ordered_tasks(self) -> dict[str, str]:
+        """Maps each gate whose line a node joins to the name of that node's task."""
+        tasks = {
+            gate: vertex.message.definition.name for vertex, gate in self._gates.items() if gate and vertex.message
+        }
+        return {name: task for gate, task in tasks.items() for name in split_pair(gate)}
+
+    def build_nodes(
+        self, messages: Sequence[Message[Any]], job_ids: Sequence[JobId], *, workflow_id: JobId, queue: str, shard: int
+    ) -> list[NewNode]:
+        """Return the nodes to submit.
+
+        Args:
+            messages: `self.messages`, or copies that middleware has changed.
+            job_ids: One id per message.
+            workflow_id: The id of the workflow.
+            queue: The queue that stores the workflow.
+            shard: The shard of that queue.
+        """
+        jobs = zip(messages, job_ids, strict=True)
+        name = str(workflow_id)
+        nodes = []
+        for index, (vertex, dependencies) in enumerate(self._nodes):
+            if vertex.message is None:
+                nodes.append(NewNode("", None, dependencies, vertex.trigger))
+                continue
+            message, job_id = next(jobs)
+            inputs = {key: self._describe(source) for key, source in self._inputs.get(vertex, {}).items()}
+            options, definition = message.options, message.definition
+            is_inlined = definition.encoding == "json" and len(dependencies) == 1 and len(inputs) == 1
+            is_inlined = is_inlined and next(iter(inputs.values())).node == dependencies[0]
+            link = NodeLink(name, queue, index, shard, inputs or None, [] if is_inlined else None)
+            job = NodeJob(
+                job_id,
+                definition.queue,
+                message.payload(workflow=link),
+                lane=options.lane,
+                max_attempts=options.max_attempts,
+                priority=options.priority,
+                delay_ms=options.delay_ms or 0,
+                ordered_gate=self._gates[vertex],
+            )
+            trigger = Trigger.ALWAYS if vertex in self._cleanups else Trigger.SUCCESS
+            nodes.append(NewNode(definition.name, job, dependencies, trigger))
+        return nodes
+
+    def _add(self, vertex: Vertex, dependencies: list[Vertex]) -> None:
+        indexes = tuple({self._indexes[dependency]: None for dependency in dependencies}) if dependencies else ()
+        if vertex.message is None and vertex.trigger is Trigger.SUCCESS and len(indexes) == 1:
+            self._indexes[vertex] = indexes[0]  # Such a join adds nothing to its dependency.
+        else:
+            self._indexes[vertex] = len(self._nodes)
+            self._nodes.append((vertex, indexes))
+
+    def _check_ordered_nodes(self) -> None:
+        """Reject nodes that could wait behind a dead node of this workflow, which would then never end."""
+        latest: dict[str, int] = {}
+        for index, (vertex, _) in enumerate(self._nodes):
+            if (message := vertex.message) is None or (limit := message.definition.limit) is None:
+                continue
+            if limit.on_dead == "block" and (gate := self._gates[vertex]) is not None:
+                if gate in latest and not self._depends_on(index, latest[gate]):
+                    raise invalid_workflow_error(
+                        f"{message.definition.name} shares its ordered key with a parallel node, which would block the"
+                        ' workflow if it failed. Put the two in a chain, or use `Limit(..., on_dead="skip")`.'
+                    )
+                latest[gate] = index
+
+    def _depends_on(self, index: int, earlier: int) -> bool:
+        seen: set[int] = set()
+        unvisited = [index]
+        while unvisited and earlier not in seen:
+            _, dependencies = self._nodes[unvisited.pop()]
+            found = {other for other in dependencies if other >= earlier} - seen
+            seen |= found
+            unvisited += found
+        return earlier in seen
+
+    def _describe(self, source: Source) -> NodeInput:
+        if isinstance(source, Vertex):
+            index = self._indexes[source]
+            return NodeInput(failure=index) if source.message is None else NodeInput(node=index)
+        if id(source) not in self._described:  # Every node of a group may receive the same long list.
+            self._described[id(source)] = self._describe_list(source)
+        return self._described[id(source)]
+
+    def _describe_list(self, sources: list[Source]) -> NodeInput:
+        indexes = [self._indexes[item] for item in sources if isinstance(item, Vertex) and item.message is not None]
+        if len(indexes) == len(sources) >= _MIN_RANGE and (stride := indexes[1] - indexes[0]) > 0:
+            span = (indexes[0], indexes[-1] + 1, stride)
+            if indexes == list(range(*span)):
+                return NodeInput(range=span)
+        return NodeInput(items=[self._describe(item) for item in sources])
+
+
+def _sort(dependencies: dict[Vertex, list[Vertex]]) -> list[Vertex]:
+    """Return the vertices in topological order. Keeps the order in which they were written if that is one."""
+    seen: set[Vertex] = set()
+    for vertex, required in dependencies.items():
+        if not seen.issuperset(required):
+            break
+        seen.add(vertex)
+    else:
+        return list(dependencies)
+    try:
+        return list(TopologicalSorter(dependencies).static_order())
+    except CycleError as error:
+        names = [vertex.message.definition.name for vertex in error.args[1] if vertex.message is not None]
+        raise invalid_workflow_error(
+            f"its nodes form a cycle: {' -> '.join(names[:10])}. To run a task twice, call `node()` twice."
+        ) from None

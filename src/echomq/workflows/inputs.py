@@ -1,0 +1,108 @@
+"""Turn the results of finished nodes into the arguments of a later node, or into a workflow's result."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+import msgspec
+from msgspec import Raw
+
+from echomq.engine.tasks.arguments import fill_arguments
+from echomq.errors import DecodeError
+from echomq.protocol.workflows.records import NodeInfo, NodeState
+from echomq.serialization.codecs import Encoding
+from echomq.serialization.envelope import NodeInput, decode_envelope, replace_arguments
+from echomq.serialization.results import result_as_argument
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class NodeFailure:
+    """The node that made a workflow, or a part of it, fail. If several did, it is one of them.
+
+    Attributes:
+        workflow_id: The id of the workflow.
+        job_id: The id of the node's job.
+        task: The name of the node's task.
+        queue: The queue of the job.
+        error: The job's last error, including the traceback.
+    """
+
+    workflow_id: str
+    job_id: str
+    task: str
+    queue: str
+    error: str
+
+
+def result_nodes(inputs: Iterable[NodeInput]) -> list[int]:
+    """Return the distinct indexes of the nodes whose results are needed."""
+    indexes: dict[int, None] = {}
+    for part in _walk(inputs):
+        if part.range is not None:
+            indexes.update(dict.fromkeys(range(*part.range)))
+        elif part.node is not None:
+            indexes[part.node] = None
+    return list(indexes)
+
+
+def failure_nodes(inputs: Iterable[NodeInput]) -> list[int]:
+    """Return the indexes of the nodes for which the failure that triggered them is needed."""
+    return [part.failure for part in _walk(inputs) if part.failure is not None]
+
+
+def assemble(part: NodeInput, value_of: Callable[[int], T]) -> T | list[Any]:
+    """Build an input from the values of its nodes."""
+    if part.range is not None:
+        return [*map(value_of, range(*part.range))]
+    index = part.failure if part.node is None else part.node
+    return [assemble(item, value_of) for item in part.items or ()] if index is None else value_of(index)
+
+
+def bind_inputs(payload: bytes, nodes: Mapping[int, NodeInfo], failures: Mapping[int, NodeFailure]) -> bytes:
+    """Return a node's payload with its inputs among the arguments. A node that did not complete supplies None.
+
+    Args:
+        payload: The payload of a job whose envelope has `workflow.inputs`.
+        nodes: The nodes named by `result_nodes`.
+        failures: The cause for each node named by `failure_nodes`.
+
+    Raises:
+        DecodeError: The payload is invalid, or a node is unfinished or completed without a usable result.
+    """
+    envelope, encoding = decode_envelope(payload)
+    assert envelope.workflow is not None
+
+    def value_of(index: int) -> NodeFailure | Raw | None:
+        return failures[index] if index in failures else _encode_result(envelope.task, nodes.get(index), encoding)
+
+    values = {key: assemble(part, value_of) for key, part in (envelope.workflow.inputs or {}).items()}
+    arguments = fill_arguments(envelope.task, envelope.arguments(encoding), values, encoding)
+    return replace_arguments(payload, arguments, encoding)
+
+
+def decode_output(output: bytes) -> NodeInput:
+    """Decode the description of a workflow's result, or raise `DecodeError`."""
+    try:
+        return msgspec.json.decode(output or b'{"items":[]}', type=NodeInput)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise DecodeError(None, f"invalid workflow output: {error}", kind="result") from error
+
+
+def _walk(inputs: Iterable[NodeInput]) -> Iterator[NodeInput]:
+    for part in inputs:
+        yield part
+        yield from _walk(part.items or ())
+
+
+def _encode_result(task: str, node: NodeInfo | None, encoding: Encoding) -> Raw | None:
+    if node is None:
+        raise DecodeError(
+            task, "its inputs were stored in a workflow that has expired or was deleted. Enqueue a new one"
+        )
+    if node.state in (NodeState.WAITING, NodeState.ENQUEUED):  # None would claim that the node has failed.
+        raise DecodeError(task, f"it needs the result of {node.name}, which has not finished. Retry the workflow")
+    if node.state is not NodeState.COMPLETED or not node.result:
+        return None
+    return result_as_argument(node.name or None, node.result, encoding)

@@ -1,0 +1,351 @@
+"""The client for workflows, and the pump that delivers the outcomes of jobs to workflows and flow parents."""
+
+import builtins
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from itertools import count
+from types import NoneType
+from typing import Any, Final
+
+from echomq._utils.clock import SYSTEM_RANDOM
+from echomq._utils.errors import ShardCountError
+from echomq.audit.aio import audited
+from echomq.engine.session.runner_aio import AsyncCallRunner
+from echomq.errors import EchoMQError, InvalidOptionError
+from echomq.protocol.call import Call
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import MAX_SHARDS, QueueKeys
+from echomq.protocol.shards import ShardLayout
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.workflows.calls import (
+    cancel_workflow,
+    commit_workflow,
+    delete_workflow,
+    draft_workflow,
+    get_workflow,
+    get_workflow_nodes,
+    list_workflows,
+    pump,
+    retry_workflow,
+    sweep_workflows,
+)
+from echomq.protocol.workflows.records import (
+    NewNode,
+    NodeInfo,
+    Pumped,
+    Submission,
+    WorkflowInfo,
+    WorkflowPage,
+    WorkflowState,
+)
+from echomq.sharding.router_aio import AsyncQueueBase
+from echomq.workflows.delivery import PumpState
+
+_SWEEP_BATCH_SIZE: Final = 100
+_MAX_SUBMISSIONS: Final = 5
+
+_log: Final = logging.getLogger("echomq.workflows")
+
+
+class AsyncWorkflows(AsyncQueueBase):
+    """The workflows whose home is one queue. Returned by `EchoMQ.aworkflows` (asyncio) or `EchoMQ.workflows`.
+
+    This is the low-level client, which deals in encoded payloads. The workers of the home queue keep its workflows
+    moving and free them, so that queue needs a worker even if every node runs elsewhere.
+
+    Every method can raise `ConnectionFailedError`, `OutcomeUnknownError` or `ServerError`.
+    """
+
+    # Submitting
+
+    async def submit(
+        self,
+        workflow_id: JobId,
+        nodes: Sequence[NewNode],
+        *,
+        name: str,
+        retention_ms: int,
+        success_retention_ms: int | None = None,
+        output: bytes = b"",
+        shard: int | None = None,
+        cancel_reason: str | None = None,
+    ) -> bool:
+        """Store a workflow and enqueue the nodes that have no dependencies. All or nothing, and idempotent.
+
+        Args:
+            workflow_id: The id of the workflow.
+            nodes: The nodes, each after its dependencies. The last one decides the outcome.
+            name: A display name.
+            retention_ms: How long to keep the workflow and its results after it has finished.
+            success_retention_ms: Replaces `retention_ms` if the workflow completes and no node has failed.
+            output: Opaque bytes that `get` returns.
+            shard: The home shard. By default, it follows from the id.
+            cancel_reason: If set, the workflow is cancelled before any node can start.
+
+        Returns:
+            False if a workflow or a job with this id exists.
+
+        Raises:
+            ValidationError: A node or an option is invalid. Nothing was written.
+        """
+        keys, token = await self._home(workflow_id, shard), SYSTEM_RANDOM.token_hex(8).encode()
+        calls: list[Call[Any]] = [
+            *await self._draft_calls(keys, workflow_id, nodes, token, name, retention_ms, success_retention_ms, output),
+            commit_workflow(keys, workflow_id, token, cancel_reason=cancel_reason),
+        ]
+        verdict, pumped = await self._run_submission(keys, workflow_id, calls)
+        if pumped is None or pumped.more or pumped.batches:
+            await pump_change(self._runner, keys, len(nodes), pumped)
+        return verdict is Submission.ACCEPTED
+
+    async def draft(
+        self,
+        workflow_id: JobId,
+        nodes: Sequence[NewNode],
+        *,
+        name: str,
+        retention_ms: int,
+        success_retention_ms: int | None = None,
+        output: bytes = b"",
+        shard: int | None = None,
+    ) -> bytes | None:
+        """Like `submit`, but the workflow is freed unless a transition commits it within an hour. Internal.
+
+        Returns:
+            The token to commit it with, or None if a workflow with this id exists.
+        """
+        keys, token = await self._home(workflow_id, shard), SYSTEM_RANDOM.token_hex(8).encode()
+        calls = await self._draft_calls(
+            keys, workflow_id, nodes, token, name, retention_ms, success_retention_ms, output
+        )
+        verdict, _ = await self._run_submission(keys, workflow_id, calls)
+        return token if verdict is Submission.ACCEPTED else None
+
+    async def _home(self, workflow_id: JobId, shard: int | None) -> QueueKeys:
+        if shard is not None:
+            return self.shard(shard).keys
+        return await self._route(lambda layout: layout.for_job(workflow_id, None))
+
+    async def _draft_calls(
+        self,
+        keys: QueueKeys,
+        workflow_id: JobId,
+        nodes: Sequence[NewNode],
+        token: bytes,
+        name: str,
+        retention_ms: int,
+        success_retention_ms: int | None,
+        output: bytes,
+    ) -> builtins.list[Call[Submission]]:
+        layouts: dict[str, ShardLayout] = {}
+        for queue in {node.job.queue for node in nodes if node.job is not None}:
+            layouts[queue] = ShardLayout([QueueKeys(queue, keys.namespace)])
+            if self._directory is not None:
+                layouts[queue] = self._directory.checked().get(queue) or await self._directory.load(queue)
+        return draft_workflow(
+            keys,
+            workflow_id,
+            nodes,
+            token=token,
+            layouts=layouts,
+            name=name,
+            retention_ms=retention_ms,
+            success_retention_ms=success_retention_ms,
+            output=output,
+        )
+
+    async def _run_submission(
+        self, keys: QueueKeys, workflow_id: JobId, calls: Sequence[Call[Any]]
+    ) -> tuple[Submission, Pumped | None]:
+        """Run the calls and a pump, which takes one round trip for a small workflow. Start again if interrupted."""
+        for _ in range(_MAX_SUBMISSIONS):
+            *verdicts, pumped = await self._run_until_failure([*calls, pump(keys)])
+            for verdict in verdicts:
+                if isinstance(verdict, EchoMQError):
+                    raise verdict
+            if (last := Submission(verdicts[-1])) is not Submission.INTERRUPTED:
+                # A pump that did nothing has overtaken a call whose script had to be reloaded.
+                return last, pumped if isinstance(pumped, Pumped) and pumped.count else None
+            await _pump(self._runner, [keys])  # An earlier workflow with this id may still have to be freed.
+        hint = "Other clients keep submitting a workflow with this id. Try again, or use another id."
+        raise InvalidOptionError("workflow_id", workflow_id, "submitted by one client at a time", hint=hint)
+
+    # Reading
+
+    async def get(self, workflow_id: JobId | str) -> WorkflowInfo | None:
+        """Return the summary of a workflow, or None if it does not exist or has expired. Takes constant time."""
+        parsed = JobId.parse(workflow_id)
+        return await self._runner.run(get_workflow(await self._locate_workflow(parsed), parsed))
+
+    async def nodes(self, workflow_id: JobId | str, indexes: Iterable[int]) -> builtins.list[NodeInfo]:
+        """Return nodes with their results, in the order of `indexes`.
+
+        Indexes that the workflow does not have are left out. The list is empty if the workflow does not exist.
+        """
+        parsed, wanted = JobId.parse(workflow_id), [*indexes]
+        keys = await self._locate_workflow(parsed)
+        found: builtins.list[NodeInfo | None] = []
+        while batch := wanted[len(found) : len(found) + MAX_BATCH_SIZE]:
+            if not (page := await self._runner.run(get_workflow_nodes(keys, parsed, batch))):
+                return []
+            found += page
+        return [node for node in found if node is not None]
+
+    async def list(
+        self, *, state: WorkflowState | None = None, cursor: JobId | str | None = None, limit: int = 100
+    ) -> WorkflowPage:
+        """Return a page of workflows, newest first.
+
+        Args:
+            state: Only list the workflows in this state.
+            cursor: The cursor of the previous page.
+            limit: The page size, from 1 to 1000.
+        """
+        after = None if cursor is None else JobId.parse(cursor)
+        states = WorkflowState if state is None else [state]
+        sources = [(keys, wanted) for keys in (await self._layout()).shards for wanted in states]
+        calls = [list_workflows(keys, wanted, cursor=after, limit=limit) for keys, wanted in sources]
+        listed = await self._run_all(calls, pipeline_size=MAX_SHARDS)
+        homes = {workflow_id: keys for (keys, _), ids in zip(sources, listed, strict=True) for workflow_id in ids}
+        ids = sorted(homes, reverse=True)[:limit]
+        infos = await self._run_all([get_workflow(homes[id_], id_) for id_ in ids], pipeline_size=MAX_BATCH_SIZE)
+        return WorkflowPage(tuple(info for info in infos if info is not None), ids[-1] if len(ids) == limit else None)
+
+    async def _locate_workflow(self, workflow_id: JobId) -> QueueKeys:
+        return await self._locate(
+            lambda layout: layout.for_job(workflow_id, None),
+            lambda keys: get_workflow(keys, workflow_id),
+            missing=NoneType,
+        )
+
+    # Managing
+
+    @audited("cancel_workflow", routine=True)
+    async def cancel(self, workflow_id: JobId | str, reason: str = "") -> bool:
+        """Cancel the unfinished nodes of a workflow. Waiting jobs are deleted, and running ones are asked to stop.
+
+        Returns:
+            False if the workflow does not exist or has finished.
+        """
+        parsed = JobId.parse(workflow_id)
+        keys = await self._locate_workflow(parsed)
+        return await self._change(keys, parsed, cancel_workflow(keys, parsed, reason))
+
+    @audited("retry_workflow", routine=True)
+    async def retry(self, workflow_id: JobId | str) -> bool:
+        """Run a failed or cancelled workflow again. Completed nodes keep their results and do not run again.
+
+        Returns:
+            False if the workflow does not exist, is running or has completed.
+        """
+        parsed = JobId.parse(workflow_id)
+        keys = await self._locate_workflow(parsed)
+        return await self._change(keys, parsed, retry_workflow(keys, parsed))
+
+    @audited("delete_workflow", routine=True)
+    async def delete(self, workflow_id: JobId | str) -> bool:
+        """Delete a workflow and its results, after cancelling it if it is running. Dead jobs stay in their queues.
+
+        Returns:
+            Whether the workflow was deleted. It is only cancelled if an `ALWAYS` node has yet to finish.
+        """
+        parsed = JobId.parse(workflow_id)
+        keys = await self._locate_workflow(parsed)
+        await self._change(keys, parsed, cancel_workflow(keys, parsed, "the workflow was deleted"))
+        return await self._change(keys, parsed, delete_workflow(keys, parsed))
+
+    async def _change(self, keys: QueueKeys, workflow_id: JobId, call: Call[bool]) -> bool:
+        info = await self._runner.run(get_workflow(keys, workflow_id))
+        if info is None or not await self._runner.run(call):
+            return False
+        await pump_change(self._runner, keys, info.size)
+        return True
+
+    # Pumping
+
+    async def pump(self, shard: int | None = None, *, max_rounds: int | None = None) -> int:
+        """Deliver the outcomes of jobs to their workflows and flow parents, and enqueue what is ready. Internal.
+
+        Workers do this automatically. It also pumps the other queues that it delivers outcomes to. Any number of
+        clients can pump at once, and nothing is lost if one dies.
+
+        Args:
+            shard: The shard to pump. By default, all that this client addresses.
+            max_rounds: Stop after this many batches per shard. By default, continue until nothing is left.
+
+        Returns:
+            The amount of work done, which is 0 if there was nothing to do.
+
+        Raises:
+            EchoMQError: A queue is unavailable. Its instructions are kept, and those of the others have been delivered.
+        """
+        return await _pump(self._runner, await self._select_shards(shard), max_rounds)
+
+    async def sweep(self, shard: int | None = None) -> int:
+        """Free expired workflows, and fail the nodes whose jobs have disappeared. Internal.
+
+        A running workflow is checked about every 30 seconds, and less often if it is large.
+
+        Args:
+            shard: The shard to sweep. By default, all that this client addresses.
+
+        Returns:
+            The number of workflows that were freed or checked.
+        """
+        total = 0
+        for keys in await self._select_shards(shard):
+            due = _SWEEP_BATCH_SIZE
+            while due == _SWEEP_BATCH_SIZE:
+                due = await self._runner.run(sweep_workflows(keys, limit=_SWEEP_BATCH_SIZE))
+                if due:
+                    await _pump(self._runner, [keys])
+                total += due
+        return total
+
+    async def _select_shards(self, shard: int | None) -> Sequence[QueueKeys]:
+        if shard is None:
+            return (await self._layout()).shards
+        return [self._keys if shard == self._keys.shard else self.shard(shard).keys]
+
+
+async def pump_change(runner: AsyncCallRunner, keys: QueueKeys, size: int, pumped: Pumped | None = None) -> None:
+    """Carry out a stored change to `size` nodes. Workers finish what is left, so the caller's wait is bounded."""
+    try:
+        await _pump(runner, [keys], 5 + size // 50, pumped)
+    except EchoMQError as error:
+        _log.warning("Could not advance the workflows of queue %s; a worker will continue: %s", keys.queue, error)
+
+
+async def _pump(
+    runner: AsyncCallRunner, shards: Sequence[QueueKeys], max_rounds: int | None = None, first: Pumped | None = None
+) -> int:
+    """Pump shards in rounds of two pipelines. `first` is a verdict that the caller has for the only shard."""
+    state = PumpState(shards)
+    for number in count() if max_rounds is None else range(max_rounds):
+        if not (calls := state.pump_calls()):
+            break
+        results = [first] if first is not None and number == 0 else await runner.run_all(calls)
+        if deliveries := state.record_pumps(results):
+            state.record_deliveries(await runner.run_all(deliveries))
+    if state.errors:
+        raise next(iter(state.errors.values()))
+    return state.work
+
+
+async def find_workflow(
+    get: Callable[[str], Awaitable[WorkflowInfo | None]],
+    known_queues: Iterable[str],
+    list_queues: Callable[[], Awaitable[list[str]]],
+) -> WorkflowInfo | None:
+    """Call `get` for each queue until one has the workflow. The registry is only read if no known queue does."""
+
+    async def search(queues: set[str]) -> WorkflowInfo | None:
+        for queue in sorted(queues):
+            with suppress(ShardCountError):  # Another application's queue.
+                if (info := await get(queue)) is not None:
+                    return info
+        return None
+
+    known = set(known_queues)
+    return await search(known) or await search(set(await list_queues()) - known)

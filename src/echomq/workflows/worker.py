@@ -1,0 +1,146 @@
+"""Keeps the workflows and flows of one queue or shard moving.
+
+A finished node only leaves an entry in its queue's outbox. The nodes that follow are enqueued when a client pumps that
+outbox, so a worker pumps as soon as it has acknowledged a node. It also pumps within a second of any other job, which
+may be the child of a flow. Jobs that were deleted, and workers that died between the two calls, are found by the checks
+and sweeps of `Maintenance`.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Collection, Sequence
+from functools import partial
+from math import inf
+from typing import Final
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.engine.worker.ack.acker import PendingAck
+from echomq.engine.worker.attempt.outcome import DeferAction, RetryAction
+from echomq.engine.worker.feature import Feature
+from echomq.engine.worker.maintenance.leadership import Leadership
+from echomq.engine.worker.service import BatchResult, ServiceContext
+from echomq.engine.worker.stats import FetchStatus
+from echomq.errors import EchoMQError
+from echomq.protocol.ids import JobId
+from echomq.workflows.queue_aio import AsyncWorkflows
+
+_BUSY_INTERVAL_MS: Final = 1_000
+_BACKLOG_DELAY_S: Final = 0.05
+"""While jobs are waiting anyway, outcomes are collected for this long, so that one pump delivers many."""
+_ACTIVITY_WINDOW_S: Final = 60
+"""For this long after it has advanced a workflow, a worker pumps periodically."""
+_MAY_WAIT: Final = (DeferAction, RetryAction)
+
+
+def _involves_workflow(acks: Sequence[PendingAck]) -> bool:
+    """Return whether any of the acks reports to a workflow or starts one."""
+    for ack in acks:
+        action = ack.action
+        if ack.job.node_link is not None or (isinstance(action, _MAY_WAIT) and action.wait and action.wait.workflows):
+            return True
+    return False
+
+
+class WorkflowPump(Feature):
+    """Pumps and sweeps the workflows of one shard."""
+
+    def __init__(
+        self,
+        workflows: AsyncWorkflows,
+        fetch: FetchStatus,
+        context: ServiceContext,
+        leadership: Leadership,
+        poll_interval_ms: int,
+    ) -> None:
+        self._workflows = workflows
+        self._fetch = fetch
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_due = True  # Whether a job may have reported since the last pump began.
+        self._is_urgent = False
+        self._is_pumping = False
+        self._active_until = -inf
+
+        def is_quiet() -> bool:
+            return SYSTEM_CLOCK.monotonic() > self._active_until
+
+        interval_ms = min(_BUSY_INTERVAL_MS, poll_interval_ms)
+        gap_ms = partial(leadership.gap_ms, interval_ms)
+        self._pump_service = context.periodic(
+            "pump",
+            self._pump,
+            interval_ms=interval_ms,
+            is_suspended=lambda: is_quiet() and not self._is_due,
+            min_gap_ms=lambda: 0 if self._is_due else gap_ms(),
+        )
+        sweeper = context.periodic(
+            "workflow sweep", self._sweep, interval_ms=interval_ms, is_suspended=is_quiet, min_gap_ms=gap_ms
+        )
+        self.services = [self._pump_service, sweeper]
+        self._pump_and_sweep()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a pump that may enqueue jobs is due or in progress."""
+        return self._is_due or self._is_pumping
+
+    def sweep(self, in_use: Collection[str]) -> None:
+        """Pump and sweep if the shard has workflows."""
+        if "workflows" in in_use:
+            self._pump_and_sweep()
+
+    def work_due(self, name: str, delay_ms: int) -> None:
+        """Pump and sweep if that is due now."""
+        if name == "workflows" and not delay_ms:
+            self._pump_and_sweep()
+
+    def _pump_and_sweep(self) -> None:
+        for service in self.services:
+            service.trigger()
+
+    def acks_flushed(self, acks: Sequence[PendingAck]) -> None:
+        """Pump soon."""
+        self._record_ends(has_nodes=_involves_workflow(acks))
+
+    def job_reaped(self, job_id: JobId) -> None:
+        """Pump at once."""
+        self._record_ends(has_nodes=True)
+
+    def _record_ends(self, *, has_nodes: bool) -> None:
+        """Record that jobs have ended. Pumps soon if one is known to be part of a workflow."""
+        self._is_due = True
+        self._is_urgent |= has_nodes
+        if has_nodes:
+            if not self._fetch.has_backlog:
+                self._pump_service.trigger()
+            elif self._timer is None:
+                self._timer = asyncio.get_running_loop().call_later(_BACKLOG_DELAY_S, self._pump_service.trigger)
+
+    async def close(self, *, timeout_ms: int) -> None:
+        """Stop the services, and enqueue the nodes that follow the last ones that this worker ran."""
+        self._cancel_timer()
+        await super().close(timeout_ms=timeout_ms)
+        if self._is_urgent:
+            with contextlib.suppress(EchoMQError, TimeoutError):  # Another worker pumps later.
+                await asyncio.wait_for(self._workflows.pump(), timeout_ms / 1000)
+
+    async def _pump(self) -> BatchResult:
+        self._is_due, self._is_urgent, self._is_pumping = False, False, True
+        self._cancel_timer()
+        try:
+            work = await self._workflows.pump()
+        finally:
+            self._is_pumping = False
+        return self._record(work)
+
+    async def _sweep(self) -> BatchResult:
+        return self._record(await self._workflows.sweep())
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _record(self, work: int) -> BatchResult:
+        if work:
+            self._active_until = SYSTEM_CLOCK.monotonic() + _ACTIVITY_WINDOW_S
+        return BatchResult(moved=work > 0, more=False)

@@ -1,0 +1,189 @@
+"""The keys, the stored forms, and the table of what is encrypted."""
+
+import base64
+import hmac
+from typing import Any
+
+import msgspec
+import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+
+from echomq import Context, EchoMQ, Retry, Snooze
+from echomq._utils.errors import MissingKeyError
+from echomq.engine.session.encryption import ENCRYPTED_ARGS
+from echomq.errors import InvalidOptionError
+from echomq.output.owners import OutputPosition
+from echomq.protocol.catalog import TRANSITIONS
+from echomq.protocol.output.calls import read_output
+from echomq.serialization.encryption import Keyring
+from echomq.serialization.envelope import (
+    EnvelopeWriter,
+    NodeLink,
+    decode_envelope,
+    decrypt_payload,
+    encrypt_payload,
+    find_undecrypted,
+)
+from echomq.steps.values import signal_from_json
+from echomq.testing import memory_app
+
+KEY, OTHER, HASH = "k" * 32, "o" * 32, "hash:" + "h" * 32
+KEYRING = Keyring.from_setting([KEY, HASH], {})
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "",
+        f'"{KEY},{HASH}"',
+        KEY,
+        HASH,
+        f"none,{HASH}",
+        f"short,{HASH}",
+        f"{KEY},hash:short",
+        f"{KEY},,{HASH}",
+        f"{KEY},{HASH},{HASH}x",
+    ],
+)
+def test_incomplete_setting_is_refused_without_repeating_it(setting: str) -> None:
+    with pytest.raises(InvalidOptionError) as raised:
+        EchoMQ(environ={"ECHOMQ_ENCRYPTION_KEYS": setting})
+    assert not [secret for secret in (KEY, HASH, "short") if secret in f"{raised.value} {vars(raised.value)}"]
+
+
+@pytest.mark.parametrize("setting", [[KEY.encode(), HASH], [None, HASH], {KEY: HASH}, 5, []])
+def test_list_must_have_strings(setting: Any) -> None:
+    with pytest.raises(InvalidOptionError):
+        EchoMQ(encryption_keys=setting)
+
+
+def test_misspelled_variable_does_not_leave_encryption_off() -> None:
+    with pytest.raises(InvalidOptionError):
+        EchoMQ(environ={"ECHOMQ_ENCRYPTION_KEY": f"{KEY},{HASH}"})
+
+
+def test_argument_takes_precedence_over_the_environment() -> None:
+    environ = {"ECHOMQ_ENCRYPTION_KEYS": f"{KEY}, {HASH}"}
+    assert EchoMQ(environ=environ).registry.keyring.key_ids == KEYRING.key_ids
+    assert not EchoMQ(encryption_keys="none", environ=environ).registry.keyring.key_ids
+
+
+def test_stored_form_is_the_documented_one() -> None:
+    key_id, encoded = msgspec.json.decode(KEYRING.encrypt(b"data"))["value"].split(":")
+    data, cipher = base64.b64decode(encoded), AESSIV(hmac.digest(KEY.encode(), b"echomq key", "sha512"))
+    assert key_id == hmac.digest(KEY.encode(), b"echomq id", "sha512")[:4].hex()
+    assert cipher.decrypt(data[12:], [b"echomq ", data[:12]]) == b"data"
+
+
+def test_only_repeatable_ciphertexts_are_equal() -> None:
+    assert KEYRING.encrypt(b"data") != KEYRING.encrypt(b"data")
+    assert KEYRING.encrypt(b"data", is_repeatable=True) == KEYRING.encrypt(b"data", is_repeatable=True)
+
+
+@pytest.mark.parametrize("encoding", ["json", "msgpack"])
+def test_envelope_keeps_what_the_server_reads(encoding: Any) -> None:
+    link, headers = NodeLink("JOB00000000000", "mail", 1, previous=[]), {"user": "Ada", "rerun-of": "JOB1"}
+    arguments = getattr(msgspec, encoding).encode({"name": "Ada"})
+    payload = EnvelopeWriter("greet", 2, encoding).write_with_options(
+        arguments, headers=headers, workflow=link, tags=["vip"]
+    )
+    encrypted = encrypt_payload(KEYRING, payload)
+    envelope = decode_envelope(encrypted)[0]
+    assert (envelope.task, envelope.v, envelope.workflow, envelope.headers) == ("greet", 2, link, {"rerun-of": "JOB1"})
+    assert (encrypted[1:11], encrypted[-15:]) == (payload[1:11], payload[-15:])
+    assert b'Ada"' not in encrypted
+    assert decrypt_payload(KEYRING, encrypted) == payload
+    assert encrypt_payload(KEYRING, encrypted) == encrypted
+
+
+@pytest.mark.parametrize(
+    "payload", [b"\xff raw", b'{"not": "an envelope"}', b'{"task":"greet"}', b'{"task":"greet","to":"Ada L."}']
+)
+def test_any_payload_survives_and_names_its_missing_key(payload: bytes) -> None:
+    encrypted = encrypt_payload(KEYRING, payload)
+    assert b"Ada L." not in encrypted
+    assert decrypt_payload(KEYRING, encrypted) == payload
+    error = find_undecrypted(decrypt_payload(Keyring.from_setting([OTHER, HASH], {}), encrypted))
+    assert isinstance(error, MissingKeyError)
+    assert error.key_id == KEYRING.key_ids[0]
+
+
+def test_every_argument_that_can_hold_data_is_encrypted() -> None:
+    """A new transition fails this test until it is in the table, or is listed here."""
+    names = {"payload", "template", "result", "reason", "failure", "failures", "last_error", "data", "line", "records"}
+    names |= {"chunk", "parts"}
+    found = {(each.name, name) for each in TRANSITIONS for name in (*each.args, *each.more_args) if name in names}
+    encrypted = {(transition, name) for transition, args in ENCRYPTED_ARGS.items() for name in args}
+    # The first is the kind of wait, and `HistoryWriter` encrypts the second.
+    assert found - encrypted == {("suspend", "reason"), ("complete_recorded", "records")}
+    assert encrypted <= {(each.name, name) for each in TRANSITIONS for name in (*each.args, *each.more_args)}
+
+
+def test_output_needs_the_key() -> None:
+    app = EchoMQ(encryption_keys=[KEY, HASH])
+    with memory_app(app) as testing:
+
+        @app.task(name="large")
+        def large(ctx: Context) -> None:
+            ctx.emit("x" * 65_000)
+
+        job = large.enqueue()
+        testing.drain()
+        assert [chunk.value for chunk in job.output()] == ["x" * 65_000]
+        stored = app.session.sync.run(read_output(app.jobs("default").keys, job.job_id))
+        with pytest.raises(MissingKeyError):
+            OutputPosition("0-0", app.registry.types).advance(stored)
+
+
+@pytest.mark.slow
+def test_output_that_fits_in_plain_text_is_not_trimmed() -> None:
+    app, tokens = EchoMQ(encryption_keys=[KEY, HASH]), ["x" * 900] * 1100
+    with memory_app(app) as testing:
+
+        @app.task(name="answer")
+        def answer(ctx: Context) -> None:
+            for token in tokens:
+                ctx.emit(token)
+
+        job = answer.enqueue()
+        testing.drain()
+        assert [chunk.value for chunk in job.output()] == tokens
+
+
+def test_size_limits_apply_to_plain_data_in_memory() -> None:
+    app = EchoMQ(encryption_keys=[KEY, HASH], max_payload_bytes=70_000)
+    with memory_app(app) as testing:
+
+        @app.task(name="large")
+        def large(ctx: Context, text: str) -> str:
+            ctx.progress(message="x" * 4000)
+            if ctx.checkpoint_value is None:
+                ctx.checkpoint(text[:65_000])
+                raise Snooze(0)
+            return f"{ctx.checkpoint_value}{text[65_000:]}"
+
+        job = large.enqueue("x" * 69_000)
+        testing.drain()
+        assert job.result() == "x" * 69_000
+
+
+@pytest.mark.parametrize("keys", [["none"], [KEY, HASH]])
+def test_checkpoint_cannot_imitate_a_ciphertext(keys: list[str]) -> None:
+    app, imitation = EchoMQ(encryption_keys=keys), {"$echomq": "encrypted", "value": "00000000:Ada"}
+    with memory_app(app) as testing:
+
+        @app.task(name="resume")
+        def resume(ctx: Context) -> object:
+            if ctx.attempt == 1:
+                ctx.checkpoint(imitation)
+                raise Retry(0)
+            return ctx.checkpoint_value
+
+        job = resume.enqueue()
+        testing.drain()
+        assert job.result(timeout=5) == imitation
+
+
+def test_typed_signal_cannot_imitate_a_ciphertext() -> None:
+    encoded = signal_from_json('{"$echomq": "encrypted", "value": "00000000:Ada"}')
+    assert b":Ada" not in KEYRING.encrypt(encoded)

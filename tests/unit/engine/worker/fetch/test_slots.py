@@ -1,0 +1,229 @@
+"""Tests for weighted slot allocation."""
+
+from collections import Counter
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from echomq.engine.worker.fetch.slots import QueueSlots, ShardRotation, ShardSlots, SlotPool, check_weights
+from echomq.errors import InvalidNameError, InvalidOptionError
+from tests.support.fakes import FakeClock
+
+WEIGHTS = {"critical": 6, "default": 3, "low": 1}
+
+
+def mark_backlogged(slots: SlotPool, *queues: str) -> None:
+    for queue in queues:
+        QueueSlots(slots, queue).fetch_finished(is_backlogged=True)
+
+
+def run_one_by_one(slots: SlotPool, queues: list[str], starts: int) -> Counter[str]:
+    """Run jobs one at a time. Queues are tried in reverse, so that polling order cannot explain the result."""
+    started: Counter[str] = Counter()
+    for _ in range(starts):
+        queue = next(queue for queue in reversed(queues) if QueueSlots(slots, queue).free())
+        assert QueueSlots(slots, queue).acquire()
+        QueueSlots(slots, queue).release()
+        started[queue] += 1
+    return started
+
+
+def test_single_queue_gets_all_slots() -> None:
+    slots = SlotPool({"mail": 1}, concurrency=100)
+    assert QueueSlots(slots, "mail").free() == 100
+    mark_backlogged(slots, "mail")
+    assert QueueSlots(slots, "mail").free() == 100
+
+
+def test_free_slots_are_divided_by_weight() -> None:
+    slots = SlotPool(WEIGHTS, concurrency=100)
+    mark_backlogged(slots, *WEIGHTS)
+    assert {queue: QueueSlots(slots, queue).free() for queue in WEIGHTS} == {"critical": 60, "default": 30, "low": 10}
+
+
+def test_single_slot_rotates_by_weight() -> None:
+    slots = SlotPool(WEIGHTS, concurrency=1)
+    mark_backlogged(slots, *WEIGHTS)
+    assert run_one_by_one(slots, list(WEIGHTS), 1_000) == {"critical": 600, "default": 300, "low": 100}
+
+
+def test_unused_share_goes_to_other_queues() -> None:
+    slots = SlotPool(WEIGHTS, concurrency=90)
+    mark_backlogged(slots, "critical", "default")
+    assert (QueueSlots(slots, "critical").free(), QueueSlots(slots, "default").free()) == (60, 30)
+    QueueSlots(slots, "critical").fetch_finished(is_backlogged=False)
+    assert QueueSlots(slots, "default").free() == 90
+
+
+def test_reserved_slots_are_unavailable_to_other_queues() -> None:
+    slots = SlotPool({"a": 1, "b": 1}, concurrency=10)
+    QueueSlots(slots, "a").reserve(10)
+    mark_backlogged(slots, "b")
+    assert QueueSlots(slots, "b").free() == 0
+    QueueSlots(slots, "a").fetch_finished(is_backlogged=False)
+    assert QueueSlots(slots, "b").free() == 10
+
+
+def test_idle_queue_earns_no_credit() -> None:
+    slots = SlotPool({"a": 1, "b": 1}, concurrency=1)
+    mark_backlogged(slots, "a")
+    run_one_by_one(slots, ["a"], 1_000)
+    mark_backlogged(slots, "b")
+    started = run_one_by_one(slots, ["a", "b"], 100)
+    assert 49 <= started["b"] <= 51
+
+
+def test_idle_queue_may_fetch_one_job_without_free_slot() -> None:
+    slots = SlotPool({"busy": 1, "idle": 1}, concurrency=2)
+    mark_backlogged(slots, "busy")
+    assert QueueSlots(slots, "busy").acquire()
+    assert QueueSlots(slots, "busy").acquire()
+    assert QueueSlots(slots, "busy").free() == 0
+    assert QueueSlots(slots, "idle").free() == 1
+    assert not QueueSlots(slots, "idle").acquire(), "the job has to wait for a slot"
+    assert QueueSlots(slots, "idle").free() == 0, "only one job may wait"
+    assert slots.next_waiting() is None
+    QueueSlots(slots, "busy").release()
+    assert slots.next_waiting() == "idle"
+    assert slots.running == 2
+    assert slots.next_waiting() is None
+
+
+def test_discarding_waiting_job_allows_next_fetch() -> None:
+    slots = SlotPool({"busy": 1, "idle": 1}, concurrency=1)
+    assert QueueSlots(slots, "busy").acquire()
+    assert not QueueSlots(slots, "idle").acquire()
+    slots.discard_waiting("idle")
+    assert QueueSlots(slots, "idle").free() == 1
+    QueueSlots(slots, "busy").release()
+    assert slots.next_waiting() is None
+
+
+def test_long_polled_job_cannot_take_reserved_slot() -> None:
+    slots = SlotPool({"a": 1, "b": 1, "c": 1}, concurrency=3)
+    QueueSlots(slots, "a").reserve(3)
+    assert not QueueSlots(slots, "b").acquire(), "a long poll has no reservation"
+    assert not QueueSlots(slots, "c").acquire()
+    assert slots.next_waiting() is None
+    assert [QueueSlots(slots, "a").acquire() for _ in range(2)] == [True, True]
+    QueueSlots(slots, "a").fetch_finished(is_backlogged=False)
+    assert slots.next_waiting() == "b", "the unused reservation was released"
+    assert slots.next_waiting() is None
+    QueueSlots(slots, "a").release()
+    assert slots.next_waiting() == "c"
+    assert slots.running == 3
+
+
+def test_reservation_is_limited_to_free_slots() -> None:
+    slots = SlotPool({"busy": 1, "idle": 1}, concurrency=1)
+    assert QueueSlots(slots, "busy").acquire()
+    QueueSlots(slots, "idle").reserve(QueueSlots(slots, "idle").free())
+    assert not QueueSlots(slots, "idle").acquire()
+    QueueSlots(slots, "idle").fetch_finished(is_backlogged=False)
+    assert slots.running == 1
+
+
+def test_tracks_several_waiting_jobs_per_queue() -> None:
+    slots = SlotPool({"a": 1, "b": 1}, concurrency=1)
+    assert QueueSlots(slots, "a").acquire()
+    assert [QueueSlots(slots, "b").acquire() for _ in range(3)] == [False, False, False]
+    slots.discard_waiting("b")
+    for _ in range(2):
+        QueueSlots(slots, "b").release()
+        assert slots.next_waiting() == "b"
+    QueueSlots(slots, "b").release()
+    assert slots.next_waiting() is None
+
+
+def test_strict_priority_gives_all_slots_to_first_backlogged_queue() -> None:
+    slots = SlotPool(WEIGHTS, concurrency=10, strict=True)
+    mark_backlogged(slots, *WEIGHTS)
+    assert {queue: QueueSlots(slots, queue).free() for queue in WEIGHTS} == {"critical": 10, "default": 0, "low": 0}
+    QueueSlots(slots, "critical").fetch_finished(is_backlogged=False)
+    assert {queue: QueueSlots(slots, queue).free() for queue in WEIGHTS} == {"critical": 10, "default": 10, "low": 0}
+
+
+@given(
+    st.dictionaries(st.sampled_from("abcdefgh"), st.integers(1, 1_000), min_size=1),
+    st.integers(1, 10_000),
+    st.lists(st.sampled_from("abcdefgh"), max_size=200),
+)
+def test_shares_add_up_to_free_slots(weights: dict[str, int], concurrency: int, starts: list[str]) -> None:
+    slots = SlotPool(weights, concurrency=concurrency)
+    mark_backlogged(slots, *weights)
+    for queue in starts:
+        if queue in weights and QueueSlots(slots, queue).free():
+            QueueSlots(slots, queue).acquire()
+    assert sum(QueueSlots(slots, queue).free() for queue in weights) == slots.free
+
+
+@given(st.dictionaries(st.sampled_from("abcd"), st.integers(1, 20), min_size=2), st.integers(1, 7))
+def test_job_starts_match_weights_within_one(weights: dict[str, int], concurrency: int) -> None:
+    slots = SlotPool(weights, concurrency=concurrency)
+    mark_backlogged(slots, *weights)
+    slots.running = concurrency - 1
+    rounds = 3
+    started = run_one_by_one(slots, list(weights), rounds * sum(weights.values()))
+    assert all(abs(started[queue] - rounds * weight) <= 1 for queue, weight in weights.items()), started
+
+
+class ShardedQueue:
+    """Three shards that are the only users of ten slots, with a manual clock."""
+
+    def __init__(self) -> None:
+        self.clock = FakeClock()
+        self.pool = SlotPool({"q": 1}, concurrency=10)
+        rotation = ShardRotation(self.clock)
+        self.shards = [ShardSlots(self.pool, "q", rotation, shard) for shard in range(3)]
+        for shard in self.shards:
+            shard.request_turn()
+
+    def free(self) -> list[int]:
+        return [shard.free() for shard in self.shards]
+
+
+def test_backlogged_shard_keeps_all_slots_until_its_turn_is_over() -> None:
+    queue = ShardedQueue()
+    for index in (0, 1, 2, 0):
+        queue.shards[index].fetch_finished(is_backlogged=True)
+        assert queue.free() == [10 * (shard == index) for shard in range(3)]
+        queue.clock.now_ms += 1_000
+        queue.shards[index].fetch_finished(is_backlogged=True)
+
+
+def test_shard_that_caught_up_gets_no_turn_until_it_asks() -> None:
+    queue = ShardedQueue()
+    for shard in queue.shards:
+        shard.fetch_finished(is_backlogged=False)
+    assert queue.free() == [0, 0, 0]
+    assert not queue.pool.queues["q"].is_backlogged
+    queue.shards[2].request_turn()
+    assert queue.free() == [0, 0, 10]
+
+
+def test_late_reply_does_not_release_the_reservation_of_another_shard() -> None:
+    queue = ShardedQueue()
+    late, current, _ = queue.shards
+    late.reserve(10)
+    late.fetch_finished(is_backlogged=False)  # The reservation has expired.
+    current.reserve(10)
+    late.fetch_finished(is_backlogged=True)
+    assert queue.pool.free == 0
+
+
+def test_shard_keeps_its_turn_while_the_whole_queue_is_limited() -> None:
+    queue = ShardedQueue()
+    queue.shards[0].yield_share()
+    assert not queue.pool.queues["q"].is_backlogged
+    for shard in reversed(queue.shards):
+        shard.request_turn()
+    assert queue.free() == [10, 0, 0]
+
+
+def test_rejects_invalid_weights() -> None:
+    for bad in ({}, {"mail": 0}, {"mail": 1_001}, {f"q{n}": 1 for n in range(65)}):
+        with pytest.raises(InvalidOptionError):
+            check_weights(bad)
+    with pytest.raises(InvalidNameError):
+        check_weights({"a b": 1})

@@ -1,0 +1,169 @@
+"""Factories and fakes shared by the worker unit tests."""
+
+import asyncio
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from echomq.engine.tasks.registry import TaskRegistry
+from echomq.engine.worker.job import ActiveJob, QueueResources
+from echomq.engine.worker.stats import FetchStatus
+from echomq.errors import EchoMQError
+from echomq.limits.admission import GateKeeper
+from echomq.protocol import Claimed, Paused, Taken
+from echomq.protocol.call import Call
+from echomq.protocol.claim.calls import MAX_PARK_MS
+from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
+from echomq.queues.jobs_aio import AsyncJobs
+from echomq.queues.jobs_sync import Jobs
+
+__all__ = [
+    "FakeLongPoll",
+    "ManualLoopTime",
+    "make_active_job",
+    "make_claimed",
+    "make_job_id",
+    "make_resources",
+    "wait_until",
+]
+
+
+class ManualLoopTime:
+    """Freezes the running event loop's clock, so that timers fire only when the test calls `advance`."""
+
+    def __init__(self, patch: pytest.MonkeyPatch) -> None:
+        loop = asyncio.get_running_loop()
+        self._now_s = loop.time()
+        patch.setattr(loop, "time", lambda: self._now_s)
+
+    async def advance(self, ms: float) -> None:
+        """Move the clock forward and run the tasks that become ready."""
+        self._now_s += ms / 1000
+        for _ in range(20):
+            await asyncio.sleep(0)
+
+
+class FakeLongPoll:
+    """A `LongPollConnection` that blocks until the test supplies a result.
+
+    It only parks, unless `can_long_poll` is set.
+    """
+
+    def __init__(self) -> None:
+        self.can_long_poll = False
+        self.calls: list[Call[Taken | Paused]] = []
+        self._poll_result: asyncio.Future[object] | None = None
+        self.waits_ms: list[float] = []
+        self.last_token: bytes | None = None
+        self.is_closed = False
+        self._token: bytes | None = None
+        self._on_token: Callable[[], None] = lambda: None
+        self._park_result: asyncio.Future[bytes | None] | None = None
+
+    @property
+    def is_parked(self) -> bool:
+        return self._park_result is not None
+
+    def end_park(self, result: bytes | EchoMQError | None = None) -> None:
+        """End the current `park` with a token, an error, or None for a timeout."""
+        assert self._park_result is not None
+        if isinstance(result, EchoMQError):
+            self._park_result.set_exception(result)
+        else:
+            self._park_result.set_result(result)
+
+    @property
+    def is_polling(self) -> bool:
+        return self._poll_result is not None
+
+    def reply(self, verdict: Taken | Paused | EchoMQError, token: bytes | None = b"1") -> None:
+        """End the current long poll with a verdict or an error. Without a token, its BLPOP has timed out."""
+        assert self._poll_result is not None
+        if isinstance(verdict, EchoMQError):
+            self._poll_result.set_exception(verdict)
+        else:
+            self._token = token
+            self._poll_result.set_result(verdict)
+
+    def reject(self) -> None:
+        """Reject the current long poll as a node does that is not serving the queue."""
+        assert self._poll_result is not None
+        self.can_long_poll = False
+        self._poll_result.set_result(None)
+
+    def deliver_wakeup(self, token: bytes) -> None:
+        """Deliver a token while the worker is not parked."""
+        assert self._park_result is None
+        self._token = token
+        self._on_token()
+
+    # The LongPollConnection interface
+
+    def set_token_callback(self, on_token: Callable[[], None]) -> None:
+        self._on_token = on_token
+
+    def take_token(self) -> bytes | None:
+        token, self._token = self._token, None
+        return token
+
+    async def park(self, wait_ms: float) -> bytes | None:
+        self.waits_ms.append(wait_ms)
+        if self._token is not None:
+            return self.take_token()
+        self._park_result = asyncio.get_running_loop().create_future()
+        try:
+            return await self._park_result
+        finally:
+            self._park_result = None
+
+    async def wait_until_ready(self, wait_ms: float) -> bool:
+        return self.can_long_poll and self._token is None
+
+    async def run_blocking(self, call: Call[Taken | Paused], block_ms: int) -> object:
+        self.calls.append(call)
+        self._poll_result = asyncio.get_running_loop().create_future()
+        try:
+            return await self._poll_result
+        finally:
+            self._poll_result = None
+
+    def wake(self) -> None:
+        if self._park_result is not None and not self._park_result.done():
+            self._park_result.set_result(None)
+        if self._poll_result is not None and not self._poll_result.done():
+            self._poll_result.set_result(Taken((), more=False, full=False, due=False, wait_ms=MAX_PARK_MS))
+
+    async def close(self) -> bytes | None:
+        self.is_closed = True
+        return self.last_token
+
+
+def make_job_id(number: int = 1) -> JobId:
+    return JobId.from_snowflake(number)
+
+
+def make_claimed(number: int = 1, *, token: int = 1, lane: str | None = None) -> Claimed:
+    return Claimed(make_job_id(number), b"payload", Token(token), lane)
+
+
+def make_active_job(number: int = 1, *, token: int = 1, deadline_ms: int = 10**15) -> ActiveJob:
+    return ActiveJob.from_claim(make_claimed(number, token=token), deadline_ms=deadline_ms)
+
+
+def make_resources(jobs: object = None) -> QueueResources:
+    jobs = SimpleNamespace(queue="q") if jobs is None else jobs
+    unused, fetch = cast("Any", None), FetchStatus()
+    gates = GateKeeper(unused, fetch, TaskRegistry())
+    return QueueResources(
+        cast("AsyncJobs", jobs), lambda: cast("Jobs", jobs), unused, unused, gates, unused, fetch=fetch
+    )
+
+
+async def wait_until(condition: Callable[[], bool]) -> None:
+    """Run the event loop until the condition is true."""
+    async with asyncio.timeout(60):
+        while not condition():  # noqa: ASYNC110 - arbitrary conditions have no event to wait for
+            await asyncio.sleep(0)

@@ -1,0 +1,185 @@
+"""Parameters that are declared with `Secret`."""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from dataclasses import dataclass
+from enum import Enum
+from typing import TYPE_CHECKING, Annotated, Any, NewType, TypedDict
+
+import msgspec
+import pydantic
+import pytest
+
+from echomq import BatchItem, Context, Depends, EchoMQ, JobId, Limit, Secret
+from echomq._utils.redaction import REDACTED, Redactor, SecretValues
+from echomq.errors import InvalidArgumentsError, InvalidOptionError, InvalidTaskError, ValidationError
+from echomq.serialization.envelope import decode_envelope
+from echomq.serialization.secrets import redactor_for
+from echomq.testing import memory_app
+from echomq.worker import RedactLogFilter
+
+if TYPE_CHECKING:
+    import echomq  # noqa: F401 - annotations in strings name it
+
+VALUE = "TopSecret"
+Code = NewType("Code", Secret[str])  # type: ignore[valid-newtype, unused-ignore]
+
+
+@dataclass
+class Login:
+    user: str
+    code: Secret[str]
+
+
+class Model(pydantic.BaseModel):
+    code: Secret[str]
+
+
+class Nested(msgspec.Struct):
+    logins: list[Login]
+
+
+class Fields(TypedDict):
+    code: Secret[str]
+
+
+class Color(Enum):
+    RED = "red"
+
+
+def inspect(app: EchoMQ, job_id: JobId) -> Any:
+    return app.inspector().job(job_id)
+
+
+def shown(payload: bytes) -> dict[str, Any]:
+    """Return the arguments as a process without the task's definition shows them."""
+    arguments = msgspec.json.decode(decode_envelope(payload)[0].args)
+    return redactor_for(payload, Redactor()).arguments("t", arguments)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Secret[int] | None, 1234),
+        ("list[Secret[str]] | int", [VALUE]),
+        ("echomq.Secret[str]", VALUE),
+        ("Code", VALUE),
+        (Model, Model(code=VALUE)),
+        (Nested, Nested([Login("ada", VALUE)])),
+        (Fields, {"code": VALUE}),
+    ],
+)
+def test_secret_anywhere_in_a_type_hides_the_argument(annotation: object, value: object) -> None:
+    def run(number, given):  # type: ignore[no-untyped-def]
+        pass
+
+    run.__annotations__ = {"given": annotation, "number": "echomq.JobId"}
+    assert shown(EchoMQ().task(run).message(7, value).payload()) == {"number": 7, "given": REDACTED}
+
+
+def test_positional_and_variadic_secrets_are_hidden() -> None:
+    app = EchoMQ()
+
+    @app.task
+    def by_position(user: str, code: Secret[str], /) -> None: ...
+
+    @app.task
+    def by_any_name(**codes: Secret[str]) -> None: ...
+
+    assert shown(by_position.message("ada", VALUE).payload()) == {"*": ["ada", REDACTED]}
+    assert shown(by_any_name.message(a=VALUE).payload()) == {"a": REDACTED}
+    assert shown(app.task_by_name(by_position.name).message("ada", VALUE).payload()) == {"*": ["ada", REDACTED]}
+
+
+def test_registered_wrapper_counts_as_a_declaration() -> None:
+    app = EchoMQ()
+    app.register_type(pydantic.SecretStr, encode=pydantic.SecretStr.get_secret_value, decode=pydantic.SecretStr)
+
+    @app.task
+    def run(given: pydantic.SecretStr) -> None: ...
+
+    assert shown(run.message(pydantic.SecretStr(VALUE)).payload()) == {"given": REDACTED}
+
+
+def test_declaration_that_cannot_be_kept_is_rejected() -> None:
+    app = EchoMQ()
+
+    def run(code: Secret[str]) -> None: ...
+    def returns() -> Login: ...  # type: ignore[empty-body]
+    def injects(code: Annotated[Secret[str], Depends(str)]) -> None: ...
+
+    cases: list[Any] = [(run, {"tags": ["a:{code}"]}), (run, {"limit": Limit(concurrency=1, key="code")})]
+    for function, options in [*cases, (returns, {}), (injects, {})]:
+        with pytest.raises(InvalidTaskError, match="Secret"):
+            app.task(**options)(function)
+    with pytest.raises(InvalidOptionError):
+        app.register_type(Login)
+    with pytest.raises(ValidationError, match="Invalid workflow"):
+        app.task(run).node()
+
+
+def test_validation_does_not_quote_a_secret(caplog: pytest.LogCaptureFixture) -> None:
+    def run(color: Secret[Color]) -> None: ...
+
+    wrong: Any = VALUE
+    app = EchoMQ()
+    with pytest.raises(InvalidArgumentsError) as raised:
+        app.task(name="strict")(run).message(wrong)
+    with pytest.raises(Exception, match="Secret") as decoded:
+        app.registry.decode(b'{"task": "strict", "args": {"color": "%b"}}' % VALUE.encode())
+    app.task(name="lenient", on_type_mismatch="warn")(run).message(wrong)
+    assert caplog.records
+    assert VALUE not in "".join(
+        [caplog.text, *map(str, map(traceback.format_exception, (raised.value, decoded.value)))]
+    )
+
+
+def test_error_of_a_batch_hides_the_secrets_of_all_its_jobs(caplog: pytest.LogCaptureFixture) -> None:
+    app = EchoMQ()
+    caplog.handler.addFilter(hide := RedactLogFilter())
+
+    @app.batch_task(max_size=2, max_attempts=2)
+    def run(items: list[BatchItem[Secret[str]]]) -> None:
+        logging.getLogger("shop").warning("sending %s", values := [item.value for item in items])
+        raise ValueError(values)
+
+    with memory_app(app) as memory:
+        handles = run.enqueue_many([(f"{VALUE}1",), (f"{VALUE}2",)])
+        memory.drain(raise_errors=False)
+        records = [inspect(app, handle.job_id).record for handle in handles]
+    caplog.handler.removeFilter(hide)
+    for record in records:
+        assert (record.error or "").startswith(f"ValueError: ['{REDACTED}', '{REDACTED}']")
+        assert shown(record.payload or b"") == {"value": REDACTED}
+    assert ("sending" in caplog.text, VALUE in caplog.text) == (True, False)
+
+
+def test_worker_hides_the_secret_of_a_job_whose_producer_did_not_know_it() -> None:
+    app = EchoMQ()
+
+    @app.task(name="run", max_attempts=1)
+    def run(ctx: Context, code: Secret[str], fails: bool) -> None:
+        ctx.log(f"using {code}")
+        ctx.progress(0.5, f"using {code}")
+        if fails:
+            raise ValueError(code)
+
+    with memory_app(app) as memory:
+        jobs, payload = app.jobs("default"), b'{"task": "run", "args": {"*": ["%b", %b]}}'
+        failed, done = (jobs.enqueue(payload % (VALUE.encode(), fails)).job_id for fails in (b"true", b"false"))
+        memory.drain(raise_errors=False)
+        details = inspect(app, failed)
+        lines = app.backend.sync.stored_output(jobs.queue, failed).log_lines()
+        stored = [details.record.error, details.status.progress, lines]
+        assert [(REDACTED in repr(each), VALUE in repr(each)) for each in stored] == [(True, False)] * 3
+        assert shown(inspect(app, done).record.payload or b"") == {"*": [REDACTED, False]}
+
+
+def test_value_is_found_in_the_forms_that_messages_give_it() -> None:
+    long = "".join(map(str, range(100, 200)))
+    secrets = SecretValues(["a b\n'c", 42, long, b"\xffraw", "", None])
+    texts = ["a b\n'c", "a b\\n'c", "a%20b%0A%27c", "42", long[:50], long[-20:], "\\xffraw"]
+    assert [secrets.hide(f"<{text}>") for text in texts] == [f"<{REDACTED}>"] * len(texts)
+    assert secrets.hide({"n": [42, 420, None], "text": "line 142"}) == {"n": [REDACTED, 420, None], "text": "line 142"}
