@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from echomq.admin.workers.control_sync import Workers
     from echomq.audit.aio import AsyncAuditLog
     from echomq.audit.sync import AuditLog
-    from echomq.engine.session.session import Session, SessionManager
+    from echomq.engine.session.session import Session
     from echomq.events.subscription import AsyncSubscription, EventGap, Subscription
     from echomq.history.lookup_aio import AsyncHistory
     from echomq.history.lookup_sync import History
@@ -101,6 +101,66 @@ class _LazyBackend:
             raise AttributeError(name)
         value = vars(self)[name] = getattr(self._load(), name)  # Later lookups bypass this method.
         return value
+
+
+class AppState:
+    """What workers, tools and integrations need from an application beyond its public API. See `state_of`.
+
+    Attributes:
+        middleware: The registered middleware.
+        periodic_registry: The schedules declared with `cron` and `every`.
+        declared_limits: The limits declared with `limits`, by queue.
+        publishes_events: Whether producers and workers publish life-cycle events.
+    """
+
+    def __init__(
+        self,
+        create_backend: Callable[[], ClientBackend],
+        periodic_registry: PeriodicRegistry,
+        *,
+        history: HistoryOptions | bool,
+        publishes_events: bool,
+    ) -> None:
+        self.middleware = MiddlewareStack()
+        self.periodic_registry = periodic_registry
+        self.declared_limits: dict[str, DeclaredLimits] = {}
+        self.publishes_events = publishes_events
+        self.existing_backend: ClientBackend | None = None
+        self._create_backend = create_backend
+        self._backend_lock = ForkSafeLock()
+        self._history = history
+        self._lifespans: list[tuple[Lifespan, Declaration]] = []
+
+    @property
+    def backend(self) -> ClientBackend:
+        """The sessions, clients and outbox, created on first use."""
+        if self.existing_backend is None:
+            with self._backend_lock:
+                self.existing_backend = self.existing_backend or self._create_backend()
+        return self.existing_backend
+
+    @property
+    def session(self) -> Session:
+        """The current session."""
+        return self.backend.sessions.current
+
+    @property
+    def history_options(self) -> HistoryOptions | None:
+        """The limits of the job history, or None if it is disabled."""
+        return task_types.HistoryOptions() if self._history is True else self._history or None
+
+    @property
+    def lifespans(self) -> tuple[Lifespan, ...]:
+        """The registered lifespans, in the order they are entered."""
+        return tuple(lifespan for lifespan, _ in self._lifespans)
+
+    def add_lifespan(self, lifespan: Lifespan, declaration: Declaration) -> None:
+        """Register a lifespan, or replace it if its notebook cell or module runs again."""
+        self._lifespans = declaration.add_to(self._lifespans, lifespan)
+
+    def shard_count(self, queue: str) -> int:
+        """Return the declared number of shards of a queue. Raises `InvalidOptionError` with `shards="stored"`."""
+        return self.backend.aio.directory.require_count(queue)
 
 
 class EchoMQ:
@@ -209,14 +269,10 @@ class EchoMQ:
         check_number("max_payload_bytes", max_payload_bytes, minimum=1)
         if history is not True and not isinstance(history, task_types.HistoryOptions | bool):
             raise InvalidOptionError("history", history, "True, False or a HistoryOptions")
-        self._history = history
         if not isinstance(events, bool | None):
             raise InvalidOptionError("events", events, "True, False or None")
-        self._publishes_events = bool(read_flag(environ, "ECHOMQ_EVENTS")) if events is None else events
+        publishes_events = bool(read_flag(environ, "ECHOMQ_EVENTS")) if events is None else events
         self._registry = TaskRegistry(task_defaults, Keyring.from_setting(encryption_keys, environ))
-        self._lifespans: list[tuple[Lifespan, Declaration]] = []
-        self._middleware = MiddlewareStack()
-        self._declared_limits: dict[str, DeclaredLimits] = {}
         self._limit_declarations: dict[str, Declaration] = {}
 
         def create_backend() -> ClientBackend:
@@ -233,38 +289,24 @@ class EchoMQ:
             )
             settings = ClientSettings(
                 registry=self._registry,
-                middleware=self._middleware,
-                declared_limits=self._declared_limits,
+                middleware=self._state.middleware,
+                declared_limits=self._state.declared_limits,
                 shards=self._shards or {},
                 layouts=sessions.layouts,
                 max_payload_bytes=max_payload_bytes,
-                publishes_events=self._publishes_events,
+                publishes_events=publishes_events,
             )
             return ClientBackend(sessions, settings)
 
-        self._create_backend = create_backend
-        self._backend_lock = ForkSafeLock()
-        self._existing_backend: ClientBackend | None = None
-        self._task_backend = backend = cast("TaskBackend", _LazyBackend(lambda: self.backend))
+        periodic_registry = PeriodicRegistry(
+            self._declared_shards, lambda: bool(self._state.middleware.outbox_databases)
+        )
+        self._registry.on_replace = periodic_registry.replace_task
+        self._state = AppState(create_backend, periodic_registry, history=history, publishes_events=publishes_events)
+        self._task_backend = backend = cast("TaskBackend", _LazyBackend(lambda: self._state.backend))
         self._default_queue = queue
         self._task = TaskDecorator(self._registry, backend, {"queue": check_queue(queue)})
         self._batch_task = BatchTaskDecorator(self._registry, backend, {"queue": queue})
-        self._periodic_registry = PeriodicRegistry(
-            self._declared_shards, lambda: bool(self._middleware.outbox_databases)
-        )
-        self._registry.on_replace = self._periodic_registry.replace_task
-
-    @property
-    def backend(self) -> ClientBackend:
-        """The sessions, clients and outbox behind this application, created on first use. Internal."""
-        if self._existing_backend is None:
-            with self._backend_lock:
-                self._existing_backend = self._existing_backend or self._create_backend()
-        return self._existing_backend
-
-    @property
-    def _sessions(self) -> SessionManager:
-        return self.backend.sessions
 
     @property
     def task(self) -> TaskDecorator:
@@ -363,15 +405,10 @@ class EchoMQ:
         declared = DeclaredLimits.from_options(options, lanes, shards=shards)
         declaration = Declaration.of(queue)
         is_rerun = declaration.replaces(self._limit_declarations.get(queue, declaration))
-        if self._declared_limits.get(queue, declared) != declared and not is_rerun:
+        if self._state.declared_limits.get(queue, declared) != declared and not is_rerun:
             hint = "Declare all limits of a queue in one call."
             raise InvalidOptionError("queue", queue, "a queue whose limits are not declared yet", hint=hint)
-        self._declared_limits[queue], self._limit_declarations[queue] = declared, declaration
-
-    @property
-    def declared_limits(self) -> Mapping[str, DeclaredLimits]:
-        """The limits declared with `limits`, by queue."""
-        return self._declared_limits
+        self._state.declared_limits[queue], self._limit_declarations[queue] = declared, declaration
 
     def cron(
         self,
@@ -405,7 +442,7 @@ class EchoMQ:
             InvalidOptionError: The expression, time zone or an option is invalid.
         """
         trigger = build_trigger(cron=expression, tz=tz, dst_gap=dst_gap, dst_fold=dst_fold)
-        return ScheduleDecorator(self._periodic_registry, self._task, trigger, options)
+        return ScheduleDecorator(self._state.periodic_registry, self._task, trigger, options)
 
     def every(
         self, period: Duration, *, offset: Duration | None = None, **options: Unpack[ScheduleOptions]
@@ -425,7 +462,7 @@ class EchoMQ:
             InvalidOptionError: A duration or an option is invalid.
         """
         return ScheduleDecorator(
-            self._periodic_registry, self._task, build_trigger(every=period, offset=offset), options
+            self._state.periodic_registry, self._task, build_trigger(every=period, offset=offset), options
         )
 
     @blocking
@@ -462,7 +499,7 @@ class EchoMQ:
             InvalidOptionError: The trigger or an option is invalid.
         """
         schedule = self._build_schedule(name, message, trigger, misfire=misfire, overlaps=overlaps)
-        return self.backend.sync.register_schedule(message, schedule)
+        return self._state.backend.sync.register_schedule(message, schedule)
 
     async def aschedule(
         self,
@@ -475,7 +512,7 @@ class EchoMQ:
     ) -> ScheduleRegistered | Deferred:
         """Asynchronous version of `schedule`."""
         schedule = self._build_schedule(name, message, trigger, misfire=misfire, overlaps=overlaps)
-        return await self.backend.aio.register_schedule(message, schedule)
+        return await self._state.backend.aio.register_schedule(message, schedule)
 
     def _build_schedule(self, name: str, message: Message[Any], trigger: TriggerOptions, **options: Any) -> NewSchedule:
         shards = self._declared_shards(message.definition.queue) if isinstance(message, Message) else 1
@@ -487,17 +524,7 @@ class EchoMQ:
     @property
     def server(self) -> str:
         """A description of the server for logs: its URL without credentials, or the embedded server's directory."""
-        return self._sessions.describe_server()
-
-    @property
-    def history_options(self) -> HistoryOptions | None:
-        """The limits of the job history, or None if it is disabled. Internal."""
-        return task_types.HistoryOptions() if self._history is True else self._history or None
-
-    @property
-    def publishes_events(self) -> bool:
-        """Whether this application's producers and workers publish life-cycle events. Internal."""
-        return self._publishes_events
+        return self._state.backend.sessions.describe_server()
 
     @property
     def namespace(self) -> str | None:
@@ -505,28 +532,9 @@ class EchoMQ:
         return self._namespace
 
     @property
-    def periodic_registry(self) -> PeriodicRegistry:
-        """The schedules declared with `cron` and `every`."""
-        return self._periodic_registry
-
-    @property
     def registry(self) -> TaskRegistry:
         """The tasks of this application, by name."""
         return self._registry
-
-    @property
-    def session(self) -> Session:
-        """The current session. Internal: used by workers and the command line."""
-        return self._sessions.current
-
-    def with_stored_shards(self) -> Self:
-        """Return a view that can manage any queue, by following the server's shard counts. Internal: for the dashboard.
-
-        The view shares this application's connections. Do not open or close it.
-        """
-        view = copy(self)
-        view._existing_backend = self.backend.with_stored_shards()  # noqa: SLF001 - same class
-        return view
 
     def lifespan(self, function: L) -> L:
         """Register setup and teardown code for workers.
@@ -562,7 +570,7 @@ class EchoMQ:
             lifespan = asynccontextmanager(lifespan)
         elif inspect.isgeneratorfunction(function):
             lifespan = contextmanager(lifespan)
-        self._lifespans = Declaration.of(function).add_to(self._lifespans, lifespan)
+        self._state.add_lifespan(lifespan, Declaration.of(function))
         return function
 
     def register_type(
@@ -610,58 +618,40 @@ class EchoMQ:
         Raises:
             InvalidOptionError: The object is not a `Middleware`, or one of its hooks is invalid.
         """
-        self._middleware.add(middleware)
-
-    @property
-    def lifespans(self) -> tuple[Lifespan, ...]:
-        """The registered lifespans, in the order they are entered. Internal."""
-        return tuple(lifespan for lifespan, _ in self._lifespans)
-
-    @property
-    def middleware(self) -> MiddlewareStack:
-        """The registered middleware. Iterating yields the outermost first."""
-        return self._middleware
-
-    def shard_count(self, queue: str) -> int:
-        """Return the declared number of shards of `queue`, without contacting the server. Internal.
-
-        Raises:
-            InvalidOptionError: The application was created with `shards="stored"`.
-        """
-        return self.backend.aio.directory.require_count(queue)
+        self._state.middleware.add(middleware)
 
     def jobs(self, queue: str) -> Jobs:
         """Return the low-level client for the jobs in `queue`. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self.backend.sync.jobs(queue)
+        return self._state.backend.sync.jobs(queue)
 
     def ajobs(self, queue: str) -> AsyncJobs:
         """Asynchronous version of `jobs`."""
-        return self.backend.aio.jobs(queue)
+        return self._state.backend.aio.jobs(queue)
 
     def history(self) -> History:
         """Return the client for finding jobs and listing finished ones. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self.backend.sync.history()
+        return self._state.backend.sync.history()
 
     def ahistory(self) -> AsyncHistory:
         """Asynchronous version of `history`."""
-        return self.backend.aio.history()
+        return self._state.backend.aio.history()
 
     def bulk(self) -> Bulk:
         """Return the client that changes all jobs that match a filter. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self.backend.sync.bulk()
+        return self._state.backend.sync.bulk()
 
     def abulk(self) -> AsyncBulk:
         """Asynchronous version of `bulk`."""
-        return self.backend.aio.bulk()
+        return self._state.backend.aio.bulk()
 
     def events(
         self, *queues: str, types: Iterable[str] | None = None, on_gap: Callable[[EventGap], object] | None = None
@@ -687,7 +677,7 @@ class EchoMQ:
             InvalidNameError: A queue name is invalid.
             InvalidOptionError: There is no queue.
         """
-        return self.backend.subscription([self.jobs(queue) for queue in queues], types=types, on_gap=on_gap)
+        return self._state.backend.subscription([self.jobs(queue) for queue in queues], types=types, on_gap=on_gap)
 
     def aevents(
         self,
@@ -698,40 +688,40 @@ class EchoMQ:
     ) -> AsyncSubscription:
         """Asynchronous version of `events`. It keeps up to `max_buffered` unread events, and drops the oldest first."""
         clients = [self.ajobs(queue) for queue in queues]
-        return self.backend.asubscription(clients, types=types, on_gap=on_gap, max_buffered=max_buffered)
+        return self._state.backend.asubscription(clients, types=types, on_gap=on_gap, max_buffered=max_buffered)
 
     def lanes(self, queue: str) -> Lanes:
         """Return the client for the lanes of `queue`. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self.backend.sync.lanes(queue)
+        return self._state.backend.sync.lanes(queue)
 
     def alanes(self, queue: str) -> AsyncLanes:
         """Asynchronous version of `lanes`."""
-        return self.backend.aio.lanes(queue)
+        return self._state.backend.aio.lanes(queue)
 
     def shared(self) -> SharedState:
         """Return the client for shared markers, rate limits and elections. Provisional.
 
         The client is thread-safe, and getting it does not contact the server.
         """
-        return self.backend.sync.shared
+        return self._state.backend.sync.shared
 
     def ashared(self) -> AsyncSharedState:
         """Asynchronous version of `shared`."""
-        return self.backend.aio.shared
+        return self._state.backend.aio.shared
 
     def audit_log(self) -> AuditLog:
         """Return the client for the log of operators' actions. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self.backend.sync.audit_log
+        return self._state.backend.sync.audit_log
 
     def aaudit_log(self) -> AsyncAuditLog:
         """Asynchronous version of `audit_log`."""
-        return self.backend.aio.audit_log
+        return self._state.backend.aio.audit_log
 
     def workflow_handle(self, workflow_id: JobId | str, *, queue: str | None = None) -> WorkflowHandle[Any]:
         """Return a handle for an existing workflow. Does not contact the server.
@@ -745,51 +735,51 @@ class EchoMQ:
             InvalidNameError: The queue name is invalid.
         """
         home = None if queue is None else check_queue(queue)
-        return self.backend.workflow_backend.handle(JobId.parse(workflow_id), home)
+        return self._state.backend.workflow_backend.handle(JobId.parse(workflow_id), home)
 
     def workflows(self, queue: str) -> Workflows:
         """Return the low-level client for the workflows stored on `queue`. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self.backend.sync.workflows(queue)
+        return self._state.backend.sync.workflows(queue)
 
     def aworkflows(self, queue: str) -> AsyncWorkflows:
         """Asynchronous version of `workflows`."""
-        return self.backend.aio.workflows(queue)
+        return self._state.backend.aio.workflows(queue)
 
     def inspector(self) -> Inspector:
         """Return the client for inspecting queues, workers and jobs. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self.backend.sync.inspector()
+        return self._state.backend.sync.inspector()
 
     def ainspector(self) -> AsyncInspector:
         """Asynchronous version of `inspector`."""
-        return self.backend.aio.inspector()
+        return self._state.backend.aio.inspector()
 
     def workers(self) -> Workers:
         """Return the client for pausing, draining and inspecting running workers. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self.backend.sync.workers()
+        return self._state.backend.sync.workers()
 
     def aworkers(self) -> AsyncWorkers:
         """Asynchronous version of `workers`."""
-        return self.backend.aio.workers()
+        return self._state.backend.aio.workers()
 
     def schedules(self, queue: str) -> Schedules:
         """Return the client for the schedules of `queue`. Does not contact the server.
 
         The client is thread-safe.
         """
-        return self.backend.sync.schedules(queue)
+        return self._state.backend.sync.schedules(queue)
 
     def aschedules(self, queue: str) -> AsyncSchedules:
         """Asynchronous version of `schedules`."""
-        return self.backend.aio.schedules(queue)
+        return self._state.backend.aio.schedules(queue)
 
     @blocking
     def is_ready(self, timeout: Duration = 1) -> bool:
@@ -801,11 +791,11 @@ class EchoMQ:
         Raises:
             InvalidOptionError: `timeout` is invalid.
         """
-        return self.session.is_ready(to_ms("timeout", timeout, minimum=1))
+        return self._state.session.is_ready(to_ms("timeout", timeout, minimum=1))
 
     async def ais_ready(self, timeout: Duration = 1) -> bool:  # noqa: ASYNC109 - mirrors the sync version
         """Asynchronous version of `is_ready`."""
-        return await self.session.ais_ready(to_ms("timeout", timeout, minimum=1))
+        return await self._state.session.ais_ready(to_ms("timeout", timeout, minimum=1))
 
     @blocking
     def open(self) -> Self:
@@ -817,36 +807,51 @@ class EchoMQ:
         Raises:
             ConnectionFailedError: The server is unreachable or rejected the connection.
         """
-        self._sessions.open()
+        self._state.backend.sessions.open()
         return self
 
     async def aopen(self) -> Self:
         """Asynchronous version of `open`."""
-        await self._sessions.aopen()
+        await self._state.backend.sessions.aopen()
         return self
 
     @blocking
     def close(self) -> None:
         """Wait for in-flight calls and close all connections, even inside a `with app:` scope. Idempotent."""
-        self._sessions.close()
+        self._state.backend.sessions.close()
 
     async def aclose(self) -> None:
         """Asynchronous version of `close`."""
-        await self._sessions.aclose()
+        await self._state.backend.sessions.aclose()
 
     async def __aenter__(self) -> Self:
-        await self._sessions.aenter()
+        await self._state.backend.sessions.aenter()
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
-        await self._sessions.aexit()
+        await self._state.backend.sessions.aexit()
 
     def __enter__(self) -> Self:
-        self._sessions.enter()
+        self._state.backend.sessions.enter()
         return self
 
     def __exit__(self, *exc_info: object) -> None:
-        self._sessions.exit()
+        self._state.backend.sessions.exit()
+
+
+def state_of(app: EchoMQ) -> AppState:
+    """Return the part of an application that only echomq itself uses."""
+    return app._state  # noqa: SLF001 - hidden from users, not from this module
+
+
+def with_stored_shards(app: EchoMQ) -> EchoMQ:
+    """Return a view that can manage any queue, by following the server's shard counts.
+
+    The view shares the application's connections. Do not open or close it.
+    """
+    view, state = copy(app), copy(state_of(app))
+    view._state, state.existing_backend = state, state_of(app).backend.with_stored_shards()  # noqa: SLF001 - as above
+    return view
 
 
 def _check_shards(

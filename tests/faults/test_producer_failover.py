@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ
+from echomq.app import state_of
 from echomq.protocol.keys import NODES_KEY
 from echomq.protocol.queries.records import StoredJob
 from tests.integration.client.helpers import define_double
@@ -75,12 +76,12 @@ def frozen_lease_owner(cluster: ClusterDeployment) -> Iterator[None]:
 
 
 def is_leased(app: EchoMQ) -> bool:
-    return app.session.node_lease._state.is_leased
+    return state_of(app).session.node_lease._state.is_leased
 
 
 def make_renewal_due(app: EchoMQ) -> None:
     """Act as if the lease had run out."""
-    state = app.session.node_lease._state
+    state = state_of(app).session.node_lease._state
     state.renew_at_ms = state._high_water_ms = 0
     state.minter.release()
 
@@ -92,11 +93,11 @@ async def test_enqueue_does_not_depend_on_the_node_that_leases_ids(cluster: Clus
     running, starting = EchoMQ(cluster.url, connection=options), EchoMQ(cluster.url, connection=options)
     tasks = [define_double(app, queue).options(expires_in=600) for app in (running, starting)]
     handles = [await call(tasks[0], "enqueue", 1, is_sync=is_sync)]
-    registry = await running.session.aio.node_for(NODES_KEY)
+    registry = await state_of(running).session.aio.node_for(NODES_KEY)
     with frozen_lease_owner(cluster):
         make_renewal_due(running)
-        running.session.server_clock._reading = None
-        running.session.server_clock._node = registry
+        state_of(running).session.server_clock._reading = None
+        state_of(running).session.server_clock._node = registry
         handles += [await call(task, "enqueue", 1, is_sync=is_sync) for task in tasks]
     assert handles[0].job_id.node == handles[1].job_id.node
     assert not is_leased(starting)

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from echomq.app import state_of
 from echomq.protocol import StoredState
 from echomq.protocol.claim.calls import claim
 from echomq.protocol.enqueue.records import FlowJob
@@ -54,7 +55,7 @@ def in_memory(application: Application, at: datetime = _START) -> Iterator[Memor
 
 def backend_of(application: Application) -> ClientBackend:
     """Return the clients and relays that workers use."""
-    backend = application.app._existing_backend
+    backend = state_of(application.app).existing_backend
     assert backend is not None
     return backend
 
@@ -68,10 +69,10 @@ def record(path: Path, directory: Path) -> Snapshot:
         test.drain()
 
         application.enqueue("expired lease", "crashed", "echo", "crashed")
-        app.session.sync.run(claim(queue, lease_ms=1))
+        state_of(app).session.sync.run(claim(queue, lease_ms=1))
         moving = application.enqueue("move", "moved", "echo", "moved", queue=MOVE_SOURCE.queue)
         copy_id = app.jobs("default").mint()
-        app.session.sync.run(begin_move(MOVE_SOURCE, moving.job_id, StoredState.PENDING, (queue, copy_id)))
+        state_of(app).session.sync.run(begin_move(MOVE_SOURCE, moving.job_id, StoredState.PENDING, (queue, copy_id)))
         application.expected["move"] = "echo", str(copy_id), "moved"
         parent, child = (echo.message(text).payload() for text in ("flow parent", "flow child"))
         root, _ = app.jobs("default").enqueue_flow(FlowJob(parent, [FlowJob(child)]))
@@ -131,7 +132,7 @@ def _create_application(path: Path, directory: Path) -> Application:
 
 
 def _store(test: MemoryApp) -> Store:
-    connector = test.app.session.sync.connector()
+    connector = state_of(test.app).session.sync.connector()
     assert isinstance(connector, MemorySyncConnector)
     return connector._server._store
 

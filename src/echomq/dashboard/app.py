@@ -6,7 +6,7 @@ from typing import Literal
 from starlette.types import Receive, Scope, Send
 
 from echomq._utils.redaction import RedactHook, Redactor
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, with_stored_shards
 from echomq.dashboard.auth import AuthCallback
 from echomq.dashboard.bulk import BulkRuns
 from echomq.dashboard.registry import Registry
@@ -60,7 +60,7 @@ class Dashboard:
         if not isinstance(app, EchoMQ):
             raise ValidationError(f"app must be an EchoMQ instance, got {type(app).__name__}")
         self._scans = Scans()
-        app = app.with_stored_shards()
+        app = with_stored_shards(app)
         self._bulk_runs = BulkRuns(app, self._scans)
         self._state = {
             "app": app,

@@ -15,7 +15,7 @@ from echomq._utils.clock import SYSTEM_RANDOM
 from echomq._utils.errors import OutOfMemoryError
 from echomq._utils.event_loop import allow_abandoning, wait_event
 from echomq.admin.bulk.selection import BulkAction, BulkPhase, BulkProgress, BulkRequest
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.dashboard.formatting import clip
 from echomq.dashboard.scans import Scans
 from echomq.errors import EchoMQError
@@ -126,7 +126,7 @@ class BulkRuns:
 
     async def now_ms(self) -> int:
         """Read the server's clock. An estimate could lag, and so exclude a job that has just died from a preview."""
-        reply = await self._app.backend.aio.runner.command("TIME", key=self._record_key)
+        reply = await state_of(self._app).backend.aio.runner.command("TIME", key=self._record_key)
         seconds, micros = decode_list(decode_int, reply)
         return seconds * 1000 + micros // 1000
 
@@ -207,4 +207,4 @@ class BulkRuns:
         return None
 
     async def _command(self, name: str, key: bytes, *arguments: bytes | str | int) -> Reply:
-        return await self._app.backend.aio.runner.command(name, key, *arguments, key=key)
+        return await state_of(self._app).backend.aio.runner.command(name, key, *arguments, key=key)

@@ -6,7 +6,7 @@ from typing import TypeVar
 from starlette.requests import Request
 
 from echomq.admin.workers.activity import WorkerInfo
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.errors import ConnectionFailedError, OutcomeUnknownError
 
 T = TypeVar("T")
@@ -26,7 +26,9 @@ class Registry:
         if queues is None:
             return self._last_queues
         # With a single node nothing else can be read either, and trying would only delay the error page.
-        self._last_queues = queues if len(await self._app.backend.sessions.current.aio.primaries()) > 1 else []
+        self._last_queues = (
+            queues if len(await state_of(self._app).backend.sessions.current.aio.primaries()) > 1 else []
+        )
         return queues
 
     async def workers(self, request: Request, queue: str | None = None) -> list[WorkerInfo] | None:

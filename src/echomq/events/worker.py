@@ -10,7 +10,7 @@ from contextvars import copy_context
 from typing import Final, Self
 
 from echomq._utils.log_throttle import LogThrottle
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction, DeferAction, RetryAction
 from echomq.engine.worker.job import ActiveJob
@@ -45,7 +45,7 @@ class EventPublisher:
     @classmethod
     def for_app(cls, app: EchoMQ, keys: QueueKeys) -> Self | None:
         """Return a publisher for a queue or shard, or None if the application does not publish events."""
-        return cls(app.backend.aio.runner, keys) if app.publishes_events else None
+        return cls(state_of(app).backend.aio.runner, keys) if state_of(app).publishes_events else None
 
     def record_started(self, job: ActiveJob) -> None:
         """Record the start of an attempt."""

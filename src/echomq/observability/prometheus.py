@@ -16,7 +16,7 @@ from prometheus_client.utils import floatToGoString
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.admin.inspection.queues import count_by_state
 from echomq.admin.workers.activity import OutboxStatus
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, with_stored_shards
 from echomq.engine.worker.metrics import Histogram
 from echomq.errors import InvalidOptionError
 from echomq.observability.queue_reader import QueueReader, QueueReading, Reading
@@ -77,7 +77,7 @@ class QueueCollector(Collector):
         names = list(dict.fromkeys(map(check_queue, [queues] if isinstance(queues, str) else queues)))
         self._max_queues = max(check_number("max_queues", max_queues, minimum=1), len(names))
         self._reader = QueueReader(
-            app.with_stored_shards(),
+            with_stored_shards(app),
             names,
             discover=discover,
             interval_s=to_ms("cache", cache) / 1000,

@@ -3,7 +3,7 @@
 from collections.abc import Collection
 from typing import Final
 
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.engine.worker.fetch.slots import MAX_WORKER_SHARDS
 from echomq.errors import InvalidOptionError
 
@@ -16,7 +16,7 @@ def list_shards(app: EchoMQ, queues: Collection[str]) -> list[tuple[str, int]]:
     Raises:
         InvalidOptionError: There are too many for one worker, or the app declares no shard counts.
     """
-    shards = [(queue, shard) for queue in queues for shard in range(app.shard_count(queue))]
+    shards = [(queue, shard) for queue in queues for shard in range(state_of(app).shard_count(queue))]
     if len(shards) > MAX_WORKER_SHARDS:
         expected = f"a list of queues that have at most {MAX_WORKER_SHARDS} shards in total"
         raise InvalidOptionError("queues", list(queues), expected, hint="Divide the queues among several workers.")

@@ -16,7 +16,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.engine.worker.stats import ConsumerHealth, rss_bytes
 from echomq.supervisor.http import encode_response, parse_request, serve_http
 from echomq.supervisor.log_config import LOG
@@ -114,7 +114,7 @@ class HealthMonitor:
             return "the worker is shutting down"
         if not self._worker.health():
             return "the worker is not running"
-        if not self._app.session.is_connected:
+        if not state_of(self._app).session.is_connected:
             return "not connected to the server"
         return None
 

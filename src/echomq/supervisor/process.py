@@ -27,7 +27,7 @@ from echomq._utils.signals import (
     unblock_signals,
 )
 from echomq.admin.workers.control import ReportedControl
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.connector.credentials import fetch_credentials
 from echomq.connector.options import ConnectionOptions
 from echomq.engine.worker.execution.hooks import ProcessHooks
@@ -132,7 +132,7 @@ def main(socket_fd: int, liveness_fd: int, table_fd: int, lock_fd: int, config_j
 
 
 def _start_fork_server(app: EchoMQ, target: str, private_fds: Sequence[int]) -> ForkServer:
-    ProcessHooks(app.middleware).close_connections()
+    ProcessHooks(state_of(app).middleware).close_connections()
     server = ForkServer(target, private_fds)
     # Counted afterwards, because libraries that are prepared for a fork, such as OpenBLAS, stop their threads for it.
     if count := psutil.Process().num_threads() - 1:
@@ -217,7 +217,7 @@ class _WorkerProcess:
         monitors = [self._health.run(self._retire), self._tick(), self._crash_if_cancelled()]
         if self._config.max_memory_bytes is not None:
             monitors.append(enforce_memory_limit(self._config.max_memory_bytes, self._reason, self._handed_over))
-        if self._app.session.sync.credentials is not None:
+        if state_of(self._app).session.sync.credentials is not None:
             monitors.append(self._share_credentials())
         if self._config.metrics_port is not None:
             monitors.append(self._share_metrics())
@@ -237,7 +237,7 @@ class _WorkerProcess:
         if (limit := self._config.max_memory_bytes) is not None and (used := rss_bytes()) > limit:
             expected = f"more than the {used} bytes that a worker process and its task processes have used at startup"
             raise InvalidOptionError("--max-memory", limit, expected)
-        options = self._app.session.sync.resolve_options()
+        options = state_of(self._app).session.sync.resolve_options()
         await self._send_credentials(options)  # Before the first job, which may never release the GIL.
         connection, has_callback = replace(options, credentials=None), options.credentials is not None
         shards = list_shards(self._app, self._queues)
@@ -245,7 +245,7 @@ class _WorkerProcess:
         await self._handed_over.wait()
 
     async def _share_credentials(self) -> None:
-        options = self._app.session.sync.resolve_options()
+        options = state_of(self._app).session.sync.resolve_options()
         while True:
             is_sent = await self._send_credentials(options)
             await asyncio.sleep(options.reauth_interval_s if is_sent else options.max_reconnect_delay_s)
@@ -366,7 +366,7 @@ def create_worker(
         strict_priority=config.strict_priority,
         max_jobs=config.max_jobs,
         options=options,
-        lifespans=[wrap_lifespan(lifespan) for lifespan in app.lifespans],
+        lifespans=[wrap_lifespan(lifespan) for lifespan in state_of(app).lifespans],
         use_subprocesses=not config.single_process,
         supervision=supervision,
     )

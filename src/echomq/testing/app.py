@@ -8,7 +8,7 @@ from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
 from echomq._utils.errors import DrainLimitError, not_under_test_error
 from echomq._utils.event_loop import run_coroutine
 from echomq._utils.validation import Duration, to_ms
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.connector.isolation import allow_test_server
 from echomq.engine.tasks.context import DependencyOverrides
 from echomq.engine.worker.options import WorkerOptions
@@ -153,7 +153,7 @@ class AppUnderTest:
         __tracebackhide__ = True
         self._check_registered(task)
         matcher = JobMatcher(
-            task, args, kwargs, now_ms=self.app.session.server_clock.now_ms(), tolerance_ms=self._tolerance_ms
+            task, args, kwargs, now_ms=state_of(self.app).session.server_clock.now_ms(), tolerance_ms=self._tolerance_ms
         )
         jobs = self._list_enqueued(task, None)
         matches = [job for job in jobs if matcher.matches(job)]
@@ -299,10 +299,12 @@ def memory_app(app: EchoMQ | None = None, *, clock: ManualClock | None = None) -
     app.registry.load()
     clock = ManualClock() if clock is None else clock
     server = MemoryServer(clock)
-    with app.backend.sessions.override(fakes=(MemoryAsyncConnector(server), MemorySyncConnector(server)), clock=clock):
+    with state_of(app).backend.sessions.override(
+        fakes=(MemoryAsyncConnector(server), MemorySyncConnector(server)), clock=clock
+    ):
         _register_schedules(app)
-        for queue in app.declared_limits:
-            app.backend.sync.limits.store(queue)
+        for queue in state_of(app).declared_limits:
+            state_of(app).backend.sync.limits.store(queue)
         with _scope_overrides(app):
             yield MemoryApp(app, server)
 
@@ -320,7 +322,7 @@ def server_app(url: str, app: EchoMQ | None = None) -> Iterator[AppUnderTest]:
     """
     app = EchoMQ() if app is None else app
     app.registry.load()
-    with allow_test_server(url), app.backend.sessions.override(url), _scope_overrides(app):
+    with allow_test_server(url), state_of(app).backend.sessions.override(url), _scope_overrides(app):
         yield AppUnderTest(app, SYSTEM_CLOCK, SYSTEM_RANDOM)
 
 
@@ -336,10 +338,10 @@ def _scope_overrides(app: EchoMQ) -> Iterator[None]:
 
 def _register_schedules(app: EchoMQ) -> None:
     """Register periodic tasks now, so that their intervals count from the start of the test."""
-    for queue in {periodic.queue for periodic in app.periodic_registry}:
+    for queue in {periodic.queue for periodic in state_of(app).periodic_registry}:
         with contextlib.suppress(InvalidTaskError):  # A forward reference; drain() reports it if it persists.
             app.schedules(queue).register_many(
-                [periodic.to_schedule() for periodic in app.periodic_registry.for_queue(queue)]
+                [periodic.to_schedule() for periodic in state_of(app).periodic_registry.for_queue(queue)]
             )
 
 

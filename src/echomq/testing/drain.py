@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar
 
 from echomq._utils.clock import Clock, RandomSource
 from echomq._utils.errors import DrainLimitError
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.retry import ControlFlow
 from echomq.engine.worker.ack.acker import AckVerdict, PendingAck, send_ack
 from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction, DeferAction, RetryAction
@@ -220,7 +220,7 @@ class Drain:
         self._limit = limit
         self._clock = clock
         self._rng = rng
-        self._history = HistoryWriter(app.history_options, clock, app.registry.keyring)
+        self._history = HistoryWriter(state_of(app).history_options, clock, app.registry.keyring)
         self._queues: list[_DrainedQueue] = []
         self._started = 0
         self._job_finished = asyncio.Event()
@@ -231,7 +231,7 @@ class Drain:
     async def run(self, *, stop_on_error: bool) -> DrainReport:
         """Run jobs until none is ready. Errors from tasks are returned in the report, not raised."""
         self._app.registry.check()
-        self._app.periodic_registry.check()
+        state_of(self._app).periodic_registry.check()
         async with contextlib.AsyncExitStack() as stack:
             resources = await self._set_up(stack)
             try:
@@ -259,17 +259,17 @@ class Drain:
 
     async def _set_up(self, stack: contextlib.AsyncExitStack) -> WorkerResources:
         app = self._app
-        lifespan_resources = await enter_lifespans(app.lifespans, stack)
+        lifespan_resources = await enter_lifespans(state_of(app).lifespans, stack)
         return WorkerResources(
             resolver=TaskResolver(app.registry, lifespan_resources),
             threads=InlinePool(),
             processes=None,
-            server_clock=app.session.server_clock,
+            server_clock=state_of(app).session.server_clock,
             stats=WorkerStats(),
             options=self._options,
             rng=self._rng,
             lifespan_resources=lifespan_resources,
-            middleware=app.middleware,
+            middleware=state_of(app).middleware,
         )
 
     async def _add_queues(self, resources: WorkerResources, stack: contextlib.AsyncExitStack) -> None:
@@ -282,11 +282,11 @@ class Drain:
         ]
         self._queues += added
         for name in names:
-            await app.backend.aio.limits.store(name)
-            if schedules := [periodic.to_schedule() for periodic in app.periodic_registry.for_queue(name)]:
+            await state_of(app).backend.aio.limits.store(name)
+            if schedules := [periodic.to_schedule() for periodic in state_of(app).periodic_registry.for_queue(name)]:
                 await app.aschedules(name).register_many(schedules)
         if trackers := [CancellationTracker(queue.resources, queue.executor) for queue in added]:
-            await stack.enter_async_context(CancellationListener(trackers, app.session))
+            await stack.enter_async_context(CancellationListener(trackers, state_of(app).session))
 
     def _running_count(self) -> int:
         return sum(len(queue.executor.running) for queue in self._queues)
@@ -413,7 +413,7 @@ class _DrainedQueue:
         self.batcher = Batcher(resources, self.executor, self.executor.start, uses_timers=False)
         self._options = resources.options
         self._notices = NoticeReader(queue, self.executor.hooks)
-        declared = {periodic.name for periodic in app.periodic_registry.for_queue(name)}
+        declared = {periodic.name for periodic in state_of(app).periodic_registry.for_queue(name)}
         self._scheduler = Scheduler(
             app.aschedules(name).shard(jobs.keys.shard),
             resources.stats,

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from echomq._utils.clock import SYSTEM_RANDOM, RandomSource
 from echomq._utils.errors import NoPermissionError, ShardCountError, WrongTypeError
 from echomq._utils.event_loop import wait_event
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.engine.session.encryption import encrypt_call
 from echomq.engine.worker.log import LOG, describe_shard
 from echomq.engine.worker.maintenance.leadership import Leadership
@@ -125,7 +125,7 @@ class Declarations:
         on_mismatch: Callable[[ShardCountError], None],
     ) -> None:
         self._app = app
-        self._without_limits = set() if is_raw else {*queues} - app.declared_limits.keys()
+        self._without_limits = set() if is_raw else {*queues} - state_of(app).declared_limits.keys()
         self._leadership = leadership
         self._on_mismatch = on_mismatch
         self._new_service = partial(PeriodicService, stats=stats, rng=rng, outage=outage)
@@ -137,9 +137,11 @@ class Declarations:
         self._shard_services: dict[tuple[str, int], PeriodicService] = {}
         self._withdrawal: asyncio.Task[None] | None = None
 
-        periodic = [] if is_raw else [item for item in app.periodic_registry if item.queue in queues]
+        periodic = [] if is_raw else [item for item in state_of(app).periodic_registry if item.queue in queues]
         self._schedules = [_declare_schedule(app, item) for item in periodic]
-        limits = [declared.to_declared(queue) for queue, declared in app.declared_limits.items() if queue in queues]
+        limits = [
+            declared.to_declared(queue) for queue, declared in state_of(app).declared_limits.items() if queue in queues
+        ]
         subjects = [subject for schedule in self._schedules for subject in schedule.subjects]
         if not is_raw:
             subjects += _declare_limited_tasks(app, queues)
@@ -185,7 +187,7 @@ class Declarations:
 
     def _add_queue(self, queue: str, tasks: frozenset[str] | None) -> None:
         app = self._app
-        count = app.shard_count(queue)
+        count = state_of(app).shard_count(queue)
         interval_ms = _INTERVAL_MS * (
             max(_UNSHARDED_INTERVALS, self._leadership.shard_count // _CHECKS_PER_INTERVAL) if count == 1 else 1
         )
@@ -195,7 +197,7 @@ class Declarations:
             schedules = [item for item in self._schedules if item.keys.base == keys.base]
             names = {item.new.name for item in schedules}
             self.filters[queue, shard] = ScheduleFilter(queue, names, tasks)
-            if schedules or queue in app.declared_limits:
+            if schedules or queue in state_of(app).declared_limits:
                 step = partial(self._reconcile, keys, schedules)
                 service = self._add_service("declarations", step, describe_shard(keys), _INTERVAL_MS)
                 self._shard_services[queue, shard] = service
@@ -226,7 +228,7 @@ class Declarations:
 
     async def _renew(self) -> BatchResult:
         call = declare(self._app.namespace, self._declared, worker_id=self._worker_id, ttl_ms=_TTL_MS)
-        in_effect = await self._app.session.aio.run(call)
+        in_effect = await state_of(self._app).session.aio.run(call)
         if in_effect != self._in_effect:
             if self._first_renewal.is_set():
                 for service in self._shard_services.values():
@@ -260,13 +262,13 @@ class Declarations:
             await asyncio.gather(*(service.join(timeout_ms=_STOP_TIMEOUT_MS) for service in services))
             with suppress(EchoMQError):  # They expire instead.
                 call = declare(self._app.namespace, self._declared, worker_id=self._worker_id, ttl_ms=0)
-                await self._app.session.aio.run(call)
+                await state_of(self._app).session.aio.run(call)
 
     # Writing them to a shard
 
     async def _check_shard_count(self, queue: str) -> BatchResult:
         try:
-            await self._app.backend.aio.directory.load(queue)
+            await state_of(self._app).backend.aio.directory.load(queue)
         except ShardCountError as error:
             if self._mismatch is None:
                 self._mismatch = error
@@ -280,19 +282,19 @@ class Declarations:
     async def _warn_about_undeclared_limits(self, queue: str) -> None:
         with suppress(EchoMQError):
             keys = self._app.ajobs(queue).keys
-            stored = DeclaredLimits.decode(await self._app.session.aio.run(declared_limits(keys)))
+            stored = DeclaredLimits.decode(await state_of(self._app).session.aio.run(declared_limits(keys)))
             if stored is not None and (stored.queue or stored.lanes):
                 message = "Queue %s: limits that are no longer declared still apply; app.limits(%r) removes them"
                 LOG.warning(message, queue, queue)
 
     async def _reconcile(self, keys: QueueKeys, schedules: Sequence[_Schedule]) -> BatchResult:
         await self._first_renewal.wait()
-        await self._app.backend.aio.limits.store(keys.queue, keys.shard)
+        await state_of(self._app).backend.aio.limits.store(keys.queue, keys.shard)
         versions = [(schedule.new.name, schedule.version) for schedule in schedules if schedule.in_effect]
         outdated: set[str] = set()
         for start in range(0, len(versions), MAX_BATCH_SIZE):
             call = confirm_schedules(keys, dict(versions[start : start + MAX_BATCH_SIZE]))
-            outdated.update(await self._app.session.aio.run(call))
+            outdated.update(await state_of(self._app).session.aio.run(call))
         if any(schedule.registered_epoch and schedule.new.name in outdated for schedule in schedules):
             await self._renewal.run_batch_now()  # Other code may have taken over since the last renewal.
         steps = [self._register(schedule, is_outdated=schedule.new.name in outdated) for schedule in schedules]
@@ -336,7 +338,7 @@ class Declarations:
         queue, shard, name = location.split("/")
         keys = QueueKeys(queue, self._app.namespace, int(shard))
         try:
-            return await self._app.session.aio.run(hand_over_schedule(keys, name, epoch=epoch))
+            return await state_of(self._app).session.aio.run(hand_over_schedule(keys, name, epoch=epoch))
         except (NoPermissionError, WrongTypeError) as error:  # Its workers stop firing it when they next renew.
             LOG.warning("Queue %s: cannot take over the next run and pause of schedule %s: %s", queue, name, error)
             return b""
@@ -347,14 +349,14 @@ def _declare_limited_tasks(app: EchoMQ, queues: Collection[str]) -> Iterator[Dec
     for task in app.registry:
         definition, queue = task.definition, task.definition.queue
         if (definition.limit or definition.unique) and queue in queues:
-            by_name_queue = queue if definition.accepts_by_name(queue, app.shard_count(queue)) else ""
+            by_name_queue = queue if definition.accepts_by_name(queue, state_of(app).shard_count(queue)) else ""
             yield from (declare_limited_task(name, by_name_queue) for name in definition.names)
 
 
 def _declare_schedule(app: EchoMQ, periodic: PeriodicTask) -> _Schedule:
     """Name what a schedule has to hold: its place in its queue, and its identity, which it keeps in another queue."""
     new, queue = periodic.to_schedule(), periodic.queue
-    layout = app.backend.aio.directory.layout_of(queue, app.shard_count(queue))
+    layout = state_of(app).backend.aio.directory.layout_of(queue, state_of(app).shard_count(queue))
     keys = layout.for_schedule(new.name, new.lane)
     location = f"{queue}/{keys.shard}/{new.name}"
     # A digest of the plain arguments would let anyone test a guess, and would not change with the encryption key.

@@ -22,7 +22,7 @@ from echomq.admin.reporting.listener import RemoteControl
 from echomq.admin.reporting.reporter import MarkWriter, SeriesWriter, StatusReporter, run_reporters
 from echomq.admin.reporting.stacks import StackReader
 from echomq.admin.workers.control import DesiredState, ReportedControl
-from echomq.app import EchoMQ, Lifespan
+from echomq.app import EchoMQ, Lifespan, state_of
 from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.tasks.middleware import MiddlewareStack
@@ -340,7 +340,7 @@ class Worker:
                 self._declarations = self._create_declarations(weights, outage, self._leadership)
                 await stack.enter_async_context(self._declarations)
                 await stack.enter_async_context(self._leadership)
-                stack.callback(asyncio.create_task(warn_about_eviction(self._app.session)).cancel)
+                stack.callback(asyncio.create_task(warn_about_eviction(state_of(self._app).session)).cancel)
                 self._consumers = await self._start_services(stack, resources, weights, outage)
                 stack.callback(self._notify_shutdown, ShutdownPhase.CLEANUP)
                 self._forward_stop()
@@ -427,15 +427,16 @@ class Worker:
 
     async def _open_resources(self, stack: contextlib.AsyncExitStack, *, ctrl_c_raises: bool) -> WorkerResources:
         app, options = self._app, self._options
-        stack.enter_context(app.backend.sessions.keep_open())  # A task that uses `with app:` must not close it.
+        # A task that uses `with app:` must not close it.
+        stack.enter_context(state_of(app).backend.sessions.keep_open())
         stack.enter_context(default_signals_in_forks())
         enable_loggers()
-        middleware = app.middleware if self._raw_invoker is None else MiddlewareStack()
+        middleware = state_of(app).middleware if self._raw_invoker is None else MiddlewareStack()
         early_middleware, imported = middleware.origins(*TASK_PROCESS_HOOKS), {"", *sys.modules}
         started_at = SYSTEM_CLOCK.monotonic()
         await stack.enter_async_context(ProcessHooks(middleware))
         setup_s = SYSTEM_CLOCK.monotonic() - started_at + (self._supervision.import_s if self._supervision else 0)
-        lifespans = app.lifespans if self._lifespans is None else self._lifespans
+        lifespans = state_of(app).lifespans if self._lifespans is None else self._lifespans
         lifespan_resources = await enter_lifespans(lifespans, stack)
         late_middleware = [  # If a lifespan has imported the module that adds it, a task process can do so too.
             name
@@ -465,7 +466,7 @@ class Worker:
             options=options,
             threads=threads,
             processes=processes if self._use_subprocesses else None,
-            server_clock=app.session.server_clock,
+            server_clock=state_of(app).session.server_clock,
             stats=self._stats,
             rng=self._rng,
             lifespan_resources=lifespan_resources,
@@ -496,7 +497,9 @@ class Worker:
         app, options = self._app, self._options
         group = group_name(app, weights, options, is_raw=self._raw_invoker is not None)
         shard_count = len(list_shards(app, weights))  # Rejects too many shards before anything is stored.
-        return Leadership(app.session, app.namespace, group, shard_count=shard_count, lease_ms=options.lease_ms)
+        return Leadership(
+            state_of(app).session, app.namespace, group, shard_count=shard_count, lease_ms=options.lease_ms
+        )
 
     def _create_declarations(
         self, weights: Mapping[str, int], outage: OutageLogger, leadership: Leadership
@@ -523,11 +526,13 @@ class Worker:
         app, supervision = self._app, self._supervision
         options = _scale_poll_interval(self._options, queue_count=len(weights), scale=poll_scale(app, weights))
         resources = replace(resources, options=options)
-        heartbeat = Heartbeat(options, self._stats, clock=self._clock, session=app.session)
+        heartbeat = Heartbeat(options, self._stats, clock=self._clock, session=state_of(app).session)
         pool_size = options.concurrency if resources.processes is None else resources.processes.size
         deadlocks = DeadlockDetector(concurrency=options.concurrency, pool_size=pool_size)
         stack.callback(DEADLOCK_CHECK.reset, DEADLOCK_CHECK.set(deadlocks))  # The jobs inherit this context.
-        retention = RetentionKeeper(app.session, app.namespace, options, self._stats, rng=self._rng, outage=outage)
+        retention = RetentionKeeper(
+            state_of(app).session, app.namespace, options, self._stats, rng=self._rng, outage=outage
+        )
         await stack.enter_async_context(retention.run())
         consumers = self._create_consumers(resources, weights, outage, heartbeat, deadlocks, retention=retention)
         self._stacks = StackReader(consumers.running_jobs, resources.processes)
@@ -539,17 +544,17 @@ class Worker:
             resources.threads.size = hook_threads.size = deadlocks.concurrency = concurrency
             consumers.set_capacity(concurrency, is_paused=is_paused)
 
-        relays = await stack.enter_async_context(OutboxRelays(app.backend.create_relays(), self._rng))
+        relays = await stack.enter_async_context(OutboxRelays(state_of(app).backend.create_relays(), self._rng))
         status, series = self._create_reporters(consumers, weights, relays)
         initial = ReportedControl(status.id, self._initial_state) if supervision is None else supervision.control
         self._desired = initial.applied
         if initial.applied.paused or initial.applied.concurrency:
             set_capacity(self.concurrency, initial.applied.paused)
         keys, apply = app.ajobs(next(iter(weights))).keys, partial(self._apply_desired_state, set_capacity)
-        control = RemoteControl(keys, app.session, status, self._stacks, initial=initial, apply=apply)
+        control = RemoteControl(keys, state_of(app).session, status, self._stacks, initial=initial, apply=apply)
         heartbeat.while_blocked = control.serve_while_blocked
         trackers = [consumer.cancellations for consumer in consumers.consumers]
-        await stack.enter_async_context(CancellationListener(trackers, app.session, control))
+        await stack.enter_async_context(CancellationListener(trackers, state_of(app).session, control))
         await stack.enter_async_context(run_reporters([status, MarkWriter(app, options), *series]))
         await stack.enter_async_context(control)
         if (keyring := app.registry.keyring).key_ids:
@@ -583,7 +588,7 @@ class Worker:
         assert self._declarations is not None
         assert self._leadership is not None
         schedule_filters, leadership = self._declarations.filters, self._leadership
-        wakeups = SharedWakeups(app.session, options.poll_interval_ms) if len(shards) > 1 else None
+        wakeups = SharedWakeups(state_of(app).session, options.poll_interval_ms) if len(shards) > 1 else None
         table = None if self._supervision is None else self._supervision.table
         prefetch = PrefetchLimit(options.max_prefetch if self._can_prefetch() else 0, concurrency=options.concurrency)
 
@@ -614,7 +619,7 @@ class Worker:
             heartbeat,
             concurrency=options.concurrency,
             strict=self._strict_priority,
-            shard_counts={queue: app.shard_count(queue) for queue in weights},
+            shard_counts={queue: state_of(app).shard_count(queue) for queue in weights},
             prefetch=prefetch,
         )
 
@@ -629,19 +634,20 @@ class Worker:
         queues = [app.ajobs(queue).keys for queue in weights]
         tasks = [] if is_raw else [task.definition for task in app.registry]
         status = StatusReporter(
-            app.session,
+            state_of(app).session,
             options,
             self._stats,
             queues=queues,
             tasks=None if is_raw else [task.name for task in tasks],
             aliases=[alias for task in tasks for alias in task.aliases],
-            publishes_events=self._app.publishes_events,
+            publishes_events=state_of(self._app).publishes_events,
             consumers=consumers,
             outbox=relays,
         )
         recorded = queues if options.record_metrics else []
         return status, [
-            SeriesWriter(app.session, options, keys, self._metrics.queues[keys.queue], len(queues)) for keys in recorded
+            SeriesWriter(state_of(app).session, options, keys, self._metrics.queues[keys.queue], len(queues))
+            for keys in recorded
         ]
 
     def _handle_shard_mismatch(self, error: ShardCountError) -> None:
@@ -771,7 +777,7 @@ def _check_tasks(app: EchoMQ, *, checks_imports: bool) -> None:
             ' so start the worker under `if __name__ == "__main__":`.'
         )
     app.registry.check()
-    app.periodic_registry.check()
+    state_of(app).periodic_registry.check()
     if checks_imports:
         check_process_tasks(app.registry)
 

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, Limit, Task
+from echomq.app import state_of
 from tests.support.servers import RealServer
 from tests.support.workers import eventually, task_worker_process, wait_for_counts
 
@@ -89,7 +90,7 @@ async def test_limits_hold_while_workers_are_killed(
         await wait_for_counts(app.ajobs(queue), completed=count)
 
         async def has_no_gates() -> bool:
-            return not await app.session.aio.command("EXISTS", app.ajobs(queue).keys.gates)
+            return not await state_of(app).session.aio.command("EXISTS", app.ajobs(queue).keys.gates)
 
         await eventually(has_no_gates)
     assert find_violations([json.loads(line) for line in log.read_text().splitlines()]) == []

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from echomq import Context, EchoMQ, JobHandle, Worker
+from echomq.app import state_of
 from echomq.errors import OutcomeUnknownError
 from echomq.output import reader as job_output
 from echomq.output.chunks import Chunk
@@ -188,11 +189,11 @@ async def test_rollback_restarts_readers_and_leaves_a_gap(own: RealServer, last:
             proceed.release()
             chunks = await read(output, until="a")
             for key in keys:
-                await app.session.aio.command("COPY", key, key + b":saved")
+                await state_of(app).session.aio.command("COPY", key, key + b":saved")
             proceed.release()
             chunks += await read(output, until="c")
             for key in keys:
-                await app.session.aio.command("RENAME", key + b":saved", key)
+                await state_of(app).session.aio.command("RENAME", key + b":saved", key)
             proceed.release()
             chunks += await read(output)
         assert shown(chunks) == shown(await read(job.aoutput())) == ["a", *last, ...]
@@ -226,8 +227,8 @@ async def test_log_lines_take_about_the_memory_that_is_counted(own: RealServer, 
         async with running_worker(Worker(app, options=fast_options())):
             await job.aresult(WAIT_TIMEOUT_S)
         assert [chunk.value for chunk in await read(job.aoutput())] == ["first", "second"]
-        size = (await app.session.aio.run(measure_records(KEYS))).sizes["output"]
-        usage = await app.session.aio.command("MEMORY", "USAGE", KEYS.job_output(job.job_id))
+        size = (await state_of(app).session.aio.run(measure_records(KEYS))).sizes["output"]
+        usage = await state_of(app).session.aio.command("MEMORY", "USAGE", KEYS.job_output(job.job_id))
     assert int(str(usage)) < 2 * size  # Redis 7.0 overstates it.
     assert counted < size < counted + 100
 
@@ -244,7 +245,7 @@ async def test_thousand_readers_share_their_connections(own: RealServer) -> None
         jobs = await app.task(name="task")(task).aenqueue_many([()] * 500)
         handles = [web.task_by_name("task").handle(job.job_id) for job in jobs * 2]
         readers = asyncio.gather(*(read(handle.aoutput()) for handle in handles))
-        while str(await app.session.aio.command("PUBSUB", "CHANNELS")).count(":done:JOB") < 500:
+        while str(await state_of(app).session.aio.command("PUBSUB", "CHANNELS")).count(":done:JOB") < 500:
             assert not readers.done()
         assert 0 < str(own.execute("CLIENT", "LIST")).count("name=web") <= 4
         proceed.set()

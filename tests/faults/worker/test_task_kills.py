@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ
+from echomq.app import state_of
 from echomq.protocol import Claimed, Failed, Finished
 from echomq.protocol.ids import JobId
 from echomq.tasks import Task
@@ -51,7 +52,7 @@ async def test_hundred_jobs_of_killed_worker_each_complete_once(
         await victim.wait_for_line("start", times=100)
         async with task_worker_process(server.url, queue, **options) as survivor:
             victim.kill()
-            killed_ms = await app.session.server_clock.anow_ms()
+            killed_ms = await state_of(app).session.server_clock.anow_ms()
             await survivor.wait_for_line("end", times=100)
             await wait_for_counts(jobs, completed=100, pending=0, active=0, schedule=0, dead=0)
             assert count_events(survivor, "end") == Counter(map(str, job_ids))

@@ -14,6 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from echomq import Backoff, Context, EchoMQ, Worker
+from echomq.app import state_of
 from echomq.errors import ServerError
 from echomq.protocol import NewJob
 from echomq.protocol.claim.calls import take
@@ -77,7 +78,7 @@ class Arrival:
     def __init__(self, app: EchoMQ, queue: str) -> None:
         self.jobs = app.ajobs(queue)
         self.lanes = app.alanes(queue)
-        self.session = app.session
+        self.session = state_of(app).session
 
     async def prepare(self) -> None: ...
 

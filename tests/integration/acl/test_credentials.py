@@ -16,6 +16,7 @@ import pytest
 
 from echomq import ConnectionOptions, EchoMQ
 from echomq._utils.errors import CredentialsError
+from echomq.app import state_of
 from echomq.errors import DisconnectedError, InvalidOptionError
 from echomq.protocol.keys import QueueKeys
 from tests.faults.runtime.helpers import children_of, start_worker
@@ -205,7 +206,7 @@ async def test_long_poll_adopts_new_credentials_without_timing_out(
 ) -> None:
     credentials = [provider()]
     app = open_app(lambda: credentials[-1], reauth_interval=0.02, reply_timeout=1)
-    long_poll = await app.session.create_long_poll(QueueKeys("mail"))
+    long_poll = await state_of(app).session.create_long_poll(QueueKeys("mail"))
     waiting = asyncio.ensure_future(long_poll.park(1500))
     await asyncio.to_thread(wait_until, lambda: b"cmd=blpop" in provider.execute("CLIENT", "LIST"), "BLPOP")
     connections = provider.clients()
@@ -302,4 +303,4 @@ def test_wrong_import_path_is_reported_without_quoting_it(provider: Provider, pa
 
 
 def test_embedded_server_ignores_the_callback() -> None:
-    assert EchoMQ(credentials=fail_with_secret, environ={}).session.sync.credentials is None
+    assert state_of(EchoMQ(credentials=fail_with_secret, environ={})).session.sync.credentials is None

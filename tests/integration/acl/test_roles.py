@@ -11,6 +11,7 @@ import pytest
 
 from echomq import EchoMQ, Unique
 from echomq._utils.errors import NoPermissionError
+from echomq.app import state_of
 from echomq.errors import JobFailedError
 from echomq.limits.options import LaneLimitOptions
 from echomq.protocol.call import ErrorReply
@@ -172,7 +173,7 @@ def test_producer_follows_redirects_and_waits_for_a_replica() -> None:
             job = app.task_by_name("notify").enqueue()
             move = cluster.begin_move(keys.base)
             move.migrate(move.remaining())
-            assert app.session.sync.command("HLEN", keys.job(job.job_id), key=keys.base)
+            assert state_of(app).session.sync.command("HLEN", keys.job(job.job_id), key=keys.base)
             move.finish()
             assert not app.task_by_name("notify").options(job_id=job.job_id).enqueue().is_new
         assert "cmdstat_asking" in move.target.info("commandstats")
@@ -187,7 +188,7 @@ def test_producer_stores_declared_limits() -> None:
             own: LaneLimitOptions = {"rate": "1/s", "concurrency": 1, "max_backlog": 1}
             app.limits("mail", concurrency=5, rate="5/s", lane_rate="2/s", max_backlog=9, lanes={"acme": own})
             app.task_by_name("notify").enqueue()
-            assert app.jobs("mail").get_limits().declared == app.declared_limits["mail"].queue
+            assert app.jobs("mail").get_limits().declared == state_of(app).declared_limits["mail"].queue
         assert site.denials() == []
 
 

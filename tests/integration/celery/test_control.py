@@ -10,6 +10,7 @@ from celery.exceptions import ChordError, TaskRevokedError
 
 from echomq import JobId
 from echomq.admin.workers.activity import WorkerInfo
+from echomq.app import state_of
 from echomq.contrib.celery.revocation import EXPORTED
 from echomq.protocol.notices.records import Subscription
 from tests.support.celery import CeleryProject, celery_project
@@ -57,7 +58,7 @@ def test_worker_is_controlled_by_its_node_name(project: CeleryProject) -> None:
     wait_until(lambda: all(project.events(task.id) for task in held))
     workers.set_concurrency(NODE, None, timeout=WAIT_TIMEOUT_S)
     for task in held:
-        project.mq.session.sync.command("SET", f"release:{task.id}", 1)
+        state_of(project.mq).session.sync.command("SET", f"release:{task.id}", 1)
     wait_until(lambda: not project.mq.jobs("celery").counts()["active"])
 
 

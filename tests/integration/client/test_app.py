@@ -12,6 +12,7 @@ import pytest
 
 from echomq import ConnectionOptions, EchoMQ, JobState, Worker
 from echomq._utils.errors import InvalidUrlError
+from echomq.app import state_of
 from echomq.errors import (
     ClosedError,
     ConnectionFailedError,
@@ -133,10 +134,12 @@ def test_reopening_reattaches_to_embedded_server(tmp_path: Path) -> None:
 def test_reopening_never_repeats_job_ids(server: RealServer) -> None:
     app = EchoMQ(server.url)
     with app:
-        first_session, first_id = app.session, app.jobs("q").mint()
+        first_session, first_id = state_of(app).session, app.jobs("q").mint()
     with app:
-        assert app.session is not first_session
-        assert app.session.node_lease is first_session.node_lease, "a new minter could repeat ids within a millisecond"
+        assert state_of(app).session is not first_session
+        assert state_of(app).session.node_lease is first_session.node_lease, (
+            "a new minter could repeat ids within a millisecond"
+        )
         assert app.jobs("q").mint() > first_id
 
 
@@ -151,7 +154,7 @@ def test_reply_timeout_limits_the_wait_for_an_unreachable_server() -> None:
         for _ in range(3):  # The circuit breaker answers the later calls.
             with pytest.raises(ConnectionFailedError):
                 task.enqueue()
-            (node,) = app.session.sync.connector()._nodes.values()
+            (node,) = state_of(app).session.sync.connector()._nodes.values()
             assert node.backoff.failures == 1
 
 
@@ -233,7 +236,7 @@ def test_restarts_embedded_server_after_daemon_is_killed(tmp_path: Path) -> None
     with EchoMQ(connection=options, home=tmp_path, environ={}) as app:
         jobs = app.jobs("q")
         jobs.enqueue(b"before")
-        with app.session.create_sync_connector() as client:
+        with state_of(app).session.create_sync_connector() as client:
             assert client.command("WAITAOF", 1, 0, 5000) == [1, 0]
         _kill_embedded(tmp_path)
         assert isinstance(jobs.enqueue(b"after"), Enqueued)

@@ -20,6 +20,7 @@ PATCHES = {
 PROGRAM = """
 import sys
 from echomq import ConnectionOptions, EchoMQ
+from echomq.app import state_of
 from echomq.errors import ResultTimeoutError, OutcomeUnknownError
 
 # 100 threads wait for one connection, which takes longer than the default timeout on a busy machine.
@@ -40,7 +41,7 @@ with app:
     print(sum(Pool(100).imap(request, range(100))))
     print(sum(Pool(5).imap(wait_until_timeout, range(5))))
     try:
-        app.session.sync.command("BLPOP", "missing", 0, reply_timeout_ms=100)
+        state_of(app).session.sync.command("BLPOP", "missing", 0, reply_timeout_ms=100)
     except OutcomeUnknownError as error:
         print(error.reason[:9].lower())
 """

@@ -11,6 +11,7 @@ import pytest
 
 from echomq import Context, EchoMQ, Fail, Limit, Unique
 from echomq._utils.errors import DrainLimitError
+from echomq.app import state_of
 from echomq.protocol import Duplicate
 from echomq.serialization.encryption import NO_KEYS
 from echomq.testing import AppUnderTest, MemoryApp, server_app
@@ -80,7 +81,7 @@ def start(request: pytest.FixtureRequest, server: RealServer, ran: list[Any]) ->
                 process.test = stack.enter_context(server_app(server.url, process.app))
             else:
                 fakes = MemoryAsyncConnector(memory), MemorySyncConnector(memory)
-                stack.enter_context(process.app.backend.sessions.override(fakes=fakes, clock=clock))
+                stack.enter_context(state_of(process.app).backend.sessions.override(fakes=fakes, clock=clock))
                 process.test = MemoryApp(process.app, memory)
             return process
 
@@ -237,7 +238,9 @@ def test_version_of_a_declared_schedule_depends_on_the_key() -> None:
     for stage in ("off", "old_first", "new_first"):
         process = Process(stage, [])
         process.app.every(3600)(process.wait)
-        versions |= {_declare_schedule(process.app, periodic).version for periodic in process.app.periodic_registry}
+        versions |= {
+            _declare_schedule(process.app, periodic).version for periodic in state_of(process.app).periodic_registry
+        }
     assert len(versions) == 3
 
 

@@ -13,6 +13,7 @@ pytestmark = pytest.mark.slow
 APP = """
 import os, sys, threading
 from echomq import EchoMQ
+from echomq.app import state_of
 
 app = EchoMQ(sys.argv[1], queue="imports")
 app.limits("imports", rate="100/s")
@@ -72,12 +73,12 @@ def test_threads_that_race_to_first_use_share_one_session(server: RealServer) ->
         barrier, sessions = threading.Barrier(8), []
         def use():
             barrier.wait()
-            sessions.append(app.session)
+            sessions.append(state_of(app).session)
             ping.enqueue()
         threads = [threading.Thread(target=use) for _ in range(8)]
         for thread in threads: thread.start()
         for thread in threads: thread.join()
-        assert sessions == [app.session] * 8
+        assert sessions == [state_of(app).session] * 8
     """
     run(server, APP, program)
 

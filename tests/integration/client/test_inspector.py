@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, Rate, Worker
+from echomq.app import state_of
 from echomq.protocol import Claimed, Taken
 from echomq.testing import memory_app
 from tests.support.servers import RealServer
@@ -68,7 +69,7 @@ def test_runnable_counts_lanes_and_due_work_but_nothing_paused(app: EchoMQ) -> N
     jobs.enqueue_many([b"x"] * 501, lane="acme")
     jobs.enqueue_many([b"x"] * 7, lane="suspended")
     app.lanes(QUEUE).pause("suspended")
-    now_ms = app.backend.sessions.now_ms()
+    now_ms = state_of(app).backend.sessions.now_ms()
     jobs.enqueue_at(b"x", at_ms=now_ms - HOUR_MS)
     jobs.enqueue_at(b"x", at_ms=now_ms + HOUR_MS)
 
@@ -162,7 +163,7 @@ async def test_why_follows_a_job_through_its_obstacles(app: EchoMQ) -> None:
     await jobs.enqueue(b"x", lane="acme")
     job_id = (await jobs.enqueue_in(b"x", delay_ms=HOUR_MS, lane="acme")).job_id
     assert await codes() == ["delayed"]
-    await jobs.reschedule(job_id, at_ms=await app.backend.sessions.anow_ms() - HOUR_MS)
+    await jobs.reschedule(job_id, at_ms=await state_of(app).backend.sessions.anow_ms() - HOUR_MS)
     assert await codes() == ["no_worker", "overdue"]
     await jobs.promote_now(job_id)
     assert await codes() == ["no_worker", "jobs_ahead"]

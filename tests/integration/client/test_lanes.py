@@ -6,6 +6,7 @@ from functools import cache
 import pytest
 
 from echomq import EchoMQ, JobId
+from echomq.app import state_of
 from echomq.engine.session.runner_sync import SyncSessionRunner
 from echomq.errors import ClosedError, InvalidNameError, InvalidOptionError, PayloadTooLargeError
 from echomq.protocol import (
@@ -105,13 +106,13 @@ def test_id_collision_is_retried_in_the_same_lane(app: EchoMQ, lane: str | None)
     existing_id = app.jobs("mail").enqueue(b"theirs", lane="zoo").job_id
     single_client = Jobs(
         "mail",
-        SyncSessionRunner(app.backend.sessions),
+        SyncSessionRunner(state_of(app).backend.sessions),
         cache(lambda: CollidingLease(existing_id)),
         max_payload_bytes=10,
     )
     batch_client = Jobs(
         "mail",
-        SyncSessionRunner(app.backend.sessions),
+        SyncSessionRunner(state_of(app).backend.sessions),
         cache(lambda: CollidingLease(existing_id)),
         max_payload_bytes=10,
     )
@@ -198,7 +199,7 @@ def test_reap_only_affects_the_given_lane(app: EchoMQ) -> None:
     mail, lanes = app.jobs("mail"), app.lanes("mail")
     mail.enqueue(b"x", lane="acme")
     mail.enqueue(b"x", lane="zoo")
-    with app.session.create_sync_connector() as client:
+    with state_of(app).session.create_sync_connector() as client:
         for _ in range(2):
             claimed = lanes.claim(lease_ms=60_000)
             assert isinstance(claimed, Claimed)
@@ -260,7 +261,7 @@ async def test_async_listing_spans_pages(server: RealServer, app: EchoMQ) -> Non
 def test_lists_empty_and_unregistered_lanes_once(app: EchoMQ) -> None:
     mail, lanes = app.jobs("mail"), app.lanes("mail")
     mail.enqueue(b"x", lane="t0007")
-    with app.session.create_sync_connector() as client:
+    with state_of(app).session.create_sync_connector() as client:
         for name in (f"t{n:04}" for n in range(1200)):
             client.command("HSET", mail.keys.group_weight, name, 2)
             client.command("SADD", mail.keys.paused, name)
@@ -277,7 +278,7 @@ def test_lists_empty_and_unregistered_lanes_once(app: EchoMQ) -> None:
 
 def test_page_size_may_change_between_pages(app: EchoMQ) -> None:
     lanes, names = app.lanes("mail"), [f"t{n:04}" for n in range(3000)]
-    with app.session.create_sync_connector() as client:
+    with state_of(app).session.create_sync_connector() as client:
         client.command("SADD", app.jobs("mail").keys.paused, *names)
     pages = [lanes.list()]
     while pages[-1].cursor is not None:
@@ -313,7 +314,7 @@ def test_wake_adds_token_only_if_needed(app: EchoMQ) -> None:
     mail = app.jobs("mail")
     assert mail.consumer.wake(wakeups=3) is False, "no pending jobs"
     mail.enqueue_many([b"x"] * 3, lane="acme")
-    with app.session.create_sync_connector() as client:
+    with state_of(app).session.create_sync_connector() as client:
         client.command("DEL", mail.keys.wake)
         assert mail.consumer.wake(wakeups=3, watcher="w") is True
         assert mail.consumer.wake(wakeups=3) is False, "a token already exists"
@@ -323,7 +324,7 @@ def test_wake_adds_token_only_if_needed(app: EchoMQ) -> None:
 @pytest.mark.parametrize("name", ["", "a b", "{x}", "x" * 129])
 def test_invalid_lane_name_is_rejected_before_sending(name: str) -> None:
     app = EchoMQ("unix:///nowhere")
-    app.session.node_lease.proceed_unleased()
+    state_of(app).session.node_lease.proceed_unleased()
     mail, lanes = app.jobs("mail"), app.lanes("mail")
     for call in (
         lambda: mail.enqueue(b"", lane=name),

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ
+from echomq.app import state_of
 from echomq.connector.dispatch import AnyCall
 from echomq.connector.sync.connection import SyncConnection
 from echomq.errors import ConnectionFailedError, DisconnectedError, ValidationError
@@ -33,7 +34,7 @@ def test_eight_threads_enqueue_in_two_round_trips(
     with EchoMQ(server.url) as app, ThreadPoolExecutor(8) as pool, monkeypatch.context() as patch:
         jobs = app.jobs(queue)
         jobs.enqueue(b"first")
-        [group] = app.backend.sessions.current.sync.connector()._groups.values()
+        [group] = state_of(app).backend.sessions.current.sync.connector()._groups.values()
         patch.setattr(SyncConnection, "exchange", slow_exchange)
         assert len({verdict.job_id for verdict in pool.map(jobs.enqueue, [b"x"] * 8)}) == 8
     assert len(sizes) <= 2
@@ -49,13 +50,13 @@ async def test_enqueues_fail_at_once_after_the_first_failure(is_sync: bool, monk
             async def enqueue() -> object:
                 return await (asyncio.to_thread(app.jobs("q").enqueue, b"") if is_sync else app.ajobs("q").enqueue(b""))
 
-            app.session.retry_timeout_s = 60
+            state_of(app).session.retry_timeout_s = 60
             await enqueue()
             await asyncio.to_thread(server.stop)
-            app.session.retry_timeout_s = 0
+            state_of(app).session.retry_timeout_s = 0
             with pytest.raises(ConnectionFailedError):
                 await enqueue()
-            app.session.retry_timeout_s = 3600
+            state_of(app).session.retry_timeout_s = 3600
             for _ in range(2):
                 with pytest.raises(DisconnectedError):
                     await enqueue()
@@ -74,10 +75,11 @@ def test_producers_enqueue_while_every_node_id_is_leased() -> None:
 @pytest.mark.parametrize("is_sync", [True, False])
 async def test_connection_limit_is_named_and_waited_out(is_sync: bool) -> None:
     with valkey_server(tcp=True, exclusive=True) as server, contextlib.closing(EchoMQ(server.url)) as admin:
-        admin.session.sync.command("CONFIG", "SET", "maxclients", "1")
+        state_of(admin).session.sync.command("CONFIG", "SET", "maxclients", "1")
         app = EchoMQ(f"valkey://127.0.0.1:{server.port}")
+        session = state_of(app).session
         with pytest.raises(DisconnectedError, match="maxclients") as raised:
-            app.session.sync.connector(connect=True) if is_sync else await app.session.aio.connector(connect=True)
+            session.sync.connector(connect=True) if is_sync else await session.aio.connector(connect=True)
         assert raised.value.is_transient
         await app.aclose()
 

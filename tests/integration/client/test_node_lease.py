@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from echomq import EchoMQ
+from echomq.app import state_of
 from echomq.protocol import Enqueued, Scheduled
 from echomq.protocol.ids import JobId
 from tests.support.servers import RealServer, valkey_server
@@ -145,9 +146,9 @@ def test_no_job_is_lost_when_server_loses_node_leases() -> None:
         first.jobs("q").mint()
         server.execute("FLUSHALL")
         # Give the second producer the node id that the first is still using.
-        node_id = first.session.node_lease.node_id
+        node_id = state_of(first).session.node_lease.node_id
         assert node_id is not None
-        second.session.node_lease._state._preferred_id = node_id
+        state_of(second).session.node_lease._state._preferred_id = node_id
         first_jobs, second_jobs = first.jobs("q"), second.jobs("q")
         results: list[object] = []
         for _ in range(40):

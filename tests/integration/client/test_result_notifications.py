@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, Task
+from echomq.app import state_of
 from echomq.engine.session.connections import AsyncConnectionManager, SyncConnectionManager
 from echomq.engine.session.results import async_waiter, sync_waiter
 from echomq.engine.session.results.async_waiter import AsyncResultWaiter
@@ -213,7 +214,7 @@ def test_large_result_notification_can_overtake_the_watch_reply_sync(
     with EchoMQ(server.url) as app:
         handle, keys = define_large_result(app, queue).enqueue(), app.jobs(queue).keys
         monkeypatch.setattr(SyncConnectionManager, "run_all", reply_late)
-        with contextlib.closing(SyncResultWaiter(app.session.sync, keys)) as waiter:
+        with contextlib.closing(SyncResultWaiter(state_of(app).session.sync, keys)) as waiter:
             assert isinstance(waiter.wait(keys, handle.job_id, deadline=time.monotonic() + TIMEOUT_S), Finished)
 
 

@@ -15,6 +15,7 @@ import pytest
 from echomq import ConnectionOptions, EchoMQ, Worker
 from echomq.admin.inspection.status_aio import AsyncStatusReader
 from echomq.admin.inspection.status_sync import SyncStatusReader
+from echomq.app import state_of
 from echomq.connector.sync.connector import SyncConnector
 from echomq.engine.session.results import diagnostics
 from echomq.errors import ClosedError, DecodeError, JobFailedError, ResultNotFoundError, ResultTimeoutError
@@ -117,7 +118,7 @@ async def test_timeout_explains_job_status(server: RealServer, queue: str) -> No
         )
         assert await timeout_reason(first) == f"pending with 0 jobs ahead{no_worker}"
         assert await timeout_reason(second) == f"pending with 1 job ahead{no_worker}"
-        async with await app.session.create_pubsub() as pubsub:  # Subscribe as a worker does.
+        async with await state_of(app).session.create_pubsub() as pubsub:  # Subscribe as a worker does.
             pubsub.add_handler(app.ajobs(queue).keys.cancels, lambda _: None)
             await pubsub.subscribe()
             assert await timeout_reason(first) == "pending with 0 jobs ahead"

@@ -13,6 +13,7 @@ import pytest
 
 from echomq import ConnectionOptions, Cron, EchoMQ, Every, JobId, MisfirePolicy
 from echomq._utils.errors import WrongTypeError
+from echomq.app import state_of
 from echomq.engine.session.runner_sync import SyncSessionRunner
 from echomq.errors import InvalidNameError, PayloadTooLargeError
 from echomq.protocol import Duplicate, NewSchedule, ScheduleGone
@@ -147,8 +148,8 @@ def test_register_and_resume_ignore_client_clock_skew(app: EchoMQ, time: LuaBody
     jobs = app.jobs("mail")
     schedules = Schedules(
         jobs,
-        SyncSessionRunner(app.backend.sessions),
-        lambda: app.session.node_lease,
+        SyncSessionRunner(state_of(app).backend.sessions),
+        lambda: state_of(app).session.node_lease,
         max_payload_bytes=10,
         clock=SkewedClock(skew_ms, time),
     )
@@ -265,7 +266,7 @@ def test_failing_schedule_does_not_block_others(app: EchoMQ, schedules: Schedule
     schedules.register("flat", Every.from_ms(HOUR), b"")
     schedules.register("lane", Every.from_ms(HOUR), b"", lane="acme")
     schedules.register("broken", Every.from_ms(HOUR), b"")
-    with app.session.create_sync_connector() as client:
+    with state_of(app).session.create_sync_connector() as client:
         client.command("SET", schedules.keys.pending, "another program's")
         client.command("HSET", schedules.keys.schedule_record("broken"), "every_ms", "often")
         time.advance(1)
@@ -288,8 +289,10 @@ def test_id_collision_does_not_lose_a_tick(app: EchoMQ, schedules: Schedules, ti
 
     minted: list[JobId] = []
     lease = OfflineLease()
-    colliding = CollidingJobs("mail", SyncSessionRunner(app.backend.sessions), lambda: lease, max_payload_bytes=10)
-    other = Schedules(colliding, SyncSessionRunner(app.backend.sessions), lambda: lease, max_payload_bytes=10)
+    colliding = CollidingJobs(
+        "mail", SyncSessionRunner(state_of(app).backend.sessions), lambda: lease, max_payload_bytes=10
+    )
+    other = Schedules(colliding, SyncSessionRunner(state_of(app).backend.sessions), lambda: lease, max_payload_bytes=10)
     other.register("hourly", Every.from_ms(HOUR), b"")
     time.advance(1)
     (fired,) = other.fire_due().fired
@@ -303,7 +306,7 @@ def test_id_collision_does_not_lose_a_tick(app: EchoMQ, schedules: Schedules, ti
 
 def test_fires_repeatable_jobs_of_other_clients(app: EchoMQ, schedules: Schedules, time: LuaBody) -> None:
     keys = schedules.keys
-    with app.session.create_sync_connector() as client:
+    with state_of(app).session.create_sync_connector() as client:
         client.command("HSET", keys.repeatable(b"theirs"), "every_ms", HOUR, "template", "x")
         client.command("ZADD", keys.repeat, server_now(time) - 1, "theirs")
     result = schedules.fire_repeats()
@@ -429,7 +432,7 @@ async def fire_all(app: EchoMQ, schedules: Sequence[DueSchedule], now_ms: int) -
         ids = [await mail.mint() for _ in plan.ticks]
         cron_plan = plan if isinstance(schedule.trigger, Cron) else None
         calls.append(fire_schedule(mail.keys, schedule.name, due_ms=schedule.due_at_ms, jobs=ids, plan=cron_plan))
-    return [isinstance(verdict, ScheduleFired) for verdict in await app.session.aio.run_all(calls)]
+    return [isinstance(verdict, ScheduleFired) for verdict in await state_of(app).session.aio.run_all(calls)]
 
 
 async def pending_jobs(app: EchoMQ) -> AsyncIterator[StoredJob]:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from echomq import EchoMQ
+from echomq.app import state_of
 from echomq.errors import ClosedError, HandshakeError
 from tests.support.errors import raises
 from tests.support.servers import RealServer
@@ -86,7 +87,7 @@ async def test_async_scope_reopens_after_sync_scope(app: EchoMQ, queue: str) -> 
     async with app:
         for _ in range(3):
             await app.ajobs(queue).enqueue(b"after")
-            assert app.session.is_connected
+            assert state_of(app).session.is_connected
 
 
 def test_explicit_close_resets_the_count(app: EchoMQ, queue: str) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from echomq import EchoMQ, JobState, PartialEnqueueError
 from echomq._utils.errors import ShardCountError, WrongTypeError
+from echomq.app import state_of
 from echomq.client import Jobs
 from echomq.engine.session import registrar
 from echomq.engine.tasks.middleware import EnqueueRequest, Middleware
@@ -133,7 +134,7 @@ def test_deleted_queue_can_be_created_with_another_count(jobs: Jobs, open_app: O
 def test_lost_count_is_restored(jobs: Jobs, open_app: OpenApp, app: EchoMQ, queue: str) -> None:
     jobs.enqueue_many([b"x"] * 100)
     for shard in jobs.shards():
-        app.session.sync.command("DEL", shard.keys.meta)
+        state_of(app).session.sync.command("DEL", shard.keys.meta)
     assert open_app(SHARDS).jobs(queue).counts()["pending"] == 100
     with pytest.raises(ShardCountError):
         open_app(1).jobs(queue).counts()
@@ -247,14 +248,14 @@ def test_explicit_id_is_idempotent_across_enqueue_methods(jobs: Jobs) -> None:
 def test_failed_shard_leaves_only_its_own_jobs_remaining(app: EchoMQ, jobs: Jobs) -> None:
     jobs.check_shards()
     broken = jobs.shard(2).keys.pending
-    app.session.sync.command("SET", broken, "x")
+    state_of(app).session.sync.command("SET", broken, "x")
     with pytest.raises(PartialEnqueueError) as raised:
         jobs.enqueue_many([b"%d" % number for number in range(200)])
     error = raised.value
     assert isinstance(error.cause, WrongTypeError)
     assert {job_shard(job.job_id, None, SHARDS) for job in error.remaining} == {2}
     assert [int(job.payload) for job in error.remaining] == [i for i, job in enumerate(error.results) if job is None]
-    app.session.sync.command("DEL", broken)
+    state_of(app).session.sync.command("DEL", broken)
     jobs.enqueue_many(error.remaining)
     assert jobs.counts()["pending"] == 200
 

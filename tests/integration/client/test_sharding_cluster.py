@@ -7,6 +7,7 @@ import pytest
 
 from echomq import ConnectionOptions, EchoMQ, Worker
 from echomq._utils.errors import ShardCountError
+from echomq.app import state_of
 from echomq.errors import ConnectionFailedError
 from echomq.protocol import StoredState
 from echomq.protocol.ids import JobId
@@ -77,9 +78,11 @@ def test_producer_restores_the_count_on_the_shard_it_writes_to(cluster: ClusterD
     with EchoMQ(cluster.url, shards={queue: SHARDS}) as app, EchoMQ(cluster.url, shards={queue: 3}) as other:
         shards = app.jobs(queue).shards()
         for client in shards:
-            app.session.sync.command("DEL", client.keys.meta, key=client.keys.meta)
+            state_of(app).session.sync.command("DEL", client.keys.meta, key=client.keys.meta)
         shards[shard].enqueue(b"x")
-        found = [app.session.sync.command("EXISTS", client.keys.meta, key=client.keys.meta) for client in shards]
+        found = [
+            state_of(app).session.sync.command("EXISTS", client.keys.meta, key=client.keys.meta) for client in shards
+        ]
         assert found == [int(index == shard) for index in range(SHARDS)]
         with pytest.raises(ShardCountError) as raised:
             other.jobs(queue).check_shards()

@@ -6,6 +6,7 @@ import time
 import pytest
 
 from echomq import EchoMQ
+from echomq.app import state_of
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.engine.session.results import sync_waiter
@@ -51,7 +52,7 @@ def test_interrupted_leader_wakes_a_follower(app: EchoMQ, queue: str, monkeypatc
     double, keys = define_double(app, queue), app.jobs(queue).keys
     done = double.enqueue(1)
     run_ready_jobs(app, queue)
-    result_waiter = SyncResultWaiter(app.session.sync, keys)
+    result_waiter = SyncResultWaiter(state_of(app).session.sync, keys)
     follower = WaitingThread(keys, double.enqueue(2).job_id, time.monotonic() + 3_600)
     result_waiter._register(follower)
     for _ in interrupt_at_every_point(lambda: result_waiter.wait(keys, done.job_id, deadline=time.monotonic() + 60)):

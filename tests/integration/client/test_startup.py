@@ -13,6 +13,7 @@ import pytest
 
 from echomq import EchoMQ, Worker
 from echomq._utils.errors import InvalidUrlError
+from echomq.app import state_of
 from echomq.engine.worker.maintenance.maintenance import warn_about_eviction
 from echomq.errors import DisconnectedError, HandshakeError, InvalidOptionError, ProtocolVersionError
 from echomq.protocol import NewSchedule
@@ -183,7 +184,7 @@ async def test_eviction_warning_needs_a_policy_that_evicts_jobs(
     with valkey_server("--maxmemory-policy", policy) as server:
         server.execute("ACL", "SETUSER", "default", permission)
         async with EchoMQ(server.url) as app:
-            await warn_about_eviction(app.session)
+            await warn_about_eviction(state_of(app).session)
     assert len(caplog.records) == warnings
 
 

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ
+from echomq.app import state_of
 from echomq.engine.session.connections import AsyncConnectionManager
 from echomq.errors import InvalidArgumentsError, InvalidOptionError, OutcomeUnknownError, PayloadTooLargeError
 from echomq.protocol.call import Call
@@ -66,7 +67,7 @@ def test_options_are_stored(app: EchoMQ, queue: str) -> None:
 def test_delay_and_at_schedule_the_job(app: EchoMQ, queue: str) -> None:
     task = define_welcome(app, queue)
     sent_at = time.monotonic()
-    start_ms = app.session.server_clock.now_ms()
+    start_ms = state_of(app).session.server_clock.now_ms()
     trip_ms = 1_000 * (time.monotonic() - sent_at) + 1  # The uncertainty of the clock reading.
     due_at = datetime.fromtimestamp(start_ms // 1000 + 7_200, UTC)
     delayed, timed = task.options(delay=3_600).enqueue(1), task.options(at=due_at).enqueue(2)
@@ -88,7 +89,7 @@ def test_explicit_job_id_makes_enqueue_idempotent(app: EchoMQ, queue: str) -> No
 
 def test_expiry_counts_from_due_time_on_server_clock(app: EchoMQ, queue: str) -> None:
     task = define_welcome(app, queue)
-    now_ms = app.session.server_clock.now_ms()
+    now_ms = state_of(app).session.server_clock.now_ms()
     handles = [
         task.options(expires_in=60).enqueue(1),
         task.options(expires_in=60, delay=3_600).enqueue(1),

@@ -12,6 +12,7 @@ import httpx
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, Every, JobId, Retry, Worker
+from echomq.app import state_of
 from echomq.client import AsyncBulk
 from echomq.dashboard import REDACTED, Dashboard
 from echomq.dashboard.bulk import BulkRun, BulkRuns
@@ -266,7 +267,7 @@ async def test_shows_that_no_worker_declares_a_schedule(
 async def test_shows_and_edits_rate_limits_and_timed_pauses(app: EchoMQ, client: httpx.AsyncClient) -> None:
     jobs, lanes = app.ajobs("limited"), app.alanes("limited")
     app.limits("limited", rate="100/s")
-    await app.backend.aio.limits.store("limited")
+    await state_of(app).backend.aio.limits.store("limited")
     await jobs.enqueue_many([b"x"] * 2, lane="acme")
     await jobs.pause_for(duration_ms=3_600_000)
     page = await (await (await visit(client, "/queues/limited")).click("Resume queue")).click("Edit limits")
@@ -377,7 +378,7 @@ async def test_shows_the_end_of_large_output_without_cutting_a_secret(app: EchoM
 async def test_shows_a_job_whose_output_cannot_be_read(app: EchoMQ, client: httpx.AsyncClient) -> None:
     (job_id,) = await add(app)
     key = app.jobs("mail").keys.job_output(JobId.parse(job_id))
-    app.backend.sync.runner.command("SET", key, "not a stream")
+    state_of(app).backend.sync.runner.command("SET", key, "not a stream")
     assert "could not be read" in (await visit(client, f"/jobs/{job_id}")).text
 
 

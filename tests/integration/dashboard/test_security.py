@@ -14,6 +14,7 @@ from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
 from echomq import EchoMQ
+from echomq.app import with_stored_shards
 from echomq.audit import entries as audit
 from echomq.dashboard import BasicAuth, Dashboard, User
 from echomq.dashboard.security import CSRF_COOKIE, MAX_BODY_BYTES
@@ -279,7 +280,7 @@ async def test_follows_shard_counts_that_the_application_does_not_declare(
     app: EchoMQ, server: RealServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(session, "_STORED_LAYOUT_TTL_S", 0.01)
-    view = app.with_stored_shards()
+    view = with_stored_shards(app)
     assert len(await view.ajobs("mail").shards()) == 1
     server.execute("FLUSHALL")
     with EchoMQ(server.url, shards={"mail": 4}) as other:

@@ -3,6 +3,7 @@
 import pytest
 
 from echomq import EchoMQ, Fail, Worker
+from echomq.app import state_of
 from echomq.cli.doctor.queue_checks import check_retention
 from echomq.cli.doctor.snapshot import Level
 from echomq.protocol.retention.calls import measure_records
@@ -78,7 +79,7 @@ def test_compares_each_primary_with_its_own_retention_budget(cluster: ClusterDep
 
         def reported(budget: int) -> set[object]:
             for queue in queues:
-                app.session.sync.run(measure_records(app.jobs(queue).keys, budget=budget))
+                state_of(app).session.sync.run(measure_records(app.jobs(queue).keys, budget=budget))
             return {finding.facts["queue"] for finding in check_retention(app, None, [])}
 
         assert reported(4 * size) == set()

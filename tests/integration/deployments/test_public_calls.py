@@ -21,8 +21,8 @@ NOT_CALLED = {
     *("add_middleware", "cron", "discover", "every", "lifespan", "register_type", "task_by_name"),
     *("audit_log", "workers"),
     *("history", "inspector", "jobs", "lanes", "schedules", "shared", "open", "close", "aclose"),
-    *("decode", "handle", "message", "options", "upgrade", "shard", "shard_count", "with_layout"),
-    *("with_stored_shards", "workflows", "workflow_handle", "node"),
+    *("decode", "handle", "message", "options", "upgrade", "shard", "with_layout"),
+    *("workflows", "workflow_handle", "node"),
     *("limits", "bulk"),
     *("apply", "preview"),  # Every bulk action runs the code of these.
     *("send", "send_many", "try_mint"),  # Every enqueue method calls one of these.

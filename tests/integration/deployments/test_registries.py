@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from echomq import EchoMQ, Worker
+from echomq.app import state_of
 from echomq.engine.session import registrar
 from echomq.protocol.keys import QUEUES_KEY
 from tests.support.subprocesses import WAIT_TIMEOUT_S, run_python
@@ -85,7 +86,7 @@ async def test_jobs_do_not_wait_for_the_node_of_the_registries(
                     return sum(minute.completed for minute in await app.ainspector().series(first)) == 2
 
                 await eventually(is_counted)
-                assert app.session.registrar.is_busy
+                assert state_of(app).session.registrar.is_busy
                 assert node.call("ZSCORE", QUEUES_KEY, second) is None
             finally:
                 node.call("CLIENT", "UNPAUSE")

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ
+from echomq.app import state_of
 from echomq.protocol import Enqueued
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import enqueue
@@ -21,7 +22,7 @@ RunAll = Callable[[Sequence[Call[Any]]], Awaitable[list[Any]]]
 @pytest.fixture(params=["async", "sync"])
 async def run_all(request: pytest.FixtureRequest, cluster: ClusterDeployment) -> AsyncIterator[RunAll]:
     async with EchoMQ(f"{cluster.url}?socket_timeout=60") as app:
-        session = app.session
+        session = state_of(app).session
         yield (
             session.aio.run_all
             if request.param == "async"

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from echomq import Context, EchoMQ, Worker
+from echomq.app import state_of
 from echomq.errors import QueueFullError
 from echomq.protocol import Completion, FlowJob, NewSchedule, UniqueKey
 from echomq.protocol.ack.calls import complete
@@ -215,7 +216,7 @@ class Tour:
         await jobs.sweep_unique()
         await self._repeat(jobs.repair)
         self._app.limits(queue, lane_concurrency=100)
-        await self._app.backend.aio.limits.store(queue)
+        await state_of(self._app).backend.aio.limits.store(queue)
         await jobs.set_limits(rate="1000/s burst 1000")
         assert (await jobs.get_limits()).lane_concurrency == 100
         await jobs.set_limits(rate=None, lane_concurrency=None)

@@ -7,6 +7,7 @@ from prometheus_client import CollectorRegistry
 
 from echomq import EchoMQ, Fail, Limit, Worker
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.app import state_of
 from echomq.observability.prometheus import QueueCollector
 from echomq.protocol.monitoring.calls import check_continuity
 from echomq.testing import memory_app
@@ -82,7 +83,7 @@ def test_hung_job_and_the_schedule_that_it_holds_back() -> None:
 
 def test_loss_is_marked_once_even_if_a_new_worker_comes_first(app: EchoMQ, own_server: RealServer) -> None:
     def check(seen_ms: int) -> tuple[int, int | None]:
-        return app.session.sync.run(check_continuity(None, seen_ms))
+        return state_of(app).session.sync.run(check_continuity(None, seen_ms))
 
     first, second = check(0)[0], check(0)[0]
     assert (check(first)[1], app.inspector().marks()) == (None, [])
@@ -96,7 +97,7 @@ def test_loss_is_marked_once_even_if_a_new_worker_comes_first(app: EchoMQ, own_s
 
 def test_short_loss_is_noticed_although_a_surviving_call_comes_first(app: EchoMQ, own_server: RealServer) -> None:
     def check(seen_ms: int) -> tuple[int, int | None]:
-        return app.session.sync.run(check_continuity(None, seen_ms))
+        return state_of(app).session.sync.run(check_continuity(None, seen_ms))
 
     kept = check(0)[0]
     own_server.execute("SAVE")

@@ -13,6 +13,7 @@ import pytest
 
 from echomq import EchoMQ, Task, Worker
 from echomq._utils.errors import OutOfMemoryError
+from echomq.app import state_of
 from echomq.client import AsyncConsumerClient
 from echomq.engine.worker.fetch.idle import IdleWaiter
 from echomq.engine.worker.fetch.run_queue import RunQueue
@@ -219,7 +220,7 @@ def test_limits_hold_after_a_restart_while_a_fetch_waits(
 
     async def restart_first(*args: object, **kwargs: object) -> object:
         monkeypatch.undo()
-        connector = await app.backend.sessions.current.aio.connector()
+        connector = await state_of(app).backend.sessions.current.aio.connector()
         own_server.kill()
         own_server.start()
         with EchoMQ(own_server.url) as producer:

@@ -9,6 +9,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
+from echomq.app import state_of
 from echomq.contrib.sqlalchemy import install
 from echomq.transactions import producer
 from tests.integration.outbox.shop import OpenShop, Shop, create_engine
@@ -84,7 +85,7 @@ async def async_engine(shop: Shop, database: sa.URL) -> AsyncIterator[AsyncEngin
     engine = create_async_engine(
         database.set(drivername="sqlite+aiosqlite") if shop.engine.name == "sqlite" else database
     )
-    install(shop.app, engine, outbox=shop.app.backend.get_outbox() is not None)
+    install(shop.app, engine, outbox=state_of(shop.app).backend.get_outbox() is not None)
     yield engine
     await engine.dispose()
     await shop.app.aclose()

@@ -23,6 +23,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from echomq import EchoMQ
+from echomq.app import state_of
 from echomq.contrib.sqlalchemy import install, outbox_table
 from echomq.errors import EchoMQError
 from echomq.protocol.outbox.calls import RELAY
@@ -139,7 +140,7 @@ def produce(app: EchoMQ, transaction: Transaction, position: Any, end: int) -> N
 
 
 def run_relay(app: EchoMQ, is_produced: Any) -> None:
-    [own] = app.backend.create_relays()
+    [own] = state_of(app).backend.create_relays()
     while True:
         was_produced = is_produced.value
         with contextlib.suppress(EchoMQError):  # The server is being restarted.
@@ -153,7 +154,7 @@ def run_relay(app: EchoMQ, is_produced: Any) -> None:
 def main(framework: str, url: str, count: str) -> None:
     app, transaction = {"sqlalchemy": set_up_sqlalchemy, "django": set_up_django}[framework](sa.make_url(url))
     load_script(RELAY, standalone=True)  # Each child would otherwise assemble it, and import the client.
-    app.backend.create_relays()
+    state_of(app).backend.create_relays()
     gc.freeze()
     relay.LEASE_MS = 200
     producer.MAX_WAIT_S, producer.PAUSE_S = 60, 0  # A send that is left behind could kill a later transaction.

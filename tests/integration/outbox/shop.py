@@ -10,6 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from echomq import DiscardedJob, EchoMQ, EnqueueRequest, Middleware
+from echomq.app import state_of
 from echomq.contrib.sqlalchemy import install, outbox_table
 from echomq.protocol import Claimed
 from echomq.serialization.envelope import decode_envelope
@@ -81,7 +82,7 @@ class Shop:
     def relay(self) -> None:
         """Relay one batch, in which every row is due."""
         self.update_rows(due_at_ms=0)
-        for relay in self.app.backend.create_relays():
+        for relay in state_of(self.app).backend.create_relays():
             with contextlib.closing(relay):
                 relay.step()
 

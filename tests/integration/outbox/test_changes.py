@@ -12,6 +12,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
 from echomq import JobHandle, Limit
+from echomq.app import state_of
 from echomq.errors import InvalidNameError
 from echomq.protocol import Deferred
 from echomq.protocol.schedules.records import StoredSchedule
@@ -155,7 +156,7 @@ async def test_ordered_jobs_do_not_overtake_those_that_an_outage_has_stored(shop
 @pytest.mark.postgres
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 def test_relay_replaces_a_connection_that_has_gone_silent(shop: Shop) -> None:
-    [relay] = shop.app.backend.create_relays()
+    [relay] = state_of(shop.app).backend.create_relays()
     with contextlib.closing(relay):
         relay.step()
         with shop.crashing_transaction() as session:

@@ -22,6 +22,7 @@ from prometheus_client import CollectorRegistry
 from echomq import EchoMQ, Limit, Unique, Worker, WorkerOptions
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import ShardCountError
+from echomq.app import state_of
 from echomq.connector.options import ConnectionOptions
 from echomq.contrib.sqlalchemy import install
 from echomq.errors import ConnectionFailedError, InvalidOptionError
@@ -108,7 +109,7 @@ def test_sender_that_stalls_until_the_marker_has_expired_is_refused(shop: Shop, 
 def test_claimed_rows_are_hidden_from_other_relays(shop: Shop) -> None:
     with shop.crashing_transaction():
         shop.ship.enqueue_many([shop.ship.message(number) for number in range(3)])
-    [relay] = shop.app.backend.create_relays()
+    [relay] = state_of(shop.app).backend.create_relays()
 
     with contextlib.closing(relay):
         batches = [relay._run(lambda rows: rows.claim(2, 600_000)) for _ in range(3)]
@@ -237,7 +238,7 @@ def test_later_transaction_does_not_overtake_one_with_the_same_key(shop: Shop) -
     shop.update_rows(
         ROWS.c.job_id == first.job_id, due_at_ms=SYSTEM_CLOCK.unix_ms() + 600_000
     )  # Another relay has claimed it.
-    with contextlib.closing(shop.app.backend.create_relays()[0]) as relay:
+    with contextlib.closing(state_of(shop.app).backend.create_relays()[0]) as relay:
         relay.step()
     assert [row.failures for row in shop.rows()] == [0, 0, 0]
 
@@ -254,7 +255,7 @@ def test_key_with_steady_traffic_catches_up_after_a_delay(shop: Shop, monkeypatc
         debounced.enqueue(0)
     shop.update_rows(due_at_ms=start_ms + 8_000)
 
-    with contextlib.closing(shop.app.backend.create_relays()[0]) as relay:
+    with contextlib.closing(state_of(shop.app).backend.create_relays()[0]) as relay:
         for second in range(1, 16):
             monkeypatch.setattr(table, "SYSTEM_CLOCK", mock.Mock(**{"unix_ms.return_value": start_ms + second * 1000}))
             with shop.transaction():
@@ -329,7 +330,7 @@ def test_ordered_jobs_run_in_the_order_of_their_commits(open_shop: OpenShop) -> 
     shop.update_rows(
         ROWS.c.job_id == first.job_id, due_at_ms=SYSTEM_CLOCK.unix_ms() + 600_000
     )  # Another relay has claimed it.
-    with contextlib.closing(shop.app.backend.create_relays()[0]) as relay:
+    with contextlib.closing(state_of(shop.app).backend.create_relays()[0]) as relay:
         relay.step()
     assert (len(shop.rows()), last.status().awaits_relay, other.status().awaits_relay) == (4, True, False)
 
@@ -429,7 +430,7 @@ async def test_jobs_outside_a_transaction_are_stored_while_the_server_is_down(
 
 @sqlite_only
 def test_commits_that_wait_for_a_send_share_the_next_one(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    outbox, batches, send = shop.app.backend.get_outbox(), [], RowSender.send
+    outbox, batches, send = state_of(shop.app).backend.get_outbox(), [], RowSender.send
     assert outbox is not None
 
     def commit(number: int) -> None:

@@ -16,6 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from echomq import EchoMQ, EnqueueRequest, Middleware
+from echomq.app import state_of
 from echomq.contrib.sqlalchemy import install
 from echomq.errors import InvalidOptionError, QueueFullError, UsageError
 from echomq.protocol import Cancelled
@@ -120,7 +121,7 @@ async def test_concurrent_async_sessions_keep_their_jobs_apart(
     assert sorted(await asyncio.to_thread(shop.complete_jobs)) == [1, 3]
     assert len(shop.rows()) == 2 * has_outbox
     if has_outbox:
-        _, relay = shop.app.backend.create_relays()
+        _, relay = state_of(shop.app).backend.create_relays()
         await asyncio.to_thread(relay.step)
         await asyncio.to_thread(relay.close)
         assert shop.rows() == []

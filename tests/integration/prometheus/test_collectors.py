@@ -18,6 +18,7 @@ from prometheus_client import CollectorRegistry
 
 from echomq import EchoMQ, Worker
 from echomq.admin.workers.activity import OutboxStatus
+from echomq.app import state_of
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.permissions import Role
 from echomq.errors import ValidationError
@@ -263,7 +264,7 @@ async def test_in_process_workers_are_added_up_and_every_metric_is_documented(ap
             await divide.aenqueue(number)
         while collect(WorkerCollector(*workers)).get("worker_attempts_total") != 10:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-        await app.session.aio.run(measure_records(app.ajobs("mail").keys, budget=2**20))
+        await state_of(app).session.aio.run(measure_records(app.ajobs("mail").keys, budget=2**20))
         await app.ajobs("mail").pause()
         while (queues := await asyncio.to_thread(read, app)).get("queue_workers") != 2:  # noqa: ASYNC110
             await asyncio.sleep(0.01)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from echomq import EchoMQ, Worker
+from echomq.app import state_of
 from echomq.errors import ValidationError
 from echomq.tasks import Task
 from echomq.testing import memory_app, private_server, server_app
@@ -51,7 +52,7 @@ def test_other_application_cannot_enqueue(production_app: EchoMQ, send_mail: Tas
             with pytest.raises(ValidationError, match="echomq_application"):
                 call()
         with pytest.raises(ValidationError, match="the application under test"):
-            production_app.session.create_sync_connector()
+            state_of(production_app).session.create_sync_connector()
     asyncio.run(check_async())
     assert production_app.jobs(QUEUE).counts()["pending"] == 2, "only the calls outside memory_app() succeed"
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from echomq import EchoMQ, JobState, Worker
+from echomq.app import state_of
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.sync.connector import SyncConnector
 from echomq.errors import EchoMQError
@@ -56,11 +57,11 @@ def test_sync_api_returns_to_the_server(project: Project) -> None:
         test.drain()
         assert inside.result(timeout=1) == 4
         test.clock.advance(10**9)
-        assert project.app.session.server_clock.now_ms() == test.clock.unix_ms()
+        assert state_of(project.app).session.server_clock.now_ms() == test.clock.unix_ms()
     assert outside.status().state is JobState.PENDING
     assert inside.status().state is JobState.ABSENT
     assert project.jobs.mint().node == node_id
-    assert abs(project.app.session.server_clock.now_ms() - outside.job_id.minted_at_ms) < 3_600_000
+    assert abs(state_of(project.app).session.server_clock.now_ms() - outside.job_id.minted_at_ms) < 3_600_000
 
 
 async def test_async_api_switches_backends_within_one_event_loop(project: Project) -> None:

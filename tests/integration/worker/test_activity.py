@@ -10,6 +10,7 @@ import pytest
 from echomq import Backoff, EchoMQ, Worker
 from echomq.admin.reporting import reporter
 from echomq.admin.workers.activity import WorkerInfo
+from echomq.app import state_of
 from echomq.engine.session import registrar
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Every, MoreToObliterate
@@ -258,7 +259,7 @@ async def test_nothing_is_recorded_if_metrics_are_off(app: EchoMQ) -> None:
 async def test_series_are_kept_until_the_server_accepts_them(app: EchoMQ, server: RealServer) -> None:
     await app.ajobs("mail").enqueue_many([b"x"] * 3)
     worker = Worker.raw(app, "mail", lambda _: None, options=OPTIONS)
-    now_ms = await app.session.server_clock.anow_ms()
+    now_ms = await state_of(app).session.server_clock.anow_ms()
     hours = [app.ajobs("mail").keys.series(b"h%d" % (now_ms // 3_600_000 + ahead)) for ahead in (0, 1)]
     for key in hours:
         execute(server, "SET", key, "not a hash")
@@ -275,10 +276,12 @@ async def test_series_are_kept_until_the_server_accepts_them(app: EchoMQ, server
 
 
 async def test_a_day_is_read_with_its_gaps_filled(app: EchoMQ) -> None:
-    now_ms, inspector = await app.session.server_clock.anow_ms(), app.ainspector()
+    now_ms, inspector = await state_of(app).session.server_clock.anow_ms(), app.ainspector()
     for minutes_ago in (0, 100, 700, 1_400, 1_441):
         records = {"t": b"2 1", "*": b"2 1"}
-        await app.session.aio.run(record_series(QueueKeys("mail"), records, at_ms=now_ms - minutes_ago * 60_000))
+        await state_of(app).session.aio.run(
+            record_series(QueueKeys("mail"), records, at_ms=now_ms - minutes_ago * 60_000)
+        )
 
     series = await inspector.series("mail", minutes=1_440)
     assert [(minute.minute - series[0].minute).total_seconds() for minute in series] == list(range(0, 86_400, 60))

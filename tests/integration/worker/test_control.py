@@ -15,6 +15,7 @@ from echomq import ConnectionOptions, EchoMQ, Worker, WorkerOptions
 from echomq._utils.errors import NoPermissionError
 from echomq.admin.workers.activity import WorkerInfo
 from echomq.admin.workers.control import ControlOutcome
+from echomq.app import state_of
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.permissions import Role
 from echomq.engine.worker import cancellation
@@ -192,7 +193,9 @@ async def test_worker_of_an_older_release_is_reported_as_such(app: EchoMQ, serve
         report = msgspec.json.decode(execute(server, "GET", worker_key(info.id)))
     del report["control"]
     old = msgspec.json.encode(report)
-    await app.session.aio.run(report_worker(app.namespace, "old", old, ttl_ms=600_000, digest=report["tasks"]))
+    await state_of(app).session.aio.run(
+        report_worker(app.namespace, "old", old, ttl_ms=600_000, digest=report["tasks"])
+    )
 
     assert await app.aworkers().stop("old") == {"old": ControlOutcome.UNSUPPORTED}
     assert [entry.outcome for entry in (await app.aaudit_log().read()).entries] == ["no effect"]
@@ -212,7 +215,7 @@ async def test_invalid_request_changes_nothing(app: EchoMQ) -> None:
         cli("workers stop --all", code=ExitCode.NOT_CONFIRMED)
         cli("workers stop --queue sms --yes", code=ExitCode.PRECONDITION_FAILED)
         assert cli("workers drain --all --dry-run").words[1][0] == info.label
-        assert await app.session.aio.run(read_control(app.ajobs("mail").keys, str(info.control_id))) == {}
+        assert await state_of(app).session.aio.run(read_control(app.ajobs("mail").keys, str(info.control_id))) == {}
         assert (await app.aaudit_log().read()).total == 0
 
 

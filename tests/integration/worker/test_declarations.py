@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ
+from echomq.app import state_of
 from echomq.cli.permissions import Role
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.schedules.records import StoredSchedule
@@ -191,7 +192,7 @@ async def test_limits_do_not_alternate_and_follow_a_rollback(releases: Releases)
     async with await releases.start(new):
         await wait_for_concurrency(old, 7)
         await old.ajobs("a").set_limits(concurrency=9)  # Any change of the stored declaration would undo this.
-        await old.backend.aio.limits.store("a")  # As an old producer does when it starts.
+        await state_of(old).backend.aio.limits.store("a")  # As an old producer does when it starts.
         await pass_rounds(old)
         assert (await old.ajobs("a").get_limits()).concurrency == 9
     await wait_for_concurrency(old, 5)

@@ -14,6 +14,7 @@ from dataclasses import replace
 import pytest
 
 from echomq import EchoMQ, Rate, RateLimited, Task, Worker, WorkerOptions
+from echomq.app import state_of
 from echomq.engine.worker.execution.invoke import Invoker
 from echomq.engine.worker.execution.prepare import JobPreparer
 from echomq.engine.worker.job import ActiveJob
@@ -216,7 +217,7 @@ async def test_worker_without_a_declaration_keeps_the_limits_and_warns(
 ) -> None:
     async with EchoMQ(server.url) as previous:
         previous.limits(queue, rate="5/s")
-        await previous.backend.aio.limits.store(queue)
+        await state_of(previous).backend.aio.limits.store(queue)
     define(app, queue, str)
     with caplog.at_level(logging.WARNING, "echomq"):
         async with running_worker(Worker(app, queue, options=without_polling())):

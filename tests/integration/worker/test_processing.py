@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from echomq import Backoff, Context, EchoMQ, Worker
+from echomq.app import state_of
 from echomq.protocol import Failed, Finished
 from echomq.protocol.queries.records import StoredJob
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
@@ -167,7 +168,7 @@ async def test_progress_and_logs_are_stored_on_job(app: EchoMQ, queue: str, kind
             assert isinstance(stored, StoredJob)
             assert stored.progress == b'{"fraction":0.5}'
             proceed.set()
-        assert (await app.backend.aio.stored_output(queue, job_id)).log_lines() == ["half"]
+        assert (await state_of(app).backend.aio.stored_output(queue, job_id)).log_lines() == ["half"]
     finally:
         proceed.set()
 

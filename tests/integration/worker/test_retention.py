@@ -12,6 +12,7 @@ import pytest
 
 from echomq import Context, EchoMQ, Fail, Limit, Unique, Worker, WorkerOptions
 from echomq._utils.errors import OutOfMemoryError
+from echomq.app import state_of
 from echomq.history.budget import ServerMemory, plan_for_budget
 from echomq.history.retention_aio import AsyncRetention
 from echomq.protocol import Finished, Gone
@@ -177,8 +178,8 @@ def test_freeing_keeps_what_unfinished_jobs_depend_on() -> None:
         holder, dead, waiting = ordered.enqueue("a", fails=True), plain.enqueue("a", fails=True), parent.enqueue()
         workflow = plain.node("b").enqueue()
         test.drain(raise_errors=False)
-        app.session.sync.run(
-            record_series(app.jobs("default").keys, {"t": b"2 1"}, at_ms=app.backend.sessions.now_ms())
+        state_of(app).session.sync.run(
+            record_series(app.jobs("default").keys, {"t": b"2 1"}, at_ms=state_of(app).backend.sessions.now_ms())
         )
         before = app.inspector().memory("default").sizes
         for kind in RETAINED_KINDS:

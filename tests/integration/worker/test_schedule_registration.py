@@ -6,6 +6,7 @@ import logging
 import pytest
 
 from echomq import Context, EchoMQ, Every, Worker, WorkerOptions
+from echomq.app import state_of
 from echomq.errors import InvalidArgumentsError
 from echomq.protocol import NewSchedule
 from echomq.protocol.keys import QueueKeys
@@ -192,7 +193,7 @@ async def test_corrupt_schedule_does_not_block_registration_of_others(
 async def test_invalid_schedule_arguments_prevent_startup(app: EchoMQ, queue: str) -> None:
     register_tidy_task(app, queue)
     app.every(3600)(app.registry.get("tidy"))
-    (declared,) = app.periodic_registry
+    (declared,) = state_of(app).periodic_registry
     declared.options["args"] = (7,)
     with pytest.raises(InvalidArgumentsError):
         await Worker(app, queue).arun()

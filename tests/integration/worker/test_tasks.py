@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from echomq import Context, EchoMQ, JobFailedError, Snooze
+from echomq.app import state_of
 from echomq.engine.worker import cancellation
 from echomq.engine.worker.attempt.outcome import MAX_UNKNOWN_TASK_ATTEMPTS
 from echomq.errors import ServerError
@@ -166,7 +167,7 @@ async def test_cancellation_falls_back_to_polling_without_pubsub(
     async def deny(_key: bytes) -> Any:
         raise ServerError("NOPERM No permissions to access a channel", operation="subscribe")
 
-    monkeypatch.setattr(app.session, "create_pubsub", deny)
+    monkeypatch.setattr(state_of(app).session, "create_pubsub", deny)
     monkeypatch.setattr(cancellation, "_POLL_INTERVAL_MS", 10)
     async with running_worker(worker):
         job_id = await enqueue(app, queue, samples.async_task, "wait")

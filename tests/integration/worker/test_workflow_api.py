@@ -9,6 +9,7 @@ from uuid import UUID
 import pytest
 
 from echomq import Context, EchoMQ, EnqueueRequest, Fail, Middleware, ResultTimeoutError, Task, Worker
+from echomq.app import state_of
 from echomq.cli.permissions import Role, acl_rules
 from echomq.errors import PayloadTooLargeError
 from echomq.workflows import NodeFailure, NodeState, Workflow, WorkflowFailedError, WorkflowState, chain, group
@@ -220,7 +221,7 @@ async def test_default_retention_depends_on_whether_a_node_failed(shop: Shop, br
     info = await workflows.get(handle.workflow_id)
     assert info is not None
     key = workflows.keys.base + b"workflows:due"
-    due_ms = await shop.app.session.aio.command("ZSCORE", key, str(handle.workflow_id), key=key)
+    due_ms = await state_of(shop.app).session.aio.command("ZSCORE", key, str(handle.workflow_id), key=key)
     assert isinstance(due_ms, bytes | float)
     assert float(due_ms) - hours * 3_600_000 == info.finished_at_ms
 

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from echomq import Context, EchoMQ, Fail, JobState, Task, Worker
+from echomq.app import state_of
 from echomq.errors import WorkflowFailedError
 from echomq.protocol import Children, FlowJob, StoredState, Taken
 from echomq.protocol.workflows.records import WorkflowState
@@ -45,11 +46,11 @@ async def test_idle_worker_pumps_an_outbox_that_nobody_else_does(
     outbox = app.ajobs(queue).keys.flow_outbox
 
     async def is_empty() -> bool:
-        return await app.session.aio.command("EXISTS", outbox, key=outbox) == 0
+        return await state_of(app).session.aio.command("EXISTS", outbox, key=outbox) == 0
 
     async with running_worker(Worker(app, queue, options=fast_options(poll_interval=600))):
         for _ in range(3):  # The pumps at startup may deliver the first ones.
-            await app.session.aio.command("RPUSH", outbox, "malformed", key=outbox)
+            await state_of(app).session.aio.command("RPUSH", outbox, "malformed", key=outbox)
             await eventually(is_empty)
 
 

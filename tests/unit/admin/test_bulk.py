@@ -7,6 +7,7 @@ import pytest
 
 from echomq import EchoMQ, JobId, Task
 from echomq.admin.bulk.selection import BulkPhase, BulkProgress
+from echomq.app import state_of
 from echomq.errors import OutcomeUnknownError, ResultNotFoundError, ValidationError
 from echomq.protocol import StoredState, Taken
 from echomq.protocol.call import Call
@@ -239,7 +240,9 @@ def test_interrupted_move_of_a_failed_job_outlasts_cleanup(memory: MemoryApp, ap
 
     job, jobs = fail.enqueue(), app.jobs("mail")
     memory.drain(raise_errors=False)
-    app.session.sync.run(begin_move(jobs.keys, job.job_id, StoredState.DEAD, (app.jobs("slow").keys, jobs.mint())))
+    state_of(app).session.sync.run(
+        begin_move(jobs.keys, job.job_id, StoredState.DEAD, (app.jobs("slow").keys, jobs.mint()))
+    )
     jobs.free_memory("dead")
     assert app.bulk().retry("queue:mail").skipped == app.bulk().remove("queue:mail").skipped == {"locked": 1}
     app.bulk().move("queue:mail state:pending", to="wide")

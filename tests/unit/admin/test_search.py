@@ -9,6 +9,7 @@ import pytest
 
 from echomq import Context, EchoMQ, JobFilter, Retry, Snooze
 from echomq._utils.redaction import REDACTED, Redactor
+from echomq.app import state_of
 from echomq.protocol import Taken
 from echomq.protocol.search.calls import count_scheduled
 from echomq.testing import MemoryApp, memory_app
@@ -108,7 +109,10 @@ def test_retrying_jobs_are_counted_exactly_and_then_sampled(app: EchoMQ) -> None
     task.options(delay=3600).enqueue_many([()] * 1100)
     assert inspector.count_scheduled("mail").retrying == 1003
     assert inspector.count_scheduled("mail", max_exact=0).retrying == pytest.approx(1003, abs=25)
-    assert app.backend.sessions.current.sync.run(count_scheduled(app.jobs("mail").keys, start=3000)).retrying == 0
+    assert (
+        state_of(app).backend.sessions.current.sync.run(count_scheduled(app.jobs("mail").keys, start=3000)).retrying
+        == 0
+    )
 
 
 def test_retrying_and_dead_jobs_are_grouped_apart_and_filtered_by_attempts(app: EchoMQ) -> None:

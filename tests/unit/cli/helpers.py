@@ -50,6 +50,7 @@ class FakeApp:
         self.denied: set[str] = set()
         clients = SimpleNamespace(references=SyncReferenceChecker(self, None, dict), stored_output=self._stored_output)
         self.backend = SimpleNamespace(sync=clients)
+        self._state = self
 
     def _stored_output(self, queue: str, job_id: JobId) -> StoredOutput:
         return read_stored_output(self, self.jobs(queue), job_id)

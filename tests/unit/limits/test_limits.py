@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, Rate
+from echomq.app import state_of
 from echomq.errors import InvalidNameError, InvalidOptionError
 
 
@@ -50,7 +51,7 @@ def test_invalid_declaration_is_not_kept(options: dict[str, Any]) -> None:
     app = EchoMQ(shards={"mail": 4})
     with pytest.raises((InvalidOptionError, InvalidNameError)):
         app.limits("mail", **options)
-    assert not app.declared_limits
+    assert not state_of(app).declared_limits
 
 
 def test_queue_can_only_be_declared_again_with_the_same_limits() -> None:
@@ -59,7 +60,7 @@ def test_queue_can_only_be_declared_again_with_the_same_limits() -> None:
     app.limits("mail", rate=Rate(30, per=60), lanes={"42": {"rate": "unlimited"}})
     with pytest.raises(InvalidOptionError):
         app.limits("mail", concurrency=5)
-    assert app.declared_limits["mail"].queue == {"rate": Rate(30, per=60)}
+    assert state_of(app).declared_limits["mail"].queue == {"rate": Rate(30, per=60)}
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from echomq import EchoMQ
+from echomq.app import state_of
 from echomq.errors import InvalidArgumentsError, InvalidNameError, InvalidOptionError, InvalidTaskError
 from echomq.protocol.timing import Cron, DstFoldPolicy, DstGapPolicy, Every, MisfirePolicy
 from echomq.schedules.decorators import build_schedule, build_trigger
@@ -27,7 +28,7 @@ def test_cron_decorator_declares_a_schedule(app: EchoMQ) -> None:
     async def nightly(ctx: Context) -> None: ...
 
     assert isinstance(nightly, Task)
-    (periodic,) = app.periodic_registry.for_queue("mail")
+    (periodic,) = state_of(app).periodic_registry.for_queue("mail")
     schedule = periodic.to_schedule()
     assert (schedule.name, schedule.trigger) == ("nightly", Cron("30 2 * * *", "Europe/Berlin"))
     assert (schedule.lane, schedule.max_attempts, schedule.misfire, schedule.overlaps) == (
@@ -38,14 +39,14 @@ def test_cron_decorator_declares_a_schedule(app: EchoMQ) -> None:
     )
     assert schedule.source == __name__
     assert msgspec.json.decode(schedule.payload) == {"task": "nightly", "args": {}}
-    assert app.periodic_registry.for_queue("default") == []
+    assert state_of(app).periodic_registry.for_queue("default") == []
 
 
 def test_cron_defaults_to_utc(app: EchoMQ) -> None:
     @app.cron("30 2 * * *")
     def nightly() -> None: ...
 
-    assert [periodic.trigger for periodic in app.periodic_registry] == [Cron("30 2 * * *", "UTC")]
+    assert [periodic.trigger for periodic in state_of(app).periodic_registry] == [Cron("30 2 * * *", "UTC")]
     assert build_trigger(cron="30 2 * * *") == Cron("30 2 * * *", "UTC")
 
 
@@ -55,7 +56,7 @@ def test_task_can_have_multiple_schedules(app: EchoMQ) -> None:
     @app.task(lane="plain")
     def report(region: str) -> None: ...
 
-    schedules = {periodic.name: periodic.to_schedule() for periodic in app.periodic_registry}
+    schedules = {periodic.name: periodic.to_schedule() for periodic in state_of(app).periodic_registry}
     assert schedules["eu"].trigger == Every.from_ms(3_600_000, 60_000)
     assert schedules["us"].trigger == Every.from_ms(90_000)
     assert (schedules["eu"].lane, schedules["us"].lane) == ("acme", "plain")
@@ -83,7 +84,10 @@ def test_queue_defaults_to_the_application_queue() -> None:
         "count": "shop",
         "welcome": "mail",
     }
-    assert {periodic.name for periodic in app.periodic_registry.for_queue("shop")} == {f"{__name__}.tidy", "count"}
+    assert {periodic.name for periodic in state_of(app).periodic_registry.for_queue("shop")} == {
+        f"{__name__}.tidy",
+        "count",
+    }
     with pytest.raises(InvalidNameError):
         EchoMQ(queue="my shop")
 
@@ -98,7 +102,7 @@ def test_undecorated_function_becomes_a_task(app: EchoMQ) -> None:
     async def tidy() -> str:
         return "done"
 
-    (periodic,) = app.periodic_registry.for_queue("default")
+    (periodic,) = state_of(app).periodic_registry.for_queue("default")
     assert periodic.task is app.registry.get(f"{__name__}.tidy")
     assert isinstance(tidy, Task)
 
@@ -142,7 +146,7 @@ def test_validates_arguments_at_declaration(app: EchoMQ) -> None:
     for options in ({}, {"args": ("x",)}, {"kwargs": {"user": 7}}):
         with pytest.raises(InvalidArgumentsError, match=r"welcome: .*`args=` and `kwargs=`"):
             app.every(60, **options)(welcome)
-    assert len(app.periodic_registry) == 0
+    assert len(state_of(app).periodic_registry) == 0
 
 
 def test_schedule_names_must_be_valid_and_unique(app: EchoMQ) -> None:
@@ -155,7 +159,7 @@ def test_schedule_names_must_be_valid_and_unique(app: EchoMQ) -> None:
     with pytest.raises(InvalidTaskError, match="already has a schedule named tidy"):
         app.cron("@hourly")(tidy)
     app.cron("@hourly", name="tidy2")(tidy)
-    assert [periodic.name for periodic in app.periodic_registry] == ["tidy", "tidy2"]
+    assert [periodic.name for periodic in state_of(app).periodic_registry] == ["tidy", "tidy2"]
 
 
 def test_rejects_task_decorator_above_schedule(app: EchoMQ) -> None:
@@ -172,13 +176,13 @@ def test_check_reports_unsupported_type(app: EchoMQ) -> None:
     async def later(value: complex | None = None) -> None: ...
 
     with pytest.raises(InvalidTaskError):
-        app.periodic_registry.check()
+        state_of(app).periodic_registry.check()
 
 
 def test_annotation_can_refer_to_a_type_that_is_defined_after_the_schedule(app: EchoMQ) -> None:
     namespace: dict[str, Any] = {"app": app, "__name__": __name__}
     exec("@app.every(60, args=[1])\ndef report(days: 'Days') -> 'Days': ...\nDays = int", namespace)
-    app.periodic_registry.check()
+    state_of(app).periodic_registry.check()
     assert namespace["report"].definition.schema.signature.returns is int
     with pytest.raises(InvalidArgumentsError):
         namespace["report"].message("one")
@@ -255,4 +259,4 @@ def test_same_schedule_in_two_queues_is_rejected() -> None:
     with pytest.raises(InvalidTaskError):
         app.every(60)(tidy.options(queue="other"))
     app.every(60, name="other")(tidy.options(queue="other"))
-    assert [periodic.queue for periodic in app.periodic_registry] == ["default", "other"]
+    assert [periodic.queue for periodic in state_of(app).periodic_registry] == ["default", "other"]

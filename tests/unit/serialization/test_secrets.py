@@ -14,6 +14,7 @@ import pytest
 
 from echomq import BatchItem, Context, Depends, EchoMQ, JobId, Limit, Secret
 from echomq._utils.redaction import REDACTED, Redactor, SecretValues
+from echomq.app import state_of
 from echomq.errors import InvalidArgumentsError, InvalidOptionError, InvalidTaskError, ValidationError
 from echomq.serialization.envelope import decode_envelope
 from echomq.serialization.secrets import redactor_for
@@ -171,7 +172,7 @@ def test_worker_hides_the_secret_of_a_job_whose_producer_did_not_know_it() -> No
         failed, done = (jobs.enqueue(payload % (VALUE.encode(), fails)).job_id for fails in (b"true", b"false"))
         memory.drain(raise_errors=False)
         details = inspect(app, failed)
-        lines = app.backend.sync.stored_output(jobs.queue, failed).log_lines()
+        lines = state_of(app).backend.sync.stored_output(jobs.queue, failed).log_lines()
         stored = [details.record.error, details.status.progress, lines]
         assert [(REDACTED in repr(each), VALUE in repr(each)) for each in stored] == [(True, False)] * 3
         assert shown(inspect(app, done).record.payload or b"") == {"*": [REDACTED, False]}

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from echomq import Context, EchoMQ, Fail, Snooze
+from echomq.app import state_of
 from echomq.client import EventType
 from echomq.errors import ClosedError, InvalidOptionError
 from echomq.events.subscription import EventGap, Subscription
@@ -190,7 +191,7 @@ async def test_closing_ends_the_iteration(memory: MemoryApp) -> None:
     ("option", "variable", "expected"), [(None, "", False), (None, "1", True), (False, "1", False), (True, "0", True)]
 )
 def test_option_overrides_the_environment(option: bool | None, variable: str, expected: bool) -> None:
-    assert EchoMQ(events=option, environ={"ECHOMQ_EVENTS": variable}).publishes_events is expected
+    assert state_of(EchoMQ(events=option, environ={"ECHOMQ_EVENTS": variable})).publishes_events is expected
 
 
 def test_invalid_settings_are_rejected() -> None:

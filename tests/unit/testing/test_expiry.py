@@ -6,6 +6,7 @@ from datetime import timedelta
 import pytest
 
 from echomq import Context, EchoMQ, Fail
+from echomq.app import state_of
 from echomq.errors import ResultNotFoundError, WorkflowNotFoundError
 from echomq.protocol.output.calls import sweep_output
 from echomq.testing import MemoryApp, memory_app
@@ -42,7 +43,7 @@ def test_jobs_are_kept_until_expiry_is_enabled(test: MemoryApp) -> None:
     job, without_result = double.options(delay=60).enqueue(21), notify.enqueue()
     for _ in range(2):  # A worker's first sweep notices that the job has ended, and the next deletes its output.
         test.run_for(MONTH)
-        app.session.sync.run(sweep_output(app.jobs("default").keys))
+        state_of(app).session.sync.run(sweep_output(app.jobs("default").keys))
     assert job.result(0) == 42
     without_result.result(0)
     assert shown(job.output()) == ["doubling"]

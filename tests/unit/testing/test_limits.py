@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, Rate, RateLimited, Task
+from echomq.app import state_of
 from echomq.errors import InvalidOptionError, QueueFullError
 from echomq.testing import AttemptOutcome, MemoryApp, memory_app
 
@@ -27,9 +28,9 @@ def recorder(test: MemoryApp) -> tuple[Task[[str], None], list[tuple[str, int]]]
 
 def redeclare(app: EchoMQ, **limits: Any) -> None:
     """Act as a new deployment of the application."""
-    app._declared_limits.clear()
+    state_of(app).declared_limits.clear()
     app.limits("default", **limits)
-    app.backend.sync.limits.store("default")
+    state_of(app).backend.sync.limits.store("default")
 
 
 @pytest.mark.slow

@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from echomq import Context, EchoMQ, Every, JobFailedError, JobState, ResultTimeoutError, Retry
+from echomq.app import state_of
 from echomq.errors import InvalidOptionError, UsageError
 from echomq.protocol import Cancelled, Duplicate, Enqueued
 from echomq.protocol.call import Reply
@@ -140,7 +141,7 @@ def test_ids_and_server_time_follow_the_manual_clock(test: MemoryApp) -> None:
     assert handle.job_id.minted_at_ms == NOON.timestamp() * 1000
     test.clock.advance(timedelta(days=3))
     assert welcome.enqueue(1).job_id.minted_at_ms == (NOON + timedelta(days=3)).timestamp() * 1000
-    assert app.session.server_clock.now_ms() == test.clock.unix_ms()
+    assert state_of(app).session.server_clock.now_ms() == test.clock.unix_ms()
 
 
 def test_ids_stay_unique_when_sequence_overflows_on_frozen_clock(test: MemoryApp) -> None:
@@ -162,11 +163,11 @@ def test_close_is_ignored_under_test(test: MemoryApp) -> None:
 
 def test_original_session_is_restored() -> None:
     other_app = EchoMQ(NOWHERE)
-    node_lease = other_app.session.node_lease
+    node_lease = state_of(other_app).session.node_lease
     with memory_app(other_app):
         other_app.jobs("mail").mint()
-    assert other_app.session.node_lease is node_lease
-    assert other_app.session.server_clock.cached_ms() is None
+    assert state_of(other_app).session.node_lease is node_lease
+    assert state_of(other_app).session.server_clock.cached_ms() is None
 
 
 def test_creates_an_application_by_default() -> None:
@@ -183,7 +184,7 @@ def test_creates_an_application_by_default() -> None:
 
 async def test_long_polling_requires_a_server(test: MemoryApp) -> None:
     with pytest.raises(UsageError, match="drain"):
-        await test.app.session.create_long_poll(test.app.ajobs("mail").keys)
+        await state_of(test.app).session.create_long_poll(test.app.ajobs("mail").keys)
 
 
 def test_stores_progress_logs_and_checkpoints(test: MemoryApp) -> None:

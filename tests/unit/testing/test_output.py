@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from echomq import Context, EchoMQ, Fail, JobHandle, JobId, Middleware, Retry
+from echomq.app import state_of
 from echomq.errors import InvalidOptionError, PayloadTooLargeError, ValidationError
 from echomq.output.chunks import Chunk
 from echomq.output.owners import OutputOwners
@@ -249,7 +250,7 @@ def test_reader_is_told_of_lost_output(test: MemoryApp, loss: str) -> None:
         assert shown(job.output()) == ["a"]
         if loss == "expired":
             test.clock.advance(seconds)
-            test.app.session.sync.run(sweep_output(jobs.keys))
+            state_of(test.app).session.sync.run(sweep_output(jobs.keys))
     if loss == "dropped":
         jobs.free_memory("output")
     assert shown(job.output()) == [...]

@@ -27,7 +27,7 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq.admin.inspection.health import describe_loss
 from echomq.admin.workers.activity import OutboxStatus, ReportedJob, WorkerReport
 from echomq.admin.workers.control import DesiredState, ReportedControl
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.engine.session.session import Session
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.log import LOG
@@ -253,7 +253,7 @@ class MarkWriter(Reporter):
     """Marks the start of a new release, and notices if the server comes back empty or with older data."""
 
     def __init__(self, app: EchoMQ, options: WorkerOptions) -> None:
-        super().__init__("marks", app.session, options)
+        super().__init__("marks", state_of(app).session, options)
         self._app = app
         self._unmarked_release = options.release
         self._seen_ms = self._intervals_to_skip = 0

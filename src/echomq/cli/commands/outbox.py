@@ -8,6 +8,7 @@ import typer
 
 from echomq._utils.redaction import redact
 from echomq._utils.text import pluralize
+from echomq.app import state_of
 from echomq.cli.base import command, command_group
 from echomq.cli.exit_codes import CommandError, ExitCode
 from echomq.cli.options import JsonOption, LimitOption, YesOption
@@ -99,7 +100,7 @@ def _count_failed(relays: list[Relay], job_ids: list[str]) -> int:
 def _open_relays(target: str) -> Iterator[list[Relay]]:
     with ExitStack() as stack:
         app = stack.enter_context(closing(load_app(target)))
-        if not (relays := [stack.enter_context(closing(relay)) for relay in app.backend.create_relays()]):
+        if not (relays := [stack.enter_context(closing(relay)) for relay in state_of(app).backend.create_relays()]):
             raise CommandError(f"{target} has no transactional outbox", ExitCode.USAGE)
         try:
             yield relays

@@ -9,7 +9,7 @@ import typer
 
 from echomq._utils.redaction import Redactor
 from echomq._utils.validation import parse_duration_ms
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.cli.base import command, command_group, suggest_idempotent_retry
 from echomq.cli.exit_codes import CommandError
 from echomq.cli.job_data import payload_fields
@@ -224,7 +224,7 @@ def add(
         open_app(url, namespace, adds_jobs=True) as app,
         app.audit_log().action("add_schedule", queue=queue, name=name),
     ):
-        app.backend.sync.references.check_payload(schedule.payload, queue)
+        state_of(app).backend.sync.references.check_payload(schedule.payload, queue)
         (verdict,) = app.schedules(queue).register_many([schedule])
     next_at = format_timestamp(verdict.next_at_ms)
     print_record({"queue": queue, "schedule": name, "status": str(verdict.change), "next_at": next_at}, json=json)

@@ -14,7 +14,7 @@ from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
 from echomq.admin.workers.activity import WorkerInfo
 from echomq.admin.workers.control import ControlOutcome, StackDump, describe_outcomes
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.cli.base import command, command_group
 from echomq.cli.exit_codes import CommandError, ExitCode
 from echomq.cli.lookup import open_app
@@ -270,7 +270,7 @@ def worker_fields(worker: WorkerInfo) -> Record:
 
 def server_time(app: EchoMQ) -> datetime:
     """Return the time on the server's clock."""
-    return datetime.fromtimestamp(app.backend.sessions.now_ms() / 1000, UTC)
+    return datetime.fromtimestamp(state_of(app).backend.sessions.now_ms() / 1000, UTC)
 
 
 def format_age(moment: datetime, now: datetime) -> str:

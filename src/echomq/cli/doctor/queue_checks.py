@@ -7,7 +7,7 @@ from typing import Final
 
 from echomq._utils.text import ellipsize, format_bytes, format_rough_duration, pluralize
 from echomq.admin.inspection.health import MAX_OUTBOX_LAG_S, group_findings
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.cli.doctor.snapshot import Finding, Level, Permission, note, ok, problem
 from echomq.connector.address import Address
 from echomq.history.budget import WARNING_SHARE, ServerMemory
@@ -66,7 +66,7 @@ def check_lane_counts(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
 
 def check_retention(app: EchoMQ, queue: str | None, findings: Sequence[Finding]) -> Iterator[Finding]:
     """Report results, workflows or dead jobs that take so much memory that they may be dropped early."""
-    inspector, connections = app.inspector(), app.session.sync
+    inspector, connections = app.inspector(), state_of(app).session.sync
     by_server = defaultdict[Address, defaultdict[str, list[QueueMemory]]](lambda: defaultdict(list))
     for name in inspector.queues() if queue is None else [queue]:
         for keys in inspector.layout(name).shards:
@@ -132,7 +132,7 @@ def _check_unrelayed_outbox(app: EchoMQ) -> Iterator[Finding]:
 
 def check_schedules(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
     """Report the schedules from code that no live worker declares, in one queue or in every registered queue."""
-    now_ms = app.backend.sessions.now_ms()
+    now_ms = state_of(app).backend.sessions.now_ms()
     for name in app.inspector().queues() if queue is None else [queue]:
         schedules = islice(app.schedules(name).list_all(), _MAX_SCHEDULES)
         if names := sorted(schedule.name for schedule in schedules if schedule.state(now_ms) == "undeclared"):

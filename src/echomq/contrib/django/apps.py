@@ -6,6 +6,7 @@ from django.apps import AppConfig, apps
 from django.core import checks
 from django.utils.module_loading import import_string, module_has_submodule
 
+from echomq.app import state_of
 from echomq.contrib.django.conf import APP_NAME, get_app, get_settings
 from echomq.errors import ValidationError
 
@@ -27,7 +28,7 @@ class EchoMQConfig(AppConfig):
         app.discover(*config["IMPORTS"], module=None)
         # Django calls `ready` again when a test overrides INSTALLED_APPS.
         for middleware_class in map(import_string, config["MIDDLEWARE"]):
-            if middleware_class not in map(type, app.middleware):
+            if middleware_class not in map(type, state_of(app).middleware):
                 app.add_middleware(middleware_class())
         checks.register(_check_tasks, "echomq")
         checks.register(_check_server, "echomq", deploy=True)
@@ -36,9 +37,9 @@ class EchoMQConfig(AppConfig):
 def _check_tasks(**_: object) -> Iterator[checks.CheckMessage]:
     app = get_app()
     errors = list(app.registry.find_errors())
-    for periodic in app.periodic_registry:
+    for periodic in state_of(app).periodic_registry:
         try:
-            app.periodic_registry.validate(periodic)
+            state_of(app).periodic_registry.validate(periodic)
         except ValidationError as error:
             errors.append(error)
     for message in dict.fromkeys(map(str, errors)):  # A schedule repeats the error of its task.
@@ -46,7 +47,7 @@ def _check_tasks(**_: object) -> Iterator[checks.CheckMessage]:
 
 
 def _check_server(**_: object) -> Iterator[checks.CheckMessage]:
-    if get_app().session.address.url is None:
+    if state_of(get_app()).session.address.url is None:
         yield checks.Warning(
             "echomq uses its embedded server, which other machines and containers cannot reach.",
             hint='Set the ECHOMQ_URL environment variable or ECHOMQ["URL"].',

@@ -24,6 +24,7 @@ from django.utils import timezone
 
 from echomq._utils.errors import InvalidIdError
 from echomq._utils.introspection import get_signature
+from echomq.app import state_of
 from echomq.contrib.django.conf import APP_NAME, get_app
 from echomq.engine.tasks.middleware import EnqueueRequest
 from echomq.engine.tasks.states import JobState
@@ -136,7 +137,7 @@ def prepare_worker() -> None:
 
 def _find_unsent(job_id: JobId) -> JobRecord | None:
     """Describe a job whose send is waiting for a commit."""
-    entry = get_app().backend.deferred_jobs.find(job_id)
+    entry = state_of(get_app()).backend.deferred_jobs.find(job_id)
     if entry is None or entry.cancel_reason is not None:
         return None
     return JobRecord(

@@ -12,7 +12,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
 from echomq._utils.text import did_you_mean
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.connector.options import ConnectionOptions, Durability
 from echomq.contrib.django.db import DatabaseMiddleware
 from echomq.contrib.django.i18n import LocaleMiddleware
@@ -73,7 +73,7 @@ def get_app() -> EchoMQ:
         app = EchoMQ(**arguments)
     except (ValidationError, TypeError) as error:
         raise ImproperlyConfigured(f"Invalid ECHOMQ setting: {error}") from error
-    app.middleware.set_thread_adapter(sync_to_async)  # The ORM refuses to run on an event loop.
+    state_of(app).middleware.set_thread_adapter(sync_to_async)  # The ORM refuses to run on an event loop.
     # Added first, so that the project's own middleware can use the database.
     app.add_middleware(DatabaseMiddleware(app, on_commit=config["ENQUEUE_ON_COMMIT"], outbox=_outbox_aliases(config)))
     app.add_middleware(IsolationMiddleware(app))
@@ -95,6 +95,6 @@ def get_project_credentials() -> str | tuple[str, str]:
     """Call the project's credentials callback on behalf of an `echomq` command, which has not set up Django."""
     if not apps.ready:
         django.setup()
-    callback = get_app().session.sync.credentials
+    callback = state_of(get_app()).session.sync.credentials
     assert callback is not None
     return callback()

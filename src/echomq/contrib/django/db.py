@@ -16,7 +16,7 @@ from django.db.backends.signals import connection_created
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import shielded
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.contrib.django.isolation import is_under_test
 from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.middleware import Middleware
@@ -317,7 +317,7 @@ class _Outbox:
             commit()
         hooks = [hook for _, hook, *_ in connection.run_on_commit if isinstance(hook, _CommitCallback)]
         sends = [cast("DeferredSend", hook.function) for hook in hooks if hook.function is not None]
-        if sends and (producer := self._app.backend.get_outbox()) is not None:
+        if sends and (producer := state_of(self._app).backend.get_outbox()) is not None:
             try:
                 producer.store(sends, partial(_execute, connection))
             except BaseException:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Session, scoped_session
 
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.contrib.sqlalchemy.outbox import RelayDatabase
 from echomq.contrib.sqlalchemy.transactions import (
     Binding,
@@ -58,11 +58,11 @@ def install(app: EchoMQ, engine: "Engine | AsyncEngine", *, outbox: bool = False
         raise InvalidOptionError("engine", engine, "the result of `create_engine` or `create_async_engine`")
     if not isinstance(outbox, bool):
         raise InvalidOptionError("outbox", outbox, "True or False")
-    middleware = next((item for item in app.middleware if isinstance(item, _SessionMiddleware)), None)
+    middleware = next((item for item in state_of(app).middleware if isinstance(item, _SessionMiddleware)), None)
     if middleware is None:
         app.add_middleware(middleware := _SessionMiddleware())
     middleware.bindings[sync_engine] = Binding(app, sync_engine, outbox)
-    app.middleware.find_outbox_databases()
+    state_of(app).middleware.find_outbox_databases()
     follow(sync_engine)
 
 
@@ -134,7 +134,7 @@ class _SessionMiddleware(Middleware, TransactionSource):
 
     def _counts(self, tracked: Tracked) -> bool:
         """Return whether the application would regard a transaction as open."""
-        is_under_test = any(binding.app.backend.sessions.is_overridden for binding in self.bindings.values())
+        is_under_test = any(state_of(binding.app).backend.sessions.is_overridden for binding in self.bindings.values())
         return not (tracked.is_reload or (is_under_test and tracked.is_fixture))
 
 

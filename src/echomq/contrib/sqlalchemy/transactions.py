@@ -22,7 +22,7 @@ from sqlalchemy.util import await_only
 
 from echomq._utils.event_loop import run_in_thread, running_task
 from echomq._utils.interrupts import shielded
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.contrib.sqlalchemy.outbox import execute
 from echomq.transactions.selection import is_write
 
@@ -141,7 +141,7 @@ class Tracked(ABC):
         """Insert the rows of the outbox. The transaction is about to commit."""
         sends, self._stored = self.sends[self._stored :], len(self.sends)
         for binding in dict.fromkeys(send.binding for send in sends):
-            if binding.has_outbox and (producer := binding.app.backend.get_outbox()) is not None:
+            if binding.has_outbox and (producer := state_of(binding.app).backend.get_outbox()) is not None:
                 functions = [send.function for send in sends if send.binding == binding]
                 producer.store(functions, partial(execute, self._connect(binding)))
 
@@ -302,7 +302,7 @@ class _OfSession(Tracked):
         """Leave the calls, whose rows are stored, to the connection's own transaction. That of a test never commits."""
         bind = self._session.bind
         outer = _by_connection.get(bind) if isinstance(bind, Connection) else None
-        if outer is not None and self.sends and not self.sends[0].binding.app.backend.sessions.is_overridden:
+        if outer is not None and self.sends and not state_of(self.sends[0].binding.app).backend.sessions.is_overridden:
             outer.sends += [send._replace(binding=send.binding._replace(has_outbox=False)) for send in self.sends]
             self.sends = []
 

@@ -13,6 +13,7 @@ from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
 from echomq.admin.inspection.queues import JobDetails
+from echomq.app import state_of
 from echomq.client import AsyncJobs
 from echomq.dashboard.formatting import split_error
 from echomq.dashboard.job_data import format_value, job_data, output_data
@@ -71,10 +72,13 @@ async def _job_page(request: Request) -> Response:
     log_start = int_param(params, "log", minimum=0, maximum=_MAX_LOG_START)
     details = await _find(request, request.path_params["job_id"], text_param(params, "queue"))
     try:
-        output, output_error = await app.backend.aio.stored_output(details.record.queue, details.record.job_id), None
+        output, output_error = (
+            await state_of(app).backend.aio.stored_output(details.record.queue, details.record.job_id),
+            None,
+        )
     except ServerError as error:
         output, output_error = StoredOutput(), str(error)
-    now = from_unix_ms(await app.backend.sessions.anow_ms())
+    now = from_unix_ms(await state_of(app).backend.sessions.anow_ms())
     # Decoding and redacting a large job takes too long for the event loop.
     return await run_in_threadpool(_render_job, request, details, output, log_start, now=now, output_error=output_error)
 
@@ -164,7 +168,7 @@ async def _delete_job(request: Request, form: FormData) -> ActionResult:
     """Delete a dead job. One that was retried since its page was shown is kept."""
     jobs, job_id = _target(request, form)
     call = remove_in_state((await jobs.locate(job_id)).keys, job_id, StoredState.DEAD)
-    verdict = await get_app(request).backend.aio.runner.run(call)
+    verdict = await state_of(get_app(request)).backend.aio.runner.run(call)
     if isinstance(verdict, Removed):
         return _changed(request, jobs, f"Deleted job {job_id}.", state="dead")
     return _no_effect(request, jobs, verdict)

@@ -10,7 +10,7 @@ from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
 from echomq.admin.inspection.health import assess_schedule
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.client import AsyncSchedules
 from echomq.dashboard.registry import tolerate_outage
 from echomq.dashboard.web import ActionResult, action, get_app, paginate, read_each, render, text_param, url
@@ -48,7 +48,7 @@ async def _schedules(request: Request) -> Response:
 
     pages, unreachable = await read_each(names, read_page)
     celery = None if queue or "page" in params else await tolerate_outage(request, _read_celery_entries(app))
-    now_ms = await app.backend.sessions.anow_ms()
+    now_ms = await state_of(app).backend.sessions.anow_ms()
     return render(
         request,
         "schedules.html",

@@ -12,6 +12,7 @@ from starlette.routing import Route
 from echomq._utils.clock import from_unix_ms
 from echomq.admin.search.filters import JobFilter
 from echomq.admin.search.results import ErrorGroup
+from echomq.app import state_of
 from echomq.dashboard.listing import read_errors, read_jobs
 from echomq.dashboard.web import get_app, paginate, read_each, render, text_param, url
 from echomq.errors import ValidationError
@@ -89,7 +90,7 @@ async def _render(request: Request, template: str, text: str, wanted: JobFilter,
     return render(
         request,
         template,
-        now=from_unix_ms(await get_app(request).backend.sessions.anow_ms()),
+        now=from_unix_ms(await state_of(get_app(request)).backend.sessions.anow_ms()),
         live="stopped" not in request.query_params,
         text=text,
         filter=wanted,

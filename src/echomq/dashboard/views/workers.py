@@ -12,6 +12,7 @@ from starlette.routing import Route
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.validation import MAX_CONCURRENCY
 from echomq.admin.workers.control import ControlOutcome, describe_outcomes
+from echomq.app import state_of
 from echomq.client import AsyncWorkers
 from echomq.dashboard.web import ActionResult, action, get_app, int_param, paginate, render, text_param, url
 
@@ -30,7 +31,7 @@ async def _workers(request: Request) -> Response:
     return render(
         request,
         "workers.html",
-        now=from_unix_ms(await app.backend.sessions.anow_ms()),
+        now=from_unix_ms(await state_of(app).backend.sessions.anow_ms()),
         queue=queue,
         queues=await inspector.queues(),
         all_workers=all_workers,
@@ -48,7 +49,7 @@ async def _worker(request: Request) -> Response:
     return render(
         request,
         "worker.html",
-        now=from_unix_ms(await app.backend.sessions.anow_ms()),
+        now=from_unix_ms(await state_of(app).backend.sessions.anow_ms()),
         worker=worker,
         dump=dump and dump.redacted(request.state.redact),
         max_concurrency=MAX_CONCURRENCY,

@@ -10,6 +10,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
+from echomq.app import state_of
 from echomq.dashboard.formatting import split_error
 from echomq.dashboard.graph import draw
 from echomq.dashboard.web import (
@@ -51,7 +52,7 @@ async def _workflows(request: Request) -> Response:
     return render(
         request,
         "workflows.html",
-        now=from_unix_ms(await app.backend.sessions.anow_ms()),
+        now=from_unix_ms(await state_of(app).backend.sessions.anow_ms()),
         queue=queue,
         queues=queues,
         is_partial=queue is None and len(queues) > _MAX_QUEUES,
@@ -79,7 +80,7 @@ async def _workflow(request: Request) -> Response:
     return render(
         request,
         "workflow.html",
-        now=from_unix_ms(await app.backend.sessions.anow_ms()),
+        now=from_unix_ms(await state_of(app).backend.sessions.anow_ms()),
         workflow=WorkflowStatus.from_info(info),
         cancel_reason=info.cancel_reason,
         failed=failed[0] if failed else None,

@@ -24,7 +24,7 @@ from typing import Final
 
 from echomq._utils.clock import Clock
 from echomq._utils.event_loop import wait_for_any
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.worker.ack.acker import Acker, AckRecorder, PendingAck
 from echomq.engine.worker.ack.delay import AckDelay
@@ -136,8 +136,8 @@ class QueueConsumer:
         recorder = AckRecorder(
             name, queue.active, stats, self, clock=clock, report=self._report, events=events, metrics=metrics
         )
-        history = HistoryWriter(app.history_options, clock, app.registry.keyring, options.release)
-        delay = AckDelay(app.session, jobs.keys, queue.fetch, clock)
+        history = HistoryWriter(state_of(app).history_options, clock, app.registry.keyring, options.release)
+        delay = AckDelay(state_of(app).session, jobs.keys, queue.fetch, clock)
         self._acker = Acker(jobs.consumer, recorder, options, self, history=history, clock=clock, rng=rng, delay=delay)
         self.run_queue = RunQueue(
             resources, queue, self._acker, slots, clock=clock, tasks=tasks, job_limit=job_limit, events=events
@@ -150,7 +150,7 @@ class QueueConsumer:
         self._features: list[Feature] = [
             WorkflowPump(queue.workflows(name, shard), queue.fetch, context, leadership, options.poll_interval_ms),
             gates,
-            Cleanup(jobs, app.session, options, stats, context=context, leadership=leadership),
+            Cleanup(jobs, state_of(app).session, options, stats, context=context, leadership=leadership),
         ]
         if (notices := NoticeReader(queue, executor.hooks)).is_enabled:
             self._features.append(NoticeService(notices, queue.fetch, context, leadership, options.poll_interval_ms))
@@ -163,7 +163,7 @@ class QueueConsumer:
         )
         self._maintenance = Maintenance(
             jobs,
-            app.session,
+            state_of(app).session,
             options,
             stats,
             context=context,
@@ -172,7 +172,7 @@ class QueueConsumer:
             recovery=RecoveryWindow(
                 options.lease_ms,
                 clock,
-                is_enabled=lambda: failover_grace_ms(options, app.session) > 0,
+                is_enabled=lambda: failover_grace_ms(options, state_of(app).session) > 0,
                 opens_at_start=job_limit is None,  # Workers that never outlive the window would never reap.
             ),
             scheduler=scheduler,
@@ -186,11 +186,11 @@ class QueueConsumer:
             self._maintenance,
             self.run_queue,
             status=queue.fetch,
-            session=app.session,
+            session=state_of(app).session,
             clock=clock,
             rng=rng,
             outage=outage,
-            limits=app.backend.aio.limits if name in app.declared_limits else None,
+            limits=state_of(app).backend.aio.limits if name in state_of(app).declared_limits else None,
             wakeups=wakeups,
         )
         queue.gates.watch(gates.opener.trigger, self._fetcher.job_scheduled)
@@ -227,7 +227,7 @@ class QueueConsumer:
         for service in services:
             service.start()
         if (keys := self.queue.jobs.keys).shard == 0:
-            shard_count = self._app.shard_count(keys.queue)
+            shard_count = state_of(self._app).shard_count(keys.queue)
             LOG.info(
                 "Worker started on queue %s (using %s, total concurrency %d%s)%s",
                 keys.queue,
@@ -382,7 +382,7 @@ class QueueConsumer:
                 self._report.record("abandoned", job.job_id)
         if members and not active.is_supervised:
             active.discard(members)
-            keys, connector = self.queue.jobs.keys, self._app.session.create_async_connector()
+            keys, connector = self.queue.jobs.keys, state_of(self._app).session.create_async_connector()
             LeaseKeeper(jobs, keys, connector, lease_ms=self._options.lease_ms, clock=self._clock).start()
 
     async def _wait_for_running_jobs(self, timeout_ms: int) -> None:

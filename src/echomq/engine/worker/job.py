@@ -16,7 +16,7 @@ import msgspec
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import Interrupt
 from echomq._utils.redaction import NO_SECRETS, SecretValues
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.batch import BatchItem
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.registry import TaskRequest
@@ -552,9 +552,19 @@ class QueueResources:
         sync_jobs = cache(lambda: app.jobs(queue).shard(shard))
         jobs, fetch = app.ajobs(queue).shard(shard), FetchStatus()
         gates = GateKeeper(jobs.consumer, fetch, app.registry)
-        output = OutputChannel(jobs.keys, lambda: app.backend.aio.runner, lambda: app.backend.sync.runner)
+        output = OutputChannel(
+            jobs.keys, lambda: state_of(app).backend.aio.runner, lambda: state_of(app).backend.sync.runner
+        )
         return cls(
-            jobs, sync_jobs, workflows, app.backend.workflow_backend, gates, output, active, fetch, app.registry.keyring
+            jobs,
+            sync_jobs,
+            workflows,
+            state_of(app).backend.workflow_backend,
+            gates,
+            output,
+            active,
+            fetch,
+            app.registry.keyring,
         )
 
 

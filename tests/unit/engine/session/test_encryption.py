@@ -10,6 +10,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
 from echomq import Context, EchoMQ, Retry, Snooze
 from echomq._utils.errors import MissingKeyError
+from echomq.app import state_of
 from echomq.engine.session.encryption import ENCRYPTED_ARGS
 from echomq.errors import InvalidOptionError
 from echomq.output.owners import OutputPosition
@@ -130,7 +131,7 @@ def test_output_needs_the_key() -> None:
         job = large.enqueue()
         testing.drain()
         assert [chunk.value for chunk in job.output()] == ["x" * 65_000]
-        stored = app.session.sync.run(read_output(app.jobs("default").keys, job.job_id))
+        stored = state_of(app).session.sync.run(read_output(app.jobs("default").keys, job.job_id))
         with pytest.raises(MissingKeyError):
             OutputPosition("0-0", app.registry.types).advance(stored)
 

@@ -10,6 +10,7 @@ import pytest
 
 import echomq
 from echomq import EchoMQ
+from echomq.app import state_of
 from echomq.errors import InvalidOptionError, InvalidTaskError
 from echomq.testing import MemoryApp, memory_app
 
@@ -59,16 +60,16 @@ def test_old_queue_and_aliases_are_forgotten(notebook: Notebook) -> None:
 def test_schedules_of_the_old_definition_are_replaced_or_removed(notebook: Notebook) -> None:
     notebook.run("@app.every(5)\n@app.every(6, name='extra')\ndef f(): ...")
     notebook.run("@app.every(7)\n@app.task(queue='b')\ndef f(): ...")
-    (periodic,) = notebook.app.periodic_registry
+    (periodic,) = state_of(notebook.app).periodic_registry
     assert (periodic.task, periodic.trigger) == (notebook.names["f"], echomq.Every(7))
 
     notebook.run("@app.task\ndef f(): ...")
-    assert list(notebook.app.periodic_registry) == []
+    assert list(state_of(notebook.app).periodic_registry) == []
 
 
 def test_schedule_from_another_cell_follows_the_task(notebook: Notebook) -> None:
     notebook.run("@app.task\ndef f(): ...", "app.every(5)(f)", "app.every(7)(f)", "@app.task(queue='b')\ndef f(): ...")
-    (periodic,) = notebook.app.periodic_registry
+    (periodic,) = state_of(notebook.app).periodic_registry
     assert (periodic.queue, periodic.trigger) == ("b", echomq.Every(7))
 
 
@@ -133,13 +134,13 @@ def test_reloading_a_module_replaces_all_of_its_declarations(tmp_path: Path, mon
     try:
         module = importlib.import_module("reloaded")
         app: EchoMQ = module.app
-        limits = app.declared_limits["default"]
+        limits = state_of(app).declared_limits["default"]
         (tmp_path / "reloaded.py").write_text(MODULE.format(number=22))
         importlib.reload(module)
 
-        assert (len(app.registry), len(app.periodic_registry), len(app.lifespans)) == (1, 1, 1)
-        assert [type(middleware) for middleware in app.middleware] == [module.Hooks]
-        assert app.declared_limits["default"] != limits
+        assert (len(app.registry), len(state_of(app).periodic_registry), len(state_of(app).lifespans)) == (1, 1, 1)
+        assert [type(middleware) for middleware in state_of(app).middleware] == [module.Hooks]
+        assert state_of(app).declared_limits["default"] != limits
         with memory_app(app) as memory:
             handle = module.origin.enqueue()
             memory.drain()

@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from echomq import BatchItem, Context, DiscardedJob, EchoMQ, EnqueueRequest, Fail, Middleware, Task
+from echomq.app import state_of
 from echomq.engine.worker.maintenance.notices import NoticeReader
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import (
@@ -333,14 +334,14 @@ async def test_ticks_are_held_again_after_an_outage_ends_the_subscription(
     test: MemoryApp, rows: Tracking, echo: Echo
 ) -> None:
     await test.app.aschedule("beat", echo.message("a"), every=100)
-    shards, hooks = await test.app.ajobs("default").shards(), Mock(middleware=test.app.middleware)
+    shards, hooks = await test.app.ajobs("default").shards(), Mock(middleware=state_of(test.app).middleware)
     readers = [NoticeReader(make_resources(shard), hooks) for shard in shards]
     for _ in range(2):
         test.clock.advance(100)
         for index, reader in enumerate(readers):
             scheduler = Scheduler(test.app.aschedules("default").shard(index), WorkerStats(), batch_size=10)
             await reader.fire(scheduler.step, lambda: None)
-    subscription = test.app.middleware.subscription
+    subscription = state_of(test.app).middleware.subscription
     notices = [await shard.consumer.run_on_only_shard(take_notices, subscription, limit=10) for shard in shards]
     assert sum(len(batch.ticks) for batch in notices) == 2
 
@@ -365,7 +366,7 @@ def test_tick_runs_after_the_hold_if_its_notice_is_lost(test: MemoryApp, rows: T
     test.app.schedule("beat", echo.message("a"), every=86_400)
     test.app.schedules("default").run_now("beat")
     for shard in test.app.jobs("default").shards():
-        shard.consumer.run_on_only_shard(take_notices, test.app.middleware.subscription, limit=10)
+        shard.consumer.run_on_only_shard(take_notices, state_of(test.app).middleware.subscription, limit=10)
     assert not test.drain()
     test.clock.advance(30)
     assert len(test.drain()) == 1

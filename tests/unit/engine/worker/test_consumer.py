@@ -123,7 +123,7 @@ class FakeApp:
     def backend(self) -> SimpleNamespace:
         return SimpleNamespace(sessions=self, aio=self, workflow_backend=None, create_relays=tuple)
 
-    directory = consumer = session
+    directory = consumer = _state = session
     history_options = None
     publishes_events = False
     registry = TaskRegistry()

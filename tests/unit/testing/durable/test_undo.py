@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from echomq import Context, Depends, EchoMQ, Fail, JobHandle, JobState, Limit, Middleware
+from echomq.app import state_of
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Compensated
 from echomq.protocol.maintenance.calls import purge
@@ -108,7 +109,7 @@ def test_failed_undo_is_reported_kept_and_retried(jobs: MemoryApp, start: Start,
     jobs.run_for(60, raise_errors=False)
     assert error_of(job).startswith("undo incomplete: ConnectionError: -hotel")
     assert "ConnectionError: confirm" in error_of(job)
-    jobs.app.session.sync.run(purge(jobs.app.jobs("default").keys, age_ms=0))
+    state_of(jobs.app).session.sync.run(purge(jobs.app.jobs("default").keys, age_ms=0))
     jobs.app.jobs("default").free_memory("dead")
     retry(jobs, job, force=force)
     assert service.done[3:] == ["-flight"]

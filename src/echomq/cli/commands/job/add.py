@@ -5,6 +5,7 @@ from typing import Annotated
 import typer
 
 from echomq._utils.validation import parse_duration_ms
+from echomq.app import state_of
 from echomq.cli.base import command, suggest_idempotent_retry
 from echomq.cli.commands.job.common import group
 from echomq.cli.lookup import open_app
@@ -51,7 +52,7 @@ def add(
     delay_ms = None if delay is None else parse_duration_ms("--delay", delay)
     with open_app(url, namespace, adds_jobs=True) as app:
         jobs, data = app.jobs(queue), read_payload(payload)
-        app.backend.sync.references.check_payload(data, queue)
+        state_of(app).backend.sync.references.check_payload(data, queue)
         job_id = jobs.mint() if raw_id is None else JobId.parse(raw_id)
         verdict: Enqueued | Scheduled | Duplicate
         with suggest_idempotent_retry(job_id), app.audit_log().action("add_job", queue=queue, job_id=job_id, lane=lane):

@@ -8,7 +8,7 @@ import typer
 from msgspec import structs
 
 from echomq._utils.redaction import REDACTED, Redactor
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.cli.base import command
 from echomq.cli.commands.job.common import duration_s, find_job, group, has_completed, resolve_target
 from echomq.cli.job_data import json_value, payload_fields, to_json, value_fields
@@ -189,7 +189,7 @@ def why(
 def _print_logs(app: EchoMQ, queue: str | None, job_id: JobId, *, limit: int, reveal: bool, json: bool) -> None:
     """Print a job's most recent log lines, oldest first, and then those of each type that it has emitted."""
     queue = queue or find_job(app, None, job_id).record.queue
-    output = app.backend.sync.stored_output(queue, job_id)
+    output = state_of(app).backend.sync.stored_output(queue, job_id)
     lines, task, redactor = output.log_lines(), None, None
     total, lines = len(lines), lines[-limit:]
     if not (total or output.types):

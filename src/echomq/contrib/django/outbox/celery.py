@@ -9,6 +9,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
+from echomq.app import state_of
 from echomq.contrib.django.conf import get_app
 
 
@@ -36,7 +37,7 @@ def _wrap(original: Callable[..., None], name: str) -> Callable[..., None]:
 
 def _find_transport(celery: Any) -> Any:
     """Return the transport of a Celery application if it enqueues through the outbox. Does not connect."""
-    if celery.conf.task_always_eager or get_app().backend.get_outbox() is None:
+    if celery.conf.task_always_eager or state_of(get_app()).backend.get_outbox() is None:
         return None
     if (transport := celery.pool.connection.transport).driver_name != "echomq":
         return None

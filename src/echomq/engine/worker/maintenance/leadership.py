@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 from echomq._utils.clock import SYSTEM_RANDOM
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.engine.session.session import Session
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.service import Service
@@ -32,9 +32,9 @@ def group_name(app: EchoMQ, queues: Collection[str], options: WorkerOptions, *, 
     if not is_raw:
         tasks = [task.definition for task in app.registry]
         facts += [(task.name, task.limit and (task.limit.name, rule_of(task.limit))) for task in tasks]
-        for periodic in [each for each in app.periodic_registry if each.queue in queues]:
+        for periodic in [each for each in state_of(app).periodic_registry if each.queue in queues]:
             facts.append((periodic.queue, register_schedule(QueueKeys(periodic.queue), periodic.to_schedule()).args))
-        facts += [*app.declared_limits.items(), app.middleware.subscription]
+        facts += [*state_of(app).declared_limits.items(), state_of(app).middleware.subscription]
     return digest(sorted(map(repr, facts)))
 
 

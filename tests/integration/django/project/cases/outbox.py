@@ -12,6 +12,7 @@ from django.db import DatabaseError, connections, transaction
 
 from demo import standard, tasks
 from demo.models import Note
+from echomq.app import state_of
 from echomq.contrib.django import app
 from echomq.contrib.django.outbox.models import Row
 from echomq.errors import InvalidOptionError
@@ -25,7 +26,7 @@ def stored():
 
 
 def relay():
-    for each in app.backend.create_relays():
+    for each in state_of(app).backend.create_relays():
         with contextlib.closing(each):
             each.step()
 

@@ -15,6 +15,7 @@ from django.utils import timezone, translation
 from demo.models import Note
 from demo.tasks import FRESH_CONTEXT, audit, chain, enqueue_swaps, write, write_async, write_in_process
 from echomq import Context, EchoMQ
+from echomq.app import state_of
 from echomq.contrib.django import app
 from echomq.errors import (
     InvalidArgumentsError,
@@ -91,7 +92,7 @@ class OnCommitCases:
             yield
             seen.append((span.get(), requests[0].job_id))
 
-        with mock.patch.object(app.middleware, "_send_hooks", [around_send]), transaction.atomic():
+        with mock.patch.object(state_of(app).middleware, "_send_hooks", [around_send]), transaction.atomic():
             span.set("inner")
             handle = write.enqueue("a")
             span.set("outer")

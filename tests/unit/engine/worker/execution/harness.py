@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from echomq import Backoff, Context, EchoMQ, JobId, Middleware, Task, WorkerOptions
+from echomq.app import state_of
 from echomq.client import AsyncJobs
 from echomq.engine.worker.attempt.lease import Lease
 from echomq.engine.worker.attempt.outcome import (
@@ -56,11 +57,11 @@ class ExecutorHarness:
             options=WorkerOptions(backoff=Backoff.fixed(7), cancel_timeout=self.cancel_timeout),
             threads=self.threads,
             processes=self.processes,
-            server_clock=self.app.session.server_clock,
+            server_clock=state_of(self.app).session.server_clock,
             stats=self.stats,
             rng=FixedRandom(0.5),
             lifespan_resources=self.lifespan_resources,
-            middleware=self.app.middleware,
+            middleware=state_of(self.app).middleware,
             isolation=self.isolation,
             on_interrupt=self.interrupts.append,
         )

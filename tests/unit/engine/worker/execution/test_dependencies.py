@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import pytest
 
 from echomq import Context, Depends
+from echomq.app import state_of
 from echomq.engine.tasks.context import ContextBackend
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.worker.attempt.outcome import (
@@ -93,7 +94,7 @@ async def test_lifespans_yield_resources_by_type_and_exit_in_reverse(harness: Ex
         EVENTS.append("exit second")
 
     async with contextlib.AsyncExitStack() as stack:
-        assert await enter_lifespans(harness.app.lifespans, stack) == {Pool: pool}
+        assert await enter_lifespans(state_of(harness.app).lifespans, stack) == {Pool: pool}
     assert EVENTS == ["enter first", "enter second", "exit second", "exit first"]
 
 
@@ -122,7 +123,7 @@ async def test_sync_lifespan_runs_in_one_thread_beside_the_event_loop(
         harness.app.lifespan(create_pool)
     with pytest.raises(KeyError):  # noqa: PT012 - it passes through the lifespan
         async with contextlib.AsyncExitStack() as stack:
-            assert await enter_lifespans(harness.app.lifespans, stack) == {Pool: pool}
+            assert await enter_lifespans(state_of(harness.app).lifespans, stack) == {Pool: pool}
             raise KeyError
     first, last = threads
     assert first is last
@@ -140,7 +141,7 @@ async def test_sync_lifespan_is_exited_if_the_worker_is_cancelled_while_it_start
         finally:
             EVENTS.append("exit")
 
-    starting = asyncio.create_task(enter_lifespans(harness.app.lifespans, contextlib.AsyncExitStack()))
+    starting = asyncio.create_task(enter_lifespans(state_of(harness.app).lifespans, contextlib.AsyncExitStack()))
     await asyncio.wait([starting])
     assert (starting.cancelled(), EVENTS) == (True, ["exit"])
 
@@ -148,7 +149,7 @@ async def test_sync_lifespan_is_exited_if_the_worker_is_cancelled_while_it_start
 async def test_lifespan_that_does_not_yield_is_rejected_at_the_start(harness: ExecutorHarness) -> None:
     harness.app.lifespan(Pool)  # type: ignore[type-var]
     with pytest.raises(InvalidOptionError, match="yields once"):
-        await enter_lifespans(harness.app.lifespans, contextlib.AsyncExitStack())
+        await enter_lifespans(state_of(harness.app).lifespans, contextlib.AsyncExitStack())
 
 
 async def test_two_lifespans_cannot_yield_same_type(harness: ExecutorHarness) -> None:
@@ -159,7 +160,7 @@ async def test_two_lifespans_cannot_yield_same_type(harness: ExecutorHarness) ->
     harness.app.lifespan(create_pool)
     with pytest.raises(InvalidOptionError, match="no other lifespan yields"):
         async with contextlib.AsyncExitStack() as stack:
-            await enter_lifespans(harness.app.lifespans, stack)
+            await enter_lifespans(state_of(harness.app).lifespans, stack)
 
 
 @pytest.mark.parametrize("lifespan", [async_provider, Pool()])

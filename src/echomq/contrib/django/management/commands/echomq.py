@@ -14,6 +14,7 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from echomq._utils.signals import block_signals
+from echomq.app import state_of
 from echomq.connector.credentials import CREDENTIALS_VARIABLE, ImportedCallback
 from echomq.connector.options import VERSION_VARIABLE
 from echomq.contrib.django.conf import get_app
@@ -67,13 +68,13 @@ def _server_environ() -> dict[str, str]:
     """Return the variables that select the application's server. Unlike arguments, `ps` does not show them."""
     app = get_app()
     values = {
-        "ECHOMQ_URL": app.session.address.url,
+        "ECHOMQ_URL": state_of(app).session.address.url,
         "ECHOMQ_NAMESPACE": app.namespace or "",
-        VERSION_VARIABLE: app.session.options.version,
+        VERSION_VARIABLE: state_of(app).session.options.version,
         "ECHOMQ_HOME": getattr(settings, "ECHOMQ", {}).get("HOME"),
     }
     environ = {name: str(value) for name, value in values.items() if value is not None}
-    if (callback := app.session.sync.credentials) is not None:
+    if (callback := state_of(app).session.sync.credentials) is not None:
         environ |= _worker_environ()
         if callback != ImportedCallback(os.environ.get(CREDENTIALS_VARIABLE, "")):  # It comes from the settings.
             environ[CREDENTIALS_VARIABLE] = _CREDENTIALS
