@@ -677,7 +677,7 @@ class EchoMQ:
             InvalidNameError: A queue name is invalid.
             InvalidOptionError: There is no queue.
         """
-        return self._state.backend.subscription([self.jobs(queue) for queue in queues], types=types, on_gap=on_gap)
+        return self._state.backend.subscription(queues, types=types, on_gap=on_gap)
 
     def aevents(
         self,
@@ -687,8 +687,7 @@ class EchoMQ:
         max_buffered: int = 10_000,
     ) -> AsyncSubscription:
         """Asynchronous version of `events`. It keeps up to `max_buffered` unread events, and drops the oldest first."""
-        clients = [self.ajobs(queue) for queue in queues]
-        return self._state.backend.asubscription(clients, types=types, on_gap=on_gap, max_buffered=max_buffered)
+        return self._state.backend.asubscription(queues, types=types, on_gap=on_gap, max_buffered=max_buffered)
 
     def lanes(self, queue: str) -> Lanes:
         """Return the client for the lanes of `queue`. Does not contact the server.

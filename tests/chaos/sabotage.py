@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 from echomq.protocol import scripts
 from echomq.protocol.workflows.calls import deliver
-from echomq.workflows import delivery as pump
+from echomq.queues import pump_aio as pump
 from echomq.workflows import queue_aio as workflows
 
 

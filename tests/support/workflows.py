@@ -6,7 +6,6 @@ from typing import Any, Final, cast
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.shards import ShardLayout
 from echomq.protocol.steps.records import NewRecord, RecordKind
 from echomq.protocol.workflows.calls import draft_workflow
 from echomq.protocol.workflows.records import NewNode, NodeJob, Submission, Trigger
@@ -34,9 +33,16 @@ def draft(
 ) -> list[Call[Submission]]:
     """Return the calls that draft a workflow with a retention of two hours."""
     queues = {node.job.queue for node in nodes if node.job is not None}
-    layouts = {queue: ShardLayout([keys if queue == HOME else QueueKeys(queue)]) for queue in queues}
+    targets = {queue: keys if queue == HOME else QueueKeys(queue) for queue in queues}
     return draft_workflow(
-        keys, workflow_id, nodes, token=token, layouts=layouts, name="flow", retention_ms=2 * HOUR, output=b"out"
+        keys,
+        workflow_id,
+        nodes,
+        token=token,
+        route=lambda job: targets[job.queue],
+        name="flow",
+        retention_ms=2 * HOUR,
+        output=b"out",
     )
 
 

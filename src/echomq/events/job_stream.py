@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from typing import Any, Final, assert_never
 
@@ -22,7 +22,6 @@ from echomq.protocol import Failed, Finished, Gone
 from echomq.protocol.events import EventType, QueueEvent, decode_event
 from echomq.protocol.jobs.records import Removed
 from echomq.protocol.keys import QueueKeys
-from echomq.queues.jobs_sync import Jobs
 
 _log: Final = logging.getLogger("echomq.results")
 
@@ -33,16 +32,19 @@ _MAX_BUFFERED_EVENTS: Final = 10_000
 
 
 def stream_events(
-    sessions: SessionManager, jobs: Jobs, handle: JobHandle[Any], read_phase: Callable[[JobHandle[Any]], object]
+    sessions: SessionManager,
+    list_keys: Callable[[str], Sequence[QueueKeys]],
+    handle: JobHandle[Any],
+    read_phase: Callable[[JobHandle[Any]], object],
 ) -> Generator[JobEvent, None, None]:
     """Yield a job's state changes and progress updates until it finishes.
 
     A status includes the payload, so it is only read when `read_phase` returns None or something new.
     """
-    buffer = _EventBuffer(jobs.queue, handle)
+    buffer = _EventBuffer(handle.queue, handle)
     last: JobStatus | None = None
     last_phase = None
-    with closing(Subscription(sessions, [jobs], types=None, on_gap=lambda _: None)) as subscription:
+    with closing(Subscription(sessions, list_keys, [handle.queue], types=None, on_gap=lambda _: None)) as subscription:
         _receive(subscription, buffer, 0)
         while True:
             status = None

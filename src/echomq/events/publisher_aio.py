@@ -19,7 +19,7 @@ _log_throttle: Final = LogThrottle(initial=16, maximum=10_000)
 
 
 async def publish(runner: AsyncCallRunner, messages: Mapping[QueueKeys, Sequence[bytes]]) -> None:
-    """Publish the messages of each shard in one round trip. A failure is logged, and is not retried or raised."""
+    """Publish the messages of each queue in one round trip. A failure is logged, and is not retried or raised."""
     calls = [
         publish_events(keys, batch[start : start + MAX_BATCH_SIZE])
         for keys, batch in messages.items()
@@ -35,7 +35,7 @@ async def publish_enqueued(
     runner: AsyncCallRunner,
     jobs: Iterable[tuple[QueueKeys, Enqueued | Scheduled | Duplicate, bytes, LaneName | None]],
 ) -> None:
-    """Publish `enqueued` for jobs given by their shard, verdict, payload and lane, except for duplicates."""
+    """Publish `enqueued` for jobs given by their queue, verdict, payload and lane, except for duplicates."""
     messages: dict[QueueKeys, list[bytes]] = {}
     for keys, verdict, payload, lane in jobs:
         if not isinstance(verdict, Duplicate):

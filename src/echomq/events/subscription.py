@@ -1,13 +1,13 @@
 """Subscriptions to the life-cycle events of queues.
 
-A cluster broadcasts published messages to all of its nodes, so one connection serves every queue and shard.
+A cluster broadcasts published messages to all of its nodes, so one connection serves every queue.
 """
 
 import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final, Literal, Self
 
@@ -25,8 +25,7 @@ from echomq.engine.session.encryption import decrypt_verdict
 from echomq.engine.session.session import SessionManager
 from echomq.errors import ClosedError, EchoMQError, InvalidOptionError
 from echomq.protocol.events import QueueEvent, decode_event
-from echomq.queues.jobs_aio import AsyncJobs
-from echomq.queues.jobs_sync import Jobs
+from echomq.protocol.keys import QueueKeys
 
 _log: Final = logging.getLogger("echomq.events")
 
@@ -66,6 +65,7 @@ class _Subscription:
         if not queues:
             raise InvalidOptionError("queues", (), "at least one queue name")
         self._sessions = sessions
+        self._queues = [QueueKeys(queue, sessions.namespace).queue for queue in queues]  # Validates the names.
         self._types = None if types is None else frozenset([types] if isinstance(types, str) else types)
         self._on_gap = on_gap
         self._log_throttle = LogThrottle(initial=1_000, maximum=60_000)
@@ -97,14 +97,15 @@ class AsyncSubscription(_Subscription):
     def __init__(
         self,
         sessions: SessionManager,
-        clients: Sequence[AsyncJobs],
+        list_keys: Callable[[str], Awaitable[Sequence[QueueKeys]]],
+        queues: Sequence[str],
         *,
         types: Iterable[str] | None,
         on_gap: Callable[[EventGap], object] | None,
         max_buffered: int,
     ) -> None:
-        super().__init__(sessions, [client.queue for client in clients], types, on_gap)
-        self._clients = clients
+        super().__init__(sessions, queues, types, on_gap)
+        self._list_keys = list_keys
         self._buffer: deque[QueueEvent] = deque(maxlen=check_number("max_buffered", max_buffered, minimum=1))
         self._dropped = 0
         self._has_reconnected = False
@@ -119,7 +120,7 @@ class AsyncSubscription(_Subscription):
     async def __aenter__(self) -> Self:
         if self._open is not None:
             return self
-        channels = {shard.keys.events: shard.queue for client in self._clients for shard in await client.shards()}
+        channels = {keys.events: queue for queue in self._queues for keys in await self._list_keys(queue)}
         pubsub = await self._sessions.current.create_pubsub(next(iter(channels)))
         self._changed = asyncio.Event()  # The previous one may belong to another event loop.
         for channel, queue in channels.items():
@@ -230,13 +231,14 @@ class Subscription(_Subscription):
     def __init__(
         self,
         sessions: SessionManager,
-        clients: Sequence[Jobs],
+        list_keys: Callable[[str], Sequence[QueueKeys]],
+        queues: Sequence[str],
         *,
         types: Iterable[str] | None,
         on_gap: Callable[[EventGap], object] | None,
     ) -> None:
-        super().__init__(sessions, [client.queue for client in clients], types, on_gap)
-        self._clients = clients
+        super().__init__(sessions, queues, types, on_gap)
+        self._list_keys = list_keys
         self._session = sessions.current
         self._channels: dict[bytes, str] = {}
         self._pubsub: SyncPubSub | None = None
@@ -250,7 +252,7 @@ class Subscription(_Subscription):
     def __enter__(self) -> Self:
         if self._pubsub is None:
             self._session = self._sessions.current
-            self._channels = {shard.keys.events: shard.queue for client in self._clients for shard in client.shards()}
+            self._channels = {keys.events: queue for queue in self._queues for keys in self._list_keys(queue)}
             self._pubsub = self._session.sync.connector().subscribe(*self._channels).__enter__()
         return self
 

@@ -45,23 +45,23 @@ class ServerMemory(NamedTuple):
         return self.limit // 3 or _FALLBACK_BUDGET
 
 
-def plan_for_budget(shards: Sequence[QueueMemory], budget: int) -> dict[RetainedKind, int]:
-    """Return the bytes that any one shard of a server may keep, for each kind that has to shrink."""
-    excess = sum(sum(shard.sizes.values()) for shard in shards) - budget
-    return _plan(shards, excess, {kind: int(budget * share) for kind, share in _RESERVED_SHARES.items()})
+def plan_for_budget(queues: Sequence[QueueMemory], budget: int) -> dict[RetainedKind, int]:
+    """Return the bytes that any one queue of a server may keep, for each kind that has to shrink."""
+    excess = sum(sum(queue.sizes.values()) for queue in queues) - budget
+    return _plan(queues, excess, {kind: int(budget * share) for kind, share in _RESERVED_SHARES.items()})
 
 
-def plan_for_full_server(shards: Sequence[QueueMemory]) -> dict[RetainedKind, int]:
+def plan_for_full_server(queues: Sequence[QueueMemory]) -> dict[RetainedKind, int]:
     """Like `plan_for_budget`, but free half of the records. Dead jobs stay, because nobody has been warned."""
     reserved: dict[RetainedKind, int] = {kind: 0 for kind in RETAINED_KINDS if kind != "dead"}
-    total = sum(shard.sizes[kind] for shard in shards for kind in reserved)
-    return _plan(shards, total // 2, reserved) if total >= _MIN_WORTH_FREEING else {}
+    total = sum(queue.sizes[kind] for queue in queues for kind in reserved)
+    return _plan(queues, total // 2, reserved) if total >= _MIN_WORTH_FREEING else {}
 
 
-def _plan(shards: Sequence[QueueMemory], excess: int, reserved: Mapping[RetainedKind, int]) -> dict[RetainedKind, int]:
+def _plan(queues: Sequence[QueueMemory], excess: int, reserved: Mapping[RetainedKind, int]) -> dict[RetainedKind, int]:
     caps = {}
     for kind, minimum in reserved.items():
-        sizes = [shard.sizes[kind] for shard in shards]
+        sizes = [queue.sizes[kind] for queue in queues]
         if (freed := min(excess, sum(sizes) - minimum)) > 0:
             caps[kind] = _find_cap(sizes, sum(sizes) - freed)
             excess -= freed

@@ -15,7 +15,6 @@ from prometheus_client.utils import floatToGoString
 
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.admin.inspection.queues import count_by_state
-from echomq.admin.workers.activity import OutboxStatus
 from echomq.app import EchoMQ, with_stored_shards
 from echomq.engine.worker.metrics import Histogram
 from echomq.errors import InvalidOptionError
@@ -24,6 +23,7 @@ from echomq.protocol.keys import check_queue
 from echomq.protocol.retention.records import RETAINED_KINDS
 from echomq.protocol.series import BUCKET_BOUNDS
 from echomq.supervisor.metrics_report import MetricsReport
+from echomq.transactions.table import OutboxStatus
 from echomq.worker import Worker
 
 __all__ = ["QueueCollector", "WorkerCollector"]

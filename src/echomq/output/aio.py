@@ -48,7 +48,7 @@ class AsyncOutputReader:
 
     Attributes:
         position: How far the reader has come.
-        keys: The shard that has the job, once that is known.
+        keys: The keys of the job's queue, once it has been found.
         is_watching: Whether the last read has succeeded, and the server will announce the job's end.
         has_ended: Whether the last chunk has been read.
     """
@@ -148,7 +148,7 @@ class AsyncWorkflowOutputReader(AsyncOutputReader):
             self._handle = JobHandle(node.job_id, self._handle.definition.on_queue(node.queue), is_new=True)
         page = await super()._read_page()
         self._has_found_job = page is not None and page.state != "gone"
-        if not self._has_found_job and node.state is NodeState.ENQUEUED:  # It is on its way to another shard.
+        if not self._has_found_job and node.state is NodeState.ENQUEUED:  # It is on its way to another queue.
             return None
         has_never_run = node.state in (NodeState.SKIPPED, NodeState.CANCELLED) and self.position.cursor == START
         return _NO_OUTPUT if has_never_run and not self._has_found_job else page
@@ -170,7 +170,7 @@ async def read_stored_output(runner: AsyncCallRunner, jobs: AsyncJobs, job_id: J
 
 
 async def _locate_output(jobs: AsyncJobs, job_id: JobId) -> QueueKeys:
-    """Return the shard that has a job or its output, which can outlast its result."""
+    """Return the keys of the queue that has a job or its output, which can outlast its result."""
     return (await jobs.locate(job_id, lambda keys: _probe_output(keys, job_id))).keys
 
 

@@ -49,7 +49,7 @@ class SyncOutputReader:
 
     Attributes:
         position: How far the reader has come.
-        keys: The shard that has the job, once that is known.
+        keys: The keys of the job's queue, once it has been found.
         is_watching: Whether the last read has succeeded, and the server will announce the job's end.
         has_ended: Whether the last chunk has been read.
     """
@@ -149,7 +149,7 @@ class SyncWorkflowOutputReader(SyncOutputReader):
             self._handle = JobHandle(node.job_id, self._handle.definition.on_queue(node.queue), is_new=True)
         page = super()._read_page()
         self._has_found_job = page is not None and page.state != "gone"
-        if not self._has_found_job and node.state is NodeState.ENQUEUED:  # It is on its way to another shard.
+        if not self._has_found_job and node.state is NodeState.ENQUEUED:  # It is on its way to another queue.
             return None
         has_never_run = node.state in (NodeState.SKIPPED, NodeState.CANCELLED) and self.position.cursor == START
         return _NO_OUTPUT if has_never_run and not self._has_found_job else page
@@ -171,7 +171,7 @@ def read_stored_output(runner: SyncCallRunner, jobs: Jobs, job_id: JobId) -> Sto
 
 
 def _locate_output(jobs: Jobs, job_id: JobId) -> QueueKeys:
-    """Return the shard that has a job or its output, which can outlast its result."""
+    """Return the keys of the queue that has a job or its output, which can outlast its result."""
     return (jobs.locate(job_id, lambda keys: _probe_output(keys, job_id))).keys
 
 

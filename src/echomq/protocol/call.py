@@ -100,7 +100,7 @@ class Transition(Struct, frozen=True, kw_only=True):
             `outside_cluster` resends on a single primary, but gives up quickly in a cluster, where other nodes work.
         confirm: Whether a call waits for the application's durability level. `created` is for a reply of 1 per item
             that was written, and `always` for one that does not show that. `instructions` only confirms a call that
-            returns instructions for other shards.
+            returns instructions for other queues.
         registry: How a call relates to the queue registry. `adds` can create its queue, which the client then
             registers. `reads` and `changes` access the registry itself.
     """

@@ -20,6 +20,9 @@ MAX_BATCH_SIZE: Final = 1000
 MAX_BATCH_BYTES: Final = 4 * 1024 * 1024
 """The maximum total payload size of a batch. A single larger item is sent on its own."""
 
+PIPELINE_SIZE: Final = 16
+"""Batch calls per round trip: enough to hide latency, few enough to keep buffers small."""
+
 
 def check_size(name: str, value: bytes, limit_bytes: int) -> None:
     """Raise `ValidationError` if `value` is not bytes, or `PayloadTooLargeError` if it is too large."""

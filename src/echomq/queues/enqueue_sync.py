@@ -23,10 +23,17 @@ from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
 from echomq.protocol.shards import ShardLayout, job_shard, placement
-from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, check_sizes, select_batch_error, split_batches
+from echomq.protocol.sizes import (
+    MAX_BATCH_SIZE,
+    PIPELINE_SIZE,
+    check_size,
+    check_sizes,
+    select_batch_error,
+    split_batches,
+)
 from echomq.protocol.validation import check_due
 from echomq.sharding.directory_sync import SyncShardDirectory
-from echomq.sharding.router_sync import PIPELINE_SIZE, SyncQueueBase
+from echomq.sharding.router_sync import SyncQueueBase
 
 T = TypeVar("T")
 _Verdict = Enqueued | Scheduled | Duplicate

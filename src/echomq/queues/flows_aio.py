@@ -15,11 +15,11 @@ from echomq.queues.enqueue_aio import AsyncEnqueuer
 
 
 class _Placement(Struct, frozen=True):
-    """A job and its shard. `shard_depth` counts the changes of shard between the root and the job."""
+    """A job and its queue. `hops` counts the changes of queue between the root and the job."""
 
     node: FlowNode
     keys: QueueKeys
-    shard_depth: int
+    hops: int
     parent: "_Placement | None"
 
 
@@ -46,8 +46,8 @@ class AsyncFlowEnqueuer(AsyncEnqueuer):
         """
         placements = await self._place_flow(root)
         batches: dict[tuple[int, bytes], list[_Placement]] = {}
-        for placement in sorted(placements, key=lambda placement: placement.shard_depth):
-            batches.setdefault((placement.shard_depth, placement.keys.base), []).append(placement)
+        for placement in sorted(placements, key=lambda placement: placement.hops):
+            batches.setdefault((placement.hops, placement.keys.base), []).append(placement)
         # Building the calls validates everything before the first write.
         calls = [enqueue_flow(members[0].keys, [member.node for member in members]) for members in batches.values()]
         verdicts: dict[JobId, Enqueued | Duplicate] = {}
@@ -67,7 +67,7 @@ class AsyncFlowEnqueuer(AsyncEnqueuer):
         return await self._run_for_job(get_children, job_id)
 
     async def _place_flow(self, root: FlowJob) -> list[_Placement]:
-        """Give each job an id and a shard, level by level."""
+        """Give each job an id and a queue, level by level."""
         placements: dict[JobId, _Placement] = {}
         todo: list[tuple[FlowJob, _Placement | None]] = [(root, None)]
         for job, parent in todo:
@@ -93,8 +93,8 @@ class AsyncFlowEnqueuer(AsyncEnqueuer):
                 parent.keys.wire_name if parent is not None and is_remote else None,
                 job.ignore_failure,
             )
-            shard_depth = 0 if parent is None else parent.shard_depth + is_remote
-            placements[job_id] = _Placement(node, keys, shard_depth, parent)
+            hops = 0 if parent is None else parent.hops + is_remote
+            placements[job_id] = _Placement(node, keys, hops, parent)
             todo += [(child, placements[job_id]) for child in job.children]
         return list(placements.values())
 
@@ -113,7 +113,7 @@ class AsyncFlowEnqueuer(AsyncEnqueuer):
     async def _find_expected(
         self, members: Sequence[_Placement], verdicts: dict[JobId, Enqueued | Duplicate]
     ) -> list[bool]:
-        """Return whether each job's parent still waits for it, which the script cannot check across shards."""
+        """Return whether each job's parent still waits for it, which the script cannot check across queues."""
         reports: dict[JobId, Children | Gone] = {}
         expected = []
         for member in members:

@@ -66,7 +66,7 @@ from echomq.protocol.steps.calls import SignalResult, send_signal
 from echomq.protocol.steps.records import SignalSent
 from echomq.queues.consumer_aio import AsyncConsumerClient
 from echomq.queues.flows_aio import AsyncFlowEnqueuer
-from echomq.queues.purge_aio import purge_shard
+from echomq.queues.purge_aio import purge_queue
 from echomq.queues.reconcile_aio import AsyncLaneIndexer, correct_counts
 from echomq.sharding.router_aio import Probe
 
@@ -450,7 +450,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
             scheduled: Also delete delayed, retrying and suspended jobs.
         """
         shards = (await self._layout()).shards
-        return sum([await purge_shard(self._runner, keys, schedule=scheduled) for keys in shards])
+        return sum([await purge_queue(self._runner, keys, schedule=scheduled) for keys in shards])
 
     @audited("register_queue", routine=True)
     async def register(self) -> bool:

@@ -67,7 +67,7 @@ from echomq.protocol.steps.calls import SignalResult, send_signal
 from echomq.protocol.steps.records import SignalSent
 from echomq.queues.consumer_sync import ConsumerClient
 from echomq.queues.flows_sync import SyncFlowEnqueuer
-from echomq.queues.purge_sync import purge_shard
+from echomq.queues.purge_sync import purge_queue
 from echomq.queues.reconcile_sync import SyncLaneIndexer, correct_counts
 from echomq.sharding.router_sync import Probe
 
@@ -447,7 +447,7 @@ class Jobs(SyncFlowEnqueuer):
             scheduled: Also delete delayed, retrying and suspended jobs.
         """
         shards = (self._layout()).shards
-        return sum([purge_shard(self._runner, keys, schedule=scheduled) for keys in shards])
+        return sum([purge_queue(self._runner, keys, schedule=scheduled) for keys in shards])
 
     @audited("register_queue", routine=True)
     def register(self) -> bool:

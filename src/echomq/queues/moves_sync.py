@@ -16,7 +16,7 @@ def move_jobs(
 ) -> list[object]:
     """Move those of the jobs that are in `state`, and return the verdicts of `begin_move`.
 
-    `jobs` has the shard and the id for each copy, or None to only continue a move that has begun. A job whose copy
+    `jobs` has the queue and the id for each copy, or None to only continue a move that has begun. A job whose copy
     cannot be stored does not hold up the others. Its error is raised at the end.
     """
     verdicts = runner.run_all([begin_move(source, job_id, state, to) for job_id, to in jobs.items()])

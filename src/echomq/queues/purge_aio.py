@@ -1,4 +1,4 @@
-"""Delete the waiting jobs of a shard or a lane, in batches.
+"""Delete the waiting jobs of a queue or a lane, in batches.
 
 Blocked jobs go first, because deleting the jobs ahead of them would let them start. Each loop ends after about as many
 jobs as were there when it began, because producers may enqueue faster than it deletes. A final pump fails the
@@ -18,14 +18,13 @@ from echomq.protocol.queues.calls import drain
 from echomq.protocol.records import Drained
 from echomq.protocol.search.calls import scan_jobs
 from echomq.protocol.search.records import ScanPosition, ScanSource
-from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.sizes import MAX_BATCH_SIZE, PIPELINE_SIZE
 from echomq.protocol.states import StoredState
-from echomq.sharding.router_aio import PIPELINE_SIZE
-from echomq.workflows.queue_aio import pump_change
+from echomq.queues.pump_aio import pump_change
 
 
-async def purge_shard(runner: AsyncCallRunner, keys: QueueKeys, *, schedule: bool) -> int:
-    """Delete the blocked and pending jobs of a shard, with `schedule` also the scheduled ones, and count them."""
+async def purge_queue(runner: AsyncCallRunner, keys: QueueKeys, *, schedule: bool) -> int:
+    """Delete the blocked and pending jobs of a queue, with `schedule` also the scheduled ones, and count them."""
     count = await _remove_blocked(runner, keys)
     sizes = await runner.run(overview(keys))
     size = sizes.pending + (sizes.scheduled if schedule else 0)
@@ -41,7 +40,7 @@ async def purge_shard(runner: AsyncCallRunner, keys: QueueKeys, *, schedule: boo
 
 
 async def purge_lane(runner: AsyncCallRunner, keys: QueueKeys, lane: str) -> int:
-    """Delete the blocked and pending jobs that a lane has on a shard, and count them."""
+    """Delete the blocked and pending jobs that a lane has on a queue, and count them."""
     count = await _remove_blocked(runner, keys, lane)
     count += await _repeat(runner, [(gdrain(keys, lane), await runner.run(depth(keys, lane)))])
     await pump_change(runner, keys, count)

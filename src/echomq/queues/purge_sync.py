@@ -1,5 +1,5 @@
 # Generated from purge_aio.py by tools/generate_sync.py. Do not edit.
-"""Delete the waiting jobs of a shard or a lane, in batches.
+"""Delete the waiting jobs of a queue or a lane, in batches.
 
 Blocked jobs go first, because deleting the jobs ahead of them would let them start. Each loop ends after about as many
 jobs as were there when it began, because producers may enqueue faster than it deletes. A final pump fails the
@@ -19,14 +19,13 @@ from echomq.protocol.queues.calls import drain
 from echomq.protocol.records import Drained
 from echomq.protocol.search.calls import scan_jobs
 from echomq.protocol.search.records import ScanPosition, ScanSource
-from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.sizes import MAX_BATCH_SIZE, PIPELINE_SIZE
 from echomq.protocol.states import StoredState
-from echomq.sharding.router_sync import PIPELINE_SIZE
-from echomq.workflows.queue_sync import pump_change
+from echomq.queues.pump_sync import pump_change
 
 
-def purge_shard(runner: SyncCallRunner, keys: QueueKeys, *, schedule: bool) -> int:
-    """Delete the blocked and pending jobs of a shard, with `schedule` also the scheduled ones, and count them."""
+def purge_queue(runner: SyncCallRunner, keys: QueueKeys, *, schedule: bool) -> int:
+    """Delete the blocked and pending jobs of a queue, with `schedule` also the scheduled ones, and count them."""
     count = _remove_blocked(runner, keys)
     sizes = runner.run(overview(keys))
     size = sizes.pending + (sizes.scheduled if schedule else 0)
@@ -42,7 +41,7 @@ def purge_shard(runner: SyncCallRunner, keys: QueueKeys, *, schedule: bool) -> i
 
 
 def purge_lane(runner: SyncCallRunner, keys: QueueKeys, lane: str) -> int:
-    """Delete the blocked and pending jobs that a lane has on a shard, and count them."""
+    """Delete the blocked and pending jobs that a lane has on a queue, and count them."""
     count = _remove_blocked(runner, keys, lane)
     count += _repeat(runner, [(gdrain(keys, lane), runner.run(depth(keys, lane)))])
     pump_change(runner, keys, count)

@@ -13,11 +13,11 @@ _MAX_ACTIVE_TO_CHECK: Final = 10_000  # Blocks the server for up to 50 ms.
 
 
 class SyncLaneIndexer:
-    """One pass that updates the `lanes` registry of some shards. Run it before relying on the registry."""
+    """One pass that updates the `lanes` registry of some queues. Run it before relying on the registry."""
 
-    def __init__(self, runner: SyncCallRunner, shards: Sequence[QueueKeys]) -> None:
+    def __init__(self, runner: SyncCallRunner, queues: Sequence[QueueKeys]) -> None:
         self._runner = runner
-        self._cursors: dict[QueueKeys, bytes | None] = dict.fromkeys(shards)
+        self._cursors: dict[QueueKeys, bytes | None] = dict.fromkeys(queues)
 
     @property
     def is_done(self) -> bool:
@@ -47,13 +47,13 @@ class SyncLaneIndexer:
         return any(batch.changes for batch in batches.values())
 
 
-def find_miscounts(runner: SyncCallRunner, shards: Sequence[QueueKeys]) -> list[MiscountedLane]:
-    """Return up to 500 wrong counts per shard. Shards with more than 10,000 active jobs are skipped."""
-    calls = [recount_lanes(keys, max_active=_MAX_ACTIVE_TO_CHECK, dry_run=True) for keys in shards]
+def find_miscounts(runner: SyncCallRunner, queues: Sequence[QueueKeys]) -> list[MiscountedLane]:
+    """Return up to 500 wrong counts per queue. Queues with more than 10,000 active jobs are skipped."""
+    calls = [recount_lanes(keys, max_active=_MAX_ACTIVE_TO_CHECK, dry_run=True) for keys in queues]
     return [lane for found in run_or_raise(runner, calls) for lane in found or ()]
 
 
 def correct_counts(runner: SyncCallRunner, keys: QueueKeys) -> None:
-    """Correct every wrong count of a shard for an operator, who accepts that this blocks the server for longer."""
+    """Correct every wrong count of a queue for an operator, who accepts that this blocks the server for longer."""
     while runner.run(recount_lanes(keys, max_active=100 * _MAX_ACTIVE_TO_CHECK)):
         pass

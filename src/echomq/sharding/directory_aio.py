@@ -1,12 +1,14 @@
 """The shard counts of an application's queues, checked against those on the server."""
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from typing import Final, Literal
 
 from echomq._utils.errors import ShardCountError
 from echomq.engine.session.runner_aio import AsyncSessionRunner
 from echomq.errors import DisconnectedError, EchoMQError, InvalidOptionError, OutcomeUnknownError
+from echomq.protocol.enqueue.records import NewJob
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queues.calls import shard_count
 from echomq.protocol.queues.records import ShardCount
@@ -37,6 +39,7 @@ class AsyncShardDirectory:
         self._runner = runner
         self._counts = None if isinstance(counts, str) else counts
         self._namespace = namespace
+        self._declared_layout = cache(lambda queue: self.layout_of(queue, self.require_count(queue)))
 
     def declared_count(self, queue: str) -> int | None:
         """Return the count that the application declares, or None if it adopts the stored one."""
@@ -51,6 +54,27 @@ class AsyncShardDirectory:
     def layout_of(self, queue: str, count: int) -> ShardLayout:
         """Return the layout of a queue with this many shards."""
         return ShardLayout([QueueKeys(queue, self._namespace, shard) for shard in range(count)])
+
+    def route_unchecked(self, queue: str, job: NewJob) -> QueueKeys:
+        """Return a job's shard by the declared count, without the server. Call `check_exists` before sending it."""
+        return self._declared_layout(queue).route(job)
+
+    async def check_exists(self, keys: QueueKeys) -> None:
+        """Raise `ShardCountError` unless the server has this shard, which another release may have chosen."""
+        try:
+            layout = await self.get(keys.queue)
+        except ShardCountError:
+            layout = await self.load_stored(keys.queue)
+        if keys.shard >= len(layout.shards):
+            raise ShardCountError(keys.queue, keys.shard + 1, len(layout.shards))
+
+    async def get(self, queue: str) -> ShardLayout:
+        """Return a queue's checked layout, and `load` it if this session has not yet."""
+        return self.checked().get(queue) or await self.load(queue)
+
+    async def list_keys(self, queue: str) -> Sequence[QueueKeys]:
+        """Return the keys of each shard of a queue."""
+        return (await self.get(queue)).shards
 
     async def load(self, queue: str, select: Callable[[ShardLayout], QueueKeys] | None = None) -> ShardLayout:
         """Read and check a queue's layout. The first client of a new sharded queue stores its count.

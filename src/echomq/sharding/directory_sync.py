@@ -2,12 +2,14 @@
 """The shard counts of an application's queues, checked against those on the server."""
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from typing import Final, Literal
 
 from echomq._utils.errors import ShardCountError
 from echomq.engine.session.runner_sync import SyncSessionRunner
 from echomq.errors import DisconnectedError, EchoMQError, InvalidOptionError, OutcomeUnknownError
+from echomq.protocol.enqueue.records import NewJob
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queues.calls import shard_count
 from echomq.protocol.queues.records import ShardCount
@@ -38,6 +40,7 @@ class SyncShardDirectory:
         self._runner = runner
         self._counts = None if isinstance(counts, str) else counts
         self._namespace = namespace
+        self._declared_layout = cache(lambda queue: self.layout_of(queue, self.require_count(queue)))
 
     def declared_count(self, queue: str) -> int | None:
         """Return the count that the application declares, or None if it adopts the stored one."""
@@ -52,6 +55,27 @@ class SyncShardDirectory:
     def layout_of(self, queue: str, count: int) -> ShardLayout:
         """Return the layout of a queue with this many shards."""
         return ShardLayout([QueueKeys(queue, self._namespace, shard) for shard in range(count)])
+
+    def route_unchecked(self, queue: str, job: NewJob) -> QueueKeys:
+        """Return a job's shard by the declared count, without the server. Call `check_exists` before sending it."""
+        return self._declared_layout(queue).route(job)
+
+    def check_exists(self, keys: QueueKeys) -> None:
+        """Raise `ShardCountError` unless the server has this shard, which another release may have chosen."""
+        try:
+            layout = self.get(keys.queue)
+        except ShardCountError:
+            layout = self.load_stored(keys.queue)
+        if keys.shard >= len(layout.shards):
+            raise ShardCountError(keys.queue, keys.shard + 1, len(layout.shards))
+
+    def get(self, queue: str) -> ShardLayout:
+        """Return a queue's checked layout, and `load` it if this session has not yet."""
+        return self.checked().get(queue) or self.load(queue)
+
+    def list_keys(self, queue: str) -> Sequence[QueueKeys]:
+        """Return the keys of each shard of a queue."""
+        return (self.get(queue)).shards
 
     def load(self, queue: str, select: Callable[[ShardLayout], QueueKeys] | None = None) -> ShardLayout:
         """Read and check a queue's layout. The first client of a new sharded queue stores its count.

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from copy import copy
 from functools import partial
 from itertools import product
-from typing import Concatenate, Final, ParamSpec, Self, TypeVar
+from typing import Concatenate, ParamSpec, Self, TypeVar
 
 from echomq._utils.errors import WrongTypeError
 from echomq._utils.validation import check_number
@@ -16,7 +16,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, LaneName, QueueKeys
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.shards import ShardLayout
-from echomq.protocol.sizes import select_batch_error
+from echomq.protocol.sizes import PIPELINE_SIZE, select_batch_error
 from echomq.sharding.directory_aio import AsyncShardDirectory
 
 P = ParamSpec("P")
@@ -24,9 +24,6 @@ T = TypeVar("T")
 
 Probe = Callable[[QueueKeys], Call[object]]
 """Builds a call whose verdict tells whether a shard has what the caller is looking for."""
-
-# Batch calls per round trip: enough to hide latency, few enough to keep buffers small.
-PIPELINE_SIZE: Final = 16
 
 
 class AsyncQueueBase:

@@ -13,7 +13,7 @@ from echomq.limits.references_aio import AsyncReferenceChecker
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import check_sizes
 from echomq.queues.enqueue_aio import AsyncEnqueuer, shard_of
-from echomq.transactions.aio import check_shard_counts, divert, mint_ids
+from echomq.transactions.aio import check_routes, divert, mint_ids
 from echomq.transactions.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.transactions.rows import message_row
 from echomq.transactions.selection import Deferral
@@ -97,7 +97,7 @@ class AsyncJobDeferrer:
 
         outbox, now_ms = self._get_outbox(), 0
         with self._middleware.reporting_unsent(messages):
-            await check_shard_counts(messages, outbox)
+            await check_routes(messages, outbox)
         if outbox is not None and any(message.options.expires_in_ms for message in messages):
             now_ms = await AsyncWaits.for_call(outbox.server_time_ms)
 
@@ -106,10 +106,9 @@ class AsyncJobDeferrer:
             if not (kept := find_kept()):
                 return []
             with self._middleware.run_send_hooks([messages[index] for index in kept]) as (final, job_ids):
-                layouts = [outbox.layout(message.definition.queue) for message in final]
                 rows = [
-                    message_row(message, layout, now_ms, has_chosen_id=originals[index] is None)
-                    for index, message, layout in zip(kept, final, layouts, strict=True)
+                    message_row(message, outbox.route, now_ms, has_chosen_id=originals[index] is None)
+                    for index, message in zip(kept, final, strict=True)
                 ]
                 job_ids.extend(map(id_of, final))
             return [OutboxEntry(row, handles[index].resolve_duplicate) for index, row in zip(kept, rows, strict=True)]

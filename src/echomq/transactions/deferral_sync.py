@@ -17,7 +17,7 @@ from echomq.queues.enqueue_sync import SyncEnqueuer, shard_of
 from echomq.transactions.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.transactions.rows import message_row
 from echomq.transactions.selection import Deferral
-from echomq.transactions.sync import check_shard_counts, divert, mint_ids
+from echomq.transactions.sync import check_routes, divert, mint_ids
 
 R = TypeVar("R")
 
@@ -98,7 +98,7 @@ class SyncJobDeferrer:
 
         outbox, now_ms = self._get_outbox(), 0
         with self._middleware.reporting_unsent(messages):
-            check_shard_counts(messages, outbox)
+            check_routes(messages, outbox)
         if outbox is not None and any(message.options.expires_in_ms for message in messages):
             now_ms = SyncWaits.for_call(outbox.server_time_ms)
 
@@ -107,10 +107,9 @@ class SyncJobDeferrer:
             if not (kept := find_kept()):
                 return []
             with self._middleware.run_send_hooks([messages[index] for index in kept]) as (final, job_ids):
-                layouts = [outbox.layout(message.definition.queue) for message in final]
                 rows = [
-                    message_row(message, layout, now_ms, has_chosen_id=originals[index] is None)
-                    for index, message, layout in zip(kept, final, layouts, strict=True)
+                    message_row(message, outbox.route, now_ms, has_chosen_id=originals[index] is None)
+                    for index, message in zip(kept, final, strict=True)
                 ]
                 job_ids.extend(map(id_of, final))
             return [OutboxEntry(row, handles[index].resolve_duplicate) for index, row in zip(kept, rows, strict=True)]

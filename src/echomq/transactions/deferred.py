@@ -7,7 +7,7 @@ its jobs are then forgotten. From there on the server's answer is true: they do 
 import asyncio
 import threading
 import weakref
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -17,8 +17,9 @@ from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import limit_wait
 from echomq.errors import ResultTimeoutError, UsageError
+from echomq.protocol import NewJob
 from echomq.protocol.ids import JobId
-from echomq.protocol.shards import ShardLayout
+from echomq.protocol.keys import QueueKeys
 from echomq.transactions.rows import OutboxRow
 from echomq.transactions.selection import Deferral
 
@@ -68,16 +69,16 @@ class Outbox(Protocol):
         """Return an estimate of the server's time. Blocks for a moment at most."""
         ...
 
-    def needs_shard_check(self, queue: str) -> bool:
-        """Return whether the queue's shard count has yet to be compared with the server's."""
+    def route(self, queue: str, job: NewJob) -> QueueKeys:
+        """Return the keys for a job's row, from the application's settings alone."""
         ...
 
-    def check_shards(self, queue: str) -> None:
-        """Raise `ShardCountError` if the server has another shard count. Blocks for a moment at most."""
+    def unchecked_queues(self, queues: Iterable[str]) -> list[str]:
+        """Return those of the queues that need `check_routes`."""
         ...
 
-    def layout(self, queue: str) -> ShardLayout:
-        """Return the shards that the application declares."""
+    def check_routes(self, queue: str) -> None:
+        """Raise a `ValidationError` if the server contradicts the settings of `route`. Blocks for a moment at most."""
         ...
 
     def divert(self, order_keys: Collection[str], *, in_outage: bool = True) -> Deferral | None:

@@ -5,10 +5,10 @@ import os
 import queue
 import threading
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import Future
 from contextlib import closing, suppress
-from functools import cache, partial
+from functools import partial
 from typing import Final, NamedTuple, TypeVar, cast
 
 from echomq._utils.clock import SYSTEM_CLOCK
@@ -19,16 +19,17 @@ from echomq._utils.log_throttle import LogThrottle
 from echomq.engine.session.session import Session, SessionManager
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.errors import EchoMQError
+from echomq.protocol import NewJob
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.outbox.records import Relayed
-from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import split_batches
+from echomq.sharding.directory_sync import SyncShardDirectory
 from echomq.transactions.database import Database, Execute, GuardedDatabase
 from echomq.transactions.deferred import DeferredSend, OutboxEntry, RowOutcome
 from echomq.transactions.selection import Deferral
 from echomq.transactions.sender import LOG, RowSender
 from echomq.transactions.table import OutboxTable
-from echomq.wiring.clients_sync import SyncClients
 
 T = TypeVar("T")
 
@@ -64,25 +65,31 @@ class OutboxProducer:
     """
 
     def __init__(
-        self, sender: RowSender, sessions: SessionManager, clients: SyncClients, middleware: MiddlewareStack
+        self,
+        sender: RowSender,
+        sessions: SessionManager,
+        directory: SyncShardDirectory,
+        middleware: MiddlewareStack,
+        *,
+        mint_many: Callable[[str, int], list[JobId]],
+        add_markers: Callable[[str, list[str]], object],
     ) -> None:
         self._sender = sender
         self._sessions = sessions
         self._middleware = middleware
         self._thread = _RequestThread()
         self._commits = deque[_Commit]()
-        self._get_jobs = cache(clients.jobs)
-        self._directory = directory = clients.directory
-        self._get_layout = cache(lambda queue: directory.layout_of(queue, directory.require_count(queue)))
+        self._directory = directory
+        self._mint_many = mint_many
         self._paused: tuple[int, Session, float] | None = None
-        self._shared = clients.shared
+        self._add_markers = add_markers
         self._checked_at = SYSTEM_CLOCK.monotonic()
         self._marked_at = -math.inf
         self._log_throttle = LogThrottle()
 
     def mint_many(self, queue: str, count: int) -> list[JobId]:
         """Return new job ids, with a leased node id if the server grants one in time."""
-        if (ids := self._try(partial(self._get_jobs(queue).mint_many, count))) is not None:
+        if (ids := self._try(partial(self._mint_many, queue, count))) is not None:
             return ids
         lease = self._sessions.node_lease()
         try:
@@ -96,17 +103,17 @@ class OutboxProducer:
         clock = self._sessions.current.server_clock
         return clock.cached_ms() or self._try(clock.now_ms) or SYSTEM_CLOCK.unix_ms()
 
-    def needs_shard_check(self, queue: str) -> bool:
-        """Return whether the queue's shard count has yet to be compared with the server's."""
-        return queue not in self._directory.checked() and not self._is_paused()
+    def unchecked_queues(self, queues: Iterable[str]) -> list[str]:
+        """Return the queues whose shard count has yet to be compared with the server's, unless that is unavailable."""
+        return [] if self._is_paused() else [queue for queue in queues if queue not in self._directory.checked()]
 
-    def check_shards(self, queue: str) -> None:
+    def check_routes(self, queue: str) -> None:
         """Raise `ShardCountError` if the server responds in time and has another shard count."""
         self._try(partial(self._directory.load, queue))
 
-    def layout(self, queue: str) -> ShardLayout:
-        """Return the shards that the application declares. The sender of a row checks that its shard exists."""
-        return self._get_layout(queue)
+    def route(self, queue: str, job: NewJob) -> QueueKeys:
+        """Return the keys for a job's row. The sender of the row checks them."""
+        return self._directory.route_unchecked(queue, job)
 
     def store(self, sends: Sequence[DeferredSend], execute: Execute) -> None:
         """Insert the rows of deferred jobs. After the commit, calling any of `sends` tries to send them all."""
@@ -209,7 +216,7 @@ class OutboxProducer:
         if SYSTEM_CLOCK.monotonic() - self._marked_at >= CHECK_INTERVAL_S:
             self._marked_at = SYSTEM_CLOCK.monotonic()
             with suppress(EchoMQError):
-                self._shared.add_markers(USE_MARKER, [USE_MARKER])
+                self._add_markers(USE_MARKER, [USE_MARKER])
 
     def _try(self, operation: Callable[[], T]) -> T | None:
         """Return the result of an operation, or None if the server is unavailable.

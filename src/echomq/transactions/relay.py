@@ -9,17 +9,15 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.errors import ShardCountError
 from echomq._utils.redaction import redact
-from echomq.admin.workers.activity import OutboxStatus
 from echomq.engine.tasks.middleware import DiscardedJob, MiddlewareStack
-from echomq.errors import DecodeError, EchoMQError, ServerError
+from echomq.errors import DecodeError, EchoMQError, ServerError, ValidationError
 from echomq.protocol.notices.records import DiscardReason
 from echomq.protocol.outbox.records import NotRelayed, Relayed
 from echomq.transactions.database import Database
 from echomq.transactions.rows import OutboxRow
 from echomq.transactions.sender import LOG, Outcome, RowSender
-from echomq.transactions.table import ClaimedRow, ListedRow, OutboxTable, RowState
+from echomq.transactions.table import ClaimedRow, ListedRow, OutboxStatus, OutboxTable, RowState
 
 T = TypeVar("T")
 
@@ -143,6 +141,6 @@ def _describe_rejection(outcome: Outcome, row: OutboxRow) -> str | None:
     if outcome is NotRelayed.ID_TAKEN:
         return "Another job has the same id. This one is sent when that has completed or been removed."
     is_rejection = isinstance(outcome, ServerError) and not outcome.is_server_wide and not outcome.is_transient
-    if is_rejection or isinstance(outcome, EchoMQError if row.is_change else DecodeError | ShardCountError):
+    if is_rejection or isinstance(outcome, EchoMQError if row.is_change else DecodeError | ValidationError):
         return redact(str(outcome)).replace("\0", " ")[:_MAX_ERROR_LENGTH]
     return None

@@ -1,11 +1,11 @@
 """The rows of the outbox table.
 
-A row holds finished calls, not a message. It therefore goes to the same shard from any process, and a worker can relay
+A row holds finished calls, not a message. It therefore goes to the same keys from any process, and a worker can relay
 the jobs of tasks and options that it does not know.
 """
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import StrEnum
 from typing import Any, Final, cast
 
@@ -24,9 +24,10 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import DATA_VERSION, QueueKeys, lane_name, split_pair
 from echomq.protocol.outbox.calls import store_call
 from echomq.protocol.outbox.records import StoredCall
-from echomq.protocol.shards import ShardLayout
 from echomq.protocol.timing import Cron, Every
 from echomq.serialization.encryption import Keyring, check_decrypted
+
+_Route = Callable[[str, NewJob], QueueKeys]
 
 _MAX_NAME_LENGTH: Final = 128
 
@@ -78,7 +79,7 @@ class Change(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def home(self) -> str:
-        """The queue on whose first shard the marker of its row is kept."""
+        """The queue in which the marker of its row is kept."""
         return self.queue or "default"
 
     def encrypted(self, keyring: Keyring) -> "Change":
@@ -124,7 +125,7 @@ class RowData(msgspec.Struct, frozen=True, omit_defaults=True):
     """The `data` column, in msgpack. Other releases read it, so fields can only be added, and need a default.
 
     Attributes:
-        calls: The calls, which address one shard. The last one creates the job or workflow.
+        calls: The calls, which address one queue. The last one creates the job or workflow.
         has_chosen_id: Whether the caller chose the id.
         is_workflow: Whether the calls submit a workflow.
         lane: The job's lane, for its `enqueued` event.
@@ -169,13 +170,13 @@ class OutboxRow(msgspec.Struct, eq=False):
         return self.order_key is not None and self.name in _ACTIONS  # Only a workflow's name can have a space too.
 
 
-def message_row(message: Message[Any], layout: ShardLayout, now_ms: int, *, has_chosen_id: bool) -> OutboxRow:
+def message_row(message: Message[Any], route: _Route, now_ms: int, *, has_chosen_id: bool) -> OutboxRow:
     """Return the row that enqueues a message which has its id. `now_ms` is only needed for a job that expires."""
     expires_at = message.expires_at(now_ms)
     job = message.to_job(id_of(message), message.payload(expires_at=expires_at), expires_at)
     if expires_at is not None and job.delay_ms is not None:  # A late relay must not make it due after its expiry.
         job = msgspec.structs.replace(job, delay_ms=None, at_ms=now_ms + job.delay_ms)
-    keys = layout.route(job)
+    keys = route(message.definition.queue, job)
     data = RowData(
         [store_call(encrypt_call(message.definition.keyring, enqueue_job(keys, job)))],
         has_chosen_id,
@@ -206,12 +207,12 @@ def change_row(change: Change, namespace: str | None) -> OutboxRow:
     return _new_row(keys, job_id, change.action.value, change.order_key(namespace), data)
 
 
-def order_keys_of(message: Message[Any], layout: ShardLayout) -> list[str]:
+def order_keys_of(message: Message[Any], route: _Route) -> list[str]:
     """Return the order keys that the row of a message could have."""
     if message.definition.limit is None and message.options.unique is None:
         return []
     job = message.to_job(id_of(message), b"")
-    return _order_keys(layout.route(job), job)
+    return _order_keys(route(message.definition.queue, job), job)
 
 
 def _new_row(keys: QueueKeys, job_id: JobId, name: str, order_key: str | None, data: RowData) -> OutboxRow:

@@ -1,7 +1,7 @@
 """Send rows of the outbox to the server. Producers and relays may both send a row, and only the first has an effect."""
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.errors import ShardCountError
+from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.engine.session.session import SessionManager
 from echomq.errors import DecodeError, EchoMQError, InvalidNameError
 from echomq.events.publisher_sync import publish_enqueued
@@ -20,10 +20,9 @@ from echomq.protocol.call import Call
 from echomq.protocol.keys import DATA_VERSION, QueueKeys
 from echomq.protocol.outbox.calls import SEND_WINDOW_MS, finish_relay, relay
 from echomq.protocol.outbox.records import MarkRule, NotRelayed, Relayed, StoredCall
-from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import split_batches
-from echomq.transactions.rows import OutboxRow, RowData
-from echomq.wiring.clients_sync import SyncClients
+from echomq.queues.pump_sync import pump_queues
+from echomq.transactions.rows import Change, OutboxRow, RowData
 
 LOG: Final = logging.getLogger("echomq.outbox")
 
@@ -35,13 +34,34 @@ _MAX_PUMP_ROUNDS: Final = 5
 
 
 class RowSender:
-    """Sends rows, without retries. Thread-safe."""
+    """Sends rows, without retries. Thread-safe.
 
-    def __init__(self, clients: SyncClients, sessions: SessionManager, *, publishes_events: bool) -> None:
-        self._clients = clients
+    Args:
+        runner: Runs calls at the application's durability level.
+        sessions: The application's sessions.
+        apply_change: Makes the change that a row holds.
+        declare_limits: Stores the declared limits of queues before their first job.
+        check_exists: Raises an error if the keys that a row was routed to are not valid on this server.
+        publishes_events: Whether to publish an event for each new job.
+    """
+
+    def __init__(
+        self,
+        runner: SyncCallRunner,
+        sessions: SessionManager,
+        *,
+        apply_change: Callable[[Change], None],
+        declare_limits: Callable[[Iterable[str]], None],
+        check_exists: Callable[[QueueKeys], None],
+        publishes_events: bool,
+    ) -> None:
+        self._runner = runner
+        self._apply_change = apply_change
+        self._declare_limits = declare_limits
+        self._check_exists = check_exists
         self._sessions = sessions
         self._publishes_events = publishes_events
-        self._shards: dict[bytes, QueueKeys] = {}
+        self._keys_by_base: dict[bytes, QueueKeys] = {}
 
     def send(
         self, rows: Sequence[OutboxRow], read_at_ms: int, *, is_durable: bool, cancels: bool = False
@@ -81,10 +101,10 @@ class RowSender:
                 previous=row.previous,
                 deadline_ms=deadline_ms,
             )
-            if (outcome := self._clients.runner.run(use_marker(mark=MarkRule.NEVER))) != Relayed(is_first=True):
+            if (outcome := self._runner.run(use_marker(mark=MarkRule.NEVER))) != Relayed(is_first=True):
                 return outcome
-            self._clients.apply_change(data.change)
-            return self._clients.runner.run(use_marker(mark=MarkRule.CREATED))
+            self._apply_change(data.change)
+            return self._runner.run(use_marker(mark=MarkRule.CREATED))
         except EchoMQError as error:
             if error.is_transient:  # Each further row would wait for the server again.
                 raise
@@ -93,29 +113,29 @@ class RowSender:
     def _send_calls(
         self, rows: Sequence[OutboxRow], deadline_ms: int, *, is_durable: bool, cancels: bool
     ) -> list[Outcome]:
-        self._clients.limits.before_enqueue(row.queue for row in rows)
+        self._declare_limits(row.queue for row in rows)
         outcomes: dict[OutboxRow, Outcome] = {}
         decoded: dict[OutboxRow, tuple[QueueKeys, RowData]] = {}
-        shard_errors: dict[QueueKeys, EchoMQError | None] = {}
+        queue_errors: dict[QueueKeys, EchoMQError | None] = {}
         for row in rows:
             try:
                 keys, data = self._decode(row)
             except DecodeError as error:
                 outcomes[row] = error
                 continue
-            if keys not in shard_errors:
-                shard_errors[keys] = self._check_shard(keys)
-            if (shard_error := shard_errors[keys]) is None:
+            if keys not in queue_errors:
+                queue_errors[keys] = self._check_queue(keys)
+            if (queue_error := queue_errors[keys]) is None:
                 decoded[row] = keys, data
             else:
-                outcomes[row] = shard_error
+                outcomes[row] = queue_error
         calls = [
             (row, call)
             for row, target in decoded.items()
             for call in _relay_calls(row, *target, deadline_ms, cancels=cancels)
         ]
         run_all: Callable[[Sequence[Call[Relayed | NotRelayed]]], Sequence[Outcome]]
-        run_all = self._clients.runner.run_all if is_durable else self._sessions.current.sync.run_all
+        run_all = self._runner.run_all if is_durable else self._sessions.current.sync.run_all
         for batch in split_batches(calls, lambda item: sum(len(arg) for arg in item[1].args if isinstance(arg, bytes))):
             for (row, _), outcome in zip(batch, run_all([call for _, call in batch]), strict=True):
                 if not isinstance(outcomes.get(row), EchoMQError):  # The later calls of a workflow hide the cause.
@@ -126,12 +146,12 @@ class RowSender:
 
     def finish(self, rows: Sequence[OutboxRow]) -> set[OutboxRow]:
         """Let the markers of up to 1,000 rows that are done expire, and return the rows that can be deleted."""
-        by_shard: dict[QueueKeys, list[OutboxRow]] = {}
+        by_queue: dict[QueueKeys, list[OutboxRow]] = {}
         for row in rows:
             with suppress(DecodeError):  # Such a row has been dropped.
-                by_shard.setdefault(self._decode(row)[0], []).append(row)
-        calls = [finish_relay(keys, [row.marker_id for row in group]) for keys, group in by_shard.items()]
-        results = zip(by_shard.values(), self._clients.runner.run_all(calls) if calls else [], strict=True)
+                by_queue.setdefault(self._decode(row)[0], []).append(row)
+        calls = [finish_relay(keys, [row.marker_id for row in group]) for keys, group in by_queue.items()]
+        results = zip(by_queue.values(), self._runner.run_all(calls) if calls else [], strict=True)
         return {*rows}.difference(*(group for group, result in results if isinstance(result, EchoMQError)))
 
     def _decode(self, row: OutboxRow) -> tuple[QueueKeys, RowData]:
@@ -142,35 +162,29 @@ class RowSender:
             if data.change is not None:
                 return QueueKeys(data.change.home, self._sessions.namespace), data
             base = data.calls[-1].keys[0].partition(b"}:")[0] + b"}:"
-            return self._shards.get(base) or self._shards.setdefault(base, QueueKeys.from_key(base)), data
+            return self._keys_by_base.get(base) or self._keys_by_base.setdefault(base, QueueKeys.from_key(base)), data
         except (msgspec.DecodeError, UnicodeError, IndexError, InvalidNameError) as error:
             raise DecodeError(row.name, f"its row in the outbox is malformed: {error}") from error
 
-    def _check_shard(self, keys: QueueKeys) -> EchoMQError | None:
-        """Return an error unless the shard exists. It may not be the one that a new job would go to."""
-        directory = self._clients.directory
+    def _check_queue(self, keys: QueueKeys) -> EchoMQError | None:
         try:
-            try:
-                layout = directory.checked().get(keys.queue) or directory.load(keys.queue)
-            except ShardCountError:  # Another release or application has stored the row.
-                layout = directory.load_stored(keys.queue)
+            self._check_exists(keys)
         except EchoMQError as error:
             return error
-        count = len(layout.shards)
-        return None if keys.shard < count else ShardCountError(keys.queue, keys.shard + 1, count)
+        return None
 
     def _announce(self, created: Sequence[tuple[OutboxRow, QueueKeys, RowData]]) -> None:
         """Start new workflows and publish the events of new jobs."""
         for home in {keys for _, keys, data in created if data.is_workflow}:
             with suppress(EchoMQError):  # Workers pump too.
-                self._clients.workflows(home.queue).with_layout(ShardLayout([home])).pump(max_rounds=_MAX_PUMP_ROUNDS)
+                pump_queues(self._runner, [home], _MAX_PUMP_ROUNDS)
         if self._publishes_events:
             jobs = [
                 (keys, (Scheduled if data.is_scheduled else Enqueued)(row.job_id), data.calls[0].args[1], data.lane)
                 for row, keys, data in created
                 if not data.is_workflow
             ]
-            publish_enqueued(self._clients.runner, jobs)
+            publish_enqueued(self._runner, jobs)
 
 
 def _relay_calls(

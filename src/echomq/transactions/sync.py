@@ -12,10 +12,10 @@ from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.outbox.calls import find_duplicated
 from echomq.protocol.outbox.records import Relayed
 from echomq.queues.enqueue_sync import SyncEnqueuer
-from echomq.queues.jobs_sync import Jobs
 from echomq.serialization.encryption import Keyring
 from echomq.transactions.deferred import DeferredSend, DeferredSends, Outbox, OutboxEntry
 from echomq.transactions.rows import Change, change_row, order_keys_of
@@ -37,7 +37,7 @@ def divert(messages: Sequence[Message[Any]], outbox: Outbox | None) -> Deferral 
     """Divert jobs that no transaction holds to the outbox, in an outage or if they would overtake its rows."""
     if outbox is None:
         return None
-    keys = {key for message in messages for key in order_keys_of(message, outbox.layout(message.definition.queue))}
+    keys = {key for message in messages for key in order_keys_of(message, outbox.route)}
     in_outage = all(message.options.on_commit is not False for message in messages)
     return SyncWaits.for_call(partial(outbox.divert, keys, in_outage=in_outage)) if keys or in_outage else None
 
@@ -109,9 +109,9 @@ def find_or_send(job_id: JobId, find: Callable[[], T | None], outbox: Outbox | N
     return find()
 
 
-def follow_duplicate(runner: SyncCallRunner, jobs: Jobs, job_id: JobId) -> JobId:
+def follow_duplicate(runner: SyncCallRunner, queues: Sequence[QueueKeys], job_id: JobId) -> JobId:
     """Return the job in whose favor a relay has dropped this one, or else the same id."""
-    for outcome in runner.run_all([find_duplicated(shard.keys, job_id) for shard in jobs.shards()]):
+    for outcome in runner.run_all([find_duplicated(keys, job_id) for keys in queues]):
         if isinstance(outcome, EchoMQError) and outcome.is_transient:  # A user who may only read is refused.
             raise outcome
         if isinstance(outcome, Relayed) and outcome.duplicate_of:
@@ -119,9 +119,8 @@ def follow_duplicate(runner: SyncCallRunner, jobs: Jobs, job_id: JobId) -> JobId
     return job_id
 
 
-def check_shard_counts(messages: Iterable[Message[Any]], outbox: Outbox | None) -> None:
-    """Raise `ShardCountError` before rows are stored for the wrong shards, if the server responds."""
+def check_routes(messages: Iterable[Message[Any]], outbox: Outbox | None) -> None:
+    """Raise a `ValidationError` before rows are stored with the wrong keys, if the server responds."""
     if outbox is not None:
-        for queue in dict.fromkeys(message.definition.queue for message in messages):
-            if outbox.needs_shard_check(queue):
-                SyncWaits.for_call(partial(outbox.check_shards, queue))
+        for queue in outbox.unchecked_queues(dict.fromkeys(message.definition.queue for message in messages)):
+            SyncWaits.for_call(partial(outbox.check_routes, queue))

@@ -7,8 +7,9 @@ from collections.abc import Collection, Sequence
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
+from msgspec import Struct
+
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq.admin.workers.activity import OutboxStatus
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import split_batches
 from echomq.transactions.database import Execute
@@ -46,6 +47,22 @@ class ListedRow(NamedTuple):
     created_at_ms: int
     failures: int
     error: str | None
+
+
+class OutboxStatus(Struct, frozen=True):
+    """The transactional outbox, as a worker has last read it.
+
+    Attributes:
+        pending: The rows that no worker has relayed yet, up to 100,000 per table.
+        failed: How many of those the server has rejected.
+        lag: The age in seconds of the oldest of the others.
+        error: Why a table could not be read, if it could not.
+    """
+
+    pending: int = 0
+    failed: int = 0
+    lag: float = 0
+    error: str | None = None
 
 
 class OutboxTable:

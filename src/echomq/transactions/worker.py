@@ -12,10 +12,10 @@ from echomq._utils.event_loop import run_in_thread
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.redaction import redact
 from echomq._utils.text import ellipsize
-from echomq.admin.workers.activity import OutboxStatus
 from echomq.errors import EchoMQError
 from echomq.transactions.relay import Relay
 from echomq.transactions.sender import LOG
+from echomq.transactions.table import OutboxStatus
 
 POLL_INTERVAL_S = 1.0
 

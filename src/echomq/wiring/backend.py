@@ -94,10 +94,24 @@ class ClientBackend:
             output=self.output,
             aoutput=self.aoutput,
         )
-        self._row_sender = RowSender(self.sync, sessions, publishes_events=settings.publishes_events)
-        self._outbox = OutboxProducer(self._row_sender, sessions, self.sync, self.middleware)
-        self.subscription = partial(Subscription, sessions)
-        self.asubscription = partial(AsyncSubscription, sessions)
+        self._row_sender = RowSender(
+            self.sync.runner,
+            sessions,
+            apply_change=self.sync.apply_change,
+            declare_limits=self.sync.limits.before_enqueue,
+            check_exists=self.sync.directory.check_exists,
+            publishes_events=settings.publishes_events,
+        )
+        self._outbox = OutboxProducer(
+            self._row_sender,
+            sessions,
+            self.sync.directory,
+            self.middleware,
+            mint_many=self.sync.mint_many,
+            add_markers=self.sync.shared.add_markers,
+        )
+        self.subscription = partial(Subscription, sessions, self.sync.directory.list_keys)
+        self.asubscription = partial(AsyncSubscription, sessions, self.aio.directory.list_keys)
 
     def with_stored_shards(self) -> "ClientBackend":
         """Return a backend that shares this one's connections but follows the server's shard counts."""
@@ -163,7 +177,7 @@ class ClientBackend:
             yield JobChanged(status)
             self.deferred_jobs.wait(handle.job_id)
         handle = self.sync.locate(handle)
-        yield from stream_events(self.sessions, self.sync.jobs_for(handle), handle, self.sync.read_phase)
+        yield from stream_events(self.sessions, lambda _: self.sync.possible_keys(handle), handle, self.sync.read_phase)
 
     async def aevents(self, handle: JobHandle[Any]) -> AsyncGenerator[JobEvent, None]:
         """Asynchronous version of `events`."""

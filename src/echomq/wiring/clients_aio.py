@@ -226,10 +226,18 @@ class AsyncClients:
         """Return the client for the job's shard if the handle knows it, and otherwise for the whole queue."""
         return self._jobs(handle.queue) if handle.shard is None else self._shard(handle.queue, handle.shard)
 
+    async def possible_keys(self, handle: JobHandle[Any]) -> list[QueueKeys]:
+        """Return the keys of each shard that may have the job."""
+        return [shard.keys for shard in await self.jobs_for(handle).shards()]
+
+    async def mint_many(self, queue: str, count: int) -> list[JobId]:
+        """Return new job ids."""
+        return await self._jobs(queue).mint_many(count)
+
     async def check_not_moved(self, handle: JobHandle[Any]) -> None:
         """Raise an error that names the copy of a missing job, if it was moved to another queue."""
-        for shard in await self.jobs_for(handle).shards():
-            if copy := await self.runner.run(get_move(shard.keys, handle.job_id)):
+        for keys in await self.possible_keys(handle):
+            if copy := await self.runner.run(get_move(keys, handle.job_id)):
                 reason = f"it was moved to queue {copy.target.queue}, where it is job {copy.job_id}"
                 raise ResultNotFoundError(str(handle.job_id), handle.definition.name, reason)
 
@@ -246,7 +254,7 @@ class AsyncClients:
             return found
         await self.check_task(handle)
         if found == handle.job_id:
-            found = await follow_duplicate(self.runner, self.jobs_for(handle), found)
+            found = await follow_duplicate(self.runner, await self.possible_keys(handle), found)
         sent = JobHandle[Any](found, handle.definition, handle.is_new, self._backend, handle.shard)
         return await self._search_queues(sent) or sent
 

@@ -9,7 +9,7 @@ import msgspec
 from echomq._utils.errors import invalid_workflow_error
 from echomq.engine.tasks.message import Message
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import split_pair
+from echomq.protocol.keys import QueueKeys, split_pair
 from echomq.protocol.workflows.calls import MAX_NODES
 from echomq.protocol.workflows.records import NewNode, NodeJob, Trigger
 from echomq.serialization.envelope import NodeInput, NodeLink
@@ -90,7 +90,7 @@ class Graph:
         return {name: task for gate, task in tasks.items() for name in split_pair(gate)}
 
     def build_nodes(
-        self, messages: Sequence[Message[Any]], job_ids: Sequence[JobId], *, workflow_id: JobId, queue: str, shard: int
+        self, messages: Sequence[Message[Any]], job_ids: Sequence[JobId], *, workflow_id: JobId, home: QueueKeys
     ) -> list[NewNode]:
         """Return the nodes to submit.
 
@@ -98,8 +98,7 @@ class Graph:
             messages: `self.messages`, or copies that middleware has changed.
             job_ids: One id per message.
             workflow_id: The id of the workflow.
-            queue: The queue that stores the workflow.
-            shard: The shard of that queue.
+            home: The keys of the queue that stores the workflow.
         """
         jobs = zip(messages, job_ids, strict=True)
         name = str(workflow_id)
@@ -113,7 +112,7 @@ class Graph:
             options, definition = message.options, message.definition
             is_inlined = definition.encoding == "json" and len(dependencies) == 1 and len(inputs) == 1
             is_inlined = is_inlined and next(iter(inputs.values())).node == dependencies[0]
-            link = NodeLink(name, queue, index, shard, inputs or None, [] if is_inlined else None)
+            link = NodeLink(name, home.queue, index, home.shard, inputs or None, [] if is_inlined else None)
             job = NodeJob(
                 job_id,
                 definition.queue,

@@ -1,17 +1,14 @@
-"""The client for workflows, and the pump that delivers the outcomes of jobs to workflows and flow parents."""
+"""The client for workflows."""
 
 import builtins
-import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from itertools import count
 from types import NoneType
 from typing import Any, Final
 
 from echomq._utils.clock import SYSTEM_RANDOM
 from echomq._utils.errors import ShardCountError
 from echomq.audit.aio import audited
-from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
@@ -39,13 +36,11 @@ from echomq.protocol.workflows.records import (
     WorkflowPage,
     WorkflowState,
 )
+from echomq.queues.pump_aio import pump_change, pump_queues
 from echomq.sharding.router_aio import AsyncQueueBase
-from echomq.workflows.delivery import PumpState
 
 _SWEEP_BATCH_SIZE: Final = 100
 _MAX_SUBMISSIONS: Final = 5
-
-_log: Final = logging.getLogger("echomq.workflows")
 
 
 class AsyncWorkflows(AsyncQueueBase):
@@ -142,13 +137,13 @@ class AsyncWorkflows(AsyncQueueBase):
         for queue in {node.job.queue for node in nodes if node.job is not None}:
             layouts[queue] = ShardLayout([QueueKeys(queue, keys.namespace)])
             if self._directory is not None:
-                layouts[queue] = self._directory.checked().get(queue) or await self._directory.load(queue)
+                layouts[queue] = await self._directory.get(queue)
         return draft_workflow(
             keys,
             workflow_id,
             nodes,
             token=token,
-            layouts=layouts,
+            route=lambda job: layouts[job.queue].for_job(job.job_id, job.lane),
             name=name,
             retention_ms=retention_ms,
             success_retention_ms=success_retention_ms,
@@ -167,7 +162,7 @@ class AsyncWorkflows(AsyncQueueBase):
             if (last := Submission(verdicts[-1])) is not Submission.INTERRUPTED:
                 # A pump that did nothing has overtaken a call whose script had to be reloaded.
                 return last, pumped if isinstance(pumped, Pumped) and pumped.count else None
-            await _pump(self._runner, [keys])  # An earlier workflow with this id may still have to be freed.
+            await pump_queues(self._runner, [keys])  # An earlier workflow with this id may still have to be freed.
         hint = "Other clients keep submitting a workflow with this id. Try again, or use another id."
         raise InvalidOptionError("workflow_id", workflow_id, "submitted by one client at a time", hint=hint)
 
@@ -280,7 +275,7 @@ class AsyncWorkflows(AsyncQueueBase):
         Raises:
             EchoMQError: A queue is unavailable. Its instructions are kept, and those of the others have been delivered.
         """
-        return await _pump(self._runner, await self._select_shards(shard), max_rounds)
+        return await pump_queues(self._runner, await self._select_shards(shard), max_rounds)
 
     async def sweep(self, shard: int | None = None) -> int:
         """Free expired workflows, and fail the nodes whose jobs have disappeared. Internal.
@@ -299,7 +294,7 @@ class AsyncWorkflows(AsyncQueueBase):
             while due == _SWEEP_BATCH_SIZE:
                 due = await self._runner.run(sweep_workflows(keys, limit=_SWEEP_BATCH_SIZE))
                 if due:
-                    await _pump(self._runner, [keys])
+                    await pump_queues(self._runner, [keys])
                 total += due
         return total
 
@@ -307,30 +302,6 @@ class AsyncWorkflows(AsyncQueueBase):
         if shard is None:
             return (await self._layout()).shards
         return [self._keys if shard == self._keys.shard else self.shard(shard).keys]
-
-
-async def pump_change(runner: AsyncCallRunner, keys: QueueKeys, size: int, pumped: Pumped | None = None) -> None:
-    """Carry out a stored change to `size` nodes. Workers finish what is left, so the caller's wait is bounded."""
-    try:
-        await _pump(runner, [keys], 5 + size // 50, pumped)
-    except EchoMQError as error:
-        _log.warning("Could not advance the workflows of queue %s; a worker will continue: %s", keys.queue, error)
-
-
-async def _pump(
-    runner: AsyncCallRunner, shards: Sequence[QueueKeys], max_rounds: int | None = None, first: Pumped | None = None
-) -> int:
-    """Pump shards in rounds of two pipelines. `first` is a verdict that the caller has for the only shard."""
-    state = PumpState(shards)
-    for number in count() if max_rounds is None else range(max_rounds):
-        if not (calls := state.pump_calls()):
-            break
-        results = [first] if first is not None and number == 0 else await runner.run_all(calls)
-        if deliveries := state.record_pumps(results):
-            state.record_deliveries(await runner.run_all(deliveries))
-    if state.errors:
-        raise next(iter(state.errors.values()))
-    return state.work
 
 
 async def find_workflow(

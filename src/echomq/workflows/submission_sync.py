@@ -24,6 +24,7 @@ from echomq.errors import (
     WorkflowNotFoundError,
 )
 from echomq.limits.references_sync import SyncReferenceChecker
+from echomq.protocol import NewJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queries.records import StoredJob
@@ -37,7 +38,7 @@ from echomq.serialization.results import decode_stored_result
 from echomq.transactions.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.transactions.rows import Action, Change, workflow_row
 from echomq.transactions.selection import Deferral, OnCommit
-from echomq.transactions.sync import SyncChangeDeferrer, check_shard_counts, divert, find_or_send, mint_ids
+from echomq.transactions.sync import SyncChangeDeferrer, check_routes, divert, find_or_send, mint_ids
 from echomq.workflows.builder import Workflow, build_graph
 from echomq.workflows.graph import Graph
 from echomq.workflows.handle import NO_LAST_NODE, WorkflowHandle, WorkflowRequest, WorkflowStatus
@@ -114,7 +115,7 @@ class SyncGraphClient:
         else:
             with self._middleware.reporting_unsent(messages):
                 check_sizes("payload", [message.payload() for message in messages], self._max_payload_bytes)
-                check_shard_counts(messages, self._get_outbox())
+                check_routes(messages, self._get_outbox())
             entry = Unsent(
                 request.name, WorkflowStatus.unstarted(workflow_id, request.name, request.queue, len(messages))
             )
@@ -165,14 +166,14 @@ class SyncGraphClient:
         """Like `send`, but return the calls as a row."""
         outbox, token = self._get_outbox(), SYSTEM_RANDOM.token_hex(8).encode()
         assert outbox is not None
-        home = outbox.layout(request.queue).for_job(workflow_id, None)
+        home = outbox.route(request.queue, NewJob(workflow_id, b""))
         with self._middleware.run_send_hooks(messages) as (final, sent_ids):
             drafts = draft_workflow(
                 home,
                 workflow_id,
                 self._build_nodes(request.graph, workflow_id, home, final),
                 token=token,
-                layouts={message.definition.queue: outbox.layout(message.definition.queue) for message in final},
+                route=lambda job: outbox.route(job.queue, NewJob(job.job_id, b"", lane=job.lane)),
                 name=request.name,
                 retention_ms=request.retention_ms,
                 success_retention_ms=request.success_retention_ms,
@@ -321,7 +322,7 @@ class SyncGraphClient:
         self, graph: Graph, workflow_id: JobId, home: QueueKeys, messages: Sequence[Message[Any]]
     ) -> list[NewNode]:
         job_ids = [*map(id_of, messages)]
-        nodes = graph.build_nodes(messages, job_ids, workflow_id=workflow_id, queue=home.queue, shard=home.shard)
+        nodes = graph.build_nodes(messages, job_ids, workflow_id=workflow_id, home=home)
         check_sizes("payload", [node.job.payload for node in nodes if node.job], self._max_payload_bytes)
         return nodes
 

@@ -64,7 +64,8 @@ def test_workflows_are_found_and_listed_on_any_shard(app: EchoMQ) -> None:
     for n, workflow_id in enumerate(ids):
         submit(app, [node(n) if n % 2 else join()], workflow_id, shard=n % 3)
     workflows = app.workflows(HOME)
-    assert [info and info.shard for info in map(workflows.get, ids)] == [0, 1, 2, 0, 1]
+    assert all(map(workflows.get, ids))
+    assert [index for id_ in ids for index, shard in enumerate(workflows.shards()) if shard.get(id_)] == [0, 1, 2, 0, 1]
     first = workflows.list(limit=3)
     second = workflows.list(cursor=first.cursor, limit=3)
     assert ([info.workflow_id for info in first.workflows + second.workflows], second.cursor) == (ids[::-1], None)

@@ -17,7 +17,6 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from echomq import EchoMQ, Worker
-from echomq.admin.workers.activity import OutboxStatus
 from echomq.app import state_of
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.permissions import Role
@@ -27,6 +26,7 @@ from echomq.observability.prometheus import QueueCollector, WorkerCollector, _ou
 from echomq.protocol import Claimed
 from echomq.protocol.retention.calls import measure_records
 from echomq.supervisor.metrics_report import MetricsAggregator, MetricsReport
+from echomq.transactions.table import OutboxStatus
 from tests.integration.prometheus.helpers import REFERENCE, start_exporter
 from tests.support.acl import role_rules
 from tests.support.cli import cli

@@ -10,6 +10,7 @@ import pytest
 
 from echomq.errors import DecodeError, InvalidArgumentsError, InvalidOptionError, ValidationError
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.workflows.records import NewNode, NodeInfo, NodeState, Trigger
 from echomq.serialization.envelope import decode_envelope
 from echomq.workflows import NodeFailure, Workflow, chain, graph, group
@@ -71,7 +72,7 @@ def one() -> Workflow[int]:
 def compile_nodes(workflow: Workflow[Any]) -> list[NewNode]:
     built = build_graph(workflow)
     ids = [JobId.from_snowflake(index) for index in range(len(built.messages))]
-    return built.build_nodes(built.messages, ids, workflow_id=JOB_ID, queue="default", shard=0)
+    return built.build_nodes(built.messages, ids, workflow_id=JOB_ID, home=QueueKeys("default"))
 
 
 def shape(workflow: Workflow[Any]) -> list[tuple[str, tuple[int, ...]]]:

@@ -47,7 +47,7 @@ from echomq.protocol.moves.calls import MOVABLE, begin_move
 from echomq.protocol.states import StoredState
 from echomq.queues.jobs_aio import AsyncJobs
 from echomq.queues.moves_aio import move_jobs
-from echomq.workflows.queue_aio import pump_change
+from echomq.queues.pump_aio import pump_change
 
 _BATCH_SIZE: Final = 250
 _REASONS: Final[dict[type, str]] = {

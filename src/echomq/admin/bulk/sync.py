@@ -48,7 +48,7 @@ from echomq.protocol.moves.calls import MOVABLE, begin_move
 from echomq.protocol.states import StoredState
 from echomq.queues.jobs_sync import Jobs
 from echomq.queues.moves_sync import move_jobs
-from echomq.workflows.queue_sync import pump_change
+from echomq.queues.pump_sync import pump_change
 
 _BATCH_SIZE: Final = 250
 _REASONS: Final[dict[type, str]] = {

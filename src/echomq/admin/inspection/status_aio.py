@@ -42,7 +42,7 @@ class AsyncStatusReader:
         self._describe_server = describe_server
 
     async def status(self, searched: AsyncJobs, job_id: JobId, *, names: Sequence[str] = ()) -> JobStatus:
-        """Return the status of a job in a queue or in one shard.
+        """Return the status of a job in a queue.
 
         Raises:
             ValidationError: The job is for a task that is not in `names`. Undetectable once it has completed.

@@ -25,7 +25,7 @@ from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import NoPermissionError, OutOfMemoryError
 from echomq._utils.log_throttle import LogThrottle
 from echomq.admin.inspection.health import describe_loss
-from echomq.admin.workers.activity import OutboxStatus, ReportedJob, WorkerReport
+from echomq.admin.workers.activity import ReportedJob, WorkerReport
 from echomq.admin.workers.control import DesiredState, ReportedControl
 from echomq.app import EchoMQ, state_of
 from echomq.engine.session.session import Session
@@ -59,6 +59,7 @@ from echomq.protocol.series import (
     merge_records,
 )
 from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.transactions.table import OutboxStatus
 
 T = TypeVar("T")
 

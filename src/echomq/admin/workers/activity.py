@@ -10,6 +10,7 @@ from msgspec import Struct
 from echomq.admin.workers.control import DesiredState, ReportedControl
 from echomq.protocol.ids import JobId
 from echomq.protocol.series import BUCKET_BOUNDS, COMPLETED, DEAD, FAILED, MINUTE_MS, RUN, WAIT, Columns, merge_records
+from echomq.transactions.table import OutboxStatus
 
 WorkerState = Literal["running", "paused", "draining", "stopping", "unresponsive"]
 
@@ -36,22 +37,6 @@ class RunningJob(Struct, frozen=True, kw_only=True):
     started_at: datetime
     batch_size: int | None = None
     awaits_batch: bool = False
-
-
-class OutboxStatus(Struct, frozen=True):
-    """The transactional outbox, as a worker has last read it.
-
-    Attributes:
-        pending: The rows that no worker has relayed yet, up to 100,000 per table.
-        failed: How many of those the server has rejected.
-        lag: The age in seconds of the oldest of the others.
-        error: Why a table could not be read, if it could not.
-    """
-
-    pending: int = 0
-    failed: int = 0
-    lag: float = 0
-    error: str | None = None
 
 
 class WorkerInfo(Struct, frozen=True, kw_only=True):

@@ -30,7 +30,7 @@ from echomq.protocol.monitoring.calls import (
     read_series,
 )
 from echomq.protocol.series import ALL_TASKS, MAX_MINUTES, MINUTE_MS, covering_periods, minute_period
-from echomq.sharding.router_sync import PIPELINE_SIZE
+from echomq.protocol.sizes import PIPELINE_SIZE
 
 T = TypeVar("T")
 

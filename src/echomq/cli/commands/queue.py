@@ -322,7 +322,7 @@ def obliterate(
 ) -> None:
     """Delete a queue with all its jobs, results and counters.
 
-    If a failover or resharding moves the queue meanwhile, some keys may remain. Run the command again to delete them.
+    If a failover or slot migration moves the queue meanwhile, some keys may remain. Run this again to delete them.
     """
     with open_app(url, namespace) as app:
         jobs = app.jobs(queue)

@@ -241,9 +241,11 @@ def sample_keys(keys: QueueKeys) -> dict[str, bytes]:
     """Return one example of each kind of queue key, indexed by a pattern such as `emq:{mail}:g:<lane>:pending`."""
     # `events` and `cancels` are channels. `base` is included because transitions declare it as a key.
     fixed = [
-        getattr(keys, name)
+        key
         for name in QueueKeys.__slots__
-        if not name.startswith("_") and name not in ("cancels", "events", "namespace", "queue", "shard", "wire_name")
+        if not name.startswith("_")
+        and name not in ("cancels", "events")
+        and isinstance(key := getattr(keys, name), bytes)
     ]
     job_id = JobId.from_snowflake(0)
     parameterized = {

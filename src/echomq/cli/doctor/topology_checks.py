@@ -51,7 +51,7 @@ def check_migration(deployment: DeploymentSnapshot) -> Finding | None:
     if not slots:
         return None
     message = f"Migrating {pluralize(len(slots), 'slot')}. Their queues are unavailable until the migration finishes."
-    action = f"If no resharding is running:  valkey-cli --cluster fix {next(iter(deployment.primaries))}"
+    action = f"If no tool is migrating slots:  valkey-cli --cluster fix {next(iter(deployment.primaries))}"
     return note("migration", message, action, slots=[str(slot) for slot in slots])
 
 

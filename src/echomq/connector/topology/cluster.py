@@ -46,11 +46,11 @@ class Cluster(DynamicTopology):
         owners: list[Address | None] = [None] * SLOT_COUNT
         primaries: dict[Address, None] = {}
         nodes: dict[tuple[str, int], Address] = {}
-        for slots, shard in _parse_ranges(source, reply):
-            for host, port, hostname in shard:
+        for slots, members in _parse_ranges(source, reply):
+            for host, port, hostname in members:
                 if (host, port) not in nodes:
                     nodes[host, port] = self._address(host, port, hostname)
-            primary = nodes[shard[0][:2]]
+            primary = nodes[members[0][:2]]
             primaries[primary] = None
             owners[slots.start : slots.stop] = [primary] * len(slots)
         # A redirect does not include the hostname that a TLS connection may need, so prefer the listed address.

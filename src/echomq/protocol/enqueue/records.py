@@ -23,13 +23,13 @@ class UniqueKey(Struct, frozen=True, gc=False):
     """The key of a unique job.
 
     Attributes:
-        dedup_id: The name of the key, which is local to one shard of a queue.
+        dedup_id: The name of the key, which is local to one queue.
         rule: How long a job holds the key.
         period_ms: The key is also held for this long after the enqueue, unless its job is dead or was deleted.
         max_delay_ms: How long debouncing may postpone the job in total.
         expires_at_ms: The Unix time at which the job stops blocking duplicates unless it has started.
         spans_gates: Whether jobs with this key can have different gates. It is not sent to the server.
-        plain_id: The name that the key has without encryption. It only chooses the shard, and defaults to `dedup_id`.
+        plain_id: The name that the key has without encryption. It only routes the job, and defaults to `dedup_id`.
     """
 
     dedup_id: str
@@ -62,9 +62,9 @@ class NewJob(Struct, frozen=True, gc=False):
         at_ms: Schedule the job for this Unix time instead. A past time is due immediately.
         unique: Drop the job if another one holds this key.
         last_error: For a scheduled job that retries a failed one, that job's error. It is then listed as retrying.
-        gate: The gate of its task's limit. The jobs of a gate are enqueued on the same shard.
+        gate: The gate of its task's limit. The jobs of a gate are routed together.
         is_ordered: Whether the job joins the line of that gate.
-        plain_gate: The name that the gate has without encryption. It only chooses the shard, and defaults to `gate`.
+        plain_gate: The name that the gate has without encryption. It only routes the job, and defaults to `gate`.
     """
 
     job_id: JobId

@@ -1,4 +1,4 @@
-"""Transitions that admit, block and unblock the jobs of limited tasks. Each call affects one shard."""
+"""Transitions that admit, block and unblock the jobs of limited tasks."""
 
 from collections.abc import Mapping, Sequence
 from functools import partial

@@ -32,7 +32,7 @@ class GateRule(Struct, frozen=True):
 
 
 class StoredRule(Struct, frozen=True):
-    """A rule on one shard.
+    """A rule on one queue.
 
     Attributes:
         name: The name of the task, or of the declared limit.

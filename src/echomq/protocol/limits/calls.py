@@ -1,6 +1,6 @@
 """Transitions that set and read rate limits, default lane limits, backlog limits and timed pauses.
 
-Each call affects one shard. The queue's concurrency limit is set with `queues.set_concurrency`.
+The queue's concurrency limit is set with `queues.set_concurrency`.
 """
 
 from collections.abc import Sequence

@@ -76,7 +76,7 @@ class LaneLimits(Struct, frozen=True, kw_only=True):
 
 
 class QueueLimits(Struct, frozen=True, kw_only=True):
-    """The limits of a queue or shard and their state at the server time `now_ms`.
+    """The limits of a queue and their state at the server time `now_ms`.
 
     Attributes:
         concurrency: The maximum number of active jobs.
@@ -112,7 +112,7 @@ class QueueLimits(Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class BacklogLimits:
-    """The backlog limits of a queue or shard. None means no limit.
+    """The backlog limits of a queue. None means no limit.
 
     Attributes:
         max_backlog: The limit of all ready jobs together.

@@ -40,7 +40,7 @@ REGISTER_QUEUES = Transition(
 
 
 def register_queues(queues: Sequence[QueueKeys]) -> Call[int]:
-    """Register up to 1,000 queues, given the keys of any of their shards, and count the new ones. Safe to retry."""
+    """Register up to 1,000 queues by namespace and name, and count the new ones. Safe to retry."""
     check_number("the number of queues", len(queues), maximum=MAX_BATCH_SIZE)
     return Call(
         REGISTER_QUEUES, (QUEUES_KEY,), [_registered_name(keys) for keys in queues], decode_count_reply, _QUEUES
@@ -58,7 +58,7 @@ def unregister_queue(keys: QueueKeys) -> Call[int]:
 
 
 def _registered_name(keys: QueueKeys) -> bytes:
-    return (QueueKeys(keys.queue, keys.namespace) if keys.shard else keys).wire_name.encode()
+    return QueueKeys(keys.queue, keys.namespace).wire_name.encode()
 
 
 LIST_QUEUES = Transition(name="list_queues", keys=("queues",), args=(), idempotent=True, registry="reads")

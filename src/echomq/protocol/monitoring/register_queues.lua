@@ -3,7 +3,7 @@
 -- Keys:
 --   queues  queue names by time of last use (zset)
 -- Args:
---   {name}  the queue name as in the keys of shard 0
+--   {name}  the application's name for the queue, prefixed with any namespace as in the keys
 -- Reply:
 --   `count`: queues that were not registered before
 --

@@ -7,7 +7,7 @@
 --   id       job id
 --   state    `pending`, `scheduled` or `dead`: the state that the job must be in
 --   copy_id  a new job id, or empty to only check the job
---   target   the wire name of the queue or shard that receives the copy
+--   target   the wire name of the queue that receives the copy
 -- Reply:
 --   `[moved_to, [field, value, ...]]`: the copy, which is that of the first call if a move has already begun
 --   `reason`: why the job stays, or "movable" after a check

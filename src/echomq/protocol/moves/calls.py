@@ -54,7 +54,7 @@ def begin_move(
         keys: The queue's keys.
         job_id: The job to move.
         state: Pending, scheduled or dead.
-        to: The shard and the id of the copy. Without them, nothing is changed and `MOVABLE` replaces a new copy.
+        to: The queue and the id of the copy. Without them, nothing is changed and `MOVABLE` replaces a new copy.
     """
     copy = (to[1], to[0].wire_name.encode()) if to else (b"", b"")
     return BEGIN_MOVE.for_job(keys, job_id, (job_id, state.encode(), *copy), _decode_begin_move)

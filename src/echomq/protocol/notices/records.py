@@ -58,7 +58,7 @@ class Notices(Struct, frozen=True):
     Attributes:
         ticks: The jobs of schedules that are held for the caller to promote.
         more: Whether more notices are waiting.
-        has_schedules: Whether the shard has any schedule.
+        has_schedules: Whether the queue has any schedule.
     """
 
     ticks: tuple[JobId, ...]

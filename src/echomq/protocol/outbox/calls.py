@@ -52,11 +52,11 @@ def relay(
     """Run a call unless its row has been sent before. Safe to retry, even after the job has completed.
 
     Args:
-        keys: The keys of the shard that the call addresses.
+        keys: The keys of the queue that the call addresses.
         job_id: The job or workflow that the call creates.
         call: The call.
         marker_id: Identifies the row.
-        previous: The marker id of a row on the same shard that must have been sent first.
+        previous: The marker id of a row on the same queue that must have been sent first.
         deadline_ms: The Unix time on the server clock after which the call is refused.
         mark: Which replies mean that the row has been sent.
     """

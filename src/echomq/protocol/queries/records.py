@@ -125,7 +125,7 @@ class Metrics(Struct, frozen=True):
 
 
 class Overview(Struct, frozen=True):
-    """The settings and sizes of a queue or shard at the server time `now_ms`.
+    """The settings and sizes of a queue at the server time `now_ms`.
 
     Attributes:
         since_ms: The earliest time at which a job without a lane became ready, a job became due or a lease expired.

@@ -1,1 +1,1 @@
-"""Controlling a whole queue: pause, resume, limit, shard, drain and obliterate."""
+"""Controlling a whole queue: pause, resume, limit, drain and obliterate."""

@@ -74,7 +74,7 @@ DECLARED_LIMITS = Transition(name="declared_limits", keys=("meta",), args=("decl
 
 
 def declared_limits(keys: QueueKeys, declaration: bytes = b"") -> Call[bytes]:
-    """Return the declaration of limits last applied to a shard, after storing `declaration` if given. Safe to retry."""
+    """Return the declaration of limits last applied to a queue, after storing `declaration` if given. Safe to retry."""
     args = (check_bytes("declaration", declaration),)
     return DECLARED_LIMITS.for_queue(keys, args, decode_bytes)
 

@@ -1,4 +1,4 @@
--- declared_limits: Read the declaration of limits that was last applied to this shard, and optionally replace it.
+-- declared_limits: Read the declaration of limits that was last applied to this queue, and optionally replace it.
 --
 -- Keys:
 --   meta         queue settings (hash)

@@ -27,7 +27,7 @@ MEASURE_RECORDS = Transition(name="measure_records", keys=("base",), args=("budg
 
 
 def measure_records(keys: QueueKeys, *, budget: int | None = None) -> Call[QueueMemory]:
-    """Estimate the size of a shard's records. Read-only, unless it is given a budget to store. Safe to retry."""
+    """Estimate the size of a queue's records. Read-only, unless it is given a budget to store. Safe to retry."""
     args = () if budget is None else (check_number("budget", budget, minimum=1),)
     return MEASURE_RECORDS.for_queue(keys, args, _decode_memory)
 

@@ -70,7 +70,7 @@ class ScheduleChange(StrEnum):
     RETIMED = "retimed"
     """The next run was recomputed."""
     MOVED = "moved"
-    """The schedule continues one that was declared in another queue or shard, or under another name."""
+    """The schedule continues one that was declared in another queue, or under another name."""
     SUPERSEDED = "superseded"
     """Nothing was registered, because a later declaration has moved the schedule elsewhere."""
 

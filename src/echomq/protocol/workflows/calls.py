@@ -1,6 +1,6 @@
 """Transitions that store, advance and read workflows. See docs/protocol/workflows.md."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Final
@@ -20,7 +20,6 @@ from echomq.protocol.enqueue.options import encode_options
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_lane
 from echomq.protocol.records import Gone, Stale, Token, Updated
-from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import split_batches
 from echomq.protocol.steps.calls import decode_save_step
 from echomq.protocol.steps.records import Journal, JournalFull, NewRecord
@@ -80,7 +79,7 @@ def draft_workflow(
     nodes: Sequence[NewNode],
     *,
     token: bytes,
-    layouts: Mapping[str, ShardLayout],
+    route: Callable[[NodeJob], QueueKeys],
     name: str,
     retention_ms: int,
     output: bytes,
@@ -89,11 +88,11 @@ def draft_workflow(
     """Return the calls that store a workflow without starting it. Run them in order. Safe to retry.
 
     Args:
-        keys: The keys of the workflow's home shard.
+        keys: The keys of the workflow's home queue.
         workflow_id: The id of the workflow.
         nodes: The nodes, each after its dependencies. The last one decides the outcome.
         token: Unique to this submission, so that concurrent ones with the same id are not mixed up.
-        layouts: The layout of every queue that a node names.
+        route: Returns the keys of the queue that receives a node's job.
         name: A display name.
         retention_ms: How long to keep the workflow after it has finished.
         output: Opaque bytes that `get_workflow` returns.
@@ -104,7 +103,7 @@ def draft_workflow(
     """
     keys.job(workflow_id)
     dependents, roots = _invert(workflow_id, nodes)
-    encoded = [_encode_node(node, dependents[index], layouts) for index, node in enumerate(nodes)]
+    encoded = [_encode_node(node, dependents[index], route) for index, node in enumerate(nodes)]
     counts = (len(nodes), sum(node.job is not None for node in nodes))
     retention_ms = check_number("retention_ms", retention_ms, maximum=MAX_TIMESTAMP_MS)
     success_ms = retention_ms if success_retention_ms is None else success_retention_ms
@@ -138,11 +137,11 @@ def _invert(workflow_id: JobId, nodes: Sequence[NewNode]) -> tuple[list[list[int
     return dependents, [index for index, node in enumerate(nodes) if not node.dependencies]
 
 
-def _encode_node(node: NewNode, dependents: list[int], layouts: Mapping[str, ShardLayout]) -> tuple[bytes, ...]:
+def _encode_node(node: NewNode, dependents: list[int], route: Callable[[NodeJob], QueueKeys]) -> tuple[bytes, ...]:
     job, job_id, target = node.job, "", ""
     if job is not None:
         job_id = JobId.parse(job.job_id)
-        target = layouts[job.queue].for_job(job_id, job.lane).wire_name
+        target = route(job).wire_name
     name = truncate_utf8("name", node.name, _MAX_NAME_BYTES)
     trigger = Trigger(node.trigger).encode()
     definition = b"%b\0%d\0%b\0%b\0%b" % (trigger, len(node.dependencies), job_id.encode(), target.encode(), name)
@@ -267,7 +266,7 @@ PUMP = Transition(
 
 
 def pump(keys: QueueKeys, *, delivered: Sequence[InstructionBatch] = (), limit: int = PUMP_BATCH_SIZE) -> Call[Pumped]:
-    """Deliver one batch of a shard's flow outbox and advance its workflows. Safe to retry and to run concurrently.
+    """Deliver one batch of a queue's flow outbox and advance its workflows. Safe to retry and to run concurrently.
 
     Pass each batch of the verdict to `deliver`, and then to the next `pump` as `delivered`. Until then it is returned
     again.
@@ -327,7 +326,6 @@ def _decode_workflow(keys: QueueKeys, workflow_id: JobId, reply: Reply) -> Workf
                 return WorkflowInfo(
                     workflow_id=workflow_id,
                     queue=keys.queue,
-                    shard=keys.shard,
                     name=decode_text(name),
                     state=WorkflowState(decode_text(state)),
                     size=decode_int(size),

@@ -1,4 +1,4 @@
--- deliver: Apply up to 1000 instructions that the `pump` of another shard has returned.
+-- deliver: Apply up to 1000 instructions that the `pump` of another queue has returned.
 --
 -- Keys:
 --   base       the queue's key prefix

@@ -1,4 +1,4 @@
--- pump: Deliver one batch of the flow outbox, advance workflows, and read the instructions for other shards.
+-- pump: Deliver one batch of the flow outbox, advance workflows, and read the instructions for other queues.
 --
 -- Keys:
 --   base        the queue's key prefix

@@ -110,7 +110,6 @@ class WorkflowInfo(Struct, frozen=True, kw_only=True):
         counts: The number of nodes in each state, without joins.
         failed_node: The index of a node that failed, if any did. For a failed workflow, the one that caused that.
         output: The bytes that were passed to `submit`.
-        shard: The shard of `queue` that stores the workflow.
         cancel_reason: Set from the moment that the workflow is cancelled.
     """
 
@@ -124,7 +123,6 @@ class WorkflowInfo(Struct, frozen=True, kw_only=True):
     output: bytes
     created_at_ms: int
     finished_at_ms: int | None
-    shard: int = 0
     cancel_reason: str | None = None
 
     @property
@@ -155,7 +153,7 @@ class Submission(Enum):
 
 
 class InstructionBatch(Struct, frozen=True, gc=False):
-    """Consecutive instructions for the shard with the wire name `target`. `sequence` is the number of the first."""
+    """Consecutive instructions for the queue with the wire name `target`. `sequence` is the number of the first."""
 
     target: str
     sequence: int
@@ -167,8 +165,8 @@ class Pumped(Struct, frozen=True, gc=False):
 
     Attributes:
         count: The number of flow outbox entries and units of work that were processed.
-        more: Whether the shard has more of those.
-        batches: The instructions to deliver to other shards.
+        more: Whether the queue has more of those.
+        batches: The instructions to deliver to other queues.
     """
 
     count: int

@@ -1,4 +1,4 @@
--- start_child: Commit a draft workflow on this shard, and record it as a step of the job that will wait for it.
+-- start_child: Commit a draft workflow on this queue, and record it as a step of the job that will wait for it.
 --
 -- Keys:
 --   job         job row (hash)

@@ -4,7 +4,6 @@ from echomq.protocol import Children, Duplicate, Enqueued, Gone, Stale
 from echomq.protocol.enqueue import calls as flows
 from echomq.protocol.enqueue.records import FlowNode
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.shards import ShardLayout
 from echomq.protocol.steps.records import Journal, Record, RecordKind
 from echomq.protocol.workflows import calls as workflows
 from echomq.protocol.workflows.records import (
@@ -61,7 +60,7 @@ CASES: tuple[CallCase, ...] = (
     ),
     call_case(
         workflows.draft_workflow(
-            KEYS, JOB, _NODES, token=b"t", layouts={"mail": ShardLayout([KEYS])}, name="w", retention_ms=8, output=b"o"
+            KEYS, JOB, _NODES, token=b"t", route=lambda _: KEYS, name="w", retention_ms=8, output=b"o"
         )[0],
         ".",
         (

@@ -44,7 +44,7 @@ local function set_node(workflow, node, state)
   set_field(workflow, 's' .. node.index, state .. ' ' .. left .. ' ' .. node.cause)
 end
 
--- An instruction for this shard is applied at once, without being encoded.
+-- An instruction for this queue is applied at once, without being encoded.
 local function send_for_node(workflow, node, kind, rest, now)
   local base, target = workflow.base, node.target
   if target == queue_name(base) then

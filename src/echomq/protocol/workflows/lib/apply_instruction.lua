@@ -1,4 +1,4 @@
--- Apply an instruction from the shard `source`, which may be this one. See docs/protocol/workflows.md.
+-- Apply an instruction from the queue `source`, which may be this one. See docs/protocol/workflows.md.
 --
 -- Call check_instruction_keys before the first write and flush_instructions at the end. A problem with one job is
 -- reported as the failure of that job, so that it cannot hold up other instructions.

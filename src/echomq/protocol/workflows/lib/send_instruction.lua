@@ -1,7 +1,7 @@
--- send_instruction appends an instruction for another shard to its dispatch list.
+-- send_instruction appends an instruction for another queue to its dispatch list.
 --
 -- `workflows:sent` holds the sequence number of the first instruction of each list. It is raised to the time in
--- microseconds whenever a list starts, so that numbers are not reused after this shard has lost its data.
+-- microseconds whenever a list starts, so that numbers are not reused after this queue has lost its data.
 --@use try_read
 --@use format_int
 local function first_sequence(base, target)

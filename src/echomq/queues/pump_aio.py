@@ -1,31 +1,27 @@
-"""The bookkeeping of the pumps and deliveries that advance workflows across shards."""
+"""Deliver the outcomes of jobs to their flow parents and workflows, which can be in other queues."""
 
 import logging
 from collections.abc import Sequence
+from itertools import count
 from typing import Final
 
+from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.errors import EchoMQError, InvalidNameError
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.workflows.calls import (
-    deliver,
-    pump,
-)
-from echomq.protocol.workflows.records import (
-    InstructionBatch,
-    Pumped,
-)
+from echomq.protocol.workflows.calls import deliver, pump
+from echomq.protocol.workflows.records import InstructionBatch, Pumped
 
 _log: Final = logging.getLogger("echomq.workflows")
 
 
-class PumpState:
-    """Decides which shards to pump and what to deliver next. Shards are identified by their wire names."""
+class _PumpState:
+    """Decides which queues to pump and what to deliver next. Queues are identified by their wire names."""
 
-    def __init__(self, shards: Sequence[QueueKeys]) -> None:
+    def __init__(self, queues: Sequence[QueueKeys]) -> None:
         self.work = 0
         self.errors: dict[str, EchoMQError] = {}
-        self._keys = {keys.wire_name: keys for keys in shards}
+        self._keys = {keys.wire_name: keys for keys in queues}
         self._next: dict[str, list[InstructionBatch]] = {name: [] for name in self._keys}
         self._pumping: list[str] = []
         self._delivering: list[tuple[str, InstructionBatch]] = []
@@ -74,3 +70,27 @@ class PumpState:
             except InvalidNameError:
                 return False
         return self._keys[wire_name].namespace == namespace
+
+
+async def pump_change(runner: AsyncCallRunner, keys: QueueKeys, size: int, pumped: Pumped | None = None) -> None:
+    """Carry out a stored change to `size` nodes. Workers finish what is left, so the caller's wait is bounded."""
+    try:
+        await pump_queues(runner, [keys], 5 + size // 50, pumped)
+    except EchoMQError as error:
+        _log.warning("Could not advance the workflows of queue %s; a worker will continue: %s", keys.queue, error)
+
+
+async def pump_queues(
+    runner: AsyncCallRunner, queues: Sequence[QueueKeys], max_rounds: int | None = None, first: Pumped | None = None
+) -> int:
+    """Pump queues in rounds of two pipelines. `first` is a verdict that the caller has for the only queue."""
+    state = _PumpState(queues)
+    for number in count() if max_rounds is None else range(max_rounds):
+        if not (calls := state.pump_calls()):
+            break
+        results = [first] if first is not None and number == 0 else await runner.run_all(calls)
+        if deliveries := state.record_pumps(results):
+            state.record_deliveries(await runner.run_all(deliveries))
+    if state.errors:
+        raise next(iter(state.errors.values()))
+    return state.work

@@ -1,0 +1,97 @@
+# Generated from pump_aio.py by tools/generate_sync.py. Do not edit.
+"""Deliver the outcomes of jobs to their flow parents and workflows, which can be in other queues."""
+
+import logging
+from collections.abc import Sequence
+from itertools import count
+from typing import Final
+
+from echomq.engine.session.runner_sync import SyncCallRunner
+from echomq.errors import EchoMQError, InvalidNameError
+from echomq.protocol.call import Call
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.workflows.calls import deliver, pump
+from echomq.protocol.workflows.records import InstructionBatch, Pumped
+
+_log: Final = logging.getLogger("echomq.workflows")
+
+
+class _PumpState:
+    """Decides which queues to pump and what to deliver next. Queues are identified by their wire names."""
+
+    def __init__(self, queues: Sequence[QueueKeys]) -> None:
+        self.work = 0
+        self.errors: dict[str, EchoMQError] = {}
+        self._keys = {keys.wire_name: keys for keys in queues}
+        self._next: dict[str, list[InstructionBatch]] = {name: [] for name in self._keys}
+        self._pumping: list[str] = []
+        self._delivering: list[tuple[str, InstructionBatch]] = []
+
+    def pump_calls(self) -> list[Call[Pumped]]:
+        """Return the pumps of the next round, or none if the work is done."""
+        due, self._next = self._next, {}
+        self._pumping = [*due]
+        return [pump(self._keys[name], delivered=delivered) for name, delivered in due.items()]
+
+    def record_pumps(self, results: Sequence[Pumped | EchoMQError]) -> list[Call[int]]:
+        """Return the deliveries that the verdicts call for."""
+        self._delivering = []
+        for source, result in zip(self._pumping, results, strict=True):
+            if isinstance(result, EchoMQError):
+                self.errors[source] = result
+                continue
+            self.work += result.count
+            if result.more:
+                self._next[source] = []
+            for batch in result.batches:
+                if not self._resolve(batch.target, self._keys[source].namespace):
+                    message = "Dropping %d instructions from queue %s for %r, which is not a queue of its namespace"
+                    _log.warning(message, len(batch.instructions), source, batch.target)
+                    self._next.setdefault(source, []).append(batch)
+                elif batch.target not in self.errors:
+                    self._delivering.append((source, batch))
+        return [deliver(self._keys[batch.target], self._keys[source], batch) for source, batch in self._delivering]
+
+    def record_deliveries(self, results: Sequence[int | EchoMQError]) -> None:
+        """Take note of the results of the calls that `record_pumps` returned."""
+        for (source, batch), result in zip(self._delivering, results, strict=True):
+            if isinstance(result, EchoMQError):
+                self.errors[batch.target] = result
+                continue
+            self.work += len(batch.instructions)
+            self._next.setdefault(source, []).append(batch)
+            if result:
+                self._next.setdefault(batch.target, [])
+
+    def _resolve(self, wire_name: str, namespace: str | None) -> bool:
+        """Stay within the namespace, or any writer of the source could borrow this client's permissions."""
+        if wire_name not in self._keys:
+            try:
+                self._keys[wire_name] = QueueKeys.from_key(b"emq:{%b}:" % wire_name.encode())
+            except InvalidNameError:
+                return False
+        return self._keys[wire_name].namespace == namespace
+
+
+def pump_change(runner: SyncCallRunner, keys: QueueKeys, size: int, pumped: Pumped | None = None) -> None:
+    """Carry out a stored change to `size` nodes. Workers finish what is left, so the caller's wait is bounded."""
+    try:
+        pump_queues(runner, [keys], 5 + size // 50, pumped)
+    except EchoMQError as error:
+        _log.warning("Could not advance the workflows of queue %s; a worker will continue: %s", keys.queue, error)
+
+
+def pump_queues(
+    runner: SyncCallRunner, queues: Sequence[QueueKeys], max_rounds: int | None = None, first: Pumped | None = None
+) -> int:
+    """Pump queues in rounds of two pipelines. `first` is a verdict that the caller has for the only queue."""
+    state = _PumpState(queues)
+    for number in count() if max_rounds is None else range(max_rounds):
+        if not (calls := state.pump_calls()):
+            break
+        results = [first] if first is not None and number == 0 else runner.run_all(calls)
+        if deliveries := state.record_pumps(results):
+            state.record_deliveries(runner.run_all(deliveries))
+    if state.errors:
+        raise next(iter(state.errors.values()))
+    return state.work
