@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
+from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.registry import TaskRegistry, TaskRequest
 from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction
@@ -22,9 +23,8 @@ from echomq.protocol import Stale
 from echomq.protocol.gates.calls import MAX_GATES_PER_CALL, admit, advance_gates, sweep_gates
 from echomq.protocol.gates.records import Admitted, GatesAdvanced, Refused
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import split_pair
+from echomq.protocol.keys import QueueKeys, split_pair
 from echomq.protocol.records import Token
-from echomq.queues.consumer_aio import AsyncConsumerClient
 from echomq.serialization.envelope import peek_task_name
 
 _log: Final = logging.getLogger("echomq.worker")
@@ -54,8 +54,18 @@ class GateKeeper:
         has_gates: Whether the shard is known to have gates, which need sweeping.
     """
 
-    def __init__(self, jobs: AsyncConsumerClient, fetch: FetchStatus, registry: TaskRegistry) -> None:
-        self._jobs = jobs
+    def __init__(
+        self,
+        keys: QueueKeys,
+        runner: AsyncCallRunner,
+        fetch: FetchStatus,
+        registry: TaskRegistry,
+        *,
+        shard_count: int = 1,
+    ) -> None:
+        self.shard_count = shard_count
+        self._keys = keys
+        self._runner = runner
         self._fetch = fetch
         limited = [(task.definition, task.definition.limit) for task in registry]
         self._rules = {limit.name or task.name: rule_of(limit) for task, limit in limited if limit is not None}
@@ -103,7 +113,7 @@ class GateKeeper:
         """Ask whether a job may pass the gates that `find_gates` has returned."""
         declared = (gates.declared, rule_of(definition.limit)) if gates.declared and definition.limit else None
         self.has_gates = True
-        verdict = await self._jobs.run_for_job(admit, job_id, token, declared=declared, task=gates.operator)
+        verdict = await self._runner.run(admit(self._keys, job_id, token, declared=declared, task=gates.operator))
         if isinstance(verdict, Admitted) and verdict.needs_advance:
             self._mark_due(gates.names, None)
         if isinstance(verdict, Admitted) and verdict.has_other_hash:
@@ -155,7 +165,7 @@ class GateKeeper:
             return False
         for entry in batch:
             del self._due[entry]
-        verdict = await self._record(self._jobs.run_on_only_shard(advance_gates, batch))
+        verdict = await self._record(self._runner.run(advance_gates(self._keys, batch)))
         if verdict.more:
             self._due.update(((gate, None), None) for gate, _ in batch if gate)
         return bool(self._due)
@@ -167,7 +177,7 @@ class GateKeeper:
 
     async def sweep(self) -> bool:
         """Renew the declared limits, advance a batch of the gates that are due, and return whether more are."""
-        return (await self._record(self._jobs.run_on_only_shard(sweep_gates, self._rules))).more
+        return (await self._record(self._runner.run(sweep_gates(self._keys, self._rules)))).more
 
     async def _record(self, request: Awaitable[GatesAdvanced]) -> GatesAdvanced:
         self._requests += 1

@@ -13,15 +13,18 @@ from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import MissingKeyError, OutOfMemoryError
+from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.engine.session.waits import SyncWaits
 from echomq.engine.tasks.context import CURRENT_STEP, RunningStep, Signal
 from echomq.engine.tasks.retry import ControlFlow, Snooze
 from echomq.errors import EchoMQError, WorkflowFailedError
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Updated
-from echomq.protocol.steps.calls import load_journal
+from echomq.protocol.steps.calls import load_journal, save_step
 from echomq.protocol.steps.records import (
     IN_BRANCH,
+    MIN_STEP_BYTES,
     SMALL_VALUE_BYTES,
     Journal,
     JournalFull,
@@ -33,8 +36,8 @@ from echomq.protocol.steps.records import (
     undo_name,
 )
 from echomq.protocol.validation import check_checkpoint
+from echomq.protocol.workflows.calls import start_child
 from echomq.protocol.workflows.records import WorkflowState
-from echomq.queues.consumer_sync import ConsumerClient
 from echomq.serialization.encryption import escape_marker
 from echomq.serialization.values import ValueCodec
 from echomq.steps.exceptions import FailedCalls
@@ -59,13 +62,19 @@ _REPLIES: Final[dict[type, JournalReply]] = {Updated: Journal(), JournalFull: "f
 _log: Final = logging.getLogger("echomq.worker")
 
 
-def request_journal(jobs: ConsumerClient, attempt: RunningAttempt, record: NewRecord | None) -> JournalReply:
+def request_journal(
+    runner: SyncCallRunner, keys: QueueKeys, attempt: RunningAttempt, record: NewRecord | None, *, max_bytes: int
+) -> JournalReply:
     """Store a step or load the journal. The step's work is done, so wait out an outage while the attempt lasts."""
     while True:
         try:
             if record is None:
-                return jobs.run_for_job(load_journal, attempt.job_id)
-            verdict = jobs.save_step(attempt.job_id, attempt.token, record)
+                return runner.run(load_journal(keys, attempt.job_id))
+            if record.submission is not None:
+                call = start_child(keys, attempt.job_id, attempt.token, record)
+            else:
+                call = save_step(keys, attempt.job_id, attempt.token, record, max(max_bytes, MIN_STEP_BYTES))
+            verdict = runner.run(call)
         except EchoMQError as error:
             _wait_to_repeat(attempt, error, outlasts_cancellation=record is not None)
         else:

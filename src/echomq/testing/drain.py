@@ -30,7 +30,7 @@ from echomq.engine.worker.execution.executor import Executor, WorkerResources
 from echomq.engine.worker.execution.invoke import TaskResolver
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.fetch.batch_tasks import Batcher
-from echomq.engine.worker.job import ActiveJob, ActiveJobSet, QueueResources
+from echomq.engine.worker.job import ActiveJob, ActiveJobSet
 from echomq.engine.worker.maintenance.notices import NoticeReader
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.stats import WorkerStats
@@ -46,6 +46,7 @@ from echomq.queues.jobs_aio import AsyncJobs
 from echomq.schedules.scheduler import ScheduleFilter, Scheduler
 from echomq.serialization.envelope import peek_task_name
 from echomq.tasks import Task
+from echomq.wiring.queue_resources import create_queue_resources
 
 A = TypeVar("A")
 R = TypeVar("R")
@@ -352,7 +353,7 @@ class Drain:
         if job.output is not None:
             await job.output.finish()
         if job.lease.lost_reason is None:
-            verdict = await send_ack(queue.jobs.consumer, PendingAck(job, action), self._history)
+            verdict = await send_ack(queue.resources, PendingAck(job, action), self._history)
             if queue.events is not None:
                 queue.events.record_ack(job, action, verdict)
             queue.resources.gates.record_ack(job.job_id, job.gates, action)
@@ -407,7 +408,9 @@ class _DrainedQueue:
         self._unacked = unacked
         self._job_finished = job_finished
         self.events = EventPublisher.for_app(app, jobs.keys)
-        self.resources = queue = QueueResources.for_shard(app, name, jobs.keys.shard, ActiveJobSet())
+        self.resources = queue = create_queue_resources(
+            app, jobs.keys, ActiveJobSet(), shard_count=jobs.declared_shards or 1
+        )
         self.workflows = queue.workflows(name, jobs.keys.shard)
         self.executor = Executor(resources, queue, self, self.events)
         self.batcher = Batcher(resources, self.executor, self.executor.start, uses_timers=False)

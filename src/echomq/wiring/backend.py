@@ -78,7 +78,7 @@ class ClientBackend:
     def __init__(self, sessions: SessionManager, settings: ClientSettings) -> None:
         self.middleware = settings.middleware
         self.sessions = sessions
-        self._settings = settings
+        self.settings = settings
         self.guard = BlockingCallGuard()
         self._diagnostics = WaitDiagnostics()
         self.deferred_jobs = DeferredSends[JobStatus]()
@@ -115,7 +115,7 @@ class ClientBackend:
 
     def with_stored_shards(self) -> "ClientBackend":
         """Return a backend that shares this one's connections but follows the server's shard counts."""
-        settings = replace(self._settings, shards="stored", layouts=self.sessions.recent_layouts)
+        settings = replace(self.settings, shards="stored", layouts=self.sessions.recent_layouts)
         return ClientBackend(self.sessions, settings)
 
     def get_outbox(self) -> OutboxProducer | None:

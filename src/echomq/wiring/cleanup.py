@@ -5,20 +5,18 @@ from functools import partial
 from typing import Final
 
 from echomq._utils.text import pluralize
-from echomq.engine.session.session import Session
 from echomq.engine.worker.feature import Feature
+from echomq.engine.worker.job import QueueResources
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.service import BatchResult, PeriodicService, ServiceContext
 from echomq.engine.worker.stats import WorkerStats
-from echomq.protocol.enqueue.calls import MAX_HOLD_MS
+from echomq.protocol.enqueue.calls import MAX_HOLD_MS, sweep_unique
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import QueueKeys
-from echomq.protocol.maintenance.calls import index_lanes, recount_lanes, sweep_expired
+from echomq.protocol.maintenance.calls import index_lanes, purge, recount_lanes, sweep_expired
 from echomq.protocol.output.calls import sweep_output
 from echomq.protocol.search.calls import sweep_tags
-from echomq.queues.jobs_aio import AsyncJobs
 
 # Unique keys that are still held are checked less often, which keeps the cost of a large backlog low.
 _KEY_RECHECK_INTERVALS: Final = 10
@@ -34,23 +32,22 @@ _MAX_RECOUNT_INTERVALS: Final = 20
 class LaneReconciler:
     """Corrects the lane data of one shard that base clients leave out of date."""
 
-    def __init__(self, session: Session, keys: QueueKeys) -> None:
-        self._session = session
-        self._keys = keys
+    def __init__(self, queue: QueueResources) -> None:
+        self._queue = queue
         self._cursor: bytes | None = None
         self._intervals = 1  # Since the last recount that found nothing wrong.
 
     async def recount(self) -> BatchResult:
         """Correct one batch of wrong counts of active jobs, which would block a lane or lift its limit."""
         max_active = _ACTIVE_JOBS_PER_INTERVAL * self._intervals
-        wrong = await self._session.aio.run(recount_lanes(self._keys, max_active=max_active))
+        wrong = await self._queue.run(recount_lanes, max_active=max_active)
         if wrong is None:
             self._intervals = min(self._intervals + 1, _MAX_RECOUNT_INTERVALS)
         elif wrong:
             message = "Queue %s: corrected the count of active jobs in %s, such as %s (%d instead of %d)"
             first = wrong[0]
             LOG.warning(
-                message, self._keys.queue, pluralize(len(wrong), "lane"), first.lane, first.actual, first.stored
+                message, self._queue.keys.queue, pluralize(len(wrong), "lane"), first.lane, first.actual, first.stored
             )
         else:
             self._intervals = 1
@@ -58,7 +55,7 @@ class LaneReconciler:
 
     async def index(self) -> BatchResult:
         """Continue a pass over the `lanes` registry, which would otherwise keep every lane that base clients empty."""
-        batch = await self._session.aio.run(index_lanes(self._keys, cursor=self._cursor))
+        batch = await self._queue.run(index_lanes, cursor=self._cursor)
         self._cursor = batch.cursor
         return BatchResult(moved=False, more=batch.changes > 0 and batch.cursor is not None)
 
@@ -68,16 +65,14 @@ class Cleanup(Feature):
 
     def __init__(
         self,
-        jobs: AsyncJobs,
-        session: Session,
+        queue: QueueResources,
         options: WorkerOptions,
         stats: WorkerStats,
         *,
         context: ServiceContext,
         leadership: Leadership,
     ) -> None:
-        self._jobs = jobs
-        self._session = session
+        self._queue = queue
         self._options = options
         self._stats = stats
         self._batch_size = options.maintenance_batch_size
@@ -92,7 +87,7 @@ class Cleanup(Feature):
 
             return context.periodic(name, step, interval_ms=interval_ms, is_suspended=is_suspended)
 
-        lanes = LaneReconciler(session, jobs.keys)
+        lanes = LaneReconciler(queue)
         self._at_each_sweep = {
             "lanes": context.periodic("lane recount", lanes.recount),
             "tags": context.periodic("tag sweep", self._sweep_tags),
@@ -126,25 +121,25 @@ class Cleanup(Feature):
 
     async def _sweep_unique(self) -> BatchResult:
         recheck_ms = min(_KEY_RECHECK_INTERVALS * self._options.cleanup_interval_ms, MAX_HOLD_MS)
-        checked = await self._jobs.sweep_unique(recheck_ms=recheck_ms, limit=self._batch_size)
+        checked = await self._queue.run(sweep_unique, recheck_ms=recheck_ms, limit=self._batch_size)
         return BatchResult(moved=False, more=checked == self._batch_size)
 
     async def _sweep_tags(self) -> BatchResult:
-        call = sweep_tags(self._jobs.keys, recheck_ms=_TAG_RECHECK_MS, limit=self._batch_size)
-        return BatchResult(moved=False, more=await self._session.aio.run(call) == self._batch_size)
+        checked = await self._queue.run(sweep_tags, recheck_ms=_TAG_RECHECK_MS, limit=self._batch_size)
+        return BatchResult(moved=False, more=checked == self._batch_size)
 
     async def _sweep_output(self) -> BatchResult:
-        call = sweep_output(self._jobs.keys, limit=self._batch_size)
-        return BatchResult(moved=False, more=await self._session.aio.run(call) == self._batch_size)
+        checked = await self._queue.run(sweep_output, limit=self._batch_size)
+        return BatchResult(moved=False, more=checked == self._batch_size)
 
     async def _sweep_expired(self) -> BatchResult:
-        call = sweep_expired(self._jobs.keys, limit=self._batch_size)
-        return BatchResult(moved=False, more=await self._session.aio.run(call) == self._batch_size)
+        checked = await self._queue.run(sweep_expired, limit=self._batch_size)
+        return BatchResult(moved=False, more=checked == self._batch_size)
 
     async def _trim_dead(self, age_ms: int) -> BatchResult:
-        trimmed = await self._jobs.trim_dead(age_ms=age_ms, limit=self._batch_size, after=self._trim_cursor)
+        trimmed = await self._queue.run(purge, age_ms=age_ms, limit=self._batch_size, after=self._trim_cursor)
         self._trim_cursor = trimmed.after
         if trimmed.count:
             self._stats.dead_trimmed += trimmed.count
-            LOG.info("Queue %s: deleted %s", self._jobs.queue, pluralize(trimmed.count, "old dead job"))
+            LOG.info("Queue %s: deleted %s", self._queue.keys.queue, pluralize(trimmed.count, "old dead job"))
         return BatchResult(moved=trimmed.count > 0, more=trimmed.after is not None)

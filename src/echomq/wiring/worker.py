@@ -41,7 +41,7 @@ from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
 from echomq.engine.worker.fetch.slots import JobLimit, QueueSlots, check_weights
 from echomq.engine.worker.fetch.wakeups import SharedWakeups
-from echomq.engine.worker.job import ActiveJob, ActiveJobSet, QueueResources
+from echomq.engine.worker.job import ActiveJob, ActiveJobSet
 from echomq.engine.worker.job_table import JobTable
 from echomq.engine.worker.leases.heartbeat import Heartbeat
 from echomq.engine.worker.log import LOG, enable_loggers, finish_logging_setup
@@ -60,11 +60,12 @@ from echomq.processes.process_main import is_task_process
 from echomq.processes.process_pool import ProcessPool, check_process_tasks, locate_app
 from echomq.processes.subprocesses import available_cpus, default_signals_in_forks
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import check_queue
+from echomq.protocol.keys import QueueKeys, check_queue
 from echomq.protocol.records import Token
 from echomq.sharding.worker import list_shards, poll_scale
 from echomq.transactions.worker import OutboxRelays
 from echomq.wiring.declarations import Declarations
+from echomq.wiring.queue_resources import create_queue_resources
 
 _DEFAULT_OPTIONS: Final = WorkerOptions()
 _MAX_LOGGED_TASKS: Final = 20
@@ -597,7 +598,9 @@ class Worker:
             deadlocks.add_queue(app.ajobs(queue), active)
             return QueueConsumer(
                 app,
-                QueueResources.for_shard(app, queue, shard, active),
+                create_queue_resources(
+                    app, QueueKeys(queue, app.namespace, shard), active, shard_count=state_of(app).shard_count(queue)
+                ),
                 resources,
                 clock=self._clock,
                 slots=slots,

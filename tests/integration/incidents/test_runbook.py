@@ -14,10 +14,11 @@ import pytest
 from echomq import EchoMQ, Task, Worker
 from echomq._utils.errors import OutOfMemoryError
 from echomq.app import state_of
-from echomq.client import AsyncConsumerClient
 from echomq.engine.worker.fetch.idle import IdleWaiter
 from echomq.engine.worker.fetch.run_queue import RunQueue
+from echomq.engine.worker.job import QueueResources
 from echomq.errors import EchoMQError, JobFailedError
+from echomq.protocol.claim.calls import take
 from echomq.workflows import chain
 from tests.support.cli import cli
 from tests.support.servers import RealServer, valkey_server
@@ -207,7 +208,7 @@ def test_work_continues_on_another_server(app: EchoMQ, own_server: RealServer, m
 
 
 @pytest.mark.parametrize(
-    ("owner", "method"), [(RunQueue, "send_acks"), (AsyncConsumerClient, "take"), (IdleWaiter, "prepare_long_poll")]
+    ("owner", "method"), [(RunQueue, "send_acks"), (QueueResources, "run"), (IdleWaiter, "prepare_long_poll")]
 )
 def test_limits_hold_after_a_restart_while_a_fetch_waits(
     app: EchoMQ, own_server: RealServer, monkeypatch: pytest.MonkeyPatch, owner: type, method: str
@@ -218,7 +219,11 @@ def test_limits_hold_after_a_restart_while_a_fetch_waits(
     def read_limit() -> None:
         limits.append(app.jobs("mail").get_limits().concurrency)
 
+    original = getattr(owner, method)
+
     async def restart_first(*args: object, **kwargs: object) -> object:
+        if owner is QueueResources and args[1] is not take:
+            return await original(*args, **kwargs)
         monkeypatch.undo()
         connector = await state_of(app).backend.sessions.current.aio.connector()
         own_server.kill()
@@ -226,7 +231,7 @@ def test_limits_hold_after_a_restart_while_a_fetch_waits(
         with EchoMQ(own_server.url) as producer:
             await asyncio.to_thread(producer.task_by_name(read_limit.name, queue="mail").enqueue)
         await asyncio.to_thread(wait_until, lambda: connector.disconnects > 0)
-        return await getattr(owner, method)(*args, **kwargs)
+        return await original(*args, **kwargs)
 
     monkeypatch.setattr(owner, method, restart_first)
     app.limits("mail", concurrency=1)

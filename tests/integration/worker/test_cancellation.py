@@ -32,7 +32,7 @@ class FakeExecutor:
 
 async def test_request_that_arrives_before_its_job_applies_only_to_first_attempt(app: EchoMQ, queue: str) -> None:
     executor: Any = FakeExecutor()
-    resources = make_resources(app.ajobs(queue))
+    resources = make_resources(app, app.ajobs(queue).keys)
     tracker = CancellationTracker(resources, executor)
     for job_id in (J1, J2):
         tracker.handle_message(b'{"event":"cancel","job":"%s","reason":"obsolete"}' % str(job_id).encode())

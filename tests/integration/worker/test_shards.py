@@ -11,8 +11,10 @@ import pytest
 from echomq import Context, EchoMQ, JobId, Worker, WorkerOptions
 from echomq._utils.errors import ShardCountError
 from echomq.engine.worker.fetch import slots
+from echomq.engine.worker.job import QueueResources
 from echomq.engine.worker.maintenance import maintenance
 from echomq.errors import InvalidOptionError
+from echomq.protocol.ack.calls import complete_recorded
 from echomq.protocol.keys import QueueKeys
 from echomq.wiring import declarations
 from tests.integration.worker.helpers import poll_until
@@ -173,14 +175,14 @@ async def test_shard_that_cannot_acknowledge_does_not_block_the_others(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     workload, resume = Workload(app, queue), asyncio.Event()
-    complete = type(workload.jobs.consumer).complete_recorded
+    run = QueueResources.run
 
-    async def hang_on_first_shard(jobs: Any, *args: Any) -> Any:
-        if jobs.keys.shard == 0:
+    async def hang_on_first_shard(shard: QueueResources, build: Any, *args: Any, **kwargs: Any) -> Any:
+        if shard.keys.shard == 0 and build is complete_recorded:
             await resume.wait()
-        return await complete(jobs, *args)
+        return await run(shard, build, *args, **kwargs)
 
-    monkeypatch.setattr(type(workload.jobs.consumer), "complete_recorded", hang_on_first_shard)
+    monkeypatch.setattr(QueueResources, "run", hang_on_first_shard)
     monkeypatch.setattr("echomq.engine.worker.fetch.run_queue.MAX_PENDING_ACKS", 3)
     await workload.add(0, 20)
     async with running_worker(Worker(app, options=WorkerOptions(concurrency=2, **NO_POLLING))):

@@ -27,6 +27,7 @@ from echomq.errors import EchoMQError, ServerError
 from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.events import decode_event
 from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import promote_now
 
 _CHECK_INTERVAL_MS: Final = 1_000
 _POLL_INTERVAL_MS: Final = 5_000
@@ -46,7 +47,7 @@ class CancellationTracker:
     """
 
     def __init__(self, queue: QueueResources, executor: Executor) -> None:
-        self._jobs = queue.jobs
+        self._queue = queue
         self._keyring = queue.keyring
         self._active = queue.active
         self._executor = executor
@@ -59,7 +60,7 @@ class CancellationTracker:
     @property
     def channel(self) -> bytes:
         """The queue's cancellation channel."""
-        return self._jobs.keys.cancels
+        return self._queue.keys.cancels
 
     @property
     def has_missed(self) -> bool:
@@ -68,14 +69,16 @@ class CancellationTracker:
 
     def handle_message(self, payload: bytes) -> None:
         """Queue a published request. Requests that arrive together are applied in one pass over the jobs."""
-        if (event := decode_event(self._jobs.queue, payload)) is None:
-            LOG.debug("Queue %s: ignoring a malformed cancellation message: %.200r", self._jobs.queue, payload)
+        if (event := decode_event(self._queue.keys.queue, payload)) is None:
+            LOG.debug("Queue %s: ignoring a malformed cancellation message: %.200r", self._queue.keys.queue, payload)
             return
         job_id = event.job_id
         if event.type != "cancel" or job_id in self._new_requests:
             return
         if self._pending_count >= _MAX_PENDING:
-            LOG.warning("Queue %s: too many pending cancellations, ignoring the one for %s", self._jobs.queue, job_id)
+            LOG.warning(
+                "Queue %s: too many pending cancellations, ignoring the one for %s", self._queue.keys.queue, job_id
+            )
             return
         self._pending_count += 1
         self._new_requests[job_id] = self._keyring.decrypt_text(event.fields.get("reason", ""))
@@ -87,7 +90,7 @@ class CancellationTracker:
         jobs = self._unresolved_jobs()
         if not jobs:
             return
-        verdicts = await self._jobs.get_attempt_info([job.job_id for job in jobs])
+        verdicts = await self._queue.get_attempt_info([job.job_id for job in jobs])
         for job, verdict in zip(jobs, verdicts, strict=True):
             if isinstance(verdict, AttemptInfo) and verdict.cancel_reason is not None:
                 self._cancel(job, verdict.cancel_reason)
@@ -97,9 +100,9 @@ class CancellationTracker:
         if not self._missed:
             return
         missed, self._missed = self._missed, set()
-        for verdict in await self._jobs.get_attempt_info(list(missed)):
+        for verdict in await self._queue.get_attempt_info(list(missed)):
             if isinstance(verdict, AttemptInfo) and verdict.cancel_reason is not None and verdict.ending is None:
-                await self._jobs.promote_now(verdict.job_id)
+                await self._queue.run(promote_now, verdict.job_id)
 
     def _apply_new_requests(self) -> None:
         requests, self._new_requests = self._new_requests, {}
@@ -124,7 +127,7 @@ class CancellationTracker:
 
     def _cancel(self, job: ActiveJob, reason: str) -> None:
         if not job.is_resolved and job.stopped_by is not Event.CANCEL and job.ending is None:
-            LOG.debug("Queue %s: cancelling %r: %s", self._jobs.queue, job, reason)
+            LOG.debug("Queue %s: cancelling %r: %s", self._queue.keys.queue, job, reason)
             self._executor.stop(job, Event.CANCEL, action_for_cancellation(reason).error)
 
 

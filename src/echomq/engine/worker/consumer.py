@@ -114,8 +114,8 @@ class QueueConsumer:
         metrics: QueueMetrics | None,
         task_summary: str,
     ) -> None:
-        jobs, options, stats, rng = queue.jobs, resources.options, resources.stats, resources.rng
-        name, shard = jobs.queue, jobs.keys.shard
+        keys, options, stats, rng = queue.keys, resources.options, resources.stats, resources.rng
+        name, shard = keys.queue, keys.shard
         self._app = app
         self._options = options
         self._clock = clock
@@ -132,25 +132,25 @@ class QueueConsumer:
         self.queue = queue
         queue.output.retention = retention
 
-        events = self._events = EventPublisher.for_app(app, jobs.keys)
+        events = self._events = EventPublisher.for_app(app, keys)
         recorder = AckRecorder(
             name, queue.active, stats, self, clock=clock, report=self._report, events=events, metrics=metrics
         )
         history = HistoryWriter(state_of(app).history_options, clock, app.registry.keyring, options.release)
-        delay = AckDelay(state_of(app).session, jobs.keys, queue.fetch, clock)
-        self._acker = Acker(jobs.consumer, recorder, options, self, history=history, clock=clock, rng=rng, delay=delay)
+        delay = AckDelay(state_of(app).session, keys, queue.fetch, clock)
+        self._acker = Acker(queue, recorder, options, self, history=history, clock=clock, rng=rng, delay=delay)
         self.run_queue = RunQueue(
             resources, queue, self._acker, slots, clock=clock, tasks=tasks, job_limit=job_limit, events=events
         )
         executor = self.executor = self.run_queue.executor
-        heartbeat.add_queue(jobs.keys, queue.active, self._on_lease_lost)
+        heartbeat.add_queue(keys, queue.active, self._on_lease_lost)
         self.cancellations = CancellationTracker(queue, executor)
-        context = ServiceContext(queue=describe_shard(jobs.keys), stats=stats, rng=rng, outage=outage)
+        context = ServiceContext(queue=describe_shard(keys), stats=stats, rng=rng, outage=outage)
         gates = GateServices(queue.gates, context, leadership, 2 * options.maintenance_interval_ms)
         self._features: list[Feature] = [
             WorkflowPump(queue.workflows(name, shard), queue.fetch, context, leadership, options.poll_interval_ms),
             gates,
-            Cleanup(jobs, state_of(app).session, options, stats, context=context, leadership=leadership),
+            Cleanup(queue, options, stats, context=context, leadership=leadership),
         ]
         if (notices := NoticeReader(queue, executor.hooks)).is_enabled:
             self._features.append(NoticeService(notices, queue.fetch, context, leadership, options.poll_interval_ms))
@@ -162,8 +162,7 @@ class QueueConsumer:
             schedule_filter=schedule_filter,
         )
         self._maintenance = Maintenance(
-            jobs,
-            state_of(app).session,
+            queue,
             options,
             stats,
             context=context,
@@ -180,7 +179,7 @@ class QueueConsumer:
             reaped_jobs=self.recovery,
         )
         self._fetcher = Fetcher(
-            jobs.consumer,
+            queue,
             options,
             stats,
             self._maintenance,
@@ -202,7 +201,7 @@ class QueueConsumer:
         is_acking = self._acker.pending_count > 0 or self.recovery.is_acking  # An ack may unblock other jobs.
         has_jobs = len(running) > stuck or not self.run_queue.is_empty or is_acking
         return ConsumerHealth(
-            queue=self.queue.jobs.queue,
+            queue=self.queue.keys.queue,
             last_fetch_ms=fetch.last_fetch_ms,
             last_successful_fetch_ms=fetch.last_successful_fetch_ms,
             has_capacity=self.run_queue.has_capacity,
@@ -226,7 +225,7 @@ class QueueConsumer:
         services += [service for feature in self._features for service in feature.services]
         for service in services:
             service.start()
-        if (keys := self.queue.jobs.keys).shard == 0:
+        if (keys := self.queue.keys).shard == 0:
             shard_count = state_of(self._app).shard_count(keys.queue)
             LOG.info(
                 "Worker started on queue %s (using %s, total concurrency %d%s)%s",
@@ -285,7 +284,7 @@ class QueueConsumer:
 
     def jobs_completed(self, jobs: Sequence[ActiveJob]) -> None:
         """Count what the jobs have stored, and run their hooks."""
-        self._retention.record_completed(self.queue.jobs.keys, jobs)
+        self._retention.record_completed(self.queue.keys, jobs)
         for hooks in self.executor.hooks.dispatch_success(jobs):
             hooks.add_done_callback(lambda _: self.run_queue.wake_fetcher())
 
@@ -300,7 +299,7 @@ class QueueConsumer:
 
     async def _watch_for_crash(self, services: Sequence[Service]) -> None:
         self._crash = await wait_for_first_crash(services)
-        LOG.critical("Queue %s: shutting down after a fatal error: %r", self.queue.jobs.queue, self._crash)
+        LOG.critical("Queue %s: shutting down after a fatal error: %r", self.queue.keys.queue, self._crash)
         self.stop(ShutdownPhase.IMMEDIATE)
 
     async def _shut_down_shielded(self) -> None:
@@ -332,7 +331,7 @@ class QueueConsumer:
             executor.stop(job, Event.RELEASE, "the worker is shutting down")
         # A fetch in flight may still deliver jobs, so the acker has to outlive the fetcher to release them.
         if not await self._fetcher.join(timeout_ms=timeout_ms):
-            name = describe_shard(self.queue.jobs.keys)
+            name = describe_shard(self.queue.keys)
             LOG.warning("Queue %s: last fetch timed out, any jobs it claimed run after their lease expires", name)
         await self._wait_for_interrupted_jobs()
 
@@ -382,7 +381,7 @@ class QueueConsumer:
                 self._report.record("abandoned", job.job_id)
         if members and not active.is_supervised:
             active.discard(members)
-            keys, connector = self.queue.jobs.keys, state_of(self._app).session.create_async_connector()
+            keys, connector = self.queue.keys, state_of(self._app).session.create_async_connector()
             LeaseKeeper(jobs, keys, connector, lease_ms=self._options.lease_ms, clock=self._clock).start()
 
     async def _wait_for_running_jobs(self, timeout_ms: int) -> None:

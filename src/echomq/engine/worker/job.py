@@ -4,19 +4,19 @@ import asyncio
 import contextlib
 import threading
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from functools import cache, lru_cache
-from typing import Any, Final, NamedTuple, Protocol, Self
+from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, Protocol, Self, TypeVar
 
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import Interrupt
 from echomq._utils.redaction import NO_SECRETS, SecretValues
-from echomq.app import EchoMQ, state_of
+from echomq.engine.session.runner_aio import AsyncCallRunner
+from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.engine.tasks.batch import BatchItem
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.registry import TaskRequest
@@ -28,20 +28,24 @@ from echomq.engine.worker.stats import FetchStatus
 from echomq.errors import DecodeError, JobTimeoutError
 from echomq.limits.admission import GateKeeper, JobGates
 from echomq.output.writer import OutputChannel, OutputWriter
-from echomq.protocol import Claimed
+from echomq.protocol import Claimed, Corrupt, Gone
+from echomq.protocol.attempt.calls import get_attempt_info
+from echomq.protocol.attempt.records import AttemptInfo
+from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token
-from echomq.protocol.shards import ShardLayout
+from echomq.protocol.sizes import MAX_BATCH_SIZE, MAX_PAYLOAD_BYTES
 from echomq.protocol.steps.records import Journal, NewRecord, Record, RecordKind
-from echomq.queues.jobs_aio import AsyncJobs
-from echomq.queues.jobs_sync import Jobs
 from echomq.serialization.encryption import NO_KEYS, Keyring
 from echomq.serialization.envelope import NodeLink, decode_envelope
 from echomq.serialization.secrets import list_parts, read_secrets
 from echomq.steps.replay import JournalReply, Replay
 from echomq.workflows.handle import WorkflowBackend
 from echomq.workflows.queue_aio import AsyncWorkflows
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 _MAX_RECENTLY_SCHEDULED: Final = 1_000
 _NO_TIMEOUT: Final = contextlib.nullcontext()
@@ -478,7 +482,7 @@ class ActiveJobSet:
 
     Args:
         table: A supervisor's table in which to mirror the set.
-        queue_number: Identifies the queue or shard in that table.
+        queue_number: Identifies the queue in that table.
     """
 
     __slots__ = ("_jobs", "_lock", "_queue_number", "_table")
@@ -523,10 +527,11 @@ class ActiveJobSet:
 
 @dataclass(slots=True)
 class QueueResources:
-    """The clients and state shared by all jobs of one queue or shard."""
+    """The keys, connections and state shared by all jobs of one queue."""
 
-    jobs: AsyncJobs
-    sync_jobs: Callable[[], Jobs]
+    keys: QueueKeys
+    runner: AsyncCallRunner
+    sync_runner: SyncCallRunner
     workflows: Callable[[str, int], AsyncWorkflows]
     """Returns the client for a queue and a shard."""
     workflow_backend: WorkflowBackend
@@ -535,37 +540,29 @@ class QueueResources:
     active: ActiveJobSet = field(default_factory=ActiveJobSet)
     fetch: FetchStatus = field(default_factory=FetchStatus)
     keyring: Keyring = NO_KEYS
+    max_payload_bytes: int = MAX_PAYLOAD_BYTES
+    also_paused: Sequence[QueueKeys] = ()
+    """The other queues to pause when a job without a lane raises `RateLimited`."""
     is_stopping: bool = False
     recently_scheduled: deque[JobId] = field(default_factory=lambda: deque(maxlen=_MAX_RECENTLY_SCHEDULED))
     """Jobs that this worker just retried or deferred, kept for cancellations that race with the acknowledgement."""
 
-    @classmethod
-    def for_shard(cls, app: EchoMQ, queue: str, shard: int, active: ActiveJobSet) -> Self:
-        """Create the clients of one shard."""
+    def run(
+        self, build: Callable[Concatenate[QueueKeys, P], Call[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Awaitable[T]:
+        """Build a protocol call with this queue's keys, and run it."""
+        return self.runner.run(build(self.keys, *args, **kwargs))
 
-        @lru_cache(maxsize=1024)
-        def workflows(name: str, index: int) -> AsyncWorkflows:
-            # A workflow's home may be a queue whose shards this application does not declare.
-            client = app.aworkflows(name)
-            return client.with_layout(ShardLayout([QueueKeys(name, client.keys.namespace, index)]))
+    def run_sync(self, build: Callable[Concatenate[QueueKeys, P], Call[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Synchronous version of `run`, for threads."""
+        return self.sync_runner.run(build(self.keys, *args, **kwargs))
 
-        sync_jobs = cache(lambda: app.jobs(queue).shard(shard))
-        jobs, fetch = app.ajobs(queue).shard(shard), FetchStatus()
-        gates = GateKeeper(jobs.consumer, fetch, app.registry)
-        output = OutputChannel(
-            jobs.keys, lambda: state_of(app).backend.aio.runner, lambda: state_of(app).backend.sync.runner
-        )
-        return cls(
-            jobs,
-            sync_jobs,
-            workflows,
-            state_of(app).backend.workflow_backend,
-            gates,
-            output,
-            active,
-            fetch,
-            app.registry.keyring,
-        )
+    async def get_attempt_info(self, job_ids: Sequence[JobId]) -> list[AttemptInfo | Gone | Corrupt]:
+        """Return what earlier attempts of the jobs have left behind, in order."""
+        verdicts: list[AttemptInfo | Gone | Corrupt] = []
+        while batch := job_ids[len(verdicts) : len(verdicts) + MAX_BATCH_SIZE]:  # A reply may cover only a part.
+            verdicts += await self.run(get_attempt_info, batch)
+        return verdicts
 
 
 CURRENT_JOB: Final[ContextVar[ActiveJob | None]] = ContextVar("echomq_job", default=None)

@@ -2,23 +2,20 @@
 
 import asyncio
 from collections.abc import Callable
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
-from echomq.engine.tasks.registry import TaskRegistry
-from echomq.engine.worker.job import ActiveJob, QueueResources
-from echomq.engine.worker.stats import FetchStatus
+from echomq import EchoMQ
+from echomq.engine.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.errors import EchoMQError
-from echomq.limits.admission import GateKeeper
 from echomq.protocol import Claimed, Paused, Taken
 from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import MAX_PARK_MS
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token
-from echomq.queues.jobs_aio import AsyncJobs
-from echomq.queues.jobs_sync import Jobs
+from echomq.wiring.queue_resources import create_queue_resources
 
 __all__ = [
     "FakeLongPoll",
@@ -153,13 +150,28 @@ def make_active_job(number: int = 1, *, token: int = 1, deadline_ms: int = 10**1
     return ActiveJob.from_claim(make_claimed(number, token=token), deadline_ms=deadline_ms)
 
 
-def make_resources(jobs: object = None) -> QueueResources:
-    jobs = SimpleNamespace(queue="q") if jobs is None else jobs
-    unused, fetch = cast("Any", None), FetchStatus()
-    gates = GateKeeper(unused, fetch, TaskRegistry())
-    return QueueResources(
-        cast("AsyncJobs", jobs), lambda: cast("Jobs", jobs), unused, unused, gates, unused, fetch=fetch
-    )
+def make_resources(app: EchoMQ, keys: QueueKeys) -> QueueResources:
+    return create_queue_resources(app, keys, ActiveJobSet(), shard_count=1)
+
+
+class FakeResources:
+    """Stands in for `QueueResources`, and passes each protocol call to the method of the same name."""
+
+    keys = QueueKeys("q")
+    max_payload_bytes = 2**30
+
+    def run(self, build: Callable[..., object], /, *args: object, **kwargs: object) -> Any:
+        return getattr(self, build.__name__)(*args, **kwargs)
+
+
+def stub_call(monkeypatch: pytest.MonkeyPatch, name: str, stub: Callable[..., object]) -> None:
+    """Have `QueueResources.run` pass one protocol call to `stub`, without the keys."""
+    original = QueueResources.run
+
+    def run(queue: QueueResources, build: Callable[..., Any], /, *args: object, **kwargs: object) -> object:
+        return stub(*args, **kwargs) if build.__name__ == name else original(queue, build, *args, **kwargs)
+
+    monkeypatch.setattr(QueueResources, "run", run)
 
 
 async def wait_until(condition: Callable[[], bool]) -> None:

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import cast
 
@@ -14,7 +14,7 @@ from echomq.app import EchoMQ
 from echomq.engine.tasks.registry import TaskRegistry
 from echomq.engine.worker.execution.executor import Executor
 from echomq.engine.worker.fetch.run_queue import MAX_PENDING_ACKS
-from echomq.engine.worker.job import ActiveJob
+from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol import Claimed, Completed, Completion, Taken
 from echomq.protocol.ack.records import Released
@@ -46,6 +46,16 @@ class ConsistentLanes:
 
     async def primaries(self) -> list[object]:
         return []
+
+
+@pytest.fixture(autouse=True)
+def _pass_calls_to_the_fake(monkeypatch: pytest.MonkeyPatch) -> None:
+    def run(queue: QueueResources, build: Callable[..., Call[object]], /, *args: object, **kwargs: object) -> object:
+        if method := getattr(queue.runner, build.__name__, None):
+            return method(*args, **kwargs)
+        return FakeApp.aio.run(build(queue.keys, *args, **kwargs))
+
+    monkeypatch.setattr(QueueResources, "run", run)
 
 
 class FakeApp:
@@ -121,9 +131,12 @@ class FakeApp:
 
     @property
     def backend(self) -> SimpleNamespace:
-        return SimpleNamespace(sessions=self, aio=self, workflow_backend=None, create_relays=tuple)
+        return SimpleNamespace(
+            sessions=self, aio=self, sync=self, settings=self, workflow_backend=None, create_relays=tuple
+        )
 
-    directory = consumer = _state = session
+    directory = runner = _state = session
+    max_payload_bytes = 1024
     history_options = None
     publishes_events = False
     registry = TaskRegistry()

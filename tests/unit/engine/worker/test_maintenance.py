@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import cast
 
@@ -11,6 +12,7 @@ from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import RandomSource
 from echomq._utils.errors import WrongTypeError
 from echomq.engine.session.session import Session
+from echomq.engine.worker.job import QueueResources
 from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.maintenance.maintenance import Maintenance, RecoveryWindow
 from echomq.engine.worker.options import WorkerOptions
@@ -21,20 +23,16 @@ from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.records import LanesIndexed, PromotedMany, Purged, Reaped
-from echomq.queues.jobs_aio import AsyncJobs
 from echomq.schedules.scheduler import Scheduler
 from echomq.wiring.cleanup import Cleanup, LaneReconciler
 from tests.support.fakes import FakeClock, FixedRandom
-from tests.unit.engine.worker.helpers import ManualLoopTime, make_job_id, wait_until
+from tests.unit.engine.worker.helpers import FakeResources, ManualLoopTime, make_job_id, wait_until
 
 LEASE_MS = 30_000
 
 
-class FakeQueue:
+class FakeQueue(FakeResources):
     """Records calls and returns scripted replies."""
-
-    queue = "q"
-    keys = QueueKeys("q")
 
     existing_connector = SimpleNamespace(is_single_node=True)
 
@@ -50,11 +48,18 @@ class FakeQueue:
         self.due = dict.fromkeys(["leases", "delayed", "schedules"], 0)
         self.recounts = 0
 
-    async def run(self, call: Call[object]) -> object:
-        """Stand in for the session's connector."""
-        self.recounts += call.transition.name == "recount_lanes"
-        replies = {"list_features": self.features, "recount_lanes": (), "index_lanes": LanesIndexed(0, None)}
-        return {**replies, "find_due": self.due}[call.transition.name]
+    async def list_features(self) -> list[str]:
+        return self.features
+
+    async def find_due(self) -> dict[str, int]:
+        return self.due
+
+    async def recount_lanes(self, *, max_active: int) -> tuple[()]:
+        self.recounts += 1
+        return ()
+
+    async def index_lanes(self, *, cursor: bytes | None) -> LanesIndexed:
+        return LanesIndexed(0, None)
 
     async def reap(self, *, limit: int, max_attempts: int, max_crashes: int) -> Reaped:
         self.calls.append(("reap", limit, max_attempts))
@@ -83,7 +88,7 @@ class FakeQueue:
     async def sweep_unique(self, *, recheck_ms: int, limit: int) -> int:
         return self.sweeps.pop(0) if self.sweeps else 0
 
-    async def trim_dead(self, *, age_ms: int, limit: int, after: JobId | None) -> Purged:
+    async def purge(self, *, age_ms: int, limit: int, after: JobId | None) -> Purged:
         self.calls.append(("purge", age_ms, limit, after))
         return self.purges.pop(0) if self.purges else Purged(0, None)
 
@@ -98,7 +103,7 @@ class MaintenanceHarness:
         self.outage = OutageLogger(FakeClock())
         settings = WorkerOptions(**{"maintenance_interval": 3600, "cleanup_interval": 3600, **options})  # type: ignore[arg-type]
         session = cast("Session", SimpleNamespace(aio=self.queue))
-        shared = cast("AsyncJobs", self.queue), session, settings, self.stats
+        shared = cast("QueueResources", self.queue), settings, self.stats
         context = ServiceContext(queue="q", stats=self.stats, rng=FixedRandom(0.0), outage=self.outage)
         leadership = Leadership(session, None, "group", shard_count=1, lease_ms=LEASE_MS)
         cleanup = Cleanup(*shared, context=context, leadership=leadership)
@@ -379,11 +384,12 @@ async def test_persistent_error_is_throttled_and_does_not_block_other_services(
 async def test_queue_with_many_active_jobs_is_recounted_less_often() -> None:
     recounts: list[bool] = []
 
-    async def run(call: Call[object]) -> object:
+    async def run(build: Callable[..., Call[object]], *, max_active: int) -> object:
+        call = build(QueueKeys("q"), max_active=max_active)
         recounts.append(cast("int", call.args[0]) >= 2_500)
         return call.decode([b"recounted", []] if recounts[-1] else [b"skipped"])
 
-    lanes = LaneReconciler(cast("Session", SimpleNamespace(aio=SimpleNamespace(run=run))), QueueKeys("q"))
+    lanes = LaneReconciler(cast("QueueResources", SimpleNamespace(run=run)))
     for _ in range(6):
         await lanes.recount()
     assert recounts == [False, False, True] * 2

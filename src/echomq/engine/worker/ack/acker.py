@@ -36,7 +36,7 @@ from echomq.engine.worker.attempt.outcome import (
     ReleaseAction,
     RetryAction,
 )
-from echomq.engine.worker.job import ActiveJob, ActiveJobSet
+from echomq.engine.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.engine.worker.log import LOG, log_ack, log_completed_jobs, log_job_event
 from echomq.engine.worker.metrics import QueueMetrics
 from echomq.engine.worker.options import WorkerOptions
@@ -47,17 +47,18 @@ from echomq.errors import ConnectionFailedError, EchoMQError, ServerError, Valid
 from echomq.events.worker import EventPublisher
 from echomq.history.recorder import HistoryWriter
 from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Scheduled, Stale
-from echomq.protocol.ack.calls import complete
+from echomq.protocol.ack.calls import bury, complete, complete_recorded, delay, release, retry
 from echomq.protocol.ack.records import Delayed, Released
 from echomq.protocol.attempt.calls import get_attempt_info
 from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.gates.calls import block
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import is_lane_name
+from echomq.protocol.limits.calls import pause_for
 from echomq.protocol.results.calls import save_failures
-from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.protocol.steps.calls import suspend
 from echomq.protocol.steps.records import Suspension
-from echomq.queues.consumer_aio import AsyncConsumerClient
 
 MAX_ACK_BATCH_BYTES: Final = 4 * 1024 * 1024
 """The maximum total size of the results in a batch. A larger result is sent on its own."""
@@ -115,7 +116,7 @@ class Acker(Service):
     """Batches, sends and retries the acknowledgements of one queue.
 
     Args:
-        jobs: The client for the queue.
+        queue: Runs the calls.
         recorder: Receives every verdict and error.
         options: The worker's options.
         listener: Notified of each batch.
@@ -127,7 +128,7 @@ class Acker(Service):
 
     def __init__(
         self,
-        jobs: AsyncConsumerClient,
+        queue: QueueResources,
         recorder: "AckRecorder",
         options: WorkerOptions,
         listener: AckListener,
@@ -138,7 +139,7 @@ class Acker(Service):
         delay: AckDelay | None = None,
     ) -> None:
         super().__init__("acker")
-        self._jobs = jobs
+        self._queue = queue
         self.recorder = recorder
         self._history = history
         self._batch_window_s = options.batch_window_ms / 1000
@@ -312,7 +313,7 @@ class Acker(Service):
     async def _complete(self, batch: list[PendingAck], records: bytes) -> list[PendingAck]:
         completions = [ack.action for ack in batch if type(ack.action) is Completion]
         try:
-            verdicts = await self._jobs.complete_recorded(completions, records, self._history.retention)
+            verdicts = await _complete(self._queue, completions, records, self._history)
         except ValidationError as error:  # one of the results is too large
             if len(batch) > 1:
                 return await self._bisect(batch)
@@ -330,8 +331,8 @@ class Acker(Service):
 
     async def _send_one(self, ack: PendingAck) -> list[PendingAck]:
         try:
-            verdict = await send_ack(self._jobs, ack, self._history)
-            if isinstance(verdict, Stale) and ack.maybe_delivered and await _has_begun_undos(self._jobs, ack):
+            verdict = await send_ack(self._queue, ack, self._history)
+            if isinstance(verdict, Stale) and ack.maybe_delivered and await _has_begun_undos(self._queue, ack):
                 verdict = _verdict_before_undos(ack)
         except EchoMQError as error:
             return await self._handle_error([ack], error)
@@ -373,43 +374,47 @@ class Acker(Service):
         self.add(ack, is_last=True)
 
 
-async def send_ack(jobs: AsyncConsumerClient, ack: PendingAck, history: HistoryWriter) -> AckVerdict:
+async def send_ack(queue: QueueResources, ack: PendingAck, history: HistoryWriter) -> AckVerdict:
     """Send a single ack and its history record, without retries, and return the server's verdict."""
     job, action = ack.job, ack.action
     failures = history.failures(job, action.error) if isinstance(action, RetryAction | BuryAction) else None
     if failures is None:
-        return await _send_action(jobs, ack, history)
+        return await _send_action(queue, ack, history)
 
     async def save() -> None:
         try:
-            await jobs.run_for_job(save_failures, job.job_id, job.token, failures)
+            await queue.run(save_failures, job.job_id, job.token, failures)
         except EchoMQError as error:  # If the ack fails too, both are sent again.
             LOG.debug("Queue %s: failed to record the error of %r: %s", job.queue, job, error)
 
     # The calls are pipelined in this order, so the record is stored by the time the job is retried or dead.
-    _, verdict = await asyncio.gather(save(), _send_action(jobs, ack, history))
+    _, verdict = await asyncio.gather(save(), _send_action(queue, ack, history))
     return verdict
 
 
-async def _send_action(jobs: AsyncConsumerClient, ack: PendingAck, history: HistoryWriter) -> AckVerdict:
+async def _send_action(queue: QueueResources, ack: PendingAck, history: HistoryWriter) -> AckVerdict:
     job_id, token, action = ack.job.job_id, ack.job.token, ack.action
     match action:
         case Completion():
             [(_, records)] = history.pack([ack])
-            (verdict,) = await jobs.complete_recorded([action], records, history.retention)
+            (verdict,) = await _complete(queue, [action], records, history)
             return verdict
         case RetryAction():
-            return await _send_retry(jobs, ack.job, action)
+            return await _send_retry(queue, ack.job, action)
         case ReleaseAction():
-            return await jobs.release(job_id, token, unstarted=not ack.job.has_started, held_ms=ack.job.lease.held_ms())
+            return await queue.run(
+                release, job_id, token, unstarted=not ack.job.has_started, held_ms=ack.job.lease.held_ms()
+            )
         case DeferAction(wait=Suspension() as wait):
-            return await jobs.run_for_job(suspend, job_id, token, wait)
+            return await queue.run(suspend, job_id, token, wait)
         case BlockAction(gate):
-            return await jobs.run_for_job(block, job_id, token, gate, held_ms=ack.job.lease.held_ms() or 0)
+            return await queue.run(block, job_id, token, gate, held_ms=ack.job.lease.held_ms() or 0)
         case DeferAction(delay_ms, pauses_lane=True):
-            return await jobs.pause_and_release(job_id, token, lane=ack.job.lane, duration_ms=delay_ms)
+            await _pause(queue, ack.job.lane, delay_ms)
+            return await queue.run(release, job_id, token)
         case DeferAction(delay_ms, deferrals):
-            return await jobs.delay(
+            return await queue.run(
+                delay,
                 job_id,
                 token,
                 delay_ms=delay_ms,
@@ -419,17 +424,35 @@ async def _send_action(jobs: AsyncConsumerClient, ack: PendingAck, history: Hist
                 unbatched=action.unbatched,
             )
         case BuryAction(error):
-            buried = await jobs.bury(job_id, token, error=error)
+            buried = await queue.run(bury, job_id, token, error=error)
             return _verdict_before_undos(ack) if isinstance(buried, Scheduled) else buried
         case _:
             assert_never(action)
 
 
-async def _has_begun_undos(jobs: AsyncConsumerClient, ack: PendingAck) -> bool:
+def _complete(
+    queue: QueueResources, completions: Sequence[Completion], records: bytes, history: HistoryWriter
+) -> Awaitable[Sequence[AckVerdict]]:
+    for completion in completions:
+        if completion.result is not None:
+            check_size("result", completion.result, queue.max_payload_bytes)
+    return queue.run(complete_recorded, completions, records, history.retention)
+
+
+async def _pause(queue: QueueResources, lane: str | None, duration_ms: int) -> None:
+    """Pause a lane, or else the whole queue and as many of `also_paused` as can be reached."""
+    lane = lane if lane is not None and is_lane_name(lane) else None
+    targets = [queue.keys, *queue.also_paused] if lane is None else [queue.keys]
+    own, *_ = await queue.runner.run_all([pause_for(keys, duration_ms=duration_ms, lane=lane) for keys in targets])
+    if isinstance(own, EchoMQError):
+        raise own
+
+
+async def _has_begun_undos(queue: QueueResources, ack: PendingAck) -> bool:
     """Return whether a final failure whose reply was lost has started undos, so that the job is not dead yet."""
     if not (ack.is_final and ack.job.may_have_steps):
         return False
-    (info,) = await jobs.run_on_only_shard(get_attempt_info, [ack.job.job_id])
+    (info,) = await queue.run(get_attempt_info, [ack.job.job_id])
     # Starting the undos makes this attempt uncounted, unlike ending them.
     return isinstance(info, AttemptInfo) and info.ending is not None and info.uncounted >= ack.job.token
 
@@ -441,14 +464,15 @@ def _verdict_before_undos(ack: PendingAck) -> Scheduled | Released:
     return Released(job.job_id) if is_cancelled else Scheduled(job.job_id, is_undoing=True)
 
 
-async def _send_retry(jobs: AsyncConsumerClient, job: ActiveJob, action: RetryAction) -> AckVerdict:
+async def _send_retry(queue: QueueResources, job: ActiveJob, action: RetryAction) -> AckVerdict:
     verdict: AckVerdict
     if action.superseded:
-        verdict = await jobs.run_for_job(complete, job.job_id, job.token, superseded=True)
+        verdict = await queue.run(complete, job.job_id, job.token, superseded=True)
     elif action.wait is not None:
-        verdict = await jobs.run_for_job(suspend, job.job_id, job.token, action.wait, action.error)
+        verdict = await queue.run(suspend, job.job_id, job.token, action.wait, action.error)
     else:
-        verdict = await jobs.retry(
+        verdict = await queue.run(
+            retry,
             job.job_id,
             job.token,
             delay_ms=action.delay_ms,

@@ -29,7 +29,9 @@ from echomq.output.owners import OutputChange
 from echomq.output.writer import OutputWriter
 from echomq.processes.ipc import SharedFlag, UpdateReply, UpdateRequest
 from echomq.protocol import Gone, Stale
+from echomq.protocol.attempt.calls import update_progress
 from echomq.protocol.output.records import LOG
+from echomq.protocol.sizes import check_size
 from echomq.protocol.steps.records import Journal, NewRecord
 from echomq.protocol.validation import MAX_PROGRESS_BYTES
 from echomq.serialization.tags import TypeRegistry
@@ -116,7 +118,7 @@ class LocalContextBackend(_StepBackend):
     def __init__(
         self, queue: QueueResources, lifespan_resources: Mapping[type, object], stats: WorkerStats, backoff: Backoff
     ) -> None:
-        super().__init__(queue.workflow_backend, queue.jobs.keys.shard, backoff)
+        super().__init__(queue.workflow_backend, queue.keys.shard, backoff)
         self.lifespan_resources = lifespan_resources
         self._queue = queue
         self._stats = stats
@@ -134,9 +136,9 @@ class LocalContextBackend(_StepBackend):
         data = _hide_secrets(job, data)
         for member in job.members:
             if not self._is_backing_off():
-                jobs = self._queue.sync_jobs().consumer
+                check_size("progress", data, self._queue.max_payload_bytes)
                 with self._drop_on_outage(member):
-                    _check_lease(member, jobs.update_progress(member.job_id, data, token=member.token))
+                    _check_lease(member, self._queue.run_sync(update_progress, member.job_id, data, token=member.token))
 
     async def aupdate(self, job: ActiveJob, data: bytes) -> None:
         """Asynchronous version of `update`."""
@@ -145,9 +147,9 @@ class LocalContextBackend(_StepBackend):
 
     async def _aupdate_one(self, job: ActiveJob, data: bytes) -> None:
         if not self._is_backing_off():
-            jobs = self._queue.jobs.consumer
+            check_size("progress", data, self._queue.max_payload_bytes)
             with self._drop_on_outage(job):
-                _check_lease(job, await jobs.update_progress(job.job_id, data, token=job.token))
+                _check_lease(job, await self._queue.run(update_progress, job.job_id, data, token=job.token))
 
     def emit(self, job: ActiveJob, type_name: str, value: object) -> None:
         """Buffer a chunk for a job, or for each job of a batch, and wait while a buffer is full."""
@@ -204,22 +206,26 @@ class LocalContextBackend(_StepBackend):
         return UpdateReply(stop_message=job.stop_message, journal=journal)
 
     def _request_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
-        jobs = self._queue.sync_jobs().consumer
         reply: JournalReply = "lost"
         for member in job.members:  # The checkpoint of a batch is that of each of its jobs.
             if member.output is not None and record is not None:  # The code that has emitted it will not run again.
                 member.output.flush(partial(_is_stopped, member))
-            _check_lease(member, reply := sync_steps.request_journal(jobs, member, record))
+            reply = sync_steps.request_journal(
+                self._queue.sync_runner, self._queue.keys, member, record, max_bytes=self._queue.max_payload_bytes
+            )
+            _check_lease(member, reply)
             member.record_journal(record, reply)
         return reply
 
     async def _arequest_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
-        jobs = self._queue.jobs.consumer
         reply: JournalReply = "lost"
         for member in job.members:
             if member.output is not None and record is not None:
                 await member.output.aflush(partial(_is_stopped, member))
-            _check_lease(member, reply := await async_steps.request_journal(jobs, member, record))
+            reply = await async_steps.request_journal(
+                self._queue.runner, self._queue.keys, member, record, max_bytes=self._queue.max_payload_bytes
+            )
+            _check_lease(member, reply)
             member.record_journal(record, reply)
         return reply
 

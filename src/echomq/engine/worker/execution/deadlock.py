@@ -5,16 +5,31 @@ lets the awaited jobs run.
 """
 
 import asyncio
+from typing import Protocol
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import DeadlockError
 from echomq.engine.session.results import diagnostics
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, ActiveJobSet
+from echomq.protocol import Absent
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import split_pair
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.states import StoredState
-from echomq.queues.jobs_aio import AsyncJobs
+
+
+class JobReader(Protocol):
+    """Looks up the jobs of a queue."""
+
+    @property
+    def queue(self) -> str:
+        """The queue name."""
+
+    async def get_job(self, job_id: JobId) -> StoredJob | Absent:
+        """Return all stored fields of a job."""
+
+    async def get_state(self, job_id: JobId) -> StoredState:
+        """Return a job's state."""
 
 
 class DeadlockDetector:
@@ -29,10 +44,10 @@ class DeadlockDetector:
         self.concurrency = concurrency
         self.pool_size = pool_size
         self._loop = asyncio.get_running_loop()
-        self._queues: dict[str, tuple[AsyncJobs, list[ActiveJobSet]]] = {}
+        self._queues: dict[str, tuple[JobReader, list[ActiveJobSet]]] = {}
 
-    def add_queue(self, jobs: AsyncJobs, active: ActiveJobSet) -> None:
-        """Register the claimed jobs of a queue or of one of its shards. `jobs` is the client for the whole queue."""
+    def add_queue(self, jobs: JobReader, active: ActiveJobSet) -> None:
+        """Register the claimed jobs of a consumer."""
         self._queues.setdefault(jobs.queue, (jobs, []))[1].append(active)
 
     async def acheck(self, queue: str, job_id: JobId) -> None:
@@ -70,7 +85,7 @@ class DeadlockDetector:
         return None
 
     def _running(self) -> set[ActiveJob]:
-        claimed = (job for _, shards in self._queues.values() for active in shards for job in active.snapshot())
+        claimed = (job for _, job_sets in self._queues.values() for active in job_sets for job in active.snapshot())
         return {job.batch or job for job in claimed if not job.is_resolved}
 
     async def _is_blocked_by(self, job: ActiveJob, queue: str, job_id: JobId) -> bool:
@@ -85,8 +100,8 @@ class DeadlockDetector:
         return isinstance(awaited, StoredJob) and awaited.gate in split_pair(job.gates.declared or "")
 
     async def _is_unstarted(self, queue: str, job_id: JobId) -> bool:
-        jobs, shards = self._queues[queue]
-        claimed = (job for active in shards for job in active.snapshot())
+        jobs, job_sets = self._queues[queue]
+        claimed = (job for active in job_sets for job in active.snapshot())
         if any(job.job_id == job_id and not job.has_started for job in claimed):
             return True
         try:

@@ -433,7 +433,7 @@ class Executor:
             result = await self._resources.processes.run(
                 RunRequest.for_job(
                     job,
-                    self._queue.jobs.keys.shard,
+                    self._queue.keys.shard,
                     self.actions.retry_defaults,
                     self._process_middleware,
                     needs_result=self.hooks.needs_results,

@@ -36,14 +36,17 @@ from echomq.engine.worker.log import LOG, log_job_event
 from echomq.engine.worker.options import WorkerOptions
 from echomq.errors import EXPIRED, DecodeError, EchoMQError, UnknownTaskError, ValidationError
 from echomq.limits.options import BY_NAME_ERROR, BY_NAME_HINT
+from echomq.protocol.attempt.calls import mark_started
 from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.gates.records import Admitted, Refused
 from echomq.protocol.ids import JobId
+from echomq.protocol.limits.calls import reserve_start
+from echomq.protocol.queries.calls import get_job
 from echomq.protocol.queries.records import StoredJob
-from echomq.protocol.steps.calls import load_journal
-from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.protocol.steps.calls import load_journal, save_step
+from echomq.protocol.steps.records import MIN_STEP_BYTES, NewRecord, RecordKind, Suspension
 from echomq.protocol.workflows.records import WorkflowState
-from echomq.queues.jobs_aio import AsyncJobs
 from echomq.serialization.encryption import check_decrypted
 from echomq.serialization.envelope import (
     NodeLink,
@@ -84,7 +87,7 @@ class JobPreparer:
         rng: RandomSource,
     ) -> None:
         self._resolver = resolver
-        self._jobs = queue.jobs
+        self._queue = queue
         self._workflows = queue.workflows
         self._gates = queue.gates
         self._keyring = queue.keyring
@@ -92,8 +95,8 @@ class JobPreparer:
         self._options = options
         self._isolation = isolation
         self._rng = rng
-        self._info_loader = _AttemptInfoLoader(queue.jobs)
-        self._start_reporter = _StartReporter(queue.jobs)
+        self._info_loader = _AttemptInfoLoader(queue)
+        self._start_reporter = _StartReporter(queue)
         self._unlimited_until = 0.0
         self._next_hash_check = 0.0
 
@@ -161,7 +164,7 @@ class JobPreparer:
         if job.request is None or job.request.definition.unique is None or not self._is_hash_check_due():
             return
         self._next_hash_check = SYSTEM_CLOCK.monotonic() + _HASH_CHECK_INTERVAL_S
-        row = await _retry(job, "load the unique key", lambda: self._jobs.get_job(job.job_id))
+        row = await _retry(job, "load the unique key", lambda: self._queue.run(get_job, job.job_id))
         if isinstance(row, StoredJob) and self._keyring.is_foreign(row.dedup_id or ""):
             self._gates.warn_of_other_hash(job.job_id, job.request.definition)
 
@@ -169,7 +172,7 @@ class JobPreparer:
         request = job.request
         if request is None or not request.envelope.by_name:
             return
-        if not request.definition.accepts_by_name(job.queue, self._jobs.declared_shards or 1):
+        if not request.definition.accepts_by_name(job.queue, self._queue.gates.shard_count):
             raise EndAttempt(BuryAction(f"{BY_NAME_ERROR} {BY_NAME_HINT} Retry this job to run it regardless."))
 
     async def _pass_gates(self, job: ActiveJob) -> None:
@@ -203,8 +206,11 @@ class JobPreparer:
             EndAttempt: The worker no longer holds one of the jobs.
         """
         if self._is_late(job):
-            reserve = partial(self._jobs.consumer.reserve_start, job.job_id, job.token)
-            wait_ms = await _retry(job, "check the rate limits", lambda: reserve(held_ms=job.lease.held_ms() or 0))
+            wait_ms = await _retry(
+                job,
+                "check the rate limits",
+                lambda: self._queue.run(reserve_start, job.job_id, job.token, held_ms=job.lease.held_ms() or 0),
+            )
             if wait_ms is None:
                 self._unlimited_until = SYSTEM_CLOCK.monotonic() + _UNLIMITED_TTL_S
             else:
@@ -241,7 +247,7 @@ class JobPreparer:
         Raises:
             EndAttempt: The job was cancelled, or has no undos left to run.
         """
-        row = await _retry(job, "load the job", lambda: self._jobs.get_job(job.job_id))
+        row = await _retry(job, "load the job", lambda: self._queue.run(get_job, job.job_id))
         if isinstance(row, StoredJob):
             job.payload, job.lane = row.payload, row.lane
         await self._load_attempt_info(job)
@@ -306,14 +312,17 @@ class JobPreparer:
         Raises:
             EndAttempt: The job has to wait until a workflow has stopped.
         """
-        journal = await self._jobs.consumer.run_for_job(load_journal, job.job_id)
+        journal = await self._queue.run(load_journal, job.job_id)
         for step in journal.steps:
             if step.kind is not RecordKind.WORKFLOW:
                 continue
-            workflows, workflow_id = self._workflows(job.queue, self._jobs.keys.shard), JobId.from_server(step.value)
+            workflows, workflow_id = self._workflows(job.queue, self._queue.keys.shard), JobId.from_server(step.value)
             if (info := await workflows.get(workflow_id)) is not None and info.state is WorkflowState.RUNNING:
                 mark = NewRecord(step.name, step.kind, step.value, revival=journal.revivals + 1, is_progress=False)
-                await self._jobs.consumer.save_step(job.job_id, job.token, mark)  # A retry continues the workflow.
+                max_bytes = max(self._queue.max_payload_bytes, MIN_STEP_BYTES)
+                await self._queue.run(
+                    save_step, job.job_id, job.token, mark, max_bytes
+                )  # A retry continues the workflow.
                 await workflows.cancel(workflow_id)
                 due_ms = journal.now_ms + MAX_WORKFLOW_WAIT_MS
                 wait = Suspension(step.name, due_ms, workflows=(str(workflow_id),), is_cleanup=True)
@@ -326,7 +335,7 @@ class JobPreparer:
             return None
         envelope = job.request.envelope
         if envelope.expires_in_ms is not None:
-            row = await _retry(job, "load the tick", lambda: self._jobs.get_job(job.job_id))
+            row = await _retry(job, "load the tick", lambda: self._queue.run(get_job, job.job_id))
             if isinstance(row, StoredJob) and row.tick_ms is not None:
                 return row.tick_ms + envelope.expires_in_ms
         return envelope.expires_at
@@ -377,8 +386,8 @@ class JobPreparer:
 class _CoalescedRequest(ABC, Generic[T]):
     """Sends one request for all jobs that are added in the same event loop iteration."""
 
-    def __init__(self, jobs: AsyncJobs) -> None:
-        self._jobs = jobs
+    def __init__(self, queue: QueueResources) -> None:
+        self._queue = queue
         self._batch: dict[asyncio.Future[T], ActiveJob] = {}
         self._requests: set[asyncio.Task[None]] = set()
 
@@ -417,7 +426,7 @@ class _AttemptInfoLoader(_CoalescedRequest[AttemptInfo | None]):
     """Loads `AttemptInfo`. It is None for a missing or corrupt row, which the acknowledgement reports."""
 
     async def _send(self, jobs: Sequence[ActiveJob]) -> list[AttemptInfo | None]:
-        verdicts = await self._jobs.get_attempt_info([job.job_id for job in jobs])
+        verdicts = await self._queue.get_attempt_info([job.job_id for job in jobs])
         return [verdict if isinstance(verdict, AttemptInfo) else None for verdict in verdicts]
 
 
@@ -425,7 +434,9 @@ class _StartReporter(_CoalescedRequest[bool]):
     """Marks jobs as started, and tells for each whether the worker still holds it."""
 
     async def _send(self, jobs: Sequence[ActiveJob]) -> list[bool]:
-        rejected = set(await self._jobs.consumer.mark_started([(job.job_id, job.token) for job in jobs]))
+        attempts, rejected = [(job.job_id, job.token) for job in jobs], set[JobId]()
+        for start in range(0, len(attempts), MAX_BATCH_SIZE):
+            rejected.update(await self._queue.run(mark_started, attempts[start : start + MAX_BATCH_SIZE]))
         for job in jobs:
             job.lease.is_provisional = False
         return [job.job_id not in rejected for job in jobs]

@@ -29,7 +29,7 @@ from echomq.engine.worker.attempt.lease import Lease, failover_grace_ms
 from echomq.engine.worker.fetch.idle import NOT_WOKEN, DueTimer, HeldWakeups, IdleWaiter, parse_wakeup_count
 from echomq.engine.worker.fetch.run_queue import RunQueue
 from echomq.engine.worker.fetch.wakeups import SharedWakeups
-from echomq.engine.worker.job import ActiveJob
+from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.engine.worker.log import LOG, describe_shard
 from echomq.engine.worker.maintenance.maintenance import Maintenance
 from echomq.engine.worker.options import WorkerOptions
@@ -38,9 +38,9 @@ from echomq.engine.worker.stats import FetchStatus, WorkerStats
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.limits.aio import AsyncLimitDeclarer
 from echomq.protocol import Paused, Taken
+from echomq.protocol.attempt.calls import extend_many
 from echomq.protocol.claim.calls import MAX_PARK_MS, take
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.queues.consumer_aio import AsyncConsumerClient
 
 _MAX_BACKOFF_MS: Final = 2_000
 
@@ -79,9 +79,9 @@ class _IdleWait:
 class _DeclaredLimits:
     """Stores a queue's declared limits at the start, and whenever the server may have come back without them."""
 
-    def __init__(self, declarer: AsyncLimitDeclarer, jobs: AsyncConsumerClient, session: Session) -> None:
+    def __init__(self, declarer: AsyncLimitDeclarer, queue: QueueResources, session: Session) -> None:
         self._declarer = declarer
-        self._jobs = jobs
+        self._queue = queue
         self._session = session
         self._stored_on: AsyncConnector | None = None
         self._disconnects = 0
@@ -93,7 +93,7 @@ class _DeclaredLimits:
     async def store(self) -> None:
         connector = await self._session.aio.connector()
         disconnects = connector.disconnects
-        await self._declarer.store(self._jobs.queue, self._jobs.keys.shard)
+        await self._declarer.store(self._queue.keys.queue, self._queue.keys.shard)
         self._stored_on, self._disconnects = connector, disconnects
 
     def invalidate(self) -> None:
@@ -112,7 +112,7 @@ class Fetcher(Service):
 
     def __init__(
         self,
-        jobs: AsyncConsumerClient,
+        queue: QueueResources,
         options: WorkerOptions,
         stats: WorkerStats,
         maintenance: Maintenance,
@@ -127,8 +127,8 @@ class Fetcher(Service):
         wakeups: SharedWakeups | None = None,
     ) -> None:
         super().__init__("fetcher")
-        self._jobs = jobs
-        self._queue = describe_shard(jobs.keys)
+        self._queue = queue
+        self._name = describe_shard(queue.keys)
         self._stats = stats
         self._maintenance = maintenance
         self._clock = clock
@@ -139,11 +139,11 @@ class Fetcher(Service):
         self._session = session
         self.status = status
         self._outage = outage
-        self._limits = None if limits is None else _DeclaredLimits(limits, jobs, session)
+        self._limits = None if limits is None else _DeclaredLimits(limits, queue, session)
         self._poll_interval_ms = min(options.poll_interval_ms, MAX_PARK_MS)
 
-        self._wakeups = HeldWakeups(jobs, clock)
-        self._waiter = IdleWaiter(jobs.keys, wakeups or session, stats, self._capacity)
+        self._wakeups = HeldWakeups(queue, clock)
+        self._waiter = IdleWaiter(queue.keys, wakeups or session, stats, self._capacity)
         self._due_timer = DueTimer(self._on_due)
         self._handovers: list[asyncio.Task[None]] = []
 
@@ -323,7 +323,8 @@ class Fetcher(Service):
                 self.status.last_fetch_ms = self._clock.monotonic_ms()
                 await self._limits.store()
             request = self._new_request(size, self._poll_interval_ms, is_prefetch=is_prefetch)
-            verdict = await self._jobs.take(
+            verdict = await self._queue.run(
+                take,
                 lease_ms=self._options.lease_ms,
                 size=size,
                 wakeups=request.wakeups,
@@ -348,7 +349,7 @@ class Fetcher(Service):
         block_ms = park_ms - SERVER_TIMER_RESOLUTION_MS
         request = self._new_request(size, park_ms)
         call = take(
-            self._jobs.keys,
+            self._queue.keys,
             lease_ms=self._options.lease_ms,
             size=size,
             wakeups=request.wakeups,
@@ -381,7 +382,7 @@ class Fetcher(Service):
         """Restart leases that would otherwise have to be counted from the beginning of a long wait."""
         sent_ms, leases = self._clock.monotonic_ms(), [(job.job_id, job.token) for job in verdict.jobs]
         with suppress(EchoMQError):  # The earlier deadline then applies, and the jobs are released if it has passed.
-            if not (await self._jobs.extend_many(leases, lease_ms=self._options.lease_ms)).job_ids:
+            if not (await self._queue.run(extend_many, leases, lease_ms=self._options.lease_ms)).job_ids:
                 request.sent_ms = sent_ms
 
     def _new_request(self, size: int, park_ms: int, *, is_prefetch: bool = False) -> _FetchRequest:
@@ -429,7 +430,7 @@ class Fetcher(Service):
         self.status.has_backlog = isinstance(verdict, Taken) and verdict.more
         self.status.is_queue_empty = isinstance(verdict, Paused)
         self._wakeups.fetch_succeeded(has_backlog=self.status.has_backlog)
-        self._outage.recovered(self._queue)
+        self._outage.recovered(self._name)
         self._maintenance.record_fetch()
         if self._error_backoff.failures:
             self._error_backoff.reset()
@@ -442,7 +443,7 @@ class Fetcher(Service):
             self._stats.spurious_wakeups += 1
         if verdict.corrupt:
             self._stats.corrupt += len(verdict.corrupt)
-            LOG.error("Queue %s: dead-lettered corrupt jobs: %s", self._queue, ", ".join(map(str, verdict.corrupt)))
+            LOG.error("Queue %s: dead-lettered corrupt jobs: %s", self._name, ", ".join(map(str, verdict.corrupt)))
         if self._stall_backoff.failures and (verdict.jobs or verdict.corrupt or not (verdict.more or verdict.due)):
             self._reset_stall()
 
@@ -453,7 +454,7 @@ class Fetcher(Service):
     def _deliver(self, verdict: Taken, request: _FetchRequest) -> None:
         # The local deadline must not be later than the server's.
         deadline_ms = request.sent_ms + self._options.lease_ms
-        queue, is_prefetch = self._jobs.queue, request.is_prefetch
+        queue, is_prefetch = self._queue.keys.queue, request.is_prefetch
         grace_ms, now = failover_grace_ms(self._options, self._session), SYSTEM_CLOCK.monotonic()
         jobs = [
             ActiveJob(
@@ -484,7 +485,7 @@ class Fetcher(Service):
         if delay_ms := self._stall_backoff.next_delay_ms():
             self._stats.errors += 1
             level = logging.ERROR if self._corrupt_lane_throttle.should_log() else logging.DEBUG
-            LOG.log(level, "Queue %s: cannot claim pending jobs because their lane keys are corrupt", self._queue)
+            LOG.log(level, "Queue %s: cannot claim pending jobs because their lane keys are corrupt", self._name)
             self._cancel_reservation()
             # Parking would spin: the server pushes the unused token again, and this worker would receive it.
             await self._back_off(delay_ms)
@@ -494,12 +495,12 @@ class Fetcher(Service):
         if self._limits is not None:
             self._limits.invalidate()
         self._stats.errors += 1
-        if not self._outage.report(self._queue, "fetch", error):
+        if not self._outage.report(self._name, "fetch", error):
             if isinstance(error, OutcomeUnknownError):
                 problem = "fetch reply lost, any jobs it claimed will run after their lease expires"
             else:
                 problem = "fetch failed, retrying"
-            LOG.log(self._error_throttle.level(error), "Queue %s: %s: %s", self._queue, problem, error)
+            LOG.log(self._error_throttle.level(error), "Queue %s: %s: %s", self._name, problem, error)
         self._slots.fetch_finished(is_backlogged=False)
         if not self.is_stopping:  # an error caused by the shutdown itself must not count as a server failure
             await self._back_off(self._error_backoff.next_delay_ms())

@@ -24,13 +24,14 @@ from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.engine.session.session import Session
 from echomq.engine.worker.fetch.slots import Capacity
 from echomq.engine.worker.fetch.wakeups import QueueWakeups, SharedWakeups
+from echomq.engine.worker.job import QueueResources
 from echomq.engine.worker.log import LOG, describe_shard
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol.call import Call
+from echomq.protocol.claim.calls import wake
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.queues.consumer_aio import AsyncConsumerClient
 
 T = TypeVar("T")
 
@@ -58,8 +59,8 @@ class HeldWakeups:
         watcher_id: The server assigns the next due time to one idle worker, the watcher, and identifies it by this id.
     """
 
-    def __init__(self, jobs: AsyncConsumerClient, clock: Clock) -> None:
-        self._jobs = jobs
+    def __init__(self, queue: QueueResources, clock: Clock) -> None:
+        self._queue = queue
         self._clock = clock
         self._backlog_since_ms: int | None = None
         self.count = b""
@@ -102,9 +103,9 @@ class HeldWakeups:
         try:
             async with asyncio.timeout(_FORWARD_TIMEOUT_S):
                 for count in filter(None, counts):
-                    await self._jobs.wake(wakeups=count, watcher=watcher)
+                    await self._queue.run(wake, wakeups=count, watcher=watcher)
         except (EchoMQError, TimeoutError) as error:
-            LOG.debug("Queue %s: failed to forward a wake-up: %r", describe_shard(self._jobs.keys), error)
+            LOG.debug("Queue %s: failed to forward a wake-up: %r", describe_shard(self._queue.keys), error)
 
 
 class IdleWaiter:

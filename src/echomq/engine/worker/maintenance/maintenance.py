@@ -21,6 +21,7 @@ from echomq._utils.clock import Clock
 from echomq._utils.text import pluralize
 from echomq.engine.session.session import Session
 from echomq.engine.worker.feature import Feature
+from echomq.engine.worker.job import QueueResources
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.maintenance.recovery import JobRecovery
@@ -29,8 +30,8 @@ from echomq.engine.worker.service import BatchResult, ServiceContext
 from echomq.engine.worker.stats import FetchStatus, WorkerStats
 from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError
 from echomq.protocol.ids import JobId
-from echomq.protocol.maintenance.calls import find_due, list_features
-from echomq.queues.jobs_aio import AsyncJobs
+from echomq.protocol.maintenance.calls import find_due, list_features, promote, reap
+from echomq.protocol.queues.calls import is_paused
 from echomq.schedules.scheduler import Scheduler
 
 _SWEEP_INTERVAL_MS: Final = 15_000
@@ -97,8 +98,7 @@ class Maintenance:
     """The periodic services of one queue. The caller starts and stops them through `services`.
 
     Args:
-        jobs: The client for the queue.
-        session: Provides the connection.
+        queue: Runs the calls.
         options: The worker's options.
         stats: The worker's counters.
         context: Creates the services.
@@ -112,8 +112,7 @@ class Maintenance:
 
     def __init__(
         self,
-        jobs: AsyncJobs,
-        session: Session,
+        queue: QueueResources,
         options: WorkerOptions,
         stats: WorkerStats,
         *,
@@ -125,8 +124,7 @@ class Maintenance:
         features: Sequence[Feature] = (),
         reaped_jobs: JobRecovery | None = None,
     ) -> None:
-        self._jobs = jobs
-        self._session = session
+        self._queue = queue
         self._options = options
         self._stats = stats
         self._leadership = leadership
@@ -199,7 +197,7 @@ class Maintenance:
 
     async def _check(self) -> BatchResult:
         self._has_fetched = False
-        due = await self._session.aio.run(find_due(self._jobs.keys))
+        due = await self._queue.run(find_due)
         self._recovery.record_contact()
         for name, delay_ms in due.items():
             self._expect(name, delay_ms)
@@ -218,7 +216,7 @@ class Maintenance:
             self._due_services[name].trigger_in(delay_ms and delay_ms + _TIMER_SLACK_MS)
 
     async def _sweep(self) -> BatchResult:
-        in_use = await self._session.aio.run(list_features(self._jobs.keys))
+        in_use = await self._queue.run(list_features)
         if "schedules" in in_use:
             self._due_services["schedules"].trigger()
         for feature in self._features:
@@ -235,7 +233,7 @@ class Maintenance:
         recovery = self._recovery
         if recovery.is_enabled():
             # Probe with a read first. A call that is waiting for a connection runs as soon as the outage ends.
-            await self._jobs.is_paused()
+            await self._queue.run(is_paused)
             recovery.record_contact()
             if wait_ms := recovery.request_reap():
                 self._due_services["leases"].trigger_in(min(wait_ms, recovery.max_gap_ms / 2))
@@ -244,12 +242,13 @@ class Maintenance:
 
     async def _reap(self) -> BatchResult:
         options = self._options
-        reaped = await self._jobs.reap(
+        reaped = await self._queue.run(
+            reap,
             limit=self._batch_size,
             max_attempts=options.max_attempts,
             max_crashes=options.max_crashes,
         )
-        stats, queue = self._stats, self._jobs.queue
+        stats, queue = self._stats, self._queue.keys.queue
         if reaped.recovered:
             stats.recovered += len(reaped.recovered)
             LOG.warning("Queue %s: lease expired, requeued: %s", queue, _join_ids(reaped.recovered))
@@ -267,10 +266,10 @@ class Maintenance:
         return BatchResult(moved=bool(reaped.recovered or reaped.dead or reaped.ghosts), more=reaped.more)
 
     async def _promote(self) -> BatchResult:
-        promoted = await self._jobs.promote(limit=self._batch_size)
+        promoted = await self._queue.run(promote, limit=self._batch_size)
         if promoted.count:
             self._stats.promoted += promoted.count
-            LOG.debug("Queue %s: promoted %s", self._jobs.queue, pluralize(promoted.count, "due job"))
+            LOG.debug("Queue %s: promoted %s", self._queue.keys.queue, pluralize(promoted.count, "due job"))
         return BatchResult(moved=promoted.count > 0, more=promoted.more)
 
 

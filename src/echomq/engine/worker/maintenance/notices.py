@@ -14,9 +14,11 @@ from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.service import BatchResult, ServiceContext
 from echomq.engine.worker.stats import FetchStatus
 from echomq.protocol.ids import JobId
+from echomq.protocol.jobs.calls import promote_now, update_data
 from echomq.protocol.notices.calls import take_notices
+from echomq.protocol.queries.calls import get_job
 from echomq.protocol.queries.records import StoredJob
-from echomq.queues.jobs_sync import Jobs
+from echomq.protocol.sizes import check_size
 from echomq.serialization.envelope import decode_envelope, peek_task_name, replace_headers
 from echomq.serialization.values import decode_stored_arguments
 
@@ -25,7 +27,7 @@ _INTERVAL_MS: Final = 1_000
 
 
 class NoticeReader:
-    """Takes the notices of one shard. It does not contact the server unless the middleware has a hook for them.
+    """Takes the notices of one queue. It does not contact the server unless the middleware has a hook for them.
 
     Attributes:
         is_enabled: Whether the middleware has such a hook.
@@ -49,7 +51,7 @@ class NoticeReader:
     async def fire(self, fire: Callable[[], Awaitable[BatchResult]], on_held: Callable[[], None]) -> BatchResult:
         """Call `fire` once the server holds the jobs of schedules, and then `on_held` if `step` has work to do."""
         if self._subscription.ticks:  # Every time, because an outage may have ended the subscription.
-            await self._queue.jobs.subscribe_to_notices(self._subscription)
+            await self._queue.run(take_notices, self._subscription, limit=0)
         result = await fire()
         if result.moved and self._subscription.ticks:
             self._steps_owed += 1
@@ -62,8 +64,7 @@ class NoticeReader:
             return BatchResult(moved=False, more=False)
         settled = self._steps_owed
         try:
-            consumer = self._queue.jobs.consumer
-            notices = await consumer.run_on_only_shard(take_notices, self._subscription, limit=_BATCH_SIZE)
+            notices = await self._queue.run(take_notices, self._subscription, limit=_BATCH_SIZE)
             self.expects_notices = self._subscription.discards or notices.has_schedules
             if notices.more:
                 settled = 0
@@ -78,25 +79,24 @@ class NoticeReader:
 
     def _release_tick(self, job_id: JobId) -> None:
         """Pass the held job of a schedule through the enqueue hooks, and promote it. Runs in a thread."""
-        jobs = self._queue.sync_jobs()
-        if not isinstance(row := jobs.get_job(job_id), StoredJob):
+        if not isinstance(row := self._queue.run_sync(get_job, job_id), StoredJob):
             return
         if peek_task_name(row.payload) is not None:
             try:
-                self._send_through_hooks(jobs, row)
+                self._send_through_hooks(row)
             except Exception:  # There is no caller to tell, and a broken hook must not stop the schedule.
                 LOG.exception("Ignoring an exception from the enqueue hooks of %s (schedule %s)", job_id, row.schedule)
             else:
                 return
-        jobs.promote_now(job_id)
+        self._queue.run_sync(promote_now, job_id)
 
-    def _send_through_hooks(self, jobs: Jobs, row: StoredJob) -> None:
+    def _send_through_hooks(self, row: StoredJob) -> None:
         assert row.payload is not None
         envelope, encoding = decode_envelope(row.payload)
         request = EnqueueRequest(
             row.job_id,
             envelope.task,
-            jobs.queue,
+            self._queue.keys.queue,
             lane=row.lane,
             headers=envelope.headers,
             on_commit=False,
@@ -105,8 +105,10 @@ class NoticeReader:
         )
         with self._middleware.run_tick_hooks(request):
             if request.headers != (envelope.headers or {}):
-                jobs.update_data(row.job_id, replace_headers(row.payload, check_headers(request.headers), encoding))
-            jobs.promote_now(row.job_id)
+                payload = replace_headers(row.payload, check_headers(request.headers), encoding)
+                check_size("payload", payload, self._queue.max_payload_bytes)
+                self._queue.run_sync(update_data, row.job_id, payload)
+            self._queue.run_sync(promote_now, row.job_id)
 
 
 class NoticeService(Feature):

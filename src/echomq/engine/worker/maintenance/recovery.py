@@ -16,6 +16,7 @@ from echomq.engine.worker.job import ActiveJob, EarlierAttempts, QueueResources
 from echomq.engine.worker.options import WorkerOptions
 from echomq.errors import EchoMQError, JobFailedError
 from echomq.protocol.ids import JobId
+from echomq.protocol.queries.calls import get_job
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.records import Token
 from echomq.serialization.envelope import peek_task_name
@@ -25,7 +26,7 @@ _INHERITED_POLL_INTERVAL_S: Final = 0.01
 
 
 class JobRecovery:
-    """Fails the timed-out attempts of a replaced process, and reports the jobs that were reaped, for one shard.
+    """Fails the timed-out attempts of a replaced process, and reports the jobs that were reaped, for one queue.
 
     Attributes:
         pending: The inherited attempts that have yet to be passed to the acker.
@@ -60,7 +61,7 @@ class JobRecovery:
         The supervisor keeps renewing its lease, and asks another process if this one exits first.
         """
         if not self._queue.is_stopping:
-            job = ActiveJob(job_id, token, None, None, self._queue.jobs.queue)
+            job = ActiveJob(job_id, token, None, None, self._queue.keys.queue)
             task = asyncio.create_task(self._fail(job, reason), context=self._context_vars.copy())
             self.pending.add(task)
             task.add_done_callback(self.pending.discard)
@@ -85,11 +86,11 @@ class JobRecovery:
 
     async def report_dead(self, job_id: JobId) -> None:
         """Log a job that died with its worker and run its failure hooks, since that worker cannot."""
-        jobs = self._queue.jobs
-        job, reason = ActiveJob(job_id, Token(0), None, None, jobs.queue), "its lease expired"
+        name = self._queue.keys.queue
+        job, reason = ActiveJob(job_id, Token(0), None, None, name), "its lease expired"
         with contextlib.suppress(EchoMQError):  # Report whatever is known.
-            if isinstance(row := await jobs.get_job(job_id), StoredJob):
-                job = ActiveJob(job_id, Token(row.attempts), row.payload, row.lane, jobs.queue)
+            if isinstance(row := await self._queue.run(get_job, job_id), StoredJob):
+                job = ActiveJob(job_id, Token(row.attempts), row.payload, row.lane, name)
                 job.earlier, reason = EarlierAttempts(row.unstarted_claims), row.last_error or reason
         for feature in self._features:
             feature.job_reaped(job_id)

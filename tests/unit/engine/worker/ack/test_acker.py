@@ -13,7 +13,7 @@ from echomq._utils.errors import WrongTypeError
 from echomq.engine.worker.ack.acker import MAX_ACK_BATCH_BYTES, Acker, AckRecorder, AckVerdict, PendingAck
 from echomq.engine.worker.ack.delay import AckDelay
 from echomq.engine.worker.attempt.outcome import BuryAction, ReleaseAction, RetryAction
-from echomq.engine.worker.job import ActiveJob, ActiveJobSet
+from echomq.engine.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError, PayloadTooLargeError, ServerError
@@ -22,19 +22,16 @@ from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Schedule
 from echomq.protocol.ack.records import Released
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
-from echomq.queues.consumer_aio import AsyncConsumerClient
 from echomq.serialization.encryption import NO_KEYS
 from echomq.supervisor.log_config import JsonLogFormatter
 from tests.support.fakes import FakeClock, FixedRandom
-from tests.unit.engine.worker.helpers import make_active_job, make_job_id, wait_until
+from tests.unit.engine.worker.helpers import FakeResources, make_active_job, make_job_id, wait_until
 
 Batch = list[Completed | Gone | Stale | Corrupt]
 
 
-class FakeQueue:
+class FakeQueue(FakeResources):
     """Each of `errors` is raised once; an error in `job_errors` is raised on every call for that job."""
-
-    queue = "q"
 
     def __init__(self) -> None:
         self.batches: list[list[JobId]] = []
@@ -93,7 +90,7 @@ class AckerHarness:
         report = Mock(record_ack=lambda job_id, verdict, **_: self.acked.append((job_id, verdict)))
         recorder = AckRecorder("q", self.active, self.stats, listener, clock=self.clock, report=report)
         self.acker = Acker(
-            cast("AsyncConsumerClient", self.queue),
+            cast("QueueResources", self.queue),
             recorder,
             WorkerOptions(batch_window=batch_window_ms / 1000),
             listener,

@@ -11,7 +11,6 @@ import pytest
 
 from echomq import Backoff, Context, EchoMQ, JobId, Middleware, Task, WorkerOptions
 from echomq.app import state_of
-from echomq.client import AsyncJobs
 from echomq.engine.worker.attempt.lease import Lease
 from echomq.engine.worker.attempt.outcome import (
     AckAction,
@@ -20,7 +19,7 @@ from echomq.engine.worker.execution.executor import Executor, WorkerResources
 from echomq.engine.worker.execution.invoke import RawHandler, RawInvoker, TaskResolver
 from echomq.engine.worker.execution.isolation import Isolation
 from echomq.engine.worker.execution.thread_pool import ThreadPool
-from echomq.engine.worker.job import ActiveJob
+from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.engine.worker.stats import WorkerStats
 from echomq.processes.process_pool import ProcessPool
 from echomq.protocol import Completion
@@ -65,7 +64,7 @@ class ExecutorHarness:
             isolation=self.isolation,
             on_interrupt=self.interrupts.append,
         )
-        queue = make_resources(self.app.ajobs("mail"))
+        queue = make_resources(self.app, self.app.ajobs("mail").keys)
         return Executor(resources, queue, self)
 
     def close(self) -> None:
@@ -163,9 +162,9 @@ def stub_attempt_info(monkeypatch: pytest.MonkeyPatch, uncounted: int = 0, **fie
     """Give every job the same `AttemptInfo`, and return a list that collects the requests."""
     requests: list[list[JobId]] = []
 
-    async def get_attempt_info(_jobs: AsyncJobs, job_ids: list[JobId]) -> list[AttemptInfo]:
+    async def get_attempt_info(_queue: QueueResources, job_ids: list[JobId]) -> list[AttemptInfo]:
         requests.append(job_ids)
         return [AttemptInfo(job_id, uncounted, **fields) for job_id in job_ids]
 
-    monkeypatch.setattr(AsyncJobs, "get_attempt_info", get_attempt_info)
+    monkeypatch.setattr(QueueResources, "get_attempt_info", get_attempt_info)
     return requests

@@ -11,7 +11,6 @@ from unittest.mock import Mock
 import pytest
 
 from echomq import JobId
-from echomq.client import AsyncConsumerClient
 from echomq.engine.worker.attempt.lease import Lease
 from echomq.engine.worker.attempt.outcome import DeferAction, ReleaseAction, RetryAction
 from echomq.engine.worker.attempt.state import Event
@@ -23,7 +22,7 @@ from echomq.protocol import Completion
 from echomq.protocol.records import Token
 from tests.unit.engine.worker.execution import cpu_tasks
 from tests.unit.engine.worker.execution.harness import ExecutorHarness, payload_for, stub_attempt_info
-from tests.unit.engine.worker.helpers import ManualLoopTime, make_job_id, wait_until
+from tests.unit.engine.worker.helpers import ManualLoopTime, make_job_id, stub_call, wait_until
 
 
 class Claims:
@@ -69,7 +68,7 @@ class Claims:
 def claims(harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch) -> Claims:
     claims = Claims(harness)
     stub_attempt_info(monkeypatch, crashes=2)
-    monkeypatch.setattr(AsyncConsumerClient, "mark_started", claims.mark_started)
+    stub_call(monkeypatch, "mark_started", claims.mark_started)
     monkeypatch.setattr(prepare, "_RETRY_DELAY_S", 0.0)
     monkeypatch.setattr(isolation, "_TURN_TIMEOUT_S", 6000.0)
     monkeypatch.setattr(executor, "_LATE_REPORT_INTERVAL_S", 600.0)
@@ -232,7 +231,7 @@ class TestIsolation:
             await asyncio.Event().wait()
 
         with monkeypatch.context() as patch:
-            patch.setattr(AsyncConsumerClient, "mark_started", hang)
+            stub_call(patch, "mark_started", hang)
             holder, waiter = claims.start(9), claims.start(9)
             await requested.wait()
             harness.executor.stop(holder, Event.RELEASE)

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from echomq import Context, Fail, JobId, Retry, Snooze
-from echomq.client import AsyncConsumerClient
 from echomq.engine.worker.attempt import outcome
 from echomq.engine.worker.attempt.outcome import BuryAction, DeferAction, ReleaseAction, RetryAction
 from echomq.engine.worker.attempt.state import Event
@@ -21,6 +20,7 @@ from tests.unit.engine.worker.execution.harness import (
     logged_events,
     payload_for,
 )
+from tests.unit.engine.worker.helpers import stub_call
 
 async_and_sync = pytest.mark.parametrize("kind", ["coroutine", "thread"])
 
@@ -208,11 +208,11 @@ async def test_connection_error_while_publishing_yielded_progress_does_not_fail_
 ) -> None:
     sent: list[bytes] = []
 
-    async def update_progress(_jobs: AsyncConsumerClient, _job_id: JobId, progress: bytes, **_: object) -> None:
+    async def update_progress(_job_id: JobId, progress: bytes, **_: object) -> None:
         sent.append(progress)
         raise DisconnectedError("connection lost")
 
-    monkeypatch.setattr(AsyncConsumerClient, "update_progress", update_progress)
+    stub_call(monkeypatch, "update_progress", update_progress)
 
     @harness.app.task
     async def stream() -> AsyncIterator[object]:

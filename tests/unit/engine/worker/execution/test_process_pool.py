@@ -12,7 +12,7 @@ from unittest import mock
 
 import pytest
 
-from echomq.client import AsyncConsumerClient
+from echomq.engine.session.runner_aio import AsyncSessionRunner
 from echomq.engine.worker.attempt.outcome import (
     BuryAction,
     DeferAction,
@@ -195,7 +195,7 @@ class TestUpdates:
         async def save_step(*_args: object, **_kwargs: object) -> None:
             raise ServerError("ERR rejected", operation="save_step")
 
-        monkeypatch.setattr(AsyncConsumerClient, "save_step", save_step)
+        monkeypatch.setattr(AsyncSessionRunner, "run", save_step)
         monkeypatch.setattr(LocalContextBackend, "_change_output", lambda *_: None)  # It would wait for a server.
         action = await harness.run(harness.register(cpu_tasks.report))
         assert isinstance(action, RetryAction)

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 from echomq.connector.aio.long_poll import LongPollConnection
 from echomq.engine.worker.fetch.fetcher import Fetcher
 from echomq.engine.worker.fetch.slots import Capacity, QueueSlots, SlotPool
-from echomq.engine.worker.job import ActiveJob
+from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.engine.worker.maintenance import maintenance
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.service import OutageLogger
@@ -18,22 +18,17 @@ from echomq.protocol import Claimed, Paused, Taken
 from echomq.protocol.attempt.records import NotExtended
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token
-from echomq.queues.consumer_aio import AsyncConsumerClient
 from tests.support.fakes import FakeClock, FixedRandom
-from tests.unit.engine.worker.helpers import FakeLongPoll, make_claimed, wait_until
+from tests.unit.engine.worker.helpers import FakeLongPoll, FakeResources, make_claimed, wait_until
 
 __all__ = ["HOUR_MS", "FakeMaintenance", "FakeQueue", "FetchHarness", "taken"]
 
 HOUR_MS: Final = 3_600_000
 
 
-class FakeQueue:
+class FakeQueue(FakeResources):
     """Returns the `scripted` replies first, then jobs from a backlog of size `ready`. Clear `gate` to delay replies."""
-
-    queue = "q"
-    keys = QueueKeys("q")
 
     def __init__(self, ready: int) -> None:
         self.ready = ready
@@ -121,7 +116,7 @@ class FetchHarness:
         self.on_claimed: Callable[[], object] = lambda: None
         self.capacity = Capacity(lambda: self.slots - self.running, concurrency=slots, batch_window_ms=batch_window_ms)
         self.fetcher = Fetcher(
-            cast("AsyncConsumerClient", self.queue),
+            cast("QueueResources", self.queue),
             WorkerOptions(concurrency=slots, batch_window=batch_window_ms / 1000, poll_interval=poll_interval, lease=5),
             self.stats,
             cast("maintenance.Maintenance", self.maintenance),
