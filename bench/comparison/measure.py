@@ -375,6 +375,7 @@ class Bench(ExitStack):
             "BENCH_URL": url,
             "BENCH_TASK": setup.task,
             "BENCH_RESULT": "done" if self._scenario.returns_value else "",
+            "BENCH_RAISES": "1" if self._scenario.raises else "",
             "BENCH_LANES": str(setup.lanes),
             "BENCH_QUEUES": " ".join(self._queue_names),
             "BENCH_SETTINGS": setup.settings,
@@ -442,7 +443,8 @@ class Bench(ExitStack):
 
     def _wait_for_jobs(self, worker: _Worker, setup: Setup, server: _Server, times: memoryview) -> None:
         self._wait(worker, lambda: times[-1] and all(times), "run every job")
-        self._wait(worker, lambda: not QUEUES[setup.queue].unfinished(server.client), "acknowledge every job")
+        if not self._scenario.raises:
+            self._wait(worker, lambda: not QUEUES[setup.queue].unfinished(server.client), "acknowledge every job")
 
     def _wait(self, worker: _Worker, condition: Callable[[], object], goal: str, poll_s: float = POLL_S) -> None:
         deadline = time.monotonic() + self._timeout

@@ -90,6 +90,9 @@ def summarize(results: Results) -> dict[str, Any]:
     def steady(metric: str, server: str = "plain", lanes: int = 0) -> float | None:
         return _ratio(value("steady-200", metric, server=server, lanes=lanes), best("steady-200", metric))
 
+    def worker_vs_dramatiq(name: str) -> float | None:
+        return _ratio(value(name, "worker_us", server="plain", lanes=0), value(name, "worker_us", "dramatiq"))
+
     def net_server_us(name: str, workers: int) -> float | None:
         total, idle = value(name, "server_us", server="plain", lanes=0), value("idle", "server_us", workers=workers)
         return total - idle * workers / SCENARIOS[name].rate if total and idle is not None else None
@@ -135,6 +138,8 @@ def summarize(results: Results) -> dict[str, Any]:
         "steady_server_lanes": steady("server_us", lanes=100),
         "steady_server_module": steady("server_us", server="module"),
         "steady_worker": steady("worker_us"),
+        "steady_worker_vs_dramatiq": worker_vs_dramatiq("steady-200"),
+        "failure_worker_vs_dramatiq": worker_vs_dramatiq("steady-failure"),
         "steady_latency": steady("p50_ms"),
     }
     return json.loads(json.dumps(summary), parse_float=lambda text: round(float(text), 3))

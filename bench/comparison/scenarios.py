@@ -53,6 +53,7 @@ class Scenario:
         queues: The number of queues that the jobs are spread over. Each worker serves all of them.
         is_production: Whether the server has an append-only file, a replica and a full job history.
         returns_value: Whether the task of the steady state returns a value, which echomq stores by default.
+        raises: Whether that task raises an exception. Each job has one attempt, which schedules a retry.
         round_trip_ms: The latency between workers and a `distant` server.
     """
 
@@ -67,6 +68,7 @@ class Scenario:
     queues: int = 1
     is_production: bool = False
     returns_value: bool = False
+    raises: bool = False
     round_trip_ms: int = 1
 
 
@@ -111,6 +113,12 @@ SCENARIOS = {
     ),
     "steady-network": Scenario(
         "200 jobs per second, 4 workers, 2 ms of round trip", "steady", _on("distant", _steady(4)), round_trip_ms=2
+    ),
+    "steady-failure": Scenario(
+        "200 failing attempts per second, 4 workers",
+        "steady",
+        (_STEADY, replace(_STEADY, queue="dramatiq")),
+        raises=True,
     ),
     "capacity": Scenario(
         "Cost per job",

@@ -1,10 +1,13 @@
 """echomq. Tuning happens on the command line only."""
 
-from echomq import EchoMQ
-from peers.workload import DIGITS, FUNCTION, LANES, QUEUE_NAMES, TASK, URL
+from echomq import Backoff, EchoMQ
+from peers.workload import BACKOFF_S, DIGITS, FUNCTION, LANES, QUEUE_NAMES, RAISES, TASK, URL
 
 app = EchoMQ(URL)
-work = app.task(name="work", **({"executor": "process"} if TASK == "process" else {}))(FUNCTION)
+options = {"executor": "process"} if TASK == "process" else {}
+if RAISES:
+    options["backoff"] = Backoff(initial=BACKOFF_S, maximum=BACKOFF_S)
+work = app.task(name="work", **options)(FUNCTION)
 send = work.enqueue
 senders = [app.task(name=name, queue=name)(FUNCTION).enqueue for name in QUEUE_NAMES[1:]] + [send]
 if LANES:

@@ -18,6 +18,8 @@ DIGITS = 8
 IO_S = 0.01
 STEADY_S = 0.02
 STEADY_RESULT = os.environ.get("BENCH_RESULT") or None
+RAISES = bool(os.environ.get("BENCH_RAISES"))
+BACKOFF_S = 3600  # No retry becomes due during a run.
 
 with Path(os.environ["BENCH_TIMES"]).open("r+b") as file:
     times = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
@@ -43,6 +45,8 @@ def run_steady(payload):
     """Record the start, and wait as if for a few queries. Like most tasks, this one has no annotations."""
     run(payload)
     time.sleep(STEADY_S)
+    if RAISES:
+        raise ConnectionError(f"Cannot charge order {payload[:DIGITS]}: the gateway did not answer")
     return STEADY_RESULT
 
 
