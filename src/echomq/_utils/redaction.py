@@ -71,7 +71,15 @@ _NUMBER: Final = re.compile(r"\d{1,9}(?![\w%+/=-]|\.\w)")
 _CIPHERTEXT: Final = re.compile(r'\{"\$echomq":"encrypted","value":"[^"]*+(?:"\}?)?')  # It may have been cut short.
 _SENSITIVE_IN_QUERY: Final = re.compile(r"key|sig|pass|.*signature", re.IGNORECASE)
 
-# Secrets that are recognized by their form. The group that matches is kept.
+# Searching for `_SECRET` or `_LABEL` tries them at every position. These patterns find a part that each of their
+# matches contains. They are many times faster, as long as every alternative begins with a literal character.
+_SECRET_MARKER: Final = re.compile(
+    r"@|Bearer |bearer |Basic |/services/|/webhooks/|A[KS]IA|gh._|github_pat_|glpat-|xox|xapp-|k_live_|k_test_|whsec_"
+    r"|shp|AIza|ya29|GOCSPX|pypi-|sk-|hf_|npm_|SG\.|eyJ|-----BEGIN"
+)
+_LABEL_MARKER: Final = re.compile(r"""=|--|:(?<!\):)(?!//)|,(?<=["'],) ?[b\\"']""")
+
+# Secrets that are recognized by their form. The group that matches is kept. Each form needs a `_SECRET_MARKER`.
 _SECRET: Final = re.compile(
     r"""
     (://[^\s:/"\[]*+:) (?!\d{1,5}[/?\#]) (?:(?!://)[^\s"])+ (?=@)   # The password of a URL, but not a port.
@@ -161,7 +169,7 @@ class SecretValues:
 
     def hide(self, value: T) -> T:
         """Return a copy of text or nested data in which the secrets are replaced by `REDACTED`."""
-        return cast("T", self._hide(value, 0)) if self else value
+        return cast("T", self._hide(value, 0)) if self._by_length else value
 
     def _hide(self, value: Any, depth: int) -> Any:
         if isinstance(value, str):
@@ -267,6 +275,8 @@ class Redactor:
     def text(self, task: str | None, name: str, text: str | None) -> str | None: ...
     def text(self, task: str | None, name: str, text: str | None) -> str | None:
         """Return what may be shown of an "error", a "log" line or a "progress" message."""
+        if text and self._hook is None and not is_sensitive(name):
+            return str(redact(self._secrets.hide(text)))
         return text and str(self.value(task, name, text))
 
 
@@ -366,24 +376,31 @@ def _redact(value: Any, depth: int) -> Any:
     for item in value:
         items.append(REDACTED if is_secret else _redact(item, depth + 1))
         # The name in a pair, as in a list of headers, or an option in a command line.
-        is_secret = _is_label(item) and (len(value) == 2 or (isinstance(item, str) and item.startswith("--")))
+        is_secret = (len(value) == 2 or (isinstance(item, str) and item.startswith("--"))) and _is_label(item)
     return next(cls for cls in (list, tuple, set, frozenset) if isinstance(value, cls))(items)
 
 
 def _is_label(item: object) -> bool:
     """Return whether an item is a sensitive name and nothing else, unlike a sentence that mentions a password."""
     text = item.decode("latin-1") if isinstance(item, bytes) else item
-    return isinstance(text, str) and is_sensitive(text) and re.fullmatch(r"[\w-]+", text) is not None
+    if not (isinstance(text, str) and re.fullmatch(r"[\w-]+", text)):
+        return False
+    return _is_sensitive.__wrapped__(text[-_MAX_NAME_LENGTH:], is_number=False)  # Not cached: it may be a secret.
 
 
 def _redact_text(text: str) -> str:
     if len(text) < _MIN_TOKEN_LENGTH and text.isalnum():
         return text
     text = _CIPHERTEXT.sub(ENCRYPTED, text)
-    text = _SECRET.sub(lambda match: (match[match.lastindex] if match.lastindex else "") + REDACTED, text)
+    if _SECRET_MARKER.search(text):
+        text = _SECRET.sub(lambda match: (match[match.lastindex] if match.lastindex else "") + REDACTED, text)
     parts: list[str] = []
     copied = position = 0
-    while (label := _LABEL.search(text, position)) is not None:
+    while marker := _LABEL_MARKER.search(text, position):
+        # A label begins in the word of its marker, or in the previous one if a space directly precedes the marker.
+        word_start = text.rfind(" ", position, max(marker.start() - 1, 0)) + 1
+        if (label := _LABEL.search(text, word_start or position)) is None:
+            break
         start, position = _find_secret(text, label)
         if position > start:
             parts += text[copied:start], REDACTED

@@ -1,6 +1,7 @@
 """Redaction of job data."""
 
 import logging
+import random
 import re
 from typing import Any
 from unittest import mock
@@ -179,3 +180,19 @@ def test_worker_redacts_a_bounded_part_of_a_huge_exception() -> None:
     with mock.patch.object(redaction, "_redact_text", wraps=redaction._redact_text) as spy:
         log_job_event(logging.ERROR, "dead", job, "Job failed: %s", error, error=error)
     assert 60_000 < sum(len(call.args[0]) for call in spy.call_args_list) < 300_000
+
+
+def test_markers_skip_no_secret(monkeypatch: pytest.MonkeyPatch) -> None:
+    prefixes = (
+        "AKIA,ASIA,ghp_,github_pat_,glpat-,xoxb-,xapp-,rk_live_,sk_test_,whsec_,shpat_,AIza,ya29.,GOCSPX-,pypi-AgE,sk-,"
+        "hf_,npm_,SG.aaaaaaaaaaaaaaaa.,eyJa.b.,hooks.slack.com/services/,discord.com/api/webhooks/,://,://u:,Bearer ,"
+        "bearer ,Basic ,-----BEGIN PRIVATE KEY-----"
+    )
+    texts = [prefix + rest for prefix in prefixes.split(",") for rest in ("A" * 16, "A" * 32, "A" * 32 + "@")]
+    pieces = [*" =:,\"'\\()]?\n-b1", " = ", "=>", "--", "//", '", "', "',b'", '" :', '("', *["token", "key"] * 4]
+    rng = random.Random(0)
+    texts += ["".join(rng.choices(pieces, k=12)) for _ in range(5_000)]
+    shown = [redact(text) for text in texts]
+    monkeypatch.setattr(redaction, "_SECRET_MARKER", re.compile(r""))
+    monkeypatch.setattr(redaction, "_LABEL_MARKER", re.compile(r""))
+    assert shown == [redact(text) for text in texts]
