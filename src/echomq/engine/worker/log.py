@@ -12,10 +12,8 @@ import re
 import select
 import sys
 import threading
-import traceback
 from collections.abc import Iterable, Sequence
 from time import strftime  # noqa: TID251 - reads no clock
-from types import TracebackType
 from typing import Any, Final
 
 from echomq._utils import redaction
@@ -26,7 +24,7 @@ from echomq.engine.tasks.retry import Retry
 from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction, DeferAction, RetryAction
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob
-from echomq.engine.worker.tracebacks import user_traceback
+from echomq.engine.worker.tracebacks import format_exception, user_traceback
 from echomq.errors import CANCELLED, parse_dead_reason
 from echomq.protocol import Completed, Dead, Scheduled
 from echomq.protocol.ack.records import Delayed, Released
@@ -46,7 +44,6 @@ JOB_FIELDS: Final = ("task", "job_id", "queue", "lane", "attempt")
 _CONTROL_CHARACTERS: Final = r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
 _UNSAFE_IN_LINE: Final = re.compile(_CONTROL_CHARACTERS)
 _UNSAFE_IN_BLOCK: Final = re.compile(rf"(?!\n  ){_CONTROL_CHARACTERS}")  # Allows indented lines, such as a stack.
-_MAX_FRAMES: Final = 50
 _MAX_LINE_LENGTH: Final = 2_000
 _MAX_TRACEBACK_LINES: Final = 500
 
@@ -257,13 +254,14 @@ def log_job_event(
     file, line, function, _ = logger.findCaller(stacklevel=2)
     record = logger.makeRecord(logger.name, level, file, line, f"{message} [%s]", args, None, function)
     vars(record).update(_job_fields(job), event=event)
-    record.exc_text = _escape_block(_redact_text(details, job)) or None
     if error is not None:
         with contextlib.suppress(BaseException):  # If the exception is too broken to format, spare the handlers too.
             trace = user_traceback(error.__traceback__)
-            record.exc_text = _escape_block(_redact_error(job, _format_traceback(error, trace)))
+            record.exc_text = _escape_block(_redact_error(job, format_exception(error, trace)))
             if not job.secrets:  # Handlers such as Sentry's would read the message and the local variables.
                 record.exc_info = (type(error), error, trace)
+    if details and record.exc_text is None:
+        record.exc_text = _escape_block(_redact_text(details, job)) or None
     logger.handle(record)
     if logger is DEAD_LOG and error is not None:
         _report_to_sentry(record)
@@ -397,7 +395,7 @@ def _escape_record(record: logging.LogRecord) -> bool:
         record.args = tuple(_escape_argument(arg, _UNSAFE_IN_BLOCK, job) for arg in record.args)
     if record.exc_info and record.exc_info[1] is not None and not record.exc_text:
         with contextlib.suppress(Exception):
-            record.exc_text = _escape_block(_redact_text(_format_traceback(*record.exc_info[1:]), job))
+            record.exc_text = _escape_block(_redact_text(format_exception(*record.exc_info[1:]), job))
         if job is not None and job.secrets:
             record.exc_info = None
     return True
@@ -426,13 +424,9 @@ def _escape_block(text: str) -> str:
     return "\n".join(line if line.startswith(("  ", "Traceback (most")) else f"  {line}" for line in lines)
 
 
-def _format_traceback(error: BaseException, trace: TracebackType | None) -> str:
-    return "".join(traceback.format_exception(type(error), error, trace, limit=-_MAX_FRAMES))
-
-
 def _redact_text(text: str, job: ActiveJob | None = None) -> str:
     secrets = current_secrets() if job is None else job.secrets
-    return redact_for_log(text, lambda part: redact(secrets.hide(part)))
+    return redact_for_log(text, (lambda part: redact(secrets.hide(part))) if secrets else redact)
 
 
 def _redact_error(job: ActiveJob, error: str) -> str:

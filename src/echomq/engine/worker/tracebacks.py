@@ -1,7 +1,7 @@
 """Formats exceptions for storage as a job's error, and hides the worker's own frames in tracebacks.
 
 A task can raise anything, including exceptions with a broken `__str__`, huge messages or invalid Unicode.
-Formatting never raises and always produces valid UTF-8 of bounded size.
+`format_error` never raises and always produces valid UTF-8 of bounded size.
 """
 
 import asyncio
@@ -30,6 +30,8 @@ _MAX_GROUP_MEMBERS: Final = 10
 _MAX_DETAILED_MEMBERS: Final = 3
 _MAX_MEMBER_PREVIEW_LENGTH: Final = 200
 _MAX_FRAMES: Final = 12
+_MAX_LOGGED_FRAMES: Final = 50
+_MAX_CACHED_STACKS: Final = 128
 _MAX_NESTED_FRAMES: Final = 3
 _MAX_TRACEBACK_LENGTH: Final = 8_000
 _MAX_STACK_LENGTH: Final = 4_000
@@ -38,6 +40,22 @@ _UNQUALIFIED_MODULES: Final = ("builtins", "__main__", "__mp_main__")
 _EXECUTION_DIRS: Final = tuple(
     f"{Path(__file__).parents[2] / name}{os.sep}" for name in ("engine/worker/execution", "processes")
 )
+
+
+class _FormattedStack(traceback.StackSummary):
+    """A stack that is formatted only once. Python reads and parses the source of each frame to do that."""
+
+    def __init__(self, frames: traceback.StackSummary) -> None:
+        super().__init__(frames)
+        self.text = "".join(frames.format())
+
+    def format(self, **_options: object) -> list[str]:
+        return [self.text]
+
+
+# A failure is formatted for the server and for the log, and many jobs tend to fail in the same place. This holds only
+# source code and positions in it, never a message or the value of a variable.
+_stacks: Final[dict[tuple[object, ...], _FormattedStack]] = {}
 
 
 def format_error(error: BaseException) -> str:
@@ -50,6 +68,20 @@ def format_error(error: BaseException) -> str:
         return _format_error(error)
     except BaseException as format_failure:
         return f"{_type_name(type(error))}: (formatting the exception raised {_type_name(type(format_failure))})"
+
+
+def format_exception(error: BaseException, trace: TracebackType | None) -> str:
+    """Format an exception for the log, as Python would print it. Unlike `format_error`, this can raise."""
+    root = traceback.TracebackException(type(error), error, trace, limit=0, compact=True)
+    pending: list[tuple[traceback.TracebackException | None, BaseException | None]] = [(root, error)]
+    while pending:
+        report, current = pending.pop()
+        if report is not None and current is not None:
+            report.stack = _extract_stack(trace if report is root else current.__traceback__, _MAX_LOGGED_FRAMES)
+            pending += (report.__cause__, current.__cause__), (report.__context__, current.__context__)
+            if report.exceptions and isinstance(current, BaseExceptionGroup):
+                pending += zip(report.exceptions, current.exceptions, strict=True)
+    return "".join(root.format())
 
 
 def format_thread_stack(thread_id: int) -> str:
@@ -153,6 +185,20 @@ def _type_name(cls: type) -> str:
 
 def _format_traceback(error: BaseException, max_frames: int) -> str:
     with contextlib.suppress(Exception):  # Source files may have changed or disappeared.
-        lines = traceback.format_tb(user_traceback(error.__traceback__), limit=-max_frames)
-        return "".join(lines)[-_MAX_TRACEBACK_LENGTH:].rstrip()
+        return _extract_stack(user_traceback(error.__traceback__), max_frames).text[-_MAX_TRACEBACK_LENGTH:].rstrip()
     return ""
+
+
+def _extract_stack(trace: TracebackType | None, max_frames: int) -> _FormattedStack:
+    """Return the innermost frames of a traceback."""
+    positions, entry = [], trace
+    while entry is not None:
+        code = entry.tb_frame.f_code  # Code objects of different files can be equal.
+        positions.append((code.co_filename, code, entry.tb_lasti, entry.tb_lineno))
+        entry = entry.tb_next
+    key = tuple(positions[-max_frames:])
+    if (stack := _stacks.get(key)) is None:
+        if len(_stacks) >= _MAX_CACHED_STACKS:
+            _stacks.clear()
+        stack = _stacks[key] = _FormattedStack(traceback.extract_tb(trace, limit=-max_frames))
+    return stack

@@ -1,9 +1,11 @@
 """Tests for formatting an exception as a job's stored error."""
 
+import traceback
+
 import pytest
 
 from echomq import Fail, Retry
-from echomq.engine.worker.tracebacks import format_error
+from echomq.engine.worker.tracebacks import format_error, format_exception
 
 
 class RaisingStrError(Exception):
@@ -128,3 +130,19 @@ def test_truncates_deep_traceback() -> None:
 
 def test_control_flow_is_formatted_as_its_reason() -> None:
     assert format_error(Fail("no such user")) == "no such user"
+
+
+def test_logged_exception_is_formatted_as_python_does() -> None:
+    for message in ("first", "second"):  # The second one fails in the same places.
+        member = with_traceback(KeyError(message))
+        group = with_traceback(BaseExceptionGroup(message, [member, ValueError("never raised")]))
+        error = with_traceback(RuntimeError(message))
+        error.__cause__, group.__context__, member.__cause__ = group, with_traceback(OSError(message)), error
+        assert format_exception(error, error.__traceback__) == "".join(traceback.format_exception(error))
+
+
+def test_equal_code_in_two_files_has_two_tracebacks() -> None:
+    for filename in ("one.py", "two.py"):
+        with pytest.raises(ZeroDivisionError) as caught:
+            exec(compile("1 / 0", filename, "exec"))
+        assert filename in format_error(caught.value)
