@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from echomq._utils.lazy import lazy_exports
 from echomq.app import EchoMQ
 from echomq.connector.options import ConnectionOptions, Durability
+from echomq.engine.tasks.options.limit import Limit, Rate
 from echomq.engine.tasks.states import JobState
 from echomq.errors import (
     ConnectionFailedError,
@@ -24,7 +25,6 @@ from echomq.errors import (
     ResultNotFoundError,
     ResultTimeoutError,
 )
-from echomq.limits.options import Limit, Rate
 from echomq.protocol.ids import JobId
 from echomq.protocol.timing.misfire import MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, Every

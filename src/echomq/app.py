@@ -26,12 +26,10 @@ from echomq._utils.validation import Duration, check_number, read_flag, to_ms
 from echomq.connector.address import select_url
 from echomq.connector.credentials import CredentialsCallback, select_callback
 from echomq.connector.options import ConnectionOptions, Durability, DurabilityLevel, select_version
-from echomq.engine.tasks.decorator import BatchTaskDecorator, TaskDecorator
 from echomq.engine.tasks.definition import TaskDefaults
 from echomq.engine.tasks.message import Message
-from echomq.engine.tasks.middleware import Middleware, MiddlewareStack
+from echomq.engine.tasks.middleware import Middleware
 from echomq.engine.tasks.registry import TaskRegistry, check_import_path
-from echomq.engine.tasks.task import Task, TaskBackend
 from echomq.errors import InvalidOptionError
 from echomq.limits.options import DeclaredLimits, LaneLimitOptions, LimitOptions
 from echomq.protocol import Deferred, NewSchedule
@@ -50,6 +48,10 @@ from echomq.schedules.decorators import (
 )
 from echomq.serialization.encryption import Keyring
 from echomq.serialization.secrets import check_registered_class
+from echomq.task_api.decorator import BatchTaskDecorator, TaskDecorator
+from echomq.task_api.registry import MutableTaskRegistry
+from echomq.task_api.task import Task, TaskBackend
+from echomq.transactions.selection import TransactionalStack
 
 if TYPE_CHECKING:
     from echomq.admin.bulk.aio import AsyncBulk
@@ -121,7 +123,7 @@ class AppState:
         history: HistoryOptions | bool,
         publishes_events: bool,
     ) -> None:
-        self.middleware = MiddlewareStack()
+        self.middleware = TransactionalStack()
         self.periodic_registry = periodic_registry
         self.declared_limits: dict[str, DeclaredLimits] = {}
         self.publishes_events = publishes_events
@@ -272,13 +274,14 @@ class EchoMQ:
         if not isinstance(events, bool | None):
             raise InvalidOptionError("events", events, "True, False or None")
         publishes_events = bool(read_flag(environ, "ECHOMQ_EVENTS")) if events is None else events
-        self._registry = TaskRegistry(task_defaults, Keyring.from_setting(encryption_keys, environ))
+        self._registry = MutableTaskRegistry(task_defaults, Keyring.from_setting(encryption_keys, environ))
         self._limit_declarations: dict[str, Declaration] = {}
 
         def create_backend() -> ClientBackend:
             from echomq.engine.session.connections import ServerAddress  # noqa: PLC0415
-            from echomq.engine.session.session import ClientSettings, EnqueuePolicy, SessionManager  # noqa: PLC0415
+            from echomq.engine.session.session import EnqueuePolicy, SessionManager  # noqa: PLC0415
             from echomq.wiring.backend import ClientBackend  # noqa: PLC0415 - see the module docstring
+            from echomq.wiring.settings import ClientSettings  # noqa: PLC0415
 
             sessions = SessionManager(
                 partial(ServerAddress, url, home=home, environ=environ, is_fallback=is_fallback),
@@ -532,7 +535,7 @@ class EchoMQ:
         return self._namespace
 
     @property
-    def registry(self) -> TaskRegistry:
+    def registry(self) -> TaskRegistry[Task[..., Any]]:
         """The tasks of this application, by name."""
         return self._registry
 

@@ -9,11 +9,11 @@ from echomq.engine.tasks.definition import TaskDefaults, TaskOptions
 from echomq.engine.tasks.handle import JobHandle
 from echomq.engine.tasks.message import EnqueueOptions, Message
 from echomq.engine.tasks.middleware import DiscardedJob, EnqueueRequest, Middleware
+from echomq.engine.tasks.options.limit import Limit, Rate
 from echomq.engine.tasks.options.unique import Unique
 from echomq.engine.tasks.retry import Backoff, Fail, RateLimited, Retry, Snooze
-from echomq.engine.tasks.task import Task
-from echomq.limits.options import Limit, Rate
 from echomq.protocol.notices.records import DiscardReason
+from echomq.task_api.task import Task
 
 if TYPE_CHECKING:
     from echomq.admin.search.filters import JobFilter

@@ -4,9 +4,9 @@ import inspect
 import re
 
 from echomq import EchoMQ, Task, WorkerOptions, errors
-from echomq.engine.tasks.decorator import TaskDecorator
 from echomq.engine.tasks.definition import define_task
 from echomq.serialization.envelope import CompressingWriter, Envelope, decode_envelope
+from echomq.task_api.decorator import TaskDecorator
 from echomq.tasks import EnqueueOptions, TaskOptions
 from tests.docs.pages import page
 

@@ -10,10 +10,10 @@ import pytest
 from echomq import Context, Limit, Unique
 from echomq.admin.bulk.selection import BulkAction
 from echomq.client import AsyncBulk, AsyncJobs, AsyncLanes, AsyncSchedules, AsyncWorkers
-from echomq.engine.tasks.decorator import BatchTaskOptions
 from echomq.engine.tasks.message import EnqueueOptions
 from echomq.limits.options import LaneLimitOptions, LimitOptions, TaskLimitOptions
 from echomq.schedules.decorators import TriggerOptions
+from echomq.task_api.decorator import BatchTaskOptions
 from echomq.workflows import Workflow
 from echomq.workflows.queue_aio import AsyncWorkflows
 from tests.simulator.actions import ACTIONS

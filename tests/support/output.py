@@ -5,7 +5,8 @@ from typing import Any, cast
 
 from echomq import JobId
 from echomq.client import Jobs
-from echomq.output.chunks import Chunk, encode_chunk_value
+from echomq.engine.tasks.chunk import Chunk
+from echomq.output.chunks import encode_chunk_value
 from echomq.protocol.output.records import LOG, pack_chunk
 from echomq.serialization.tags import TypeRegistry
 

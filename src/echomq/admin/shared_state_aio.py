@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from echomq._utils.validation import MAX_SAFE_INTEGER, Duration, to_ms
 from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
-from echomq.limits.options import Rate
+from echomq.engine.tasks.options.limit import Rate
 from echomq.protocol.limits.records import RateLimit
 from echomq.protocol.shared.calls import add_markers, campaign, get_election, get_markers, reserve_token
 from echomq.protocol.shared.records import Election

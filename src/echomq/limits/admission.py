@@ -13,11 +13,11 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.tasks.definition import TaskDefinition
+from echomq.engine.tasks.options.limit import gate_name, hash_gate
 from echomq.engine.tasks.registry import TaskRegistry, TaskRequest
 from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction
 from echomq.engine.worker.stats import FetchStatus
 from echomq.errors import InvalidArgumentsError
-from echomq.limits.options import hash_gate
 from echomq.limits.reports import rule_of
 from echomq.protocol import Stale
 from echomq.protocol.gates.calls import MAX_GATES_PER_CALL, admit, advance_gates, sweep_gates
@@ -102,7 +102,7 @@ class GateKeeper:
             try:
                 own = definition.gate(request.codec, request.arguments, lane)
             except InvalidArgumentsError:  # Jobs from before the limit may lack its key. They share a gate.
-                own = definition.limit.gate(definition.name, lane, b"")
+                own = gate_name(definition.limit, definition.name, lane, b"")
             own = hash_gate(definition.keyring, own)
         task = next((name for name in definition.names if name in ruled), None)
         return JobGates(own, task) if own or task else None

@@ -1,17 +1,16 @@
-"""Rates, and the limits that an application declares for its queues and tasks."""
+"""The limits of queues, lanes and tasks, and the ways of enqueueing that would escape them."""
 
-import hashlib
 import json
 import re
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any, Final, Literal, Self, TypedDict
+from collections.abc import Callable, Mapping
+from typing import Any, Final, Self, TypedDict
 
 from msgspec import Struct
 
-from echomq._utils.paths import parse_path
-from echomq._utils.validation import Duration, check_number, check_parameter_names, to_ms
-from echomq.engine.tasks.options.naming import check_task_name
+from echomq._utils.validation import check_number
+from echomq.engine.tasks.definition import TaskDefinition
+from echomq.engine.tasks.message import Message
+from echomq.engine.tasks.options.limit import Rate
 from echomq.errors import InvalidOptionError, ValidationError
 from echomq.protocol.declarations.calls import digest
 from echomq.protocol.declarations.records import Declared
@@ -19,161 +18,27 @@ from echomq.protocol.gates.records import MAX_GATE_CONCURRENCY
 from echomq.protocol.keys import LaneName, lane_name
 from echomq.protocol.limits.records import UNLIMITED, Unlimited
 from echomq.protocol.validation import MAX_CONCURRENCY_LIMIT
-from echomq.serialization.encryption import Keyring
-
-_UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
-_UNIT_NAMES: Final = {"sec": "s", "second": "s", "min": "m", "minute": "m", "hour": "h", "day": "d"}
-_RATE_PATTERN: Final = re.compile(r"(\d{1,15}) */ *(\d{1,15})? *([a-z]+)(?:,? +burst[ =](\d{1,15}))?", re.ASCII)
 
 BY_NAME_ERROR: Final = "refused: the job was enqueued by name, which bypasses its task's `limit` or `unique`."
 BY_NAME_HINT: Final = "Import the task, or define one with the same name, parameters and options."
 
-MAX_BURST: Final = 100_000
-MAX_RATE_COUNT: Final = 1_000_000
-MAX_RATE_PERIOD_MS: Final = 31 * _UNITS_MS["d"]
+
+def accepts_by_name(definition: TaskDefinition, queue: str, shards: int) -> bool:
+    """Return whether `limit` and `unique` hold for a job on this queue whose producer did not know them."""
+    if definition.unique is not None:
+        return False
+    return definition.limit is None or (queue == definition.queue and shards == 1 and not definition.limit.ordered)
 
 
-@dataclass(frozen=True, slots=True)
-class Rate:
-    """How many jobs may start in a period. Wherever a rate is expected, a string such as "30/m" works too.
-
-    Attributes:
-        count: The number of jobs, from 1 to 1,000,000.
-        per: The period, in seconds or as a timedelta, up to 31 days.
-        burst: How many jobs may start at once after a quiet time, up to 100,000. A period can then have up to
-            `count + burst - 1` jobs. By default, jobs are spread evenly and no period has more than `count`.
-
-    Raises:
-        InvalidOptionError: A value is out of range.
-    """
-
-    count: int
-    per: Duration = 1.0
-    burst: int | None = None
-
-    def __post_init__(self) -> None:
-        check_number("count", self.count, minimum=1, maximum=MAX_RATE_COUNT)
-        if self.burst is not None:
-            check_number("burst", self.burst, minimum=1, maximum=MAX_BURST)
-        period_ms = to_ms("per", self.per, minimum=1)
-        if period_ms > MAX_RATE_PERIOD_MS:
-            raise InvalidOptionError("per", self.per, "at most 31 days")
-        object.__setattr__(self, "per", period_ms / 1000)  # So that equal durations compare equal.
-
-    @classmethod
-    def parse(cls, value: "Rate | str", *, name: str = "rate") -> "Rate":
-        """Convert a string such as "30/m", "5/10s" or "100/h burst 20". The units are ms, s, m, h and d.
-
-        Args:
-            value: The string. A `Rate` is returned unchanged.
-            name: The option name to use in error messages.
-
-        Raises:
-            InvalidOptionError: The value is not a valid rate.
-        """
-        if isinstance(value, Rate):
-            return value
-        match = _RATE_PATTERN.fullmatch(value.strip().lower()) if isinstance(value, str) else None
-        unit = "" if match is None else match[3]
-        unit_ms = _UNITS_MS.get(_UNIT_NAMES.get(unit.removesuffix("s"), unit))
-        if match is None or unit_ms is None:
-            raise InvalidOptionError(name, value, "a Rate, or a string such as '30/m', '5/10s' or '100/h burst 20'")
-        try:
-            return cls(int(match[1]), int(match[2] or 1) * unit_ms / 1000, None if match[4] is None else int(match[4]))
-        except InvalidOptionError as error:
-            part = "period" if error.name == "per" else error.name
-            raise InvalidOptionError(name, value, f"a rate whose {part} is {error.expected}") from None
-
-    @property
-    def period_ms(self) -> int:
-        """The period in milliseconds."""
-        return to_ms("per", self.per)
-
-    def __str__(self) -> str:
-        unit, unit_ms = next((unit, ms) for unit, ms in _UNITS_MS.items() if self.period_ms % ms == 0)
-        multiple = self.period_ms // unit_ms
-        text = f"{self.count}/{multiple if multiple > 1 else ''}{unit}"
-        return text if self.burst is None else f"{text} burst {self.burst}"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Limit:
-    """Limits how many jobs of a task run at once, how often they start, or in which order, over all workers of a queue.
-
-    A job that may not start yet is `blocked`. It uses no attempt and no worker, and does not delay other jobs.
-
-    Example:
-        ```py
-        @app.task(limit=Limit(concurrency=1, key="order_id"))
-        def ship(order_id: int) -> None: ...
-        ```
-
-    Attributes:
-        concurrency: The maximum number of running jobs, up to 1,000.
-        rate: How often jobs may start, as a `Rate` or a string such as "30/m".
-        key: Apply the limit to each value of this argument separately. A path such as "order.id" selects a part of an
-            argument, and a list combines several. By default, all jobs of the task share the limit.
-        per_lane: Apply the limit to each lane separately.
-        ordered: Run one job at a time, in the order in which they were enqueued. A job waits until the previous one
-            has finished, including its delay and its retries.
-        on_dead: What a dead job does to its successors in that order: `"block"` them until it is retried or deleted,
-            or let them `"skip"` it.
-        name: Tasks whose limits have the same name share them, and need the same queue. Defaults to the task's name.
-
-    Raises:
-        ValidationError: A value is invalid, or contradicts another one.
-    """
-
-    concurrency: int | None = None
-    rate: Rate | str | None = None
-    key: str | Sequence[str] | None = None
-    per_lane: bool = False
-    ordered: bool = False
-    on_dead: Literal["block", "skip"] = "block"
-    name: str | None = None
-
-    paths: tuple[tuple[str, ...], ...] = field(init=False, repr=False)
-
-    def __post_init__(self) -> None:
-        if self.concurrency is None and self.rate is None and not self.ordered:
-            key = "" if self.key is None else f", key={self.key!r}"
-            hint = f"For example: Limit(concurrency=1{key})"
-            raise InvalidOptionError("concurrency", None, "set unless the limit has `rate` or `ordered`", hint=hint)
-        limits = check_task_limits({"concurrency": self.concurrency, "rate": self.rate})
-        object.__setattr__(self, "rate", limits["rate"])
-        keys = [self.key] if isinstance(self.key, str) else [] if self.key is None else self.key
-        if not isinstance(keys, list | tuple):
-            raise InvalidOptionError("key", self.key, 'the name of an argument, such as "order_id", or a list of names')
-        object.__setattr__(self, "paths", tuple(map(parse_path, keys)))
-        object.__setattr__(self, "key", tuple(keys) or None)
-        if self.ordered and self.concurrency not in (None, 1):
-            raise InvalidOptionError("concurrency", self.concurrency, "1 or omitted when `ordered` is set")
-        if self.on_dead not in ("block", "skip") or (self.on_dead == "skip" and not self.ordered):
-            raise InvalidOptionError("on_dead", self.on_dead, "'block' or 'skip', together with `ordered=True`")
-        if self.name is not None:
-            check_task_name(self.name)
-
-    @property
-    def parameters(self) -> frozenset[str]:
-        """The names of the parameters that `key` uses. Internal."""
-        return frozenset(path[0] for path in self.paths)
-
-    def check_parameters(self, task: str, names: Sequence[str]) -> None:
-        """Raise `InvalidOptionError` unless `key` only uses some of these parameter names. Internal."""
-        check_parameter_names("key", (path[0] for path in self.paths), task, names)
-
-    def gate(self, task: str, lane: str | None, key: bytes) -> str:
-        """Return the name of a job's gate, given its canonical key, which is hashed: it may be a secret. Internal."""
-        name = f"{self.name or task}:{hashlib.sha256(key).hexdigest()[:24] if self.paths else ''}"
-        return f"{name}:{lane}" if self.per_lane and lane is not None else name
-
-
-def hash_gate(keyring: Keyring, gate: str) -> str:
-    """Return the name that the server gets for a gate from `Limit.gate`."""
-    if not keyring.key_ids:
-        return gate
-    name, digest, *lane = gate.split(":", 2)
-    return ":".join([name, digest and keyring.hash(digest), *lane])
+def check_placement(message: Message[Any], shards: int) -> None:
+    """Refuse a job that only its lane can place on a shard if it would escape its limit or key."""
+    if shards > 1 and message.options.unique is not None and message.options.lane is None:
+        hint = "Give it a lane, or use `unique=False` and `overlaps=False`."
+        raise InvalidOptionError("lane", None, "set for a schedule of a unique task on a sharded queue", hint=hint)
+    limit = message.definition.limit
+    if shards > 1 and limit is not None and not (limit.per_lane and message.options.lane is not None):
+        expected = "`per_lane`, and the job must have a lane, for a schedule or workflow on a sharded queue"
+        raise InvalidOptionError(f"the limit of {message.definition.name}", limit, expected)
 
 
 def declare_limited_task(name: str, by_name_queue: str = "") -> Declared:

@@ -8,18 +8,8 @@ from typing import Any, Final, cast
 from msgspec import Struct
 
 from echomq._utils.text import pluralize
-from echomq.limits.options import (
-    MAX_BURST,
-    MAX_RATE_COUNT,
-    MAX_RATE_PERIOD_MS,
-    DeclaredLimits,
-    LaneLimitOptions,
-    Limit,
-    LimitChanges,
-    LimitOptions,
-    LimitValue,
-    Rate,
-)
+from echomq.engine.tasks.options.limit import MAX_BURST, MAX_RATE_COUNT, MAX_RATE_PERIOD_MS, Limit, Rate
+from echomq.limits.options import DeclaredLimits, LaneLimitOptions, LimitChanges, LimitOptions, LimitValue
 from echomq.protocol.call import Call
 from echomq.protocol.gates.records import GateMode, GateRule, StoredRule
 from echomq.protocol.keys import QueueKeys

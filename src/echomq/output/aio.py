@@ -5,10 +5,10 @@ from contextlib import suppress
 from typing import Any, Final, Protocol
 
 from echomq.engine.session.runner_aio import AsyncCallRunner, AsyncSessionRunner
+from echomq.engine.tasks.chunk import Chunk
 from echomq.engine.tasks.handle import JobHandle
 from echomq.engine.tasks.status import JobStatus
 from echomq.errors import EchoMQError
-from echomq.output.chunks import Chunk
 from echomq.output.owners import OutputPosition
 from echomq.output.snapshot import StoredOutput
 from echomq.protocol import Gone, Waiting

@@ -1,66 +1,16 @@
-"""The chunks of a job's output, and their serialization."""
+"""Serialize the chunks of a job's output."""
 
-import json
-import math
-from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any
 
-from msgspec import MsgspecError, to_builtins
+from msgspec import MsgspecError
 
 from echomq.errors import DecodeError, PayloadTooLargeError
 from echomq.protocol.output.records import MAX_CHUNK_BYTES
 from echomq.serialization.codecs import InvalidValueError
 from echomq.serialization.encryption import check_decrypted
-from echomq.serialization.models import is_pydantic_model
 from echomq.serialization.tags import TypeRegistry
 from echomq.serialization.values import decode_stored_value
 from echomq.steps.values import codec_for, encode_signal
-
-
-@dataclass(frozen=True, slots=True)
-class Chunk:
-    """An item of a job's output, as yielded by `JobHandle.output`.
-
-    Attributes:
-        type: The type that was passed to `Context.emit`, or one of the following. `log` is a line from `Context.log`.
-            `reset` supersedes the earlier chunks of its `part`, or all of them if that is None. `gap` means that chunks
-            are missing here. `idle` means that nothing has happened for `keepalive`.
-        value: What the task has emitted. None for `reset`, `gap` and `idle`.
-        part: Identifies the chunks that are superseded together. A part keeps its place when it is reset. Part 0 is
-            never reset by itself.
-        cursor: Pass it as `after` to continue behind this chunk.
-    """
-
-    type: str
-    value: Any
-    part: int | None
-    cursor: str
-
-    def to_sse(self) -> str:
-        """Return the chunk as a server-sent event, for the `onmessage` handler of an `EventSource`.
-
-        The event's id is the cursor, and its data is the JSON object `{"type": ..., "part": ..., "value": ...}`. Times
-        become ISO 8601, bytes Base64, sets lists, models objects, and other values that JSON lacks their `str`.
-        """
-        data = json.dumps({"type": self.type, "part": self.part, "value": _to_json(self.value)})
-        return f"id: {self.cursor}\ndata: {data}\n\n"
-
-
-def _to_json(value: Any) -> object:
-    """Convert any decoded value. If one raised, a browser would reconnect and fail at the same chunk forever."""
-    if isinstance(value, float) and not math.isfinite(value):
-        return str(value)
-    if value is None or isinstance(value, str | int | float):
-        return value
-    if isinstance(value, Mapping):
-        return {str(_to_json(key)): _to_json(item) for key, item in value.items()}
-    if isinstance(value, list | tuple | set | frozenset):
-        return [_to_json(item) for item in value]
-    try:
-        return _to_json(value.model_dump() if is_pydantic_model(type(value)) else to_builtins(value, enc_hook=str))
-    except (TypeError, ValueError):
-        return str(value)
 
 
 def encode_chunk_value(value: object, types: TypeRegistry) -> bytes:

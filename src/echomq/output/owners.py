@@ -16,8 +16,9 @@ from msgspec import Struct
 
 from echomq._utils.errors import MissingKeyError
 from echomq._utils.event_loop import running_task
+from echomq.engine.tasks.chunk import Chunk
 from echomq.errors import DecodeError, ValidationError
-from echomq.output.chunks import Chunk, decode_chunk_value
+from echomq.output.chunks import decode_chunk_value
 from echomq.protocol.output.records import GAP, IDLE, LOG, RESET, START, OutputPage, StoredChunk
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.serialization.tags import TypeRegistry

@@ -16,9 +16,9 @@ from echomq._utils.interrupts import limit_wait
 from echomq.connector.aio.pubsub import AsyncPubSub
 from echomq.connector.sync.pubsub import SyncPubSub
 from echomq.engine.session.session import SessionManager
+from echomq.engine.tasks.chunk import Chunk
 from echomq.errors import EchoMQError
 from echomq.output.aio import AsyncOutputReader
-from echomq.output.chunks import Chunk
 from echomq.output.sync import SyncOutputReader
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys

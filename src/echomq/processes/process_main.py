@@ -32,9 +32,7 @@ from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK
 from echomq.engine.session.session import keep_sessions_open
 from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.middleware import MiddlewareStack
-from echomq.engine.tasks.registry import TaskRegistry
 from echomq.engine.tasks.retry import Backoff, unwrap_step_error
-from echomq.engine.tasks.task import Task
 from echomq.engine.worker.attempt.outcome import BuryAction, RetryDefaults, action_for_error
 from echomq.engine.worker.execution.context import IpcContextBackend
 from echomq.engine.worker.execution.hooks import ProcessHooks
@@ -58,6 +56,8 @@ from echomq.processes.ipc import (
 from echomq.processes.subprocesses import default_signals_in_forks, exit_with_parent, kill_own_group
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
+from echomq.task_api.registry import MutableTaskRegistry
+from echomq.task_api.task import Task, backend_of
 
 PROCESS_MARKER: Final = "echomq-process"
 """A command-line argument that identifies task processes that are not forks, for example in `ps`."""
@@ -175,13 +175,15 @@ class _TaskCache:
         self.retry_defaults = request.retry_defaults
         task = self._loader.load_task(request)
         _load_middleware(task, request.middleware, self._loader)
-        if task.middleware not in self.hooks:
-            self.hooks[task.middleware] = ProcessHooks(task.middleware)
-            self.hooks[task.middleware].start()
+        if backend_of(task).middleware not in self.hooks:
+            self.hooks[backend_of(task).middleware] = ProcessHooks(backend_of(task).middleware)
+            self.hooks[backend_of(task).middleware].start()
             finish_logging_setup()
-        registry = TaskRegistry()
+        registry = MutableTaskRegistry()
         registry.add(task)
-        self.loaded[request.task_name] = _LoadedTask(task, TaskResolver(registry, {}), MiddlewareChain(task.middleware))
+        self.loaded[request.task_name] = _LoadedTask(
+            task, TaskResolver(registry, {}), MiddlewareChain(backend_of(task).middleware)
+        )
 
 
 def _report_stack(flags: mmap.mmap) -> None:
@@ -222,9 +224,9 @@ def _run(request: RunRequest, channel: "_WorkerChannel", tasks: _TaskCache) -> R
 def _load_middleware(task: Task[..., object], expected: dict[str, str], loader: "ModuleLoader") -> None:
     """Import the modules that add the worker's middleware, so that a task never runs without its hooks."""
     for name, module in expected.items():
-        if module and name not in task.middleware.origins(*TASK_PROCESS_HOOKS):
+        if module and name not in backend_of(task).middleware.origins(*TASK_PROCESS_HOOKS):
             loader.load(module)
-        if name not in task.middleware.origins(*TASK_PROCESS_HOOKS):
+        if name not in backend_of(task).middleware.origins(*TASK_PROCESS_HOOKS):
             raise InvalidTaskError(
                 task.name,
                 f"its subprocess does not have the middleware {name}. Call `app.add_middleware` at import time,"
@@ -255,7 +257,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
     invoker = resolver.resolve(job.request)
     flags, result = channel.flags, RunResult(request.run_id)
     backend = IpcContextBackend(
-        request.run_id, channel.send_update, task.workflow_backend, request.shard, backoff, flags
+        request.run_id, channel.send_update, backend_of(task).workflow_backend, request.shard, backoff, flags
     )
 
     def encode_result(value: object) -> bytes | None:

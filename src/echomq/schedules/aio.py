@@ -14,6 +14,7 @@ from echomq._utils.errors import UnexpectedReplyError
 from echomq.audit.aio import audited
 from echomq.engine.session.node_lease import NodeIdLease
 from echomq.engine.session.runner_aio import AsyncCallRunner
+from echomq.engine.tasks.options.on_commit import OnCommit
 from echomq.errors import EchoMQError, ServerError
 from echomq.events.publisher_aio import publish
 from echomq.protocol import Deferred, Duplicate, NewSchedule, ScheduleGone
@@ -62,7 +63,6 @@ from echomq.schedules.firing import first_batch, skip_cursor
 from echomq.sharding.directory_aio import AsyncShardDirectory
 from echomq.sharding.router_aio import AsyncQueueBase
 from echomq.transactions.rows import Action, Change
-from echomq.transactions.selection import OnCommit
 
 # The first retry uses the server's time, so another is only needed if a tick passes during the round trip.
 _MAX_CLOCK_RETRIES = 8

@@ -13,16 +13,18 @@ from echomq._utils.declaration import Declaration
 from echomq._utils.errors import unknown_option_error
 from echomq._utils.text import did_you_mean
 from echomq._utils.validation import Duration, to_ms
-from echomq.engine.tasks.decorator import TaskDecorator
 from echomq.engine.tasks.definition import TaskOptions
-from echomq.engine.tasks.message import Message
+from echomq.engine.tasks.message import Message, ordered_gate
 from echomq.engine.tasks.options.naming import module_name
-from echomq.engine.tasks.task import Task
 from echomq.errors import InvalidArgumentsError, InvalidOptionError, InvalidTaskError
+from echomq.limits.options import check_placement
 from echomq.protocol import NewSchedule
 from echomq.protocol.keys import LaneName, check_schedule
 from echomq.protocol.timing.misfire import DEFAULT_MISFIRE_POLICY, MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
+from echomq.task_api.decorator import TaskDecorator
+from echomq.task_api.task import Task
+from echomq.transactions.selection import check_beside_outbox
 
 T = TypeVar("T", bound=Task[..., Any] | Callable[..., Any])
 
@@ -197,7 +199,7 @@ class PeriodicRegistry:
         """Raise `ValidationError` unless the application can have this schedule."""
         periodic.to_schedule(self._count_shards(periodic.queue))
         if self._has_outbox():
-            periodic.task.definition.check_beside_outbox()
+            check_beside_outbox(periodic.task.definition)
 
     def for_queue(self, queue: str) -> list[PeriodicTask]:
         """Return the periodic tasks of one queue."""
@@ -266,7 +268,7 @@ def build_schedule(
             sense for a single job.
     """
     _check_message(message)
-    message.check_placement(shards)
+    check_placement(message, shards)
     template = replace(message, options=replace(message.options, unique=None))  # Ticks are not debounced.
     return NewSchedule(
         name=name,
@@ -279,7 +281,7 @@ def build_schedule(
         overlaps=overlaps,
         source=source,
         unique=message.unique_key(),
-        ordered_gate=message.ordered_gate(),
+        ordered_gate=ordered_gate(message),
     )
 
 

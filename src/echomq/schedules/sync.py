@@ -15,6 +15,7 @@ from echomq._utils.errors import UnexpectedReplyError
 from echomq.audit.sync import audited
 from echomq.engine.session.node_lease import NodeIdLease
 from echomq.engine.session.runner_sync import SyncCallRunner
+from echomq.engine.tasks.options.on_commit import OnCommit
 from echomq.errors import EchoMQError, ServerError
 from echomq.events.publisher_sync import publish
 from echomq.protocol import Deferred, Duplicate, NewSchedule, ScheduleGone
@@ -63,7 +64,6 @@ from echomq.schedules.firing import first_batch, skip_cursor
 from echomq.sharding.directory_sync import SyncShardDirectory
 from echomq.sharding.router_sync import SyncQueueBase
 from echomq.transactions.rows import Action, Change
-from echomq.transactions.selection import OnCommit
 
 # The first retry uses the server's time, so another is only needed if a tick passes during the round trip.
 _MAX_CLOCK_RETRIES = 8

@@ -10,12 +10,14 @@ from msgspec.structs import asdict
 
 from echomq.app import EchoMQ
 from echomq.engine.tasks.arguments import Arguments
+from echomq.engine.tasks.options.unique import build_unique_key
 from echomq.engine.tasks.registry import TaskRegistry, TaskRequest
 from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import BrowsedJob, StoredJob
 from echomq.protocol.states import SetName
 from echomq.serialization.envelope import peek_node_link, peek_task_name
+from echomq.task_api.registry import MutableTaskRegistry
 from echomq.tasks import Task
 from echomq.workflows.submission_sync import load_inputs
 
@@ -141,7 +143,10 @@ class JobMatcher:
         unique, key = self._options.unique, self._options.unique_key
         if unique is None or key is None:
             return (unique is None) == (job.dedup_id is None)
-        return job.dedup_id == unique.build_key(self._task.name, job.lane, key, self._task.definition.keyring).dedup_id
+        return (
+            job.dedup_id
+            == build_unique_key(unique, self._task.name, job.lane, key, self._task.definition.keyring).dedup_id
+        )
 
     def _matches_due_time(self, job: EnqueuedJob) -> bool:
         at_ms, delay_ms = self._options.at_ms, self._options.delay_ms or 0
@@ -164,7 +169,7 @@ class JobMatcher:
 
 def list_enqueued(app: EchoMQ, queue: str, reference: Task[..., Any] | None = None) -> list[EnqueuedJob]:
     """Return the pending and scheduled jobs of a queue, oldest first. `reference` decodes the jobs with its name."""
-    references = TaskRegistry()
+    references = MutableTaskRegistry()
     if reference is not None:
         references.add(reference)
     jobs = app.jobs(queue)

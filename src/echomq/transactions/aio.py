@@ -8,7 +8,7 @@ from echomq.audit.entries import ACTOR
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.message import Message
-from echomq.engine.tasks.middleware import MiddlewareStack
+from echomq.engine.tasks.options.on_commit import Deferral, OnCommit, check_on_commit, missing_integration_error
 from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -18,7 +18,7 @@ from echomq.queues.enqueue_aio import AsyncEnqueuer
 from echomq.serialization.encryption import Keyring
 from echomq.transactions.deferred import DeferredSend, DeferredSends, Outbox, OutboxEntry
 from echomq.transactions.rows import Change, change_row, order_keys_of
-from echomq.transactions.selection import Deferral, OnCommit, check_on_commit, missing_integration_error
+from echomq.transactions.selection import TransactionalStack
 
 T = TypeVar("T")
 
@@ -54,7 +54,7 @@ class AsyncChangeDeferrer:
 
     def __init__(
         self,
-        middleware: MiddlewareStack,
+        middleware: TransactionalStack,
         get_outbox: Callable[[], Outbox | None],
         apply: Callable[[Change], None],
         namespace: str | None,

@@ -5,8 +5,9 @@ from typing import Any, TypeVar
 
 from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.handle import DeferredHandle, HandleBackend, JobHandle
-from echomq.engine.tasks.message import Message
+from echomq.engine.tasks.message import Message, build_job
 from echomq.engine.tasks.middleware import MiddlewareStack, id_of
+from echomq.engine.tasks.options.on_commit import Deferral
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus
 from echomq.limits.references_aio import AsyncReferenceChecker
@@ -16,7 +17,6 @@ from echomq.queues.enqueue_aio import AsyncEnqueuer, shard_of
 from echomq.transactions.aio import check_routes, divert, mint_ids
 from echomq.transactions.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.transactions.rows import message_row
-from echomq.transactions.selection import Deferral
 
 R = TypeVar("R")
 
@@ -117,7 +117,7 @@ class AsyncJobDeferrer:
         return [*handles]
 
     async def _deferred_handle(self, message: Message[R]) -> DeferredHandle[R]:
-        jobs, job = self._get_jobs(message.definition.queue), message.to_job(id_of(message), b"")
+        jobs, job = self._get_jobs(message.definition.queue), build_job(message, id_of(message), b"")
         if self._get_outbox() is None:
             await self._references.check([message.definition])
             await jobs.keys_for(job.job_id, job.lane, job.unique)  # Checks the shard count.

@@ -6,8 +6,9 @@ from typing import Any, TypeVar
 
 from echomq.engine.session.waits import SyncWaits
 from echomq.engine.tasks.handle import DeferredHandle, HandleBackend, JobHandle
-from echomq.engine.tasks.message import Message
+from echomq.engine.tasks.message import Message, build_job
 from echomq.engine.tasks.middleware import MiddlewareStack, id_of
+from echomq.engine.tasks.options.on_commit import Deferral
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus
 from echomq.limits.references_sync import SyncReferenceChecker
@@ -16,7 +17,6 @@ from echomq.protocol.sizes import check_sizes
 from echomq.queues.enqueue_sync import SyncEnqueuer, shard_of
 from echomq.transactions.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.transactions.rows import message_row
-from echomq.transactions.selection import Deferral
 from echomq.transactions.sync import check_routes, divert, mint_ids
 
 R = TypeVar("R")
@@ -118,7 +118,7 @@ class SyncJobDeferrer:
         return [*handles]
 
     def _deferred_handle(self, message: Message[R]) -> DeferredHandle[R]:
-        jobs, job = self._get_jobs(message.definition.queue), message.to_job(id_of(message), b"")
+        jobs, job = self._get_jobs(message.definition.queue), build_job(message, id_of(message), b"")
         if self._get_outbox() is None:
             self._references.check([message.definition])
             jobs.keys_for(job.job_id, job.lane, job.unique)  # Checks the shard count.

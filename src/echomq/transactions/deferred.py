@@ -16,12 +16,12 @@ from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import limit_wait
+from echomq.engine.tasks.options.on_commit import Deferral
 from echomq.errors import ResultTimeoutError, UsageError
 from echomq.protocol import NewJob
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.transactions.rows import OutboxRow
-from echomq.transactions.selection import Deferral
 
 T = TypeVar("T")
 

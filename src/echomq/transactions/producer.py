@@ -17,7 +17,7 @@ from echomq._utils.event_loop import run_in_thread, run_into_future
 from echomq._utils.locks import ForkSafeLock
 from echomq._utils.log_throttle import LogThrottle
 from echomq.engine.session.session import Session, SessionManager
-from echomq.engine.tasks.middleware import MiddlewareStack
+from echomq.engine.tasks.options.on_commit import Deferral
 from echomq.errors import EchoMQError
 from echomq.protocol import NewJob
 from echomq.protocol.ids import JobId
@@ -27,7 +27,7 @@ from echomq.protocol.sizes import split_batches
 from echomq.sharding.directory_sync import SyncShardDirectory
 from echomq.transactions.database import Database, Execute, GuardedDatabase
 from echomq.transactions.deferred import DeferredSend, OutboxEntry, RowOutcome
-from echomq.transactions.selection import Deferral
+from echomq.transactions.selection import TransactionalStack
 from echomq.transactions.sender import LOG, RowSender
 from echomq.transactions.table import OutboxTable
 
@@ -69,7 +69,7 @@ class OutboxProducer:
         sender: RowSender,
         sessions: SessionManager,
         directory: SyncShardDirectory,
-        middleware: MiddlewareStack,
+        middleware: TransactionalStack,
         *,
         mint_many: Callable[[str, int], list[JobId]],
         add_markers: Callable[[str, list[str]], object],

@@ -14,7 +14,7 @@ import msgspec
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq.audit.entries import Actor
 from echomq.engine.session.encryption import encrypt_call
-from echomq.engine.tasks.message import Message
+from echomq.engine.tasks.message import Message, build_job
 from echomq.engine.tasks.middleware import id_of
 from echomq.errors import DecodeError
 from echomq.protocol import NewJob, NewSchedule
@@ -173,7 +173,7 @@ class OutboxRow(msgspec.Struct, eq=False):
 def message_row(message: Message[Any], route: _Route, now_ms: int, *, has_chosen_id: bool) -> OutboxRow:
     """Return the row that enqueues a message which has its id. `now_ms` is only needed for a job that expires."""
     expires_at = message.expires_at(now_ms)
-    job = message.to_job(id_of(message), message.payload(expires_at=expires_at), expires_at)
+    job = build_job(message, id_of(message), message.payload(expires_at=expires_at), expires_at)
     if expires_at is not None and job.delay_ms is not None:  # A late relay must not make it due after its expiry.
         job = msgspec.structs.replace(job, delay_ms=None, at_ms=now_ms + job.delay_ms)
     keys = route(message.definition.queue, job)
@@ -211,7 +211,7 @@ def order_keys_of(message: Message[Any], route: _Route) -> list[str]:
     """Return the order keys that the row of a message could have."""
     if message.definition.limit is None and message.options.unique is None:
         return []
-    job = message.to_job(id_of(message), b"")
+    job = build_job(message, id_of(message), b"")
     return _order_keys(route(message.definition.queue, job), job)
 
 

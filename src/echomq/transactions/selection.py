@@ -6,46 +6,21 @@ If there are several, or it is unclear whether one will commit, it raises.
 
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Protocol
 
 from echomq.engine.tasks.context import CURRENT_STEP
+from echomq.engine.tasks.definition import TaskDefinition
+from echomq.engine.tasks.message import Message
+from echomq.engine.tasks.middleware import Middleware, MiddlewareStack
+from echomq.engine.tasks.options.on_commit import Deferral, OnCommit, missing_integration_error
 from echomq.errors import InvalidOptionError
-
-_Send = Callable[[], None]
 
 _FIRST_WORD: Final = re.compile(r"(?:[\s(]|/\*.*?\*/|--.*?\n)*+(\w*)", re.DOTALL)
 _READS: Final = frozenset(
     {"select", "with", "show", "set", "pragma", "explain", "begin", "savepoint", "release", "rollback"}
 )
 _CHANGE: Final = re.compile(r"\b(?:insert\s+into|delete\s+from|merge\s+into|(?<!for )update)\s", re.IGNORECASE)
-
-
-@runtime_checkable
-class _Committable(Protocol):
-    def commit(self) -> object: ...
-
-
-OnCommit = bool | str | _Committable | None
-"""The transaction to wait for: a SQLAlchemy session or connection, or a Django alias. False waits for none."""
-
-
-class Deferral(NamedTuple):
-    """The arguments of `EnqueueRequest.defer`. Internal."""
-
-    schedule: Callable[[_Send], object]
-    schedule_async: Callable[[_Send], Awaitable[object]] | None = None
-
-    def apply(self, send: _Send) -> None:
-        """Hand over the function that sends the jobs."""
-        self.schedule(send)
-
-    async def aapply(self, send: _Send) -> None:
-        """Asynchronous version of `apply`."""
-        if self.schedule_async is None:
-            self.schedule(send)
-        else:
-            await self.schedule_async(send)
 
 
 class Transaction(Protocol):
@@ -137,6 +112,45 @@ class Transactions:
         return found[0] if found else None
 
 
+class TransactionalStack(MiddlewareStack):
+    """An application's middleware, of which the database integrations defer jobs to their commits. Internal."""
+
+    __slots__ = ("outbox_databases", "transactions")
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.outbox_databases: list[Callable[[], Any]] = []
+        self.transactions = Transactions()
+
+    def add(self, middleware: Middleware) -> None:
+        """Add middleware, or raise `InvalidOptionError` if one of its hooks is invalid."""
+        super().add(middleware)
+        self.transactions = Transactions([item for item in self if isinstance(item, TransactionSource)])
+        self.find_outbox_databases()
+
+    def find_outbox_databases(self) -> None:
+        """Update `outbox_databases`, the factories of the databases in which the middleware stores jobs."""
+        self.outbox_databases = [create for source in self.transactions.sources for create in source.outbox_databases()]
+
+    def _is_integration(self, middleware: Middleware) -> bool:
+        return isinstance(middleware, TransactionSource)
+
+    def _find_deferral(self, messages: Sequence[Message[Any]]) -> Deferral | None:
+        """The jobs of one call stay together, so the most specific `on_commit` applies to all."""
+        values = {message.options.on_commit for message in messages}
+        if len(named := values - {True, None, False}) > 1:
+            raise InvalidOptionError("on_commit", named, "the same transaction for all jobs of a call")
+        return self.transactions.find(next((each for each in (*named, True, None) if each in values), False))
+
+
+def check_beside_outbox(definition: TaskDefinition) -> None:
+    """Raise `InvalidOptionError` if the job of a schedule or workflow could overtake rows of the outbox."""
+    if (limit := definition.limit) is not None and limit.ordered:
+        expected = "unordered for a schedule or workflow node, which cannot wait for jobs in the outbox"
+        hint = "Schedule or chain another task that enqueues this one, or use `Limit(concurrency=1)`."
+        raise InvalidOptionError(f"the limit of {definition.name}", limit, expected, hint=hint)
+
+
 def ambiguity_error(situation: str) -> InvalidOptionError:
     """Return the error for a call whose transaction would have to be guessed."""
     hint = (
@@ -144,19 +158,6 @@ def ambiguity_error(situation: str) -> InvalidOptionError:
         " Otherwise name the session, connection or Django alias that you will commit: `on_commit=session`."
     )
     return InvalidOptionError("on_commit", None, f"given when {situation}", hint=hint)
-
-
-def missing_integration_error(on_commit: OnCommit) -> InvalidOptionError:
-    """Return the error for an `on_commit` that nothing would honor."""
-    hint = "Use `echomq.contrib.django`, or call `echomq.contrib.sqlalchemy.install(app, engine)`."
-    return InvalidOptionError("on_commit", on_commit, "unset without an integration for its database", hint=hint)
-
-
-def check_on_commit(value: object) -> OnCommit:
-    """Validate the `on_commit` option."""
-    if value is None or isinstance(value, bool | str | _Committable):
-        return value
-    raise InvalidOptionError("on_commit", value, "a SQLAlchemy session or connection, a Django alias, a bool or None")
 
 
 def is_write(statement: str) -> bool:

@@ -9,7 +9,7 @@ from echomq.audit.entries import ACTOR
 from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.engine.session.waits import SyncWaits
 from echomq.engine.tasks.message import Message
-from echomq.engine.tasks.middleware import MiddlewareStack
+from echomq.engine.tasks.options.on_commit import Deferral, OnCommit, check_on_commit, missing_integration_error
 from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -19,7 +19,7 @@ from echomq.queues.enqueue_sync import SyncEnqueuer
 from echomq.serialization.encryption import Keyring
 from echomq.transactions.deferred import DeferredSend, DeferredSends, Outbox, OutboxEntry
 from echomq.transactions.rows import Change, change_row, order_keys_of
-from echomq.transactions.selection import Deferral, OnCommit, check_on_commit, missing_integration_error
+from echomq.transactions.selection import TransactionalStack
 
 T = TypeVar("T")
 
@@ -55,7 +55,7 @@ class SyncChangeDeferrer:
 
     def __init__(
         self,
-        middleware: MiddlewareStack,
+        middleware: TransactionalStack,
         get_outbox: Callable[[], Outbox | None],
         apply: Callable[[Change], None],
         namespace: str | None,

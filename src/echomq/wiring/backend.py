@@ -31,7 +31,8 @@ from echomq.engine.session.results.diagnostics import (
     WaitDiagnostics,
     describe_lookup_error,
 )
-from echomq.engine.session.session import ClientSettings, SessionManager
+from echomq.engine.session.session import SessionManager
+from echomq.engine.tasks.chunk import Chunk
 from echomq.engine.tasks.handle import JobHandle
 from echomq.engine.tasks.status import JobChanged, JobEvent, JobStatus
 from echomq.errors import EchoMQError
@@ -39,7 +40,6 @@ from echomq.events.job_stream import astream_events, stream_events
 from echomq.events.subscription import AsyncSubscription, Subscription
 from echomq.history.lookup_aio import AsyncHistory
 from echomq.history.lookup_sync import History
-from echomq.output.chunks import Chunk
 from echomq.output.reader import afollow_output, follow_output
 from echomq.protocol import Waiting
 from echomq.protocol.keys import QueueKeys
@@ -59,6 +59,7 @@ from echomq.transactions.relay import Relay
 from echomq.transactions.sender import RowSender
 from echomq.wiring.clients_aio import AsyncClients
 from echomq.wiring.clients_sync import SyncClients
+from echomq.wiring.settings import ClientSettings
 from echomq.workflows.backend import ClientWorkflowBackend
 from echomq.workflows.handle import WorkflowHandle, WorkflowStatus
 from echomq.workflows.queue_aio import AsyncWorkflows

@@ -20,12 +20,13 @@ from echomq.engine.producer.aio import AsyncProducer
 from echomq.engine.session.encryption import decrypt_verdict
 from echomq.engine.session.results.common import TerminalState
 from echomq.engine.session.runner_aio import AsyncSessionRunner
-from echomq.engine.session.session import ClientSettings, SessionManager
+from echomq.engine.session.session import SessionManager
 from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.definition import define_reference
 from echomq.engine.tasks.handle import CancelResult, HandleBackend, JobHandle, unwrap_result
 from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.middleware import DiscardedJob
+from echomq.engine.tasks.options.on_commit import OnCommit
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus
 from echomq.errors import EchoMQError, ResultNotFoundError, ResultTimeoutError, WorkflowNotFoundError
@@ -61,7 +62,8 @@ from echomq.transactions.aio import AsyncChangeDeferrer, follow_duplicate
 from echomq.transactions.deferral_aio import AsyncJobDeferrer
 from echomq.transactions.deferred import DeferredSends, Outbox, RowOutcome
 from echomq.transactions.rows import Action, Change, decode_schedule, encode_schedule
-from echomq.transactions.selection import OnCommit
+from echomq.transactions.selection import check_beside_outbox
+from echomq.wiring.settings import ClientSettings
 from echomq.workflows.handle import WorkflowHandle, WorkflowStatus
 from echomq.workflows.queue_aio import AsyncWorkflows
 from echomq.workflows.submission_aio import AsyncGraphClient
@@ -390,7 +392,7 @@ class AsyncClients:
         """Implement `EchoMQ.schedule`."""
         queue = message.definition.queue
         if self._settings.middleware.outbox_databases:
-            message.definition.check_beside_outbox()
+            check_beside_outbox(message.definition)
         await self.references.check([message.definition])
         check_size("payload", schedule.payload, self._settings.max_payload_bytes)
         change = Change(Action.REGISTER_SCHEDULE, queue, schedule.name, value=encode_schedule(schedule))

@@ -21,12 +21,13 @@ from echomq.engine.producer.sync import SyncProducer
 from echomq.engine.session.encryption import decrypt_verdict
 from echomq.engine.session.results.common import TerminalState
 from echomq.engine.session.runner_sync import SyncSessionRunner
-from echomq.engine.session.session import ClientSettings, SessionManager
+from echomq.engine.session.session import SessionManager
 from echomq.engine.session.waits import SyncWaits
 from echomq.engine.tasks.definition import define_reference
 from echomq.engine.tasks.handle import CancelResult, HandleBackend, JobHandle, unwrap_result
 from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.middleware import DiscardedJob
+from echomq.engine.tasks.options.on_commit import OnCommit
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus
 from echomq.errors import EchoMQError, ResultNotFoundError, ResultTimeoutError, WorkflowNotFoundError
@@ -61,8 +62,9 @@ from echomq.steps.values import encode_signal
 from echomq.transactions.deferral_sync import SyncJobDeferrer
 from echomq.transactions.deferred import DeferredSends, Outbox, RowOutcome
 from echomq.transactions.rows import Action, Change, decode_schedule, encode_schedule
-from echomq.transactions.selection import OnCommit
+from echomq.transactions.selection import check_beside_outbox
 from echomq.transactions.sync import SyncChangeDeferrer, follow_duplicate
+from echomq.wiring.settings import ClientSettings
 from echomq.workflows.handle import WorkflowHandle, WorkflowStatus
 from echomq.workflows.queue_sync import Workflows
 from echomq.workflows.submission_sync import SyncGraphClient
@@ -389,7 +391,7 @@ class SyncClients:
         """Implement `EchoMQ.schedule`."""
         queue = message.definition.queue
         if self._settings.middleware.outbox_databases:
-            message.definition.check_beside_outbox()
+            check_beside_outbox(message.definition)
         self.references.check([message.definition])
         check_size("payload", schedule.payload, self._settings.max_payload_bytes)
         change = Change(Action.REGISTER_SCHEDULE, queue, schedule.name, value=encode_schedule(schedule))

@@ -29,7 +29,7 @@ from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.service import BatchResult, OutageLogger, PeriodicService
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import EchoMQError
-from echomq.limits.options import DeclaredLimits, declare_limited_task
+from echomq.limits.options import DeclaredLimits, accepts_by_name, declare_limited_task
 from echomq.protocol import NewSchedule
 from echomq.protocol.declarations.calls import declare, digest
 from echomq.protocol.declarations.records import Declared, InEffect
@@ -349,7 +349,7 @@ def _declare_limited_tasks(app: EchoMQ, queues: Collection[str]) -> Iterator[Dec
     for task in app.registry:
         definition, queue = task.definition, task.definition.queue
         if (definition.limit or definition.unique) and queue in queues:
-            by_name_queue = queue if definition.accepts_by_name(queue, state_of(app).shard_count(queue)) else ""
+            by_name_queue = queue if accepts_by_name(definition, queue, state_of(app).shard_count(queue)) else ""
             yield from (declare_limited_task(name, by_name_queue) for name in definition.names)
 
 

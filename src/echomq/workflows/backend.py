@@ -7,12 +7,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from echomq._utils.event_loop import BlockingCallGuard
+from echomq.engine.tasks.chunk import Chunk
 from echomq.engine.tasks.handle import DeferredHandle, JobHandle
-from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.tasks.registry import TaskRegistry
-from echomq.output.chunks import Chunk
 from echomq.protocol.ids import JobId
 from echomq.serialization.tags import TypeRegistry
+from echomq.transactions.selection import TransactionalStack
 from echomq.workflows.empty import EMPTY_WORKFLOW_ID, empty_handle
 from echomq.workflows.handle import WorkflowHandle, WorkflowRequest
 from echomq.workflows.submission_aio import AsyncChildWorkflows, AsyncGraphClient
@@ -26,7 +26,7 @@ class ClientWorkflowBackend:
         self,
         sync: SyncGraphClient,
         aio: AsyncGraphClient,
-        middleware: MiddlewareStack,
+        middleware: TransactionalStack,
         registry: TaskRegistry,
         *,
         output: Callable[..., Generator[Chunk, None, None]],

@@ -21,6 +21,7 @@ from echomq._utils.validation import Duration
 from echomq.engine.tasks.arguments import OpenArgument
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.tasks.message import Message, ResolvedOptions
+from echomq.engine.tasks.options.limit import key_parameters
 from echomq.protocol.ids import JobId
 from echomq.protocol.workflows.records import Trigger
 from echomq.workflows.compatibility import describe_mismatch
@@ -260,7 +261,11 @@ class Node(Workflow[R_co]):
         if definition.secret_paths:
             _check_secret_inputs(definition, open_arguments)
         limit = definition.limit
-        if limit is not None and limit.ordered and limit.parameters & {argument.name for argument in open_arguments}:
+        if (
+            limit is not None
+            and limit.ordered
+            and key_parameters(limit) & {argument.name for argument in open_arguments}
+        ):
             raise invalid_workflow_error(
                 f"the key of the ordered task {definition.name} cannot be the result of another node."
                 " Pass it as a value, or enqueue the job from that node."

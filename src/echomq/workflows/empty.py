@@ -4,7 +4,7 @@ from typing import Any, Final, NoReturn
 
 from echomq._utils.errors import invalid_workflow_error
 from echomq.protocol.ids import JobId
-from echomq.workflows.handle import NO_LAST_NODE, WorkflowHandle, WorkflowStatus
+from echomq.workflows.handle import NO_LAST_NODE, WorkflowHandle, WorkflowStatus, unstarted_status
 from echomq.workflows.inputs import assemble, decode_output
 
 EMPTY_WORKFLOW_ID: Final = JobId.from_snowflake(0)
@@ -22,7 +22,7 @@ class _EmptyBackend:
     def __init__(self, name: str, output: bytes) -> None:
         self.sync, self.aio = self, _AsyncEmptyClient(self)
         self._output = output
-        self._status = WorkflowStatus.unstarted(EMPTY_WORKFLOW_ID, name, "", 0)
+        self._status = unstarted_status(EMPTY_WORKFLOW_ID, name, "", 0)
 
     def result(self, *_: object) -> Any:
         """Return the empty list, or the nested lists of nested groups."""

@@ -7,7 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from echomq._utils.errors import invalid_workflow_error
-from echomq.engine.tasks.message import Message
+from echomq.engine.tasks.message import Message, ordered_gate
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, split_pair
 from echomq.protocol.workflows.calls import MAX_NODES
@@ -71,7 +71,7 @@ class Graph:
                 f"it has {len(self._nodes):,} nodes and the limit is {MAX_NODES:,}."
                 " Give each node more items, or split the work with `ctx.wait_for`."
             )
-        self._gates = {vertex: vertex.message.ordered_gate() for vertex, _ in self._nodes if vertex.message is not None}
+        self._gates = {vertex: ordered_gate(vertex.message) for vertex, _ in self._nodes if vertex.message is not None}
         self._check_ordered_nodes()
         self.messages = [vertex.message for vertex, _ in self._nodes if vertex.message is not None]
         self.output = msgspec.json.encode(self._describe(output))

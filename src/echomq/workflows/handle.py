@@ -10,15 +10,15 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import shielded_iterator
 from echomq._utils.text import AttributeHint, pluralize
 from echomq._utils.validation import Duration, to_ms, to_timeout_ms
+from echomq.engine.tasks.chunk import Chunk
 from echomq.engine.tasks.handle import to_keepalive_ms
-from echomq.engine.tasks.middleware import MiddlewareStack
+from echomq.engine.tasks.options.on_commit import OnCommit
 from echomq.errors import InvalidOptionError
-from echomq.output.chunks import Chunk
 from echomq.protocol.ids import JobId
 from echomq.protocol.output.calls import check_cursor
 from echomq.protocol.workflows.records import NodeState, WorkflowInfo, WorkflowState
 from echomq.serialization.tags import TypeRegistry
-from echomq.transactions.selection import OnCommit
+from echomq.transactions.selection import TransactionalStack
 from echomq.workflows.graph import Graph
 
 R_co = TypeVar("R_co", covariant=True)
@@ -82,35 +82,6 @@ class WorkflowStatus:
     finished_at: datetime | None
     awaits_commit: bool = False
 
-    @classmethod
-    def from_info(cls, info: WorkflowInfo) -> Self:
-        """Convert the protocol's record. Internal."""
-        finished_ms = info.finished_at_ms
-        return cls(
-            workflow_id=info.workflow_id,
-            name=info.name,
-            queue=info.queue,
-            state=info.state,
-            counts={state: info.counts.get(state, 0) for state in NodeState},
-            created_at=datetime.fromtimestamp(info.created_at_ms / 1000, UTC),
-            finished_at=None if finished_ms is None else datetime.fromtimestamp(finished_ms / 1000, UTC),
-        )
-
-    @classmethod
-    def unstarted(cls, workflow_id: JobId, name: str, queue: str, nodes: int) -> Self:
-        """Return the status of a workflow that the server does not have. Without nodes, it has completed. Internal."""
-        now = SYSTEM_CLOCK.now()
-        return cls(
-            workflow_id=workflow_id,
-            name=name,
-            queue=queue,
-            state=WorkflowState.RUNNING if nodes else WorkflowState.COMPLETED,
-            counts={**dict.fromkeys(NodeState, 0), NodeState.WAITING: nodes},
-            created_at=now,
-            finished_at=None if nodes else now,
-            awaits_commit=nodes > 0,
-        )
-
     @property
     def total(self) -> int:
         """The number of nodes, including error callbacks."""
@@ -141,6 +112,35 @@ class WorkflowStatus:
 
     def __str__(self) -> str:
         return f"{self.state}: {self.summary}"
+
+
+def workflow_status(info: WorkflowInfo) -> WorkflowStatus:
+    """Convert the protocol's record."""
+    finished_ms = info.finished_at_ms
+    return WorkflowStatus(
+        workflow_id=info.workflow_id,
+        name=info.name,
+        queue=info.queue,
+        state=info.state,
+        counts={state: info.counts.get(state, 0) for state in NodeState},
+        created_at=datetime.fromtimestamp(info.created_at_ms / 1000, UTC),
+        finished_at=None if finished_ms is None else datetime.fromtimestamp(finished_ms / 1000, UTC),
+    )
+
+
+def unstarted_status(workflow_id: JobId, name: str, queue: str, nodes: int) -> WorkflowStatus:
+    """Return the status of a workflow that the server does not have. Without nodes, it has completed."""
+    now = SYSTEM_CLOCK.now()
+    return WorkflowStatus(
+        workflow_id=workflow_id,
+        name=name,
+        queue=queue,
+        state=WorkflowState.RUNNING if nodes else WorkflowState.COMPLETED,
+        counts={**dict.fromkeys(NodeState, 0), NodeState.WAITING: nodes},
+        created_at=now,
+        finished_at=None if nodes else now,
+        awaits_commit=nodes > 0,
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,7 +281,7 @@ class WorkflowHandleBackend(Protocol):
 class WorkflowBackend(Protocol):
     """Performs the I/O for a `Workflow` and for durable steps. Internal."""
 
-    middleware: MiddlewareStack
+    middleware: TransactionalStack
 
     def submit(self, request: WorkflowRequest) -> WorkflowHandle[Any]:
         """Submit a workflow."""

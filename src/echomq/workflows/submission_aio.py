@@ -11,8 +11,9 @@ from echomq._utils.errors import NoPermissionError, WrongTypeError, invalid_work
 from echomq.engine.producer.aio import subscribe_to_discards
 from echomq.engine.session.encryption import encrypt_call
 from echomq.engine.session.waits import AsyncWaits
-from echomq.engine.tasks.message import Message
-from echomq.engine.tasks.middleware import MiddlewareStack, id_of
+from echomq.engine.tasks.message import Message, with_options
+from echomq.engine.tasks.middleware import id_of
+from echomq.engine.tasks.options.on_commit import Deferral, OnCommit
 from echomq.engine.tasks.registry import TaskRegistry
 from echomq.errors import (
     DecodeError,
@@ -22,6 +23,7 @@ from echomq.errors import (
     WorkflowFailedError,
     WorkflowNotFoundError,
 )
+from echomq.limits.options import check_placement
 from echomq.limits.references_aio import AsyncReferenceChecker
 from echomq.protocol import NewJob
 from echomq.protocol.ids import JobId
@@ -37,10 +39,17 @@ from echomq.serialization.results import decode_stored_result
 from echomq.transactions.aio import AsyncChangeDeferrer, check_routes, divert, find_or_send, mint_ids
 from echomq.transactions.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.transactions.rows import Action, Change, workflow_row
-from echomq.transactions.selection import Deferral, OnCommit
+from echomq.transactions.selection import TransactionalStack, check_beside_outbox
 from echomq.workflows.builder import Workflow, build_graph
 from echomq.workflows.graph import Graph
-from echomq.workflows.handle import NO_LAST_NODE, WorkflowHandle, WorkflowRequest, WorkflowStatus
+from echomq.workflows.handle import (
+    NO_LAST_NODE,
+    WorkflowHandle,
+    WorkflowRequest,
+    WorkflowStatus,
+    unstarted_status,
+    workflow_status,
+)
 from echomq.workflows.inputs import (
     NodeFailure,
     assemble,
@@ -79,7 +88,7 @@ class AsyncGraphClient:
         self,
         get_jobs: Callable[[str], AsyncJobs],
         get_workflows: Callable[[str], AsyncWorkflows],
-        middleware: MiddlewareStack,
+        middleware: TransactionalStack,
         registry: TaskRegistry,
         *,
         references: AsyncReferenceChecker,
@@ -115,9 +124,7 @@ class AsyncGraphClient:
             with self._middleware.reporting_unsent(messages):
                 check_sizes("payload", [message.payload() for message in messages], self._max_payload_bytes)
                 await check_routes(messages, self._get_outbox())
-            entry = Unsent(
-                request.name, WorkflowStatus.unstarted(workflow_id, request.name, request.queue, len(messages))
-            )
+            entry = Unsent(request.name, unstarted_status(workflow_id, request.name, request.queue, len(messages)))
             send = self._deferred.add(
                 {workflow_id: entry},
                 lambda: self._send_deferred(request, workflow_id, messages, entry.cancel_reason),
@@ -207,7 +214,7 @@ class AsyncGraphClient:
     async def status(self, handle: WorkflowHandle[Any]) -> WorkflowStatus:
         """Implement `WorkflowHandle.status`."""
         if (entry := self._deferred.find(handle.workflow_id)) is None:
-            return WorkflowStatus.from_info(await self.get(handle.queue, handle.workflow_id))
+            return workflow_status(await self.get(handle.queue, handle.workflow_id))
         if entry.cancel_reason is None:
             return entry.status
         counts = {**dict.fromkeys(NodeState, 0), NodeState.CANCELLED: entry.status.total}
@@ -229,7 +236,7 @@ class AsyncGraphClient:
             if timeout_ms is not None:
                 remaining_ms = timeout_ms - int((SYSTEM_CLOCK.monotonic() - start + _MIN_WAIT_INTERVAL_S) * 1000)
                 if remaining_ms <= 0:
-                    status = WorkflowStatus.from_info(info)
+                    status = workflow_status(info)
                     reason = f"the workflow is {status}. `echomq workflow show {workflow_id}` lists its nodes"
                     raise ResultTimeoutError(str(workflow_id), info.name, timeout_ms, reason)
             await AsyncWaits.sleep(_MIN_WAIT_INTERVAL_S)  # It was retried, or its row is missing until the next sweep.
@@ -312,15 +319,15 @@ class AsyncGraphClient:
     ) -> tuple[JobId, list[Message[Any]], Deferral | None]:
         """Return a new workflow id, the messages with their ids and final headers, and any deferral."""
         for message in graph.messages:
-            message.check_placement(self._get_jobs(message.definition.queue).declared_shards or 1)
+            check_placement(message, self._get_jobs(message.definition.queue).declared_shards or 1)
             if self._middleware.outbox_databases:
-                message.definition.check_beside_outbox()
+                check_beside_outbox(message.definition)
         if self._get_outbox() is None:  # With one, the caller must not wait for the server.
             await self._references.check(message.definition for message in graph.messages)
         with self._middleware.minting(graph.messages):
             workflow_id, *job_ids = await mint_ids(self._get_jobs(queue), len(graph.messages) + 1, self._get_outbox())
         pairs = zip(graph.messages, job_ids, strict=True)
-        messages = [message.with_options(job_id=job_id, **options) for message, job_id in pairs]
+        messages = [with_options(message, job_id=job_id, **options) for message, job_id in pairs]
         return workflow_id, *self._middleware.run_enqueue_hooks(messages)
 
     def _build_nodes(

@@ -22,7 +22,7 @@ app = EchoMQ("valkey://nowhere.invalid:1")
 def register_tasks(worker_app: EchoMQ) -> None:
     """Register the sample tasks on another app."""
     for task in app.registry:
-        worker_app.registry.add(task)
+        worker_app._registry.add(task)
 
 
 def emit(text: str) -> None:

@@ -55,7 +55,7 @@ async def coroutine(ctx: Context, directory: str) -> str:
 async def test_progress_is_dropped_and_output_is_kept_or_missed(kind: str, outage: str, tmp_path: Path) -> None:
     with valkey_server(persistent=True, exclusive=True) as server:
         async with EchoMQ(server.url) as app:
-            app.registry.add(task := tasks.registry.get(kind))
+            app._registry.add(task := tasks.registry.get(kind))
             worker = Worker(app, "q", options=fast_options(lease=600))
             job_id = await enqueue(app, "q", task, str(tmp_path))
             async with running_worker(worker):

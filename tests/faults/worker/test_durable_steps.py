@@ -132,7 +132,7 @@ class Scenario:
         return (self.directory / "effects").read_text()
 
     async def start(self, kind: str, *, held_at: str) -> None:
-        self.app.registry.add(task := tasks.registry.get(kind))
+        self.app._registry.add(task := tasks.registry.get(kind))
         for name in ("effects", held_at):
             (self.directory / name).touch()
         self.job_id = await enqueue(self.app, "q", task, str(self.directory))

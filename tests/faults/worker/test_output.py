@@ -12,9 +12,9 @@ import pytest
 
 from echomq import Context, EchoMQ, JobHandle, Worker
 from echomq.app import state_of
+from echomq.engine.tasks.chunk import Chunk
 from echomq.errors import OutcomeUnknownError
 from echomq.output import reader as job_output
-from echomq.output.chunks import Chunk
 from echomq.output.writer import OutputWriter
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys

@@ -12,6 +12,8 @@ import pytest
 from echomq import Context, EchoMQ, Fail, Limit, Unique
 from echomq._utils.errors import DrainLimitError
 from echomq.app import state_of
+from echomq.engine.tasks.message import build_job
+from echomq.engine.tasks.options.unique import build_unique_key
 from echomq.protocol import Duplicate
 from echomq.serialization.encryption import NO_KEYS
 from echomq.testing import AppUnderTest, MemoryApp, server_app
@@ -222,9 +224,12 @@ def test_server_has_neither_keys_nor_their_digests(start: Start, server: RealSer
             return repr([keys, *(connection.execute("HGETALL", key) for key in hashes)]).encode()
 
     plain = start("off")
-    digests = [hashlib.sha256(b"Ada").hexdigest()[:24], Unique().build_key("wait", None, "Ada", NO_KEYS).dedup_id]
+    digests = [
+        hashlib.sha256(b"Ada").hexdigest()[:24],
+        build_unique_key(Unique(), "wait", None, "Ada", NO_KEYS).dedup_id,
+    ]
     for task in (plain.unique, plain.debounced, plain.paced, plain.ordered):
-        job = task.message("Ada").to_job(plain.app.jobs("default").mint(), b"")
+        job = build_job(task.message("Ada"), plain.app.jobs("default").mint(), b"")
         digests.append(job.unique.dedup_id if job.unique else str(job.gate).split(":")[1])
     without, hashed = store(plain), store(start("on"))
 

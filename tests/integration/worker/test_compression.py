@@ -56,7 +56,7 @@ async def test_jobs_nodes_batches_and_schedules_run(
 
 @pytest.mark.slow
 async def test_process_task_runs_and_bomb_is_dead_lettered(app: EchoMQ, queue: str) -> None:
-    app.registry.add(samples.measure)
+    app._registry.add(samples.measure)
     bomb = {"$compressed": {"$echomq": "$compressed", "value": zlib.compress(bytes(9 * 2**20), 1)}}
     payload = msgspec.json.encode({"task": "measure", "compression": "zlib", "args": bomb})
     async with running_worker(Worker(app, queue, options=fast_options(lease=300, process_pool_size=1))):

@@ -401,7 +401,7 @@ async def test_operators_without_the_key_see_placeholders_and_can_act(
 @pytest.mark.slow
 async def test_process_task_runs(server: RealServer, queue: str) -> None:
     async with EchoMQ(server.url, encryption_keys=KEYS) as app:
-        app.registry.add(samples.measure)
+        app._registry.add(samples.measure)
         async with running_worker(Worker(app, queue, options=fast_options())):
             job = await app.task_by_name("measure", queue=queue).aenqueue("echo " * 1000)
             assert await job.aresult(timeout=WAIT_TIMEOUT_S) == 5000

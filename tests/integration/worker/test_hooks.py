@@ -94,7 +94,7 @@ def add_recorder(app: EchoMQ, monkeypatch: pytest.MonkeyPatch) -> Callable[[], N
 @pytest.fixture
 def worker(app: EchoMQ, queue: str) -> Worker:
     for task in hook_tasks.app.registry:
-        app.registry.add(task)
+        app._registry.add(task)
     return Worker(app, queue, options=fast_options(max_attempts=2, backoff=Backoff.fixed(0)))
 
 

@@ -60,7 +60,7 @@ async def test_old_worker_leaves_a_new_argument_for_a_new_worker(app: EchoMQ, qu
 
 @pytest.mark.slow
 async def test_registered_type_works_in_a_task_process(app: EchoMQ, queue: str) -> None:
-    app.registry.add(samples.scale)
+    app._registry.add(samples.scale)
     async with running_worker(Worker(app, queue, options=fast_options(lease=300, process_pool_size=1))):
         job_id = await enqueue(app, queue, samples.scale, Fraction(1, 3), [Fraction(1, 2)])
         outcome = await wait_for_result(app, queue, job_id)

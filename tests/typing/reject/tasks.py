@@ -1,6 +1,6 @@
 """Misuse of tasks and job handles."""
 
-from echomq.engine.tasks.decorator import BatchTaskDecorator, TaskDecorator
+from echomq.task_api.decorator import BatchTaskDecorator, TaskDecorator
 from echomq.tasks import BatchItem, Context, JobHandle, Task
 
 

@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq.engine.tasks.registry import TaskRegistry
-from echomq.engine.tasks.task import TaskFunction
 from echomq.errors import DecodeError, InvalidArgumentsError, UnknownTaskError
 from echomq.serialization.codecs import Encoding
+from echomq.task_api.registry import MutableTaskRegistry
+from echomq.task_api.task import TaskFunction
 from echomq.tasks import Context
 from echomq.testing import FakeJob
 from tests.unit.engine.tasks.helpers import FakeApp, make_app, round_trip
@@ -149,7 +149,7 @@ def test_binding_matches_a_direct_call(
     assert is_same(round_trip(task, *args, **kwargs), expected)
 
 
-def make_registry() -> TaskRegistry:
+def make_registry() -> MutableTaskRegistry:
     app = make_app()
 
     @app.task(name="typed")

@@ -15,8 +15,8 @@ import pytest
 
 from echomq import Context, EchoMQ, Fail, JobHandle, JobId, Middleware, Retry
 from echomq.app import state_of
+from echomq.engine.tasks.chunk import Chunk
 from echomq.errors import InvalidOptionError, PayloadTooLargeError, ValidationError
-from echomq.output.chunks import Chunk
 from echomq.output.owners import OutputOwners
 from echomq.protocol.output.calls import sweep_output
 from echomq.steps.sync import SyncStepRunner

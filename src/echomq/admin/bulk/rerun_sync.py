@@ -20,6 +20,7 @@ from echomq.engine.tasks.registry import TaskRegistry
 from echomq.engine.tasks.states import LISTED_STATES, JobState
 from echomq.errors import InvalidTaskError
 from echomq.history.record import JobRecord
+from echomq.limits.options import accepts_by_name
 from echomq.limits.references_sync import SyncReferenceChecker
 from echomq.protocol import Duplicate, NewJob
 from echomq.protocol.enqueue.records import UniqueKey
@@ -97,7 +98,7 @@ class SyncRerun:
         """Only the application or one of its workers knows whether a task is unique or ordered."""
         if (task := self._registry.find(name)) is not None:
             shards = len((self._inspector.layout(queue)).shards)
-            return None if task.definition.accepts_by_name(queue, shards) else "needs_task"
+            return None if accepts_by_name(task.definition, queue, shards) else "needs_task"
         if not any(queue in worker.queues and name in (*worker.tasks, *worker.aliases) for worker in self._workers):
             return "no_worker"
         try:

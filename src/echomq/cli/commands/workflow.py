@@ -15,7 +15,7 @@ from echomq.errors import ValidationError
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.workflows.records import NodeState, Trigger, WorkflowInfo, WorkflowState
-from echomq.workflows.handle import WorkflowStatus
+from echomq.workflows.handle import workflow_status
 from echomq.workflows.outline import Stage
 
 group = command_group("workflow", "Inspect, cancel, delete and retry workflows.")
@@ -165,11 +165,11 @@ def _find(app: EchoMQ, workflow_id: str, queue: str | None) -> WorkflowInfo:
 
 
 def _describe(info: WorkflowInfo) -> str:
-    return f"workflow {info.workflow_id} ({WorkflowStatus.from_info(info)})"
+    return f"workflow {info.workflow_id} ({workflow_status(info)})"
 
 
 def _summary(info: WorkflowInfo, *, json: bool) -> Record:
-    status = WorkflowStatus.from_info(info)
+    status = workflow_status(info)
     counts: Record = {str(state): count for state, count in status.counts.items()}
     return {
         "workflow_id": str(info.workflow_id),

@@ -20,8 +20,9 @@ from echomq.app import EchoMQ, state_of
 from echomq.contrib.django.isolation import is_under_test
 from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.middleware import Middleware
+from echomq.engine.tasks.options.on_commit import Deferral
 from echomq.errors import InvalidOptionError, PartialEnqueueError, QueueFullError
-from echomq.transactions.selection import Deferral, Transaction, TransactionSource, ambiguity_error, is_write
+from echomq.transactions.selection import Transaction, TransactionSource, ambiguity_error, is_write
 
 if TYPE_CHECKING:
     from echomq.transactions.database import Execute

@@ -18,8 +18,9 @@ from echomq.contrib.sqlalchemy.transactions import (
     used_transactions,
 )
 from echomq.engine.tasks.middleware import Middleware
+from echomq.engine.tasks.options.on_commit import Deferral
 from echomq.errors import InvalidOptionError
-from echomq.transactions.selection import Deferral, Transaction, TransactionSource, ambiguity_error
+from echomq.transactions.selection import Transaction, TransactionSource, ambiguity_error
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine

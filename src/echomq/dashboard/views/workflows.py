@@ -26,7 +26,7 @@ from echomq.dashboard.web import (
 )
 from echomq.protocol.ids import JobId
 from echomq.protocol.workflows.records import WorkflowPage, WorkflowState
-from echomq.workflows.handle import WorkflowStatus
+from echomq.workflows.handle import workflow_status
 from echomq.workflows.queue_aio import AsyncWorkflows
 
 _PAGE_SIZE: Final = 50
@@ -58,7 +58,7 @@ async def _workflows(request: Request) -> Response:
         is_partial=queue is None and len(queues) > _MAX_QUEUES,
         state=state,
         states=_STATES,
-        workflows=[*map(WorkflowStatus.from_info, shown)],
+        workflows=[*map(workflow_status, shown)],
         unreachable=unreachable,
         cursor=str(shown[-1].workflow_id) if shown and has_more else None,
     )
@@ -81,7 +81,7 @@ async def _workflow(request: Request) -> Response:
         request,
         "workflow.html",
         now=from_unix_ms(await state_of(app).backend.sessions.anow_ms()),
-        workflow=WorkflowStatus.from_info(info),
+        workflow=workflow_status(info),
         cancel_reason=info.cancel_reason,
         failed=failed[0] if failed else None,
         outline=outline,

@@ -14,15 +14,15 @@ from echomq.engine.producer.backpressure_aio import enqueue_many_with_wait, enqu
 from echomq.engine.session.runner_aio import AsyncSessionRunner
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.handle import HandleBackend, JobHandle
-from echomq.engine.tasks.message import Message
+from echomq.engine.tasks.message import Message, build_job, with_options
 from echomq.engine.tasks.middleware import MiddlewareStack, id_of
+from echomq.engine.tasks.options.on_commit import Deferral
 from echomq.errors import EchoMQError, PartialEnqueueError, PayloadTooLargeError, QueueFullError
 from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled
 from echomq.protocol.ids import JobId
 from echomq.protocol.notices.records import Subscription
 from echomq.protocol.sizes import check_sizes
 from echomq.queues.enqueue_aio import MAX_COLLISION_RETRIES, AsyncEnqueuer, shard_of
-from echomq.transactions.selection import Deferral
 
 R = TypeVar("R")
 _Verdict = Enqueued | Scheduled | Duplicate
@@ -126,7 +126,7 @@ class AsyncProducer:
         with self._middleware.minting(originals):
             ids = iter(await self._deferrer.mint_ids(originals[0].definition.queue, len(unnamed) - unnamed.count(None)))
         messages, deferral = self._middleware.run_enqueue_hooks(
-            [message if message.options.job_id else message.with_options(job_id=next(ids)) for message in originals]
+            [message if message.options.job_id else with_options(message, job_id=next(ids)) for message in originals]
         )
         deferred = await self._deferrer.defer(messages, unnamed, deferral)
         return deferred or await self.send(messages, unnamed, is_bulk=is_bulk)
@@ -154,7 +154,7 @@ class AsyncProducer:
             if not handle.is_new and handle.job_id == id_of(message) and original is not None and retries:
                 # The old id is not discarded: the job that has it will report its own outcome.
                 job_id = await self._get_jobs(message.definition.queue).mint_after_collision(handle.job_id)
-                again, _ = self._middleware.run_enqueue_hooks([original.with_options(job_id=job_id)])
+                again, _ = self._middleware.run_enqueue_hooks([with_options(original, job_id=job_id)])
                 [handles[index]] = await self.send(again, [original], retries=retries - 1)
         if self._middleware.subscription.discards:
             due_at, now = self._subscribed_until(), SYSTEM_CLOCK.monotonic()
@@ -178,7 +178,7 @@ class AsyncProducer:
         if len(payload) > self._max_payload_bytes:
             raise PayloadTooLargeError("payload", len(payload), self._max_payload_bytes)
         jobs = self._get_jobs(message.definition.queue)
-        job = message.to_job(options.job_id or jobs.try_mint() or await jobs.mint(), payload, expires_at)
+        job = build_job(message, options.job_id or jobs.try_mint() or await jobs.mint(), payload, expires_at)
         verdict = await jobs.send(job, is_minted=options.job_id is None)
         shard = None if jobs.declared_shards == 1 else shard_of(jobs, job, verdict.job_id)
         return JobHandle(verdict.job_id, message.definition, type(verdict) is not Duplicate, self._backend, shard)
@@ -220,7 +220,7 @@ class AsyncProducer:
         missing_ids = sum(message.options.job_id is None for message in messages)
         minted = iter(await self._get_jobs(messages[0].definition.queue).mint_many(missing_ids))
         return [
-            message.to_job(message.options.job_id or next(minted), payload, message.expires_at(now_ms))
+            build_job(message, message.options.job_id or next(minted), payload, message.expires_at(now_ms))
             for message, payload in zip(messages, payloads, strict=True)
         ]
 
@@ -256,4 +256,4 @@ async def _try_send(
 
 def _for_retry(message: Message[R], job: NewJob) -> Message[R]:
     """Pin the id of a job that may have been sent, so that sending it again is idempotent."""
-    return message.with_options(job_id=job.job_id)
+    return with_options(message, job_id=job.job_id)

@@ -6,7 +6,7 @@ from typing import Final, TypeVar, cast
 
 from echomq.engine.session.retries import CapacityWait, UnsentJobs
 from echomq.engine.tasks.handle import JobHandle
-from echomq.engine.tasks.message import Message
+from echomq.engine.tasks.message import Message, with_options
 from echomq.errors import EchoMQError, PartialEnqueueError, QueueFullError
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
@@ -23,7 +23,7 @@ def enqueue_with_wait(
 ) -> JobHandle[R]:
     """Send a job until it is admitted, or raise the last `QueueFullError` when its time is up."""
     wait = CapacityWait(message.options.wait_for_capacity_ms)
-    message = message.with_options(wait_for_capacity_ms=0)
+    message = with_options(message, wait_for_capacity_ms=0)
     while True:
         try:
             return send(message)
@@ -71,12 +71,12 @@ def _send_batch(
 ) -> tuple[Sequence[JobHandle[R] | None], EchoMQError | None, bool]:
     """Send the messages at these positions. Returns their handles, any error, and whether any job may now exist."""
     try:
-        return send([messages[index].with_options(wait_for_capacity_ms=0) for index in batch]), None, True
+        return send([with_options(messages[index], wait_for_capacity_ms=0) for index in batch]), None, True
     except PartialEnqueueError as error:
         if not isinstance(error.cause, QueueFullError):  # These jobs may exist, so a retry must use the same ids.
             failed = [index for index, handle in zip(batch, error.results, strict=True) if handle is None]
             for index, sent in zip(failed, error.remaining, strict=True):
-                messages[index] = messages[index].with_options(job_id=sent.options.job_id)
+                messages[index] = with_options(messages[index], job_id=sent.options.job_id)
         return error.results, error.cause, True
     except EchoMQError as error:
         return [None] * len(batch), error, False

@@ -10,10 +10,10 @@ import logging
 import os
 import ssl
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import cached_property, partial
-from typing import Final, Literal
+from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -41,11 +41,8 @@ from echomq.engine.session.registrar import QueueRegistrar
 from echomq.engine.session.results.async_waiter import AsyncResultWaiter
 from echomq.engine.session.results.sync_waiter import SyncResultWaiter
 from echomq.engine.session.server_clock import ServerClock
-from echomq.engine.tasks.middleware import MiddlewareStack
-from echomq.engine.tasks.registry import TaskRegistry
 from echomq.engine.tasks.status import TEST_SERVER
 from echomq.errors import DisconnectedError, EchoMQError
-from echomq.limits.options import DeclaredLimits
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.shards import ShardLayout
 from echomq.serialization.encryption import NO_KEYS, Keyring
@@ -81,18 +78,6 @@ class EnqueuePolicy(Struct, frozen=True):
 
     retry_timeout_s: float
     durability: Durability | None = None
-
-
-class ClientSettings(Struct, frozen=True, kw_only=True):
-    """What the clients of an application know about it. `layouts` returns the cache of checked shard layouts."""
-
-    registry: TaskRegistry
-    middleware: MiddlewareStack
-    declared_limits: Mapping[str, DeclaredLimits]
-    shards: Mapping[str, int] | Literal["stored"]
-    layouts: Callable[[], dict[str, ShardLayout]]
-    max_payload_bytes: int
-    publishes_events: bool
 
 
 class Session:

@@ -13,16 +13,17 @@ from echomq._utils.errors import unknown_option_error
 from echomq._utils.introspection import get_signature, is_async_callable, wraps_async_callable
 from echomq._utils.redaction import ALL_ARGUMENTS
 from echomq._utils.text import did_you_mean
-from echomq._utils.validation import Duration, check_number, to_ms
+from echomq._utils.validation import Duration, check_number, check_parameter_names, to_ms
 from echomq.engine.tasks.arguments import ArgumentCodec, Arguments
 from echomq.engine.tasks.batch import BATCH_OPTIONS, BatchPolicy
 from echomq.engine.tasks.options.job_tags import check_tag_templates, template_parameters
+from echomq.engine.tasks.options.limit import Limit, gate_name, key_parameters
 from echomq.engine.tasks.options.naming import check_aliases, check_task_name, default_task_name
+from echomq.engine.tasks.options.on_commit import OnCommit, check_on_commit
 from echomq.engine.tasks.options.unique import Unique, check_unique
 from echomq.engine.tasks.retry import Backoff, RetryPolicy, RetryStrategy
 from echomq.engine.tasks.signature import TaskSignature, batch_returns_none, inspect_signature
 from echomq.errors import DecodeError, InvalidOptionError, InvalidTaskError, UnknownTaskError
-from echomq.limits.options import Limit
 from echomq.protocol.keys import LaneName, check_queue, lane_name
 from echomq.protocol.validation import check_priority
 from echomq.serialization.codecs import Encoding
@@ -36,7 +37,6 @@ from echomq.serialization.hints import (
 )
 from echomq.serialization.results import ResultCodec
 from echomq.serialization.tags import TypeRegistry
-from echomq.transactions.selection import OnCommit, check_on_commit
 
 DEFAULT_RESULT_TTL_MS: Final = 600_000
 
@@ -336,21 +336,8 @@ class TaskDefinition:
     def gate(self, codec: ArgumentCodec, arguments: Arguments, lane: str | None) -> str:
         """Return the gate of a call under the task's limit, or raise a `ValidationError` if it has no key."""
         assert self.limit is not None
-        self.limit.check_parameters(self.name, codec.names)
-        return self.limit.gate(self.name, lane, codec.select(arguments, self.limit.paths))
-
-    def check_beside_outbox(self) -> None:
-        """Raise `InvalidOptionError` if the job of a schedule or workflow could overtake rows of the outbox."""
-        if (limit := self.limit) is not None and limit.ordered:
-            expected = "unordered for a schedule or workflow node, which cannot wait for jobs in the outbox"
-            hint = "Schedule or chain another task that enqueues this one, or use `Limit(concurrency=1)`."
-            raise InvalidOptionError(f"the limit of {self.name}", limit, expected, hint=hint)
-
-    def accepts_by_name(self, queue: str, shards: int) -> bool:
-        """Return whether `limit` and `unique` hold for a job on this queue whose producer did not know them."""
-        if self.unique is not None:
-            return False
-        return self.limit is None or (queue == self.queue and shards == 1 and not self.limit.ordered)
+        check_parameter_names("key", (path[0] for path in self.limit.paths), self.name, codec.names)
+        return gate_name(self.limit, self.name, lane, codec.select(arguments, self.limit.paths))
 
     def is_same_task(self, other: "TaskDefinition") -> bool:
         """Return whether the definitions differ at most in their queue."""
@@ -442,7 +429,7 @@ def define_task(
             stores_result=result_ttl_ms is not None,
             is_batch=batch is not None,
             is_lenient=_is_lenient(options.get("on_type_mismatch", "error")),
-            public_names=template_parameters(tags).union(limit.parameters if limit else ()),
+            public_names=template_parameters(tags).union(key_parameters(limit) if limit else ()),
         ),
         batch=batch,
         writer=_writer_class(options.get("compression"))(name, version, encoding),
@@ -452,9 +439,12 @@ def define_task(
         tags=tags,
         limit=limit,
     )
-    for option in (definition.unique, definition.limit):
-        if option is not None and batch is None:  # `Message.to_job` does the exact check.
-            option.check_parameters(name, tuple(get_signature(function).parameters))
+    if batch is None and (limit or definition.unique):  # `build_job` does the exact check.
+        parameters = tuple(get_signature(function).parameters)
+        if definition.unique is not None:
+            check_parameter_names("by", definition.unique.by or (), name, parameters)
+        if limit is not None:
+            check_parameter_names("key", (path[0] for path in limit.paths), name, parameters)
     definition.schema.check()
     return definition
 

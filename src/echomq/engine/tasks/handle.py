@@ -9,14 +9,14 @@ from echomq._utils.blocking import blocking, blocking_wait
 from echomq._utils.interrupts import shielded_iterator
 from echomq._utils.text import AttributeHint
 from echomq._utils.validation import Duration, to_ms, to_timeout_ms
+from echomq.engine.tasks.chunk import Chunk
 from echomq.engine.tasks.definition import TaskDefinition
+from echomq.engine.tasks.options.on_commit import OnCommit
 from echomq.errors import JobFailedError, ResultNotFoundError
-from echomq.output.chunks import Chunk
 from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Deferred, Failed, Finished, Gone, Locked
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.records import Removed
 from echomq.protocol.output.calls import check_cursor
-from echomq.transactions.selection import OnCommit
 
 if TYPE_CHECKING:
     from echomq.engine.tasks.status import JobEvent, JobStatus

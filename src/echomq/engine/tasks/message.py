@@ -9,12 +9,13 @@ import msgspec
 
 from echomq._utils.errors import InvalidIdError, unknown_option_error
 from echomq._utils.text import closest_name, did_you_mean
-from echomq._utils.validation import MAX_SAFE_INTEGER, Duration, to_ms, to_unix_ms
+from echomq._utils.validation import MAX_SAFE_INTEGER, Duration, check_parameter_names, to_ms, to_unix_ms
 from echomq.engine.tasks.definition import TaskDefinition, TaskOptions, timeouts_ms
 from echomq.engine.tasks.options.job_tags import render_tags, template_parameters
-from echomq.engine.tasks.options.unique import Unique, check_unique, check_unique_key
+from echomq.engine.tasks.options.limit import Limit, hash_gate, key_parameters
+from echomq.engine.tasks.options.on_commit import OnCommit, check_on_commit
+from echomq.engine.tasks.options.unique import Unique, build_unique_key, check_unique, check_unique_key
 from echomq.errors import InvalidArgumentsError, InvalidOptionError
-from echomq.limits.options import Limit, hash_gate
 from echomq.protocol import NewJob, UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, lane_name
@@ -22,7 +23,6 @@ from echomq.protocol.tags import MAX_TAGS, check_tags
 from echomq.protocol.validation import check_max_attempts, check_priority
 from echomq.serialization.envelope import NodeLink
 from echomq.serialization.values import decode_stored_arguments
-from echomq.transactions.selection import OnCommit, check_on_commit
 
 R = TypeVar("R")
 
@@ -119,67 +119,11 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         if (unique := options.unique) is None:
             return None
         if options.unique_key is not None:
-            return unique.build_key(definition.name, options.lane, options.unique_key, definition.keyring)
+            return build_unique_key(unique, definition.name, options.lane, options.unique_key, definition.keyring)
         codec = definition.schema.arguments(definition.encoding)
-        unique.check_parameters(definition.name, codec.names)
+        check_parameter_names("by", unique.by or (), definition.name, codec.names)
         identity = codec.canonicalize(self.arguments, unique.by)
-        return unique.build_key(definition.name, options.lane, identity, definition.keyring)
-
-    def to_job(self, job_id: JobId, payload: bytes, expires_at: int | None = None) -> NewJob:
-        """Return the job to send, given its id and the results of `payload()` and `expires_at()`. Internal."""
-        options = self.options
-        delay_ms, key = options.delay_ms, None
-        if options.unique is not None:
-            delay_ms, key = options.effective_delay_ms, self.unique_key()
-            key = key and msgspec.structs.replace(key, expires_at_ms=expires_at, spans_gates=self._spans_gates())
-        job = NewJob(
-            job_id,
-            payload,
-            options.max_attempts,
-            options.lane,
-            options.priority,
-            delay_ms,
-            options.at_ms,
-            key,
-            last_error=options.last_error,
-        )
-        if (limit := self.definition.limit) is None:
-            return job
-        plain = self._gate(limit)
-        gate = hash_gate(self.definition.keyring, plain)
-        return msgspec.structs.replace(job, gate=gate, is_ordered=limit.ordered, plain_gate=plain)
-
-    def _spans_gates(self) -> bool:
-        """Return whether a duplicate of the job can have another key of the task's limit."""
-        limit, unique = self.definition.limit, self.options.unique
-        if limit is None or unique is None:
-            return False
-        compared = unique.by if self.options.unique_key is None else ()
-        return compared is not None and any(path[0] not in compared for path in limit.paths)
-
-    def ordered_gate(self) -> str | None:
-        """Return the gate whose line the job joins, or None if its task is not ordered. Internal."""
-        limit = self.definition.limit
-        return hash_gate(self.definition.keyring, self._gate(limit)) if limit is not None and limit.ordered else None
-
-    def _gate(self, limit: Limit) -> str:
-        definition = self.definition
-        codec = definition.schema.arguments(definition.encoding)
-        return definition.gate(codec, codec.decode_some(self.arguments, limit.parameters), self.options.lane)
-
-    def check_placement(self, shards: int) -> None:
-        """Refuse a job that only its lane can place on a shard if it would escape its limit or key. Internal."""
-        if shards > 1 and self.options.unique is not None and self.options.lane is None:
-            hint = "Give it a lane, or use `unique=False` and `overlaps=False`."
-            raise InvalidOptionError("lane", None, "set for a schedule of a unique task on a sharded queue", hint=hint)
-        limit = self.definition.limit
-        if shards > 1 and limit is not None and not (limit.per_lane and self.options.lane is not None):
-            expected = "`per_lane`, and the job must have a lane, for a schedule or workflow on a sharded queue"
-            raise InvalidOptionError(f"the limit of {self.definition.name}", limit, expected)
-
-    def with_options(self, **changes: object) -> "Message[R]":
-        """Return a copy with some fields of its `options` replaced. Internal."""
-        return msgspec.structs.replace(self, options=msgspec.structs.replace(self.options, **changes))
+        return build_unique_key(unique, definition.name, options.lane, identity, definition.keyring)
 
     def payload(
         self, *, expires_at: int | None = None, expires_in_ms: int | None = None, workflow: NodeLink | None = None
@@ -220,6 +164,57 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
         codec = self.definition.schema.arguments(encoding)
         codec.check_repeatable(self.arguments, template_parameters(templates), render, "Use an id in the task's tags.")
         return tuple(dict.fromkeys([*render(self.arguments), *self.options.tags]))
+
+
+def with_options(message: Message[R], **changes: object) -> Message[R]:
+    """Return a copy with some fields of its `options` replaced."""
+    return msgspec.structs.replace(message, options=msgspec.structs.replace(message.options, **changes))
+
+
+def build_job(message: Message[Any], job_id: JobId, payload: bytes, expires_at: int | None = None) -> NewJob:
+    """Return the job to send, given its id and the results of `payload()` and `expires_at()`."""
+    options = message.options
+    delay_ms, key = options.delay_ms, None
+    if options.unique is not None:
+        delay_ms, key = options.effective_delay_ms, message.unique_key()
+        key = key and msgspec.structs.replace(key, expires_at_ms=expires_at, spans_gates=_spans_gates(message))
+    job = NewJob(
+        job_id,
+        payload,
+        options.max_attempts,
+        options.lane,
+        options.priority,
+        delay_ms,
+        options.at_ms,
+        key,
+        last_error=options.last_error,
+    )
+    if (limit := message.definition.limit) is None:
+        return job
+    plain = _gate(message, limit)
+    gate = hash_gate(message.definition.keyring, plain)
+    return msgspec.structs.replace(job, gate=gate, is_ordered=limit.ordered, plain_gate=plain)
+
+
+def ordered_gate(message: Message[Any]) -> str | None:
+    """Return the gate whose line the job joins, or None if its task is not ordered."""
+    limit = message.definition.limit
+    return hash_gate(message.definition.keyring, _gate(message, limit)) if limit is not None and limit.ordered else None
+
+
+def _gate(message: Message[Any], limit: Limit) -> str:
+    definition = message.definition
+    codec = definition.schema.arguments(definition.encoding)
+    return definition.gate(codec, codec.decode_some(message.arguments, key_parameters(limit)), message.options.lane)
+
+
+def _spans_gates(message: Message[Any]) -> bool:
+    """Return whether a duplicate of the job can have another key of the task's limit."""
+    limit, unique = message.definition.limit, message.options.unique
+    if limit is None or unique is None:
+        return False
+    compared = unique.by if message.options.unique_key is None else ()
+    return compared is not None and any(path[0] not in compared for path in limit.paths)
 
 
 def resolve_options(base: ResolvedOptions, options: Mapping[str, Any]) -> ResolvedOptions:

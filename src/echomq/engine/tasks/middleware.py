@@ -13,11 +13,11 @@ from echomq._utils.declaration import Declaration
 from echomq._utils.introspection import get_signature
 from echomq._utils.redaction import HeuristicLogFilter
 from echomq.engine.tasks.context import Context
-from echomq.engine.tasks.message import Message, resolve_options
+from echomq.engine.tasks.message import Message, resolve_options, with_options
+from echomq.engine.tasks.options.on_commit import Deferral, OnCommit, missing_integration_error
 from echomq.errors import EchoMQError, InvalidOptionError, PartialEnqueueError
 from echomq.protocol.ids import JobId
 from echomq.protocol.notices.records import DiscardReason, Subscription
-from echomq.transactions.selection import Deferral, OnCommit, Transactions, TransactionSource, missing_integration_error
 
 R = TypeVar("R")
 
@@ -260,15 +260,14 @@ class MiddlewareStack:
 
     __slots__ = (
         "_enqueue_hooks",
+        "_has_integration",
         "_items",
         "_may_block",
         "_prepare_hooks",
         "_send_hooks",
         "_thread_adapter",
         "has_producer_hooks",
-        "outbox_databases",
         "subscription",
-        "transactions",
     )
 
     def __init__(self) -> None:
@@ -279,8 +278,7 @@ class MiddlewareStack:
         self._may_block = False
         self._thread_adapter: _ThreadAdapter | None = None
         self.has_producer_hooks = False
-        self.outbox_databases: list[Callable[[], Any]] = []
-        self.transactions = Transactions()
+        self._has_integration = False
         self.subscription = Subscription()
         """The notices that the server has to keep for the hooks."""
 
@@ -297,23 +295,18 @@ class MiddlewareStack:
         self._items = Declaration.of(type(middleware)).add_to(self._items, middleware)
         self._enqueue_hooks, self._send_hooks = self.hooks("on_enqueue"), self.hooks("around_send")
         self._prepare_hooks = self.hooks("_before_enqueue")
-        self.transactions = Transactions([item for item in self if isinstance(item, TransactionSource)])
-        self.find_outbox_databases()
+        self._has_integration = any(map(self._is_integration, self))
         self.subscription = Subscription(ticks=bool(self._for_ticks()), discards=bool(self.hooks("on_discard")))
         self.has_producer_hooks = bool(
             self._prepare_hooks
             or self._enqueue_hooks
             or self._send_hooks
             or self.subscription.discards
-            or self.transactions.sources
+            or self._has_integration
         )
         self._may_block = any(
             _overrides(item, name) for item in self if not item.is_async_safe for name in _CALLER_HOOKS
         )
-
-    def find_outbox_databases(self) -> None:
-        """Update `outbox_databases`, the factories of the databases in which the middleware stores jobs."""
-        self.outbox_databases = [create for source in self.transactions.sources for create in source.outbox_databases()]
 
     def set_thread_adapter(self, adapter: _ThreadAdapter) -> None:
         """Set a function like `sync_to_async`, for a framework that forbids blocking calls on the event loop."""
@@ -338,7 +331,7 @@ class MiddlewareStack:
             type(middleware).__qualname__: module
             for middleware, (_, module, _) in self._items
             if any(_overrides(middleware, name) for name in hooks)
-            or ("on_enqueue" in hooks and isinstance(middleware, TransactionSource))
+            or ("on_enqueue" in hooks and self._is_integration(middleware))
         }
 
     @contextmanager
@@ -354,7 +347,7 @@ class MiddlewareStack:
         except EchoMQError:
             first = JobId.smallest_at(SYSTEM_CLOCK.unix_ms()).snowflake + SYSTEM_RANDOM.below(2**22)
             with_ids = [
-                message.with_options(job_id=message.options.job_id or JobId.from_snowflake(first + index))
+                with_options(message, job_id=message.options.job_id or JobId.from_snowflake(first + index))
                 for index, message in enumerate(messages)
             ]
             with self.run_send_hooks(self.run_enqueue_hooks(with_ids)[0]):
@@ -362,8 +355,8 @@ class MiddlewareStack:
 
     def run_enqueue_hooks(self, messages: Sequence[Message[R]]) -> tuple[list[Message[R]], Deferral | None]:
         """Return messages that have ids with their final headers, and the deferral if they have to wait."""
-        has_integration = bool(self.transactions.sources)
-        deferral = self._find_transaction(messages) if has_integration else None
+        has_integration = self._has_integration
+        deferral = self._find_deferral(messages) if has_integration else None
         if not self._enqueue_hooks and not any(message.options.on_commit for message in messages):
             return list(messages), deferral
         results: list[Message[R]] = []
@@ -378,12 +371,13 @@ class MiddlewareStack:
                 results.append(_with_headers(message, request.headers))
         return results, deferral
 
-    def _find_transaction(self, messages: Sequence[Message[Any]]) -> Deferral | None:
-        """The jobs of one call stay together, so the most specific `on_commit` applies to all."""
-        values = {message.options.on_commit for message in messages}
-        if len(named := values - {True, None, False}) > 1:
-            raise InvalidOptionError("on_commit", named, "the same transaction for all jobs of a call")
-        return self.transactions.find(next((each for each in (*named, True, None) if each in values), False))
+    def _is_integration(self, _middleware: Middleware, /) -> bool:
+        """Return whether `_find_deferral` honors `on_commit` for this middleware. For subclasses."""
+        return False
+
+    def _find_deferral(self, _messages: Sequence[Message[Any]], /) -> Deferral | None:
+        """Return how the jobs wait without a hook that defers them. For subclasses."""
+        return None
 
     @contextmanager
     def run_send_hooks(self, messages: Sequence[Message[R]]) -> Iterator[tuple[Sequence[Message[R]], list[JobId]]]:

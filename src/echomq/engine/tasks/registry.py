@@ -3,9 +3,9 @@
 import importlib
 import pkgutil
 import sys
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
@@ -15,9 +15,9 @@ from echomq._utils.validation import check_number
 from echomq.engine.tasks.arguments import ArgumentCodec, Arguments
 from echomq.engine.tasks.context import DependencyOverrides
 from echomq.engine.tasks.definition import TaskDefaults, TaskDefinition, check_defaults, define_reference
+from echomq.engine.tasks.handle import JobHandle
 from echomq.engine.tasks.options.naming import check_task_name, script_module_name
 from echomq.engine.tasks.signature import InjectedParameter
-from echomq.engine.tasks.task import Task
 from echomq.errors import InvalidOptionError, InvalidTaskError, UnknownTaskError, ValidationError
 from echomq.protocol.keys import check_queue
 from echomq.serialization.encryption import NO_KEYS, Keyring
@@ -63,20 +63,41 @@ class TaskRequest(msgspec.Struct, frozen=True):
         return self.codec.to_call_args(self.arguments, injected)
 
 
-class TaskRegistry:
+class RegisteredTask(Protocol):
+    """What the engine and the features know of a `Task`. Internal."""
+
+    definition: TaskDefinition
+
+    @property
+    def name(self) -> str:
+        """The name that identifies the task in job payloads."""
+        ...
+
+    def handle(self, job_id: str, *, queue: str | None = None) -> JobHandle[Any]:
+        """Return a handle for an existing job."""
+        ...
+
+
+if TYPE_CHECKING:
+    import typing_extensions  # `typing` only has defaults from Python 3.13.
+
+    Task_co = typing_extensions.TypeVar("Task_co", bound=RegisteredTask, covariant=True, default=RegisteredTask)
+else:
+    Task_co = TypeVar("Task_co", bound=RegisteredTask, covariant=True)
+
+
+class TaskRegistry(Generic[Task_co]):
     """The tasks of an application. Register all tasks before starting a worker.
 
     Attributes:
         defaults: The options of tasks that do not set their own.
         dependency_overrides: The replacements for providers, which workers read when they start.
         keyring: The application's encryption keys.
-        on_replace: Called with the declaration of a task that was redefined, that task and its replacement.
         types: The classes that were registered with `EchoMQ.register_type`.
     """
 
     __slots__ = (
         "_by_name",
-        "_modules",
         "_packages",
         "_queues",
         "_references",
@@ -84,7 +105,6 @@ class TaskRegistry:
         "defaults",
         "dependency_overrides",
         "keyring",
-        "on_replace",
         "types",
     )
 
@@ -93,15 +113,13 @@ class TaskRegistry:
         self.defaults = check_defaults({} if defaults is None else defaults)
         self.dependency_overrides: DependencyOverrides = {}
         self.types = TypeRegistry()
-        self.on_replace: Callable[[Declaration, Task[..., Any], Task[..., Any]], None] = lambda *_: None
-        self._tasks: dict[Task[..., Any], Declaration] = {}
-        self._by_name: dict[str, Task[..., Any]] = {}  # Includes aliases.
-        self._modules: dict[str, str] = {}  # The name under which each file was imported.
+        self._tasks: dict[Task_co, Declaration] = {}
+        self._by_name: dict[str, Task_co] = {}  # Includes aliases.
         self._packages: list[tuple[str, str | None]] = []
         self._references: dict[tuple[str, str, int], TaskDefinition] = {}
         self._queues: set[str] = set()
 
-    def __iter__(self) -> Iterator[Task[..., Any]]:
+    def __iter__(self) -> Iterator[Task_co]:
         return iter(tuple(self._tasks))
 
     def __len__(self) -> int:
@@ -124,30 +142,11 @@ class TaskRegistry:
         definitions += [reference for reference in list(self._references.values()) if reference.name in self._by_name]
         return frozenset(queue for definition in definitions for queue in (definition.queue, *definition.by_queue))
 
-    def add(self, task: Task[..., Any]) -> None:
-        """Register a task, or replace it if its notebook cell or module runs again. Internal.
-
-        Raises:
-            InvalidTaskError: Its name or one of its aliases is taken.
-        """
-        self._check_imported_once(task)
-        declaration = Declaration.of(task.definition.function)
-        replaced = {self._by_name[name]: name for name in task.definition.names if name in self._by_name}
-        for old, name in replaced.items():
-            if not declaration.replaces(self._tasks[old]):
-                raise InvalidTaskError(task.name, _describe_duplicate(name, old, task))
-        self._check_shared_limit(task, replaced)
-        self._tasks[task] = declaration
-        self._by_name.update(dict.fromkeys(task.definition.names, task))
-        for old in replaced:
-            self._by_name = {name: other for name, other in self._by_name.items() if other is not old}
-            self.on_replace(self._tasks.pop(old), old, task)
-
-    def find(self, name: str) -> Task[..., Any] | None:
+    def find(self, name: str) -> Task_co | None:
         """Return the task with this name or alias, or None."""
         return self._by_name.get(check_task_name(name))
 
-    def get(self, name: str) -> Task[..., Any]:
+    def get(self, name: str) -> Task_co:
         """Return the task with this name or alias, or raise `UnknownTaskError`."""
         task = self._by_name.get(name)
         if task is not None:
@@ -230,36 +229,6 @@ class TaskRegistry:
         return TaskRequest(
             definition, envelope, codec, codec.decode(arguments), envelope.timeout_ms or definition.timeout_ms
         )
-
-    def _check_shared_limit(self, task: Task[..., Any], replaced: Container[Task[..., Any]]) -> None:
-        if (limit := task.definition.limit) is None:
-            return
-        for other in self:
-            theirs = None if other in replaced else other.definition.limit
-            if theirs is None or (theirs.name or other.name) != (limit.name or task.name):
-                continue
-            shared = f"its limit has the same name as that of {other.name}"
-            if replace(theirs, key=limit.key, name=limit.name) != limit:
-                raise InvalidTaskError(task.name, f"{shared}, so the two may only differ in `key`")
-            if other.definition.queue != task.definition.queue:
-                raise InvalidTaskError(task.name, f"{shared}. Put the two on one queue, or use separate names.")
-
-    def _check_imported_once(self, task: Task[..., Any]) -> None:
-        """Reject a second import of a file, which would duplicate its tasks and schedules under other names."""
-        module = task.definition.function.__module__
-        file = getattr(sys.modules.get(module), "__file__", None)
-        if file is not None and (first := self._modules.setdefault(file, module)) != module:
-            reason = f"{file} was imported twice, as {first} and {module}. Import it under one name."
-            raise InvalidTaskError(task.name, reason)
-
-
-def _describe_duplicate(name: str, existing: Task[..., Any], new: Task[..., Any]) -> str:
-    first, second = existing.definition.location, new.definition.location
-    if name != existing.name or name != new.name:
-        return f"the name {name} is also used by task {existing.name} at {first}. Remove it from `aliases`."
-    if first == second:
-        return f"the function at {first} is already registered. To register it again, pass a different `name=`."
-    return f"defined at both {first} and {second}. Rename one of them with `name=`."
 
 
 def check_import_path(option: str, value: str) -> str:

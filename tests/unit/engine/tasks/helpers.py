@@ -6,12 +6,12 @@ from typing import Any, TypeVar
 from unittest.mock import AsyncMock, Mock
 
 from echomq._utils.event_loop import BlockingCallGuard
-from echomq.engine.tasks.decorator import TaskDecorator
 from echomq.engine.tasks.definition import TaskDefinition
-from echomq.engine.tasks.middleware import MiddlewareStack
-from echomq.engine.tasks.registry import TaskRegistry
 from echomq.protocol.ids import JobId
+from echomq.task_api.decorator import TaskDecorator
+from echomq.task_api.registry import MutableTaskRegistry
 from echomq.tasks import JobHandle, Message, Task
+from echomq.transactions.selection import TransactionalStack
 
 __all__ = ["JOB_ID", "FakeApp", "FakeBackend", "make_app", "round_trip"]
 
@@ -24,7 +24,7 @@ class FakeBackend:
     """A `TaskBackend` that records messages."""
 
     sent: list[Message[Any]] = field(default_factory=list)
-    middleware: MiddlewareStack = field(default_factory=MiddlewareStack)
+    middleware: TransactionalStack = field(default_factory=TransactionalStack)
     workflow_backend: Any = field(default_factory=object)
     guard: BlockingCallGuard = field(default_factory=BlockingCallGuard)
 
@@ -52,18 +52,18 @@ class FakeApp:
     """The parts of an application that tasks need."""
 
     backend: FakeBackend
-    registry: TaskRegistry
+    registry: MutableTaskRegistry
     task: TaskDecorator
 
 
 def make_app() -> FakeApp:
-    backend, registry = FakeBackend(), TaskRegistry()
+    backend, registry = FakeBackend(), MutableTaskRegistry()
     return FakeApp(backend, registry, TaskDecorator(registry, backend))
 
 
 def round_trip(task: Task[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Serialize a call, decode it as a worker would, and return the function's result."""
-    registry = TaskRegistry()
+    registry = MutableTaskRegistry()
     registry.add(task)
     request = registry.decode(task.message(*args, **kwargs).payload())
     function: Callable[..., Any] = request.definition.function

@@ -8,7 +8,7 @@ from uuid import UUID
 
 import msgspec
 
-from echomq._utils.validation import Duration, check_parameter_names, to_ms
+from echomq._utils.validation import Duration, to_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol import UniqueKey, UniqueRule
 from echomq.protocol.enqueue.calls import MAX_HOLD_MS
@@ -70,15 +70,12 @@ class Unique:
         if self.max_delay_ms is not None and self.max_delay_ms < self.debounce_ms:
             raise InvalidOptionError("max_delay", self.max_delay, f"at least `debounce` ({self.debounce_ms / 1000:g}s)")
 
-    def check_parameters(self, task: str, names: Sequence[str]) -> None:
-        """Raise `InvalidOptionError` unless `by` only lists some of these parameter names. Internal."""
-        check_parameter_names("by", self.by or (), task, names)
 
-    def build_key(self, task: str, lane: str | None, identity: str | bytes, keyring: Keyring) -> UniqueKey:
-        """Return the key of a job, given the caller's key or the arguments in canonical form. Internal."""
-        digest = hashlib.sha256(msgspec.msgpack.encode([task, lane, identity])).hexdigest()[:32]
-        rule = UniqueRule(self.until or "finished") if self.debounce_ms is None else UniqueRule.DEBOUNCE
-        return UniqueKey(keyring.hash(digest), rule, self.period_ms or 0, self.max_delay_ms, plain_id=digest)
+def build_unique_key(unique: Unique, task: str, lane: str | None, identity: str | bytes, keyring: Keyring) -> UniqueKey:
+    """Return the key of a job, given the caller's key or the arguments in canonical form."""
+    digest = hashlib.sha256(msgspec.msgpack.encode([task, lane, identity])).hexdigest()[:32]
+    rule = UniqueRule(unique.until or "finished") if unique.debounce_ms is None else UniqueRule.DEBOUNCE
+    return UniqueKey(keyring.hash(digest), rule, unique.period_ms or 0, unique.max_delay_ms, plain_id=digest)
 
 
 def check_unique(value: object) -> Unique | None:

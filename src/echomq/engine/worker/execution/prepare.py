@@ -35,7 +35,7 @@ from echomq.engine.worker.job_table import RecordState
 from echomq.engine.worker.log import LOG, log_job_event
 from echomq.engine.worker.options import WorkerOptions
 from echomq.errors import EXPIRED, DecodeError, EchoMQError, UnknownTaskError, ValidationError
-from echomq.limits.options import BY_NAME_ERROR, BY_NAME_HINT
+from echomq.limits.options import BY_NAME_ERROR, BY_NAME_HINT, accepts_by_name
 from echomq.protocol.attempt.calls import mark_started
 from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.gates.records import Admitted, Refused
@@ -172,7 +172,7 @@ class JobPreparer:
         request = job.request
         if request is None or not request.envelope.by_name:
             return
-        if not request.definition.accepts_by_name(job.queue, self._queue.gates.shard_count):
+        if not accepts_by_name(request.definition, job.queue, self._queue.gates.shard_count):
             raise EndAttempt(BuryAction(f"{BY_NAME_ERROR} {BY_NAME_HINT} Retry this job to run it regardless."))
 
     async def _pass_gates(self, job: ActiveJob) -> None:

@@ -90,7 +90,7 @@ class ExecutorHarness:
 
     def register(self, task: Task[..., Any]) -> Task[..., Any]:
         """Register a task that was defined on another app."""
-        self.app.registry.add(task)
+        self.app._registry.add(task)
         return task
 
     def start(self, payload: bytes | None = b"", *, attempt: int = 1) -> ActiveJob:

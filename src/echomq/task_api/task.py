@@ -19,10 +19,11 @@ from echomq.engine.tasks.message import (
     ResolvedOptions,
     resolve_options,
     unexpected_keyword_error,
+    with_options,
 )
-from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.errors import InvalidArgumentsError, InvalidOptionError
 from echomq.protocol.ids import JobId
+from echomq.transactions.selection import TransactionalStack
 
 if TYPE_CHECKING:
     from echomq._utils.event_loop import BlockingCallGuard
@@ -59,7 +60,7 @@ class TaskBackend(Protocol):
     """The parts of its application that a `Task` uses. Internal."""
 
     guard: "BlockingCallGuard"
-    middleware: MiddlewareStack
+    middleware: TransactionalStack
 
     @property
     def workflow_backend(self) -> "WorkflowBackend":
@@ -124,16 +125,6 @@ class Task(Generic[P, R]):
     def name(self) -> str:
         """The name that identifies the task in job payloads."""
         return self.definition.name
-
-    @property
-    def middleware(self) -> MiddlewareStack:
-        """The middleware of the task's application."""
-        return self._backend.middleware
-
-    @property
-    def workflow_backend(self) -> "WorkflowBackend":
-        """Performs the I/O for the workflows of the task's application. Internal."""
-        return self._backend.workflow_backend
 
     @blocking
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> JobHandle[R]:
@@ -323,7 +314,7 @@ class Task(Generic[P, R]):
                 reason = f"the message belongs to task {item.definition.name}"
                 raise InvalidArgumentsError(self.name, reason, index=index)
             wait_ms = self.resolved_options.wait_for_capacity_ms
-            return item.with_options(wait_for_capacity_ms=wait_ms) if wait_ms else item
+            return with_options(item, wait_for_capacity_ms=wait_ms) if wait_ms else item
         if not isinstance(item, tuple):
             reason = f"expected a tuple of arguments or a message, got {type(item).__name__}"
             raise InvalidArgumentsError(self.name, reason, index=index)
@@ -367,3 +358,8 @@ class TaskFunction(Task[P, R], Generic[P, R, CallP, CallR]):
             for position, param in enumerate(self.definition.schema.signature.all)
             if param.name in names
         }
+
+
+def backend_of(task: Task[..., Any]) -> TaskBackend:
+    """Return the parts of its application that a task uses."""
+    return task._backend  # noqa: SLF001 - hidden from users, not from this module

@@ -8,8 +8,8 @@ from echomq._utils.validation import Duration
 from echomq.engine.tasks.batch import BATCH_OPTIONS, BatchItem, BatchPolicy
 from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.definition import TaskOptions, check_options, define_task
-from echomq.engine.tasks.registry import TaskRegistry
-from echomq.engine.tasks.task import TaskBackend, TaskFunction
+from echomq.task_api.registry import MutableTaskRegistry
+from echomq.task_api.task import TaskBackend, TaskFunction
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -65,7 +65,7 @@ class TaskDecorator:
 
     __slots__ = ("_backend", "_options", "_registry")
 
-    def __init__(self, registry: TaskRegistry, backend: TaskBackend, options: TaskOptions | None = None) -> None:
+    def __init__(self, registry: MutableTaskRegistry, backend: TaskBackend, options: TaskOptions | None = None) -> None:
         self._registry = registry
         self._backend = backend
         self._options: TaskOptions = options or {}
@@ -161,7 +161,7 @@ class BatchTaskDecorator:
 
     __slots__ = ("_backend", "_options", "_registry")
 
-    def __init__(self, registry: TaskRegistry, backend: TaskBackend, options: BatchTaskOptions) -> None:
+    def __init__(self, registry: MutableTaskRegistry, backend: TaskBackend, options: BatchTaskOptions) -> None:
         self._registry = registry
         self._backend = backend
         self._options = options

@@ -1,0 +1,164 @@
+"""The `limit` option, and the name under which a job carries it. `echomq.limits` enforces it."""
+
+import hashlib
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+from echomq._utils.paths import parse_path
+from echomq._utils.text import DURATION_UNITS_MS
+from echomq._utils.validation import Duration, check_number, to_ms
+from echomq.engine.tasks.options.naming import check_task_name
+from echomq.errors import InvalidOptionError
+from echomq.protocol.gates.records import MAX_GATE_CONCURRENCY
+from echomq.serialization.encryption import Keyring
+
+_UNIT_NAMES: Final = {"sec": "s", "second": "s", "min": "m", "minute": "m", "hour": "h", "day": "d"}
+_RATE_PATTERN: Final = re.compile(r"(\d{1,15}) */ *(\d{1,15})? *([a-z]+)(?:,? +burst[ =](\d{1,15}))?", re.ASCII)
+
+MAX_BURST: Final = 100_000
+MAX_RATE_COUNT: Final = 1_000_000
+MAX_RATE_PERIOD_MS: Final = 31 * DURATION_UNITS_MS["d"]
+
+
+@dataclass(frozen=True, slots=True)
+class Rate:
+    """How many jobs may start in a period. Wherever a rate is expected, a string such as "30/m" works too.
+
+    Attributes:
+        count: The number of jobs, from 1 to 1,000,000.
+        per: The period, in seconds or as a timedelta, up to 31 days.
+        burst: How many jobs may start at once after a quiet time, up to 100,000. A period can then have up to
+            `count + burst - 1` jobs. By default, jobs are spread evenly and no period has more than `count`.
+
+    Raises:
+        InvalidOptionError: A value is out of range.
+    """
+
+    count: int
+    per: Duration = 1.0
+    burst: int | None = None
+
+    def __post_init__(self) -> None:
+        check_number("count", self.count, minimum=1, maximum=MAX_RATE_COUNT)
+        if self.burst is not None:
+            check_number("burst", self.burst, minimum=1, maximum=MAX_BURST)
+        period_ms = to_ms("per", self.per, minimum=1)
+        if period_ms > MAX_RATE_PERIOD_MS:
+            raise InvalidOptionError("per", self.per, "at most 31 days")
+        object.__setattr__(self, "per", period_ms / 1000)  # So that equal durations compare equal.
+
+    @classmethod
+    def parse(cls, value: "Rate | str", *, name: str = "rate") -> "Rate":
+        """Convert a string such as "30/m", "5/10s" or "100/h burst 20". The units are ms, s, m, h and d.
+
+        Args:
+            value: The string. A `Rate` is returned unchanged.
+            name: The option name to use in error messages.
+
+        Raises:
+            InvalidOptionError: The value is not a valid rate.
+        """
+        if isinstance(value, Rate):
+            return value
+        match = _RATE_PATTERN.fullmatch(value.strip().lower()) if isinstance(value, str) else None
+        unit = "" if match is None else match[3]
+        unit_ms = DURATION_UNITS_MS.get(_UNIT_NAMES.get(unit.removesuffix("s"), unit))
+        if match is None or unit_ms is None:
+            raise InvalidOptionError(name, value, "a Rate, or a string such as '30/m', '5/10s' or '100/h burst 20'")
+        try:
+            return cls(int(match[1]), int(match[2] or 1) * unit_ms / 1000, None if match[4] is None else int(match[4]))
+        except InvalidOptionError as error:
+            part = "period" if error.name == "per" else error.name
+            raise InvalidOptionError(name, value, f"a rate whose {part} is {error.expected}") from None
+
+    @property
+    def period_ms(self) -> int:
+        """The period in milliseconds."""
+        return to_ms("per", self.per)
+
+    def __str__(self) -> str:
+        unit, unit_ms = next((unit, ms) for unit, ms in DURATION_UNITS_MS.items() if self.period_ms % ms == 0)
+        multiple = self.period_ms // unit_ms
+        text = f"{self.count}/{multiple if multiple > 1 else ''}{unit}"
+        return text if self.burst is None else f"{text} burst {self.burst}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Limit:
+    """Limits how many jobs of a task run at once, how often they start, or in which order, over all workers of a queue.
+
+    A job that may not start yet is `blocked`. It uses no attempt and no worker, and does not delay other jobs.
+
+    Example:
+        ```py
+        @app.task(limit=Limit(concurrency=1, key="order_id"))
+        def ship(order_id: int) -> None: ...
+        ```
+
+    Attributes:
+        concurrency: The maximum number of running jobs, up to 1,000.
+        rate: How often jobs may start, as a `Rate` or a string such as "30/m".
+        key: Apply the limit to each value of this argument separately. A path such as "order.id" selects a part of an
+            argument, and a list combines several. By default, all jobs of the task share the limit.
+        per_lane: Apply the limit to each lane separately.
+        ordered: Run one job at a time, in the order in which they were enqueued. A job waits until the previous one
+            has finished, including its delay and its retries.
+        on_dead: What a dead job does to its successors in that order: `"block"` them until it is retried or deleted,
+            or let them `"skip"` it.
+        name: Tasks whose limits have the same name share them, and need the same queue. Defaults to the task's name.
+
+    Raises:
+        ValidationError: A value is invalid, or contradicts another one.
+    """
+
+    concurrency: int | None = None
+    rate: Rate | str | None = None
+    key: str | Sequence[str] | None = None
+    per_lane: bool = False
+    ordered: bool = False
+    on_dead: Literal["block", "skip"] = "block"
+    name: str | None = None
+
+    paths: tuple[tuple[str, ...], ...] = field(init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        if self.concurrency is None and self.rate is None and not self.ordered:
+            key = "" if self.key is None else f", key={self.key!r}"
+            hint = f"For example: Limit(concurrency=1{key})"
+            raise InvalidOptionError("concurrency", None, "set unless the limit has `rate` or `ordered`", hint=hint)
+        if self.concurrency is not None:
+            check_number("concurrency", self.concurrency, minimum=1, maximum=MAX_GATE_CONCURRENCY)
+        if self.rate is not None:
+            object.__setattr__(self, "rate", Rate.parse(self.rate))
+        keys = [self.key] if isinstance(self.key, str) else [] if self.key is None else self.key
+        if not isinstance(keys, list | tuple):
+            raise InvalidOptionError("key", self.key, 'the name of an argument, such as "order_id", or a list of names')
+        object.__setattr__(self, "paths", tuple(map(parse_path, keys)))
+        object.__setattr__(self, "key", tuple(keys) or None)
+        if self.ordered and self.concurrency not in (None, 1):
+            raise InvalidOptionError("concurrency", self.concurrency, "1 or omitted when `ordered` is set")
+        if self.on_dead not in ("block", "skip") or (self.on_dead == "skip" and not self.ordered):
+            raise InvalidOptionError("on_dead", self.on_dead, "'block' or 'skip', together with `ordered=True`")
+        if self.name is not None:
+            check_task_name(self.name)
+
+
+def key_parameters(limit: Limit) -> frozenset[str]:
+    """Return the names of the parameters that `key` uses."""
+    return frozenset(path[0] for path in limit.paths)
+
+
+def gate_name(limit: Limit, task: str, lane: str | None, key: bytes) -> str:
+    """Return the name of a job's gate, given its canonical key, which is hashed: it may be a secret."""
+    name = f"{limit.name or task}:{hashlib.sha256(key).hexdigest()[:24] if limit.paths else ''}"
+    return f"{name}:{lane}" if limit.per_lane and lane is not None else name
+
+
+def hash_gate(keyring: Keyring, gate: str) -> str:
+    """Return the name that the server gets for a gate from `gate_name`."""
+    if not keyring.key_ids:
+        return gate
+    name, digest, *lane = gate.split(":", 2)
+    return ":".join([name, digest and keyring.hash(digest), *lane])

@@ -1,0 +1,48 @@
+"""The `on_commit` option, and how a send is deferred. `echomq.transactions` finds the transaction."""
+
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple, Protocol, runtime_checkable
+
+from echomq.errors import InvalidOptionError
+
+_Send = Callable[[], None]
+
+
+@runtime_checkable
+class _Committable(Protocol):
+    def commit(self) -> object: ...
+
+
+OnCommit = bool | str | _Committable | None
+"""The transaction to wait for: a SQLAlchemy session or connection, or a Django alias. False waits for none."""
+
+
+class Deferral(NamedTuple):
+    """The arguments of `EnqueueRequest.defer`. Internal."""
+
+    schedule: Callable[[_Send], object]
+    schedule_async: Callable[[_Send], Awaitable[object]] | None = None
+
+    def apply(self, send: _Send) -> None:
+        """Hand over the function that sends the jobs."""
+        self.schedule(send)
+
+    async def aapply(self, send: _Send) -> None:
+        """Asynchronous version of `apply`."""
+        if self.schedule_async is None:
+            self.schedule(send)
+        else:
+            await self.schedule_async(send)
+
+
+def check_on_commit(value: object) -> OnCommit:
+    """Validate the `on_commit` option."""
+    if value is None or isinstance(value, bool | str | _Committable):
+        return value
+    raise InvalidOptionError("on_commit", value, "a SQLAlchemy session or connection, a Django alias, a bool or None")
+
+
+def missing_integration_error(on_commit: OnCommit) -> InvalidOptionError:
+    """Return the error for an `on_commit` that nothing would honor."""
+    hint = "Use `echomq.contrib.django`, or call `echomq.contrib.sqlalchemy.install(app, engine)`."
+    return InvalidOptionError("on_commit", on_commit, "unset without an integration for its database", hint=hint)
