@@ -6,6 +6,7 @@ from collections.abc import Callable
 from playwright.sync_api import Page, expect
 
 from echomq import EchoMQ, Worker, WorkerOptions
+from echomq.app import state_of
 from tests.browser.checks import check_page
 from tests.support.topologies import wait_until
 
@@ -19,7 +20,9 @@ def test_shows_a_bad_release_and_runs_its_jobs_again(page: Page, app: EchoMQ, da
     app.schedule("renewals", charge.message(9), every=0.1, overlaps=False)
     charge.enqueue_many([(order,) for order in range(8)])
     with Worker(app, options=WorkerOptions(release="v42")) as worker:
-        wait_until(lambda: worker.stats.retried >= 7 and worker.stats.skipped > 2 and bool(app.inspector().marks()))
+        wait_until(
+            lambda: worker.stats.retried >= 7 and worker.stats.skipped > 2 and bool(state_of(app).backend.sync.marks())
+        )
 
     page.goto(url := dashboard(app))
     expect(page.locator("#queue-billing")).to_contain_text("Jobs failing")

@@ -10,7 +10,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from echomq import EchoMQ, JobId, JobState
-from echomq.client import AsyncBulk
+from echomq.admin.bulk.aio import AsyncBulkRunner
 from echomq.protocol import Claimed
 from tests.browser.checks import HOSTILE, HOSTILE_STRINGS, PageMonitor, check_page
 from tests.browser.deployment import HOSTILE_LANE, Deployment
@@ -204,14 +204,14 @@ def test_jobs_are_moved_to_the_queue_that_is_typed(page: Page, deployment: Deplo
 def test_bulk_run_survives_its_tab_and_can_be_stopped(
     new_page: Callable[..., Page], app: EchoMQ, dashboard: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    allowed, change = threading.Semaphore(0), AsyncBulk._change
+    allowed, change = threading.Semaphore(0), AsyncBulkRunner._change
 
     async def wait_and_change(*arguments: Any) -> list[str | None]:
         while not allowed.acquire(blocking=False):  # noqa: ASYNC110 - released by another thread
             await asyncio.sleep(0.01)
         return await change(*arguments)
 
-    monkeypatch.setattr(AsyncBulk, "_change", wait_and_change)
+    monkeypatch.setattr(AsyncBulkRunner, "_change", wait_and_change)
     jobs = app.jobs("mail")
     app.task_by_name("send", queue="mail").enqueue_many([()] * 1500)
     while isinstance(claimed := jobs.consumer.claim(lease_ms=600_000), Claimed):

@@ -64,7 +64,7 @@ def filled(app: EchoMQ, foreign: ForeignClient) -> EchoMQ:
 
 
 READERS: dict[str, tuple[Any, object]] = {
-    "waiting": (lambda app: app.lanes(QUEUE).waiting(), 50),
+    "waiting": (lambda app: app.inspector().backlog(QUEUE).pending_in_lanes, 50),
     "backlog": (lambda app: app.inspector().backlog(QUEUE).pending, 50),
     "runnable": (lambda app: app.inspector().backlog(QUEUE).runnable, 46),
     "lane count": (lambda app: app.inspector().queue_info(QUEUE).lanes, 3),

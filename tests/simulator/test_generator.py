@@ -83,10 +83,10 @@ CLIENTS: dict[type, Exclusions] = {
         LOW_LEVEL: "update_data",
         "Ends every promise about the queue, so it can only end a plan": "obliterate",
     },
-    AsyncLanes: {READS: "depth waiting", LOW_LEVEL: "claim claim_lane claim_weighted reap"},
-    AsyncBulk: {READS: "preview", "Called by the other methods": "apply"},
+    AsyncLanes: {READS: "depth", LOW_LEVEL: "claim claim_lane claim_weighted reap"},
+    AsyncBulk: {},
     AsyncSchedules: {WORKERS: "due fire_due fire_repeats register_many", LOW_LEVEL: "register"},
-    AsyncWorkers: {READS: "find request_stacks"},
+    AsyncWorkers: {READS: "request_stacks"},
     AsyncWorkflows: {READS: "nodes", WORKERS: "draft pump submit sweep"},
 }
 

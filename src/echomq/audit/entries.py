@@ -97,12 +97,13 @@ class AuditAction(Struct):
     outcome: Outcome | None = "done"
     message: str = ""
 
-    def record_verdict(self, verdict: object) -> None:
-        """Take the outcome from what a client method returned. Only the last batch is recorded. Internal."""
-        if isinstance(verdict, MoreToObliterate):
-            self.outcome = None
-        elif verdict is False or isinstance(verdict, _REFUSALS):
-            self.outcome, self.message = "no effect", type(verdict).__name__ if verdict else ""
+
+def set_outcome(action: AuditAction, verdict: object) -> None:
+    """Take the outcome from what a client method returned. Only the last batch is recorded."""
+    if isinstance(verdict, MoreToObliterate):
+        action.outcome = None
+    elif verdict is False or isinstance(verdict, _REFUSALS):
+        action.outcome, action.message = "no effect", type(verdict).__name__ if verdict else ""
 
 
 class Actor(Struct, frozen=True):

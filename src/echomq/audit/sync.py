@@ -21,6 +21,7 @@ from echomq.audit.entries import (
     Outcome,
     create_entry,
     log_entry,
+    set_outcome,
     within_action,
 )
 from echomq.engine.session.encryption import decrypt_verdict
@@ -66,6 +67,7 @@ class AuditLog:
             **target: Up to 12 parameters, which are stored as text. Those that are None are left out.
         """
         action, given = AuditAction(), {key: value for key, value in target.items() if value is not None}
+        record = functools.partial(record_action, self._runner, self._namespace, name, given)
         try:
             with within_action():
                 yield action
@@ -76,32 +78,34 @@ class AuditLog:
             message = str(error) or f"Interrupted by {type(error).__name__}."
             # Without a connection, trying to store the entry would only delay the error.
             store = not isinstance(error, ConnectionFailedError)
-            self.record(name, given, "unknown" if is_unknown else "failed", message, store=store)
+            record("unknown" if is_unknown else "failed", message, store=store)
             raise
         if action.outcome is not None:
-            self.record(name, given, action.outcome, action.message)
+            record(action.outcome, action.message)
 
-    def record(
-        self,
-        name: str,
-        target: Mapping[str, object],
-        outcome: Outcome = "done",
-        message: str = "",
-        *,
-        store: bool = True,
-    ) -> None:
-        """Record an action that has ended, unless it is part of another. Without `store`, only log it. Internal."""
-        if IS_IN_ACTION.get():
-            return
-        entry = create_entry(name, target, outcome, message)
-        log_entry(entry, self._namespace)
-        if not store:
-            return
-        try:  # In a cluster, the log's node can be down while the queue's is up.
-            with SyncWaits.timeout(_STORE_TIMEOUT_S):
-                self._runner.run(append_audit(self._namespace, msgspec.json.encode(entry), keep=MAX_ENTRIES))
-        except (EchoMQError, TimeoutError) as error:
-            LOG.warning("Could not store the audit entry for %s: %s", name, str(error) or "timed out")
+
+def record_action(
+    runner: SyncCallRunner,
+    namespace: str | None,
+    name: str,
+    target: Mapping[str, object],
+    outcome: Outcome,
+    message: str,
+    *,
+    store: bool = True,
+) -> None:
+    """Record an action that has ended, unless it is part of another. Without `store`, only log it."""
+    if IS_IN_ACTION.get():
+        return
+    entry = create_entry(name, target, outcome, message)
+    log_entry(entry, namespace)
+    if not store:
+        return
+    try:  # In a cluster, the log's node can be down while the queue's is up.
+        with SyncWaits.timeout(_STORE_TIMEOUT_S):
+            runner.run(append_audit(namespace, msgspec.json.encode(entry), keep=MAX_ENTRIES))
+    except (EchoMQError, TimeoutError) as error:
+        LOG.warning("Could not store the audit entry for %s: %s", name, str(error) or "timed out")
 
 
 def _hide_ciphertext(entry: AuditEntry) -> AuditEntry:
@@ -127,7 +131,7 @@ def audited(name: str, *, routine: bool = False) -> Callable[[F], F]:
             log = AuditLog(client._runner, keys.namespace)  # noqa: SLF001
             with log.action(name, **{"queue": keys.queue, **target}) as action:
                 verdict = method(client, *args, **kwargs)
-                action.record_verdict(verdict)
+                set_outcome(action, verdict)
             return verdict
 
         return cast("F", wrapper)

@@ -46,7 +46,7 @@ def suggestion(name: str, candidates: Iterable[str]) -> str:
 def warn_if_queue_unknown(app: EchoMQ, queue: str) -> bool:
     """Print a warning and return True if the queue is empty and not registered. Call this before writing to it."""
     inspector = app.inspector()
-    if any(app.jobs(queue).counts().by_name.values()) or inspector.queue_totals(queue).lanes:
+    if any(app.jobs(queue).counts().by_name.values()) or inspector.queue_info(queue).lanes:
         return False
     try:
         names = inspector.queues()

@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager
 
 from starlette.requests import Request
 
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.audit.entries import Actor, Outcome, acting_as
 
 
@@ -19,4 +19,4 @@ async def record(request: Request, action: str, target: Mapping[str, object], ou
     app: EchoMQ = request.state.app
     with as_user(request):
         # If denied actions were stored, a read-only user could push every other entry out of the log.
-        await app.aaudit_log().record(action, target, outcome, message, store=outcome != "denied")
+        await state_of(app).backend.aio.record_action(action, target, outcome, message, store=outcome != "denied")

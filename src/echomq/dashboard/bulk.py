@@ -163,7 +163,7 @@ class BulkRuns:
             progressed.set()
 
         try:
-            await self._app.abulk().apply(request, on_progress=on_progress)
+            await state_of(self._app).backend.aio.bulk_runner().apply(request, on_progress=on_progress)
         except _StopRequestedError:
             run.state = "stopped"
         except EchoMQError as error:

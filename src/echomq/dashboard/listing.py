@@ -15,7 +15,7 @@ from echomq.client import ListedJob
 from echomq.dashboard.formatting import clip
 from echomq.dashboard.job_data import summarize_arguments
 from echomq.dashboard.scans import Scans
-from echomq.dashboard.web import get_app, text_param
+from echomq.dashboard.web import get_app, get_clients, text_param
 from echomq.engine.tasks.states import JobState
 from echomq.protocol.ids import JobId
 from echomq.protocol.search.records import ScheduledCounts
@@ -84,14 +84,14 @@ async def read_errors(request: Request, job_filter: JobFilter) -> ErrorSummary:
 
 async def read_queue_info(request: Request, queue: str) -> QueueInfo:
     """Like `Inspector.queue_info`. With many scheduled jobs, their division may be old or at first an estimate."""
-    inspector, scans = get_app(request).ainspector(), request.state.scans
-    totals = await inspector.queue_totals(queue)
+    merged, scans = get_clients(request).merged_queue(queue), request.state.scans
+    totals = await merged.totals()
 
     async def count() -> AsyncIterator[_Count]:
         is_exact = totals.scheduled <= MAX_BATCH_SIZE
-        yield _Count(await inspector.count_scheduled(queue, max_exact=0), is_exact)
+        yield _Count(await merged.count_scheduled(max_exact=0), is_exact)
         if not is_exact:
-            yield _Count(await inspector.count_scheduled(queue), is_complete=True)
+            yield _Count(await merged.count_scheduled(), is_complete=True)
 
     found: _Count | None = await scans.latest(("jobs", "scheduled", queue), count) if totals.scheduled else None
     return add_scheduled(totals, ScheduledCounts() if found is None else found.value)

@@ -22,13 +22,14 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import UnexpectedReplyError
 from echomq.admin.bulk.selection import suitable_actions
 from echomq.admin.inspection.queues import Backlog
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.audit.entries import MAX_TARGET_FIELDS, within_action
 from echomq.dashboard import audit
 from echomq.dashboard.formatting import FILTERS, clip
 from echomq.dashboard.scans import Scans
 from echomq.engine.tasks.states import SUSPENDED_STATES
 from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ValidationError
+from echomq.wiring.clients_aio import AsyncClients
 
 T = TypeVar("T")
 
@@ -85,6 +86,11 @@ def get_app(request: Request) -> EchoMQ:
     """Return the application whose queues the dashboard shows."""
     app: EchoMQ = request.state.app
     return app
+
+
+def get_clients(request: Request) -> AsyncClients:
+    """Return the internal clients of that application."""
+    return state_of(get_app(request)).backend.aio
 
 
 def url(request: Request, route_name: str, /, **params: object) -> str:
@@ -180,8 +186,7 @@ def paginate(params: Mapping[str, Any], items: Sequence[T], size: int) -> tuple[
 async def read_backlog(request: Request, queue: str) -> Backlog:
     """Return a queue's backlog from the scan that all pages share. With many lanes, it may be old or incomplete."""
     scans: Scans = request.state.scans
-    inspector = get_app(request).ainspector()
-    return await scans.latest(("backlog", queue), lambda: inspector.scan_backlog(queue))
+    return await scans.latest(("backlog", queue), lambda: get_clients(request).merged_queue(queue).scan_backlog())
 
 
 async def read_each(

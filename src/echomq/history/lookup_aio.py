@@ -2,7 +2,6 @@
 
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
-from typing import Protocol
 
 from echomq.errors import InvalidOptionError
 from echomq.history.record import (
@@ -16,15 +15,9 @@ from echomq.protocol import Finished
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.results.records import HistoryBatches
-from echomq.protocol.shards import ShardLayout
 from echomq.queues.jobs_aio import AsyncJobs
 from echomq.transactions.aio import find_or_send
 from echomq.transactions.deferred import Outbox
-
-
-class _Inspector(Protocol):
-    async def queues(self) -> list[str]: ...
-    async def layout(self, queue: str) -> ShardLayout: ...
 
 
 class AsyncHistory:
@@ -37,12 +30,14 @@ class AsyncHistory:
     def __init__(
         self,
         get_jobs: Callable[[str], AsyncJobs],
-        inspector: _Inspector,
+        get_foreign_jobs: Callable[[str], Awaitable[AsyncJobs]],
+        list_queues: Callable[[], Awaitable[list[str]]],
         known_queues: Callable[[], Iterable[str]],
         get_outbox: Callable[[], Outbox | None] = lambda: None,
     ) -> None:
         self._get_jobs = get_jobs
-        self._inspector = inspector
+        self._get_foreign_jobs = get_foreign_jobs  # Needs no settings, so the queue may be another application's.
+        self._list_queues = list_queues
         self._known_queues = known_queues
         self._get_outbox = get_outbox
 
@@ -70,13 +65,7 @@ class AsyncHistory:
         first = sorted(self._known_queues()) if queues is None else queues
         record = await find_job(job_id, [self._get_jobs(queue) for queue in first])
         if record is None and queues is None:
-            names = await self._inspector.queues()
-            # These may belong to other applications, so this one need not know their shard counts.
-            others = [
-                self._get_jobs(name).with_layout(await self._inspector.layout(name))
-                for name in names
-                if name not in first
-            ]
+            others = [await self._get_foreign_jobs(name) for name in await self._list_queues() if name not in first]
             record = await find_job(job_id, others)
         return record
 

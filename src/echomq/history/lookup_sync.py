@@ -3,7 +3,6 @@
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import Protocol
 
 from echomq.errors import InvalidOptionError
 from echomq.history.record import (
@@ -17,15 +16,9 @@ from echomq.protocol import Finished
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.results.records import HistoryBatches
-from echomq.protocol.shards import ShardLayout
 from echomq.queues.jobs_sync import Jobs
 from echomq.transactions.deferred import Outbox
 from echomq.transactions.sync import find_or_send
-
-
-class _Inspector(Protocol):
-    def queues(self) -> list[str]: ...
-    def layout(self, queue: str) -> ShardLayout: ...
 
 
 class History:
@@ -38,12 +31,14 @@ class History:
     def __init__(
         self,
         get_jobs: Callable[[str], Jobs],
-        inspector: _Inspector,
+        get_foreign_jobs: Callable[[str], Jobs],
+        list_queues: Callable[[], list[str]],
         known_queues: Callable[[], Iterable[str]],
         get_outbox: Callable[[], Outbox | None] = lambda: None,
     ) -> None:
         self._get_jobs = get_jobs
-        self._inspector = inspector
+        self._get_foreign_jobs = get_foreign_jobs  # Needs no settings, so the queue may be another application's.
+        self._list_queues = list_queues
         self._known_queues = known_queues
         self._get_outbox = get_outbox
 
@@ -71,11 +66,7 @@ class History:
         first = sorted(self._known_queues()) if queues is None else queues
         record = find_job(job_id, [self._get_jobs(queue) for queue in first])
         if record is None and queues is None:
-            names = self._inspector.queues()
-            # These may belong to other applications, so this one need not know their shard counts.
-            others = [
-                self._get_jobs(name).with_layout(self._inspector.layout(name)) for name in names if name not in first
-            ]
+            others = [self._get_foreign_jobs(name) for name in self._list_queues() if name not in first]
             record = find_job(job_id, others)
         return record
 

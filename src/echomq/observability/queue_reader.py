@@ -19,14 +19,14 @@ from echomq._utils.loop_thread import LoopThread
 from echomq.admin.inspection.health import HealthFinding
 from echomq.admin.inspection.queues import Backlog, QueueInfo, add_scheduled
 from echomq.admin.workers.activity import WorkerInfo
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.errors import DisconnectedError, EchoMQError
 from echomq.protocol.retention.records import QueueMemory
 from echomq.protocol.search.records import ScheduledCounts
 
 T = TypeVar("T")
 
-_RESPONSE_TIMEOUT_S: Final = 5.0  # Otherwise, finding a queue's shards can take three connection timeouts.
+_RESPONSE_TIMEOUT_S: Final = 5.0  # Otherwise, a queue's first request can take three connection timeouts.
 _WORKERS_TIMEOUT_S: Final = 1.0
 _LANES_PER_INTERVAL: Final = 10_000  # A queue with more is read less often, which caps the load that it causes.
 _SCHEDULED_PER_INTERVAL: Final = 100  # Telling delayed jobs from retrying ones takes two commands for each.
@@ -165,24 +165,25 @@ class _Poller:
     async def _read_queue(
         self, name: str, counts: _CostlyValue[ScheduledCounts], usage: _CostlyValue[QueueMemory]
     ) -> QueueReading:
-        inspector = self._app.ainspector()
+        clients = state_of(self._app).backend.aio
+        inspector, merged = clients.inspector(), clients.merged_queue(name)
         try:  # This comes first, so that a queue on a failed node does not take a turn to scan.
             async with self._reads, asyncio.timeout(_RESPONSE_TIMEOUT_S):
-                totals = await inspector.queue_totals(name)
+                totals = await merged.totals()
         except TimeoutError as error:
             raise DisconnectedError(str(error) or f"no reply within {_RESPONSE_TIMEOUT_S:g}s") from error
         async with self._scans if totals.lanes or totals.scheduled else self._reads:
             scheduled = ScheduledCounts()
             if intervals := min(totals.scheduled / _SCHEDULED_PER_INTERVAL, _INTERVALS_PER_MEASUREMENT):
-                scheduled = await counts.get(partial(inspector.count_scheduled, name), self._interval_s * intervals)
+                scheduled = await counts.get(merged.count_scheduled, self._interval_s * intervals)
             else:
                 counts.clear()
             info, backlog = add_scheduled(totals, scheduled), await inspector.backlog(name)
-            memory = await usage.get(partial(inspector.memory, name), self._interval_s * _INTERVALS_PER_MEASUREMENT)
+            memory = await usage.get(merged.memory, self._interval_s * _INTERVALS_PER_MEASUREMENT)
         if self._workers.task is not None:  # The registry may be on a failed node.
             await asyncio.wait([self._workers.task], timeout=_WORKERS_TIMEOUT_S)
         async with self._reads:
-            findings = await inspector.assess(info, backlog, None if self._workers.task else self._workers.value)
+            findings = await clients.assess(info, backlog, None if self._workers.task else self._workers.value)
         return QueueReading(info, backlog, findings, memory)
 
 

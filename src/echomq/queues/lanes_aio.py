@@ -1,6 +1,6 @@
 """The client for lanes. The base protocol calls a lane a group, hence transition names such as `gpause`."""
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from typing import Unpack
 
 from echomq.audit.aio import audited
@@ -11,9 +11,9 @@ from echomq.limits.reports import LaneLimitInfo
 from echomq.protocol import AlreadyInLane, Claimed, Empty, Gone, NotInLane, Paused
 from echomq.protocol.claim.calls import gbclaim, gclaim, gwclaim
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import LaneName, QueueKeys, lane_name
-from echomq.protocol.lanes.calls import depth, get_lane, gpause, greassign, gresume, gweight, lanes, waiting
-from echomq.protocol.lanes.records import LaneInfo, LanePage, LaneUpdated, Reassigned
+from echomq.protocol.keys import LaneName, lane_name
+from echomq.protocol.lanes.calls import depth, get_lane, gpause, greassign, gresume, gweight, lanes
+from echomq.protocol.lanes.records import LaneInfo, LaneUpdated, Reassigned
 from echomq.protocol.limits.calls import pause_for
 from echomq.protocol.limits.records import PausedUntil
 from echomq.protocol.maintenance.calls import greap_group
@@ -21,7 +21,6 @@ from echomq.protocol.results.calls import get_result
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import check_limit
 from echomq.queues.purge_aio import purge_lane
-from echomq.queues.reconcile_aio import AsyncLaneIndexer
 from echomq.sharding.router_aio import AsyncQueueBase
 
 
@@ -61,11 +60,7 @@ class AsyncLanes(AsyncQueueBase):
 
     async def get_limits(self, lane: LaneName) -> LaneLimitInfo:
         """Return the limits that apply to a lane: its own, or else the queue's defaults."""
-        return (await self.get_limits_many([lane]))[lane_name(lane)]
-
-    async def get_limits_many(self, lanes: Sequence[LaneName]) -> dict[str, LaneLimitInfo]:
-        """Like `get_limits`, for several lanes. The keys are their names as strings. Internal."""
-        return await AsyncLimitStore(self._runner, await self._layout()).read_lanes(lanes)
+        return (await AsyncLimitStore(self._runner, await self._layout()).read_lanes([lane]))[lane_name(lane)]
 
     @audited("pause_lane")
     async def pause(self, lane: LaneName) -> LaneUpdated:
@@ -156,53 +151,24 @@ class AsyncLanes(AsyncQueueBase):
         """Return the number of pending jobs in the lane."""
         return await self._run_for_lane(lane, lambda keys: depth(keys, lane))
 
-    async def waiting(self) -> int:
-        """Return the total number of pending jobs in all lanes. Internal.
-
-        Reads 1,000 lanes per call, so the total is not a snapshot.
-        """
-        count, shards = 0, (await self._layout()).shards
-        await AsyncLaneIndexer(self._runner, shards).finish()
-        cursors: dict[QueueKeys, bytes | None] = dict.fromkeys(shards)
-        while cursors:
-            pages = await self._run_on([*cursors], lambda keys: waiting(keys, after=cursors[keys]))
-            count += sum(page.count for page in pages)
-            for keys, page in zip([*cursors], pages, strict=True):
-                cursors[keys] = page.after
-                if page.after is None:
-                    del cursors[keys]
-        return count
-
     async def get(self, lane: LaneName) -> LaneInfo:
         """Return a lane's job counts and settings. An unknown lane has no jobs and the default settings."""
         return await self._run_for_lane(lane, lambda keys: get_lane(keys, lane))
 
-    async def list(self, *, cursor: str | None = None, limit: int = 100) -> LanePage:
-        """Return a page of lanes: first those with jobs, by name, then those that only have settings. Internal.
-
-        A sharded queue is listed one shard after another.
-
-        Args:
-            cursor: The cursor of the previous page. Continue until it is None, even if a page is empty.
-            limit: The page size, from 1 to 1000.
-        """
-        check_limit(limit)
-        layout = await self._layout()
-        keys, inner = layout.open_cursor(cursor)
-        page = await self._runner.run(lanes(keys, cursor=inner, limit=limit))
-        return LanePage(page.lanes, layout.next_cursor(keys, page.cursor))
-
     async def list_all(self, *, limit: int = MAX_BATCH_SIZE) -> AsyncIterator[LaneInfo]:
         """Iterate over all lanes, reading `limit` (1 to 1000) per call.
+
+        Within each shard, those with jobs come first, by name, and then those that only have settings.
 
         This is not a snapshot. A lane created by another client implementation may be skipped or repeated if it is
         served during the iteration.
         """
-        cursor: str | None = None
-        while True:
-            page = await self.list(cursor=cursor, limit=limit)
-            for info in page.lanes:
-                yield info
-            if page.cursor is None:
-                return
-            cursor = page.cursor
+        check_limit(limit)
+        for keys in reversed((await self._layout()).shards):
+            cursor: str | None = None
+            while True:
+                page = await self._runner.run(lanes(keys, cursor=cursor, limit=limit))
+                for info in page.lanes:
+                    yield info
+                if (cursor := page.cursor) is None:
+                    break

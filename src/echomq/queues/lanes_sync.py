@@ -1,7 +1,7 @@
 # Generated from lanes_aio.py by tools/generate_sync.py. Do not edit.
 """The client for lanes. The base protocol calls a lane a group, hence transition names such as `gpause`."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Unpack
 
 from echomq.audit.sync import audited
@@ -12,9 +12,9 @@ from echomq.limits.sync import SyncLimitStore
 from echomq.protocol import AlreadyInLane, Claimed, Empty, Gone, NotInLane, Paused
 from echomq.protocol.claim.calls import gbclaim, gclaim, gwclaim
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import LaneName, QueueKeys, lane_name
-from echomq.protocol.lanes.calls import depth, get_lane, gpause, greassign, gresume, gweight, lanes, waiting
-from echomq.protocol.lanes.records import LaneInfo, LanePage, LaneUpdated, Reassigned
+from echomq.protocol.keys import LaneName, lane_name
+from echomq.protocol.lanes.calls import depth, get_lane, gpause, greassign, gresume, gweight, lanes
+from echomq.protocol.lanes.records import LaneInfo, LaneUpdated, Reassigned
 from echomq.protocol.limits.calls import pause_for
 from echomq.protocol.limits.records import PausedUntil
 from echomq.protocol.maintenance.calls import greap_group
@@ -22,7 +22,6 @@ from echomq.protocol.results.calls import get_result
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import check_limit
 from echomq.queues.purge_sync import purge_lane
-from echomq.queues.reconcile_sync import SyncLaneIndexer
 from echomq.sharding.router_sync import SyncQueueBase
 
 
@@ -62,11 +61,7 @@ class Lanes(SyncQueueBase):
 
     def get_limits(self, lane: LaneName) -> LaneLimitInfo:
         """Return the limits that apply to a lane: its own, or else the queue's defaults."""
-        return (self.get_limits_many([lane]))[lane_name(lane)]
-
-    def get_limits_many(self, lanes: Sequence[LaneName]) -> dict[str, LaneLimitInfo]:
-        """Like `get_limits`, for several lanes. The keys are their names as strings. Internal."""
-        return SyncLimitStore(self._runner, self._layout()).read_lanes(lanes)
+        return (SyncLimitStore(self._runner, self._layout()).read_lanes([lane]))[lane_name(lane)]
 
     @audited("pause_lane")
     def pause(self, lane: LaneName) -> LaneUpdated:
@@ -155,52 +150,23 @@ class Lanes(SyncQueueBase):
         """Return the number of pending jobs in the lane."""
         return self._run_for_lane(lane, lambda keys: depth(keys, lane))
 
-    def waiting(self) -> int:
-        """Return the total number of pending jobs in all lanes. Internal.
-
-        Reads 1,000 lanes per call, so the total is not a snapshot.
-        """
-        count, shards = 0, (self._layout()).shards
-        SyncLaneIndexer(self._runner, shards).finish()
-        cursors: dict[QueueKeys, bytes | None] = dict.fromkeys(shards)
-        while cursors:
-            pages = self._run_on([*cursors], lambda keys: waiting(keys, after=cursors[keys]))
-            count += sum(page.count for page in pages)
-            for keys, page in zip([*cursors], pages, strict=True):
-                cursors[keys] = page.after
-                if page.after is None:
-                    del cursors[keys]
-        return count
-
     def get(self, lane: LaneName) -> LaneInfo:
         """Return a lane's job counts and settings. An unknown lane has no jobs and the default settings."""
         return self._run_for_lane(lane, lambda keys: get_lane(keys, lane))
 
-    def list(self, *, cursor: str | None = None, limit: int = 100) -> LanePage:
-        """Return a page of lanes: first those with jobs, by name, then those that only have settings. Internal.
-
-        A sharded queue is listed one shard after another.
-
-        Args:
-            cursor: The cursor of the previous page. Continue until it is None, even if a page is empty.
-            limit: The page size, from 1 to 1000.
-        """
-        check_limit(limit)
-        layout = self._layout()
-        keys, inner = layout.open_cursor(cursor)
-        page = self._runner.run(lanes(keys, cursor=inner, limit=limit))
-        return LanePage(page.lanes, layout.next_cursor(keys, page.cursor))
-
     def list_all(self, *, limit: int = MAX_BATCH_SIZE) -> Iterator[LaneInfo]:
         """Iterate over all lanes, reading `limit` (1 to 1000) per call.
+
+        Within each shard, those with jobs come first, by name, and then those that only have settings.
 
         This is not a snapshot. A lane created by another client implementation may be skipped or repeated if it is
         served during the iteration.
         """
-        cursor: str | None = None
-        while True:
-            page = self.list(cursor=cursor, limit=limit)
-            yield from page.lanes
-            if page.cursor is None:
-                return
-            cursor = page.cursor
+        check_limit(limit)
+        for keys in reversed((self._layout()).shards):
+            cursor: str | None = None
+            while True:
+                page = self._runner.run(lanes(keys, cursor=cursor, limit=limit))
+                yield from page.lanes
+                if (cursor := page.cursor) is None:
+                    break

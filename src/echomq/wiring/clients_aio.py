@@ -1,7 +1,7 @@
 """Create the clients of an application, and run the requests of job handles."""
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Final, Protocol, TypeVar
@@ -9,12 +9,17 @@ from typing import Any, Final, Protocol, TypeVar
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import task_mismatch_error
 from echomq._utils.interrupts import shield
-from echomq.admin.bulk.aio import AsyncBulk
-from echomq.admin.inspection.inspector_aio import AsyncInspector
+from echomq.admin.bulk.aio import AsyncBulk, AsyncBulkRunner
+from echomq.admin.inspection.health import HealthFinding
+from echomq.admin.inspection.inspector_aio import AsyncInspector, assess_queue
+from echomq.admin.inspection.merged_aio import AsyncMergedQueue
+from echomq.admin.inspection.queues import Backlog, QueueInfo
 from echomq.admin.inspection.status_aio import AsyncStatusReader
 from echomq.admin.shared_state_aio import AsyncSharedState
+from echomq.admin.workers.activity import WorkerInfo
+from echomq.admin.workers.activity_aio import AsyncActivityReader, read_marks, read_namespaces
 from echomq.admin.workers.control_aio import AsyncWorkers
-from echomq.audit.aio import AsyncAuditLog
+from echomq.audit.aio import AsyncAuditLog, record_action
 from echomq.audit.entries import Actor, acting_as, within_action
 from echomq.engine.producer.aio import AsyncProducer
 from echomq.engine.session.encryption import decrypt_verdict
@@ -48,7 +53,6 @@ from echomq.protocol.notices.records import DiscardReason
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.schedules.records import NewSchedule, ScheduleGone, ScheduleRegistered
-from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import check_size
 from echomq.protocol.steps.calls import SignalResult, check_signal
 from echomq.queues.enqueue_aio import AsyncEnqueuer
@@ -107,6 +111,11 @@ class AsyncClients:
             publish_enqueued=partial(publish_enqueued, runner) if settings.publishes_events else None,
         )
         self.audit_log = AsyncAuditLog(runner, namespace, sessions.keyring)
+        self.record_action = partial(record_action, runner, namespace)
+        self.marks = partial(read_marks, runner, namespace)
+        self.namespaces = partial(read_namespaces, runner)
+        self.merged_queue = partial(AsyncMergedQueue, runner, directory, self._read_servers)
+        self._list_queues = AsyncActivityReader(runner, sessions.anow_ms, namespace=namespace).queues
         self.shared = AsyncSharedState(runner, namespace)
         self.lanes = partial(AsyncLanes, runner=runner, namespace=namespace, directory=directory)
         self.workflows = cache(partial(AsyncWorkflows, runner=runner, namespace=namespace, directory=directory))
@@ -159,7 +168,7 @@ class AsyncClients:
             settings.middleware,
             settings.registry,
             references=self.references,
-            list_queues=self.inspector().queues,
+            list_queues=self._list_queues,
             wait=self._wait_for_workflow,
             send_deferred=partial(self._send_deferred, lambda sync: sync.graphs.send),
             deferred=backend.deferred_workflows,
@@ -188,24 +197,39 @@ class AsyncClients:
         """Return a client for inspecting queues, workers and jobs."""
         return AsyncInspector(
             self.runner,
-            get_jobs=self.jobs,
+            get_queue=self.merged_queue,
+            get_jobs=self._stored_jobs,
+            get_workflows=self._stored_workflows,
+            history=self.history(uses_outbox=False),
             known_queues=lambda: self._settings.registry.used_queues,
             now_ms=self._sessions.anow_ms,
             status_reader=self._status_reader,
-            read_servers=self._read_servers,
             namespace=self._sessions.namespace,
-            directory=self.directory,
         )
 
-    async def _read_servers(self, layout: ShardLayout) -> list[ServerMemory]:
+    async def assess(
+        self, info: QueueInfo, backlog: Backlog, workers: Sequence[WorkerInfo] | None
+    ) -> list[HealthFinding]:
+        """Like `Inspector.health`, for a caller that has read these already."""
+        return await assess_queue(self.inspector(), self.merged_queue(info.name), self.marks, info, backlog, workers)
+
+    async def _stored_jobs(self, queue: str) -> AsyncJobs:
+        """Return a client that follows the server's shard count, since the queue may be another application's."""
+        return self.jobs(queue).with_layout(await self.directory.load_stored(queue))
+
+    async def _stored_workflows(self, queue: str) -> AsyncWorkflows:
+        client = AsyncWorkflows(queue, self.runner, namespace=self._sessions.namespace)
+        return client.with_layout(await self.directory.load_stored(queue))
+
+    async def _read_servers(self, shards: Sequence[QueueKeys]) -> list[ServerMemory]:
         session = self._sessions.current
-        nodes = () if session.is_simulated else {await session.aio.node_for(keys.base) for keys in layout.shards}
+        nodes = () if session.is_simulated else {await session.aio.node_for(keys.base) for keys in shards}
         return [await AsyncRetention(session.aio, self._sessions.namespace).read_server(node) for node in nodes]
 
-    def history(self) -> AsyncHistory:
+    def history(self, *, uses_outbox: bool = True) -> AsyncHistory:
         """Return a client for finding jobs and listing finished ones."""
-        registry = self._settings.registry
-        return AsyncHistory(self.jobs, self.inspector(), lambda: registry.used_queues, self._backend.get_outbox)
+        registry, get_outbox = self._settings.registry, self._backend.get_outbox if uses_outbox else lambda: None
+        return AsyncHistory(self.jobs, self._stored_jobs, self._list_queues, lambda: registry.used_queues, get_outbox)
 
     def workers(self) -> AsyncWorkers:
         """Return a client for controlling workers."""
@@ -213,9 +237,14 @@ class AsyncClients:
 
     def bulk(self) -> AsyncBulk:
         """Return a client for changing many jobs."""
-        return AsyncBulk(
+        return AsyncBulk(self.bulk_runner())
+
+    def bulk_runner(self) -> AsyncBulkRunner:
+        """Return what carries out the requests of that client, the CLI and the dashboard."""
+        return AsyncBulkRunner(
             self.runner,
-            self._jobs,
+            self.directory,
+            self._stored_jobs,
             self.inspector(),
             self.history(),
             references=self.references,
@@ -264,7 +293,7 @@ class AsyncClients:
         """Return a handle for another queue that has the job. One that was made from an id only assumes its queue."""
         if handle.is_new:
             return None
-        queues = [self.jobs(name) for name in await self.inspector().queues() if name != handle.queue]
+        queues = [self.jobs(name) for name in await self._list_queues() if name != handle.queue]
         shards = [
             QueueKeys(jobs.queue, self._sessions.namespace, index)
             for jobs in queues

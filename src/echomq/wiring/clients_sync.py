@@ -2,7 +2,7 @@
 """Create the clients of an application, and run the requests of job handles."""
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Final, Protocol, TypeVar
@@ -10,13 +10,18 @@ from typing import Any, Final, Protocol, TypeVar
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import task_mismatch_error
 from echomq._utils.interrupts import shield
-from echomq.admin.bulk.sync import Bulk
-from echomq.admin.inspection.inspector_sync import Inspector
+from echomq.admin.bulk.sync import Bulk, SyncBulkRunner
+from echomq.admin.inspection.health import HealthFinding
+from echomq.admin.inspection.inspector_sync import Inspector, assess_queue
+from echomq.admin.inspection.merged_sync import SyncMergedQueue
+from echomq.admin.inspection.queues import Backlog, QueueInfo
 from echomq.admin.inspection.status_sync import SyncStatusReader
 from echomq.admin.shared_state_sync import SharedState
+from echomq.admin.workers.activity import WorkerInfo
+from echomq.admin.workers.activity_sync import SyncActivityReader, read_marks, read_namespaces
 from echomq.admin.workers.control_sync import Workers
 from echomq.audit.entries import Actor, acting_as, within_action
-from echomq.audit.sync import AuditLog
+from echomq.audit.sync import AuditLog, record_action
 from echomq.engine.producer.sync import SyncProducer
 from echomq.engine.session.encryption import decrypt_verdict
 from echomq.engine.session.results.common import TerminalState
@@ -49,7 +54,6 @@ from echomq.protocol.notices.records import DiscardReason
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.schedules.records import NewSchedule, ScheduleGone, ScheduleRegistered
-from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import check_size
 from echomq.protocol.steps.calls import SignalResult, check_signal
 from echomq.queues.enqueue_sync import SyncEnqueuer
@@ -108,6 +112,11 @@ class SyncClients:
             publish_enqueued=partial(publish_enqueued, runner) if settings.publishes_events else None,
         )
         self.audit_log = AuditLog(runner, namespace, sessions.keyring)
+        self.record_action = partial(record_action, runner, namespace)
+        self.marks = partial(read_marks, runner, namespace)
+        self.namespaces = partial(read_namespaces, runner)
+        self.merged_queue = partial(SyncMergedQueue, runner, directory, self._read_servers)
+        self._list_queues = SyncActivityReader(runner, sessions.now_ms, namespace=namespace).queues
         self.shared = SharedState(runner, namespace)
         self.lanes = partial(Lanes, runner=runner, namespace=namespace, directory=directory)
         self.workflows = cache(partial(Workflows, runner=runner, namespace=namespace, directory=directory))
@@ -160,7 +169,7 @@ class SyncClients:
             settings.middleware,
             settings.registry,
             references=self.references,
-            list_queues=self.inspector().queues,
+            list_queues=self._list_queues,
             wait=self._wait_for_workflow,
             send_deferred=partial(self._send_deferred, lambda sync: sync.graphs.send),
             deferred=backend.deferred_workflows,
@@ -189,24 +198,37 @@ class SyncClients:
         """Return a client for inspecting queues, workers and jobs."""
         return Inspector(
             self.runner,
-            get_jobs=self.jobs,
+            get_queue=self.merged_queue,
+            get_jobs=self._stored_jobs,
+            get_workflows=self._stored_workflows,
+            history=self.history(uses_outbox=False),
             known_queues=lambda: self._settings.registry.used_queues,
             now_ms=self._sessions.now_ms,
             status_reader=self._status_reader,
-            read_servers=self._read_servers,
             namespace=self._sessions.namespace,
-            directory=self.directory,
         )
 
-    def _read_servers(self, layout: ShardLayout) -> list[ServerMemory]:
+    def assess(self, info: QueueInfo, backlog: Backlog, workers: Sequence[WorkerInfo] | None) -> list[HealthFinding]:
+        """Like `Inspector.health`, for a caller that has read these already."""
+        return assess_queue(self.inspector(), self.merged_queue(info.name), self.marks, info, backlog, workers)
+
+    def _stored_jobs(self, queue: str) -> Jobs:
+        """Return a client that follows the server's shard count, since the queue may be another application's."""
+        return self.jobs(queue).with_layout(self.directory.load_stored(queue))
+
+    def _stored_workflows(self, queue: str) -> Workflows:
+        client = Workflows(queue, self.runner, namespace=self._sessions.namespace)
+        return client.with_layout(self.directory.load_stored(queue))
+
+    def _read_servers(self, shards: Sequence[QueueKeys]) -> list[ServerMemory]:
         session = self._sessions.current
-        nodes = () if session.is_simulated else {session.sync.node_for(keys.base) for keys in layout.shards}
+        nodes = () if session.is_simulated else {session.sync.node_for(keys.base) for keys in shards}
         return [SyncRetention(session.sync, self._sessions.namespace).read_server(node) for node in nodes]
 
-    def history(self) -> History:
+    def history(self, *, uses_outbox: bool = True) -> History:
         """Return a client for finding jobs and listing finished ones."""
-        registry = self._settings.registry
-        return History(self.jobs, self.inspector(), lambda: registry.used_queues, self._backend.get_outbox)
+        registry, get_outbox = self._settings.registry, self._backend.get_outbox if uses_outbox else lambda: None
+        return History(self.jobs, self._stored_jobs, self._list_queues, lambda: registry.used_queues, get_outbox)
 
     def workers(self) -> Workers:
         """Return a client for controlling workers."""
@@ -214,9 +236,14 @@ class SyncClients:
 
     def bulk(self) -> Bulk:
         """Return a client for changing many jobs."""
-        return Bulk(
+        return Bulk(self.bulk_runner())
+
+    def bulk_runner(self) -> SyncBulkRunner:
+        """Return what carries out the requests of that client, the CLI and the dashboard."""
+        return SyncBulkRunner(
             self.runner,
-            self._jobs,
+            self.directory,
+            self._stored_jobs,
             self.inspector(),
             self.history(),
             references=self.references,
@@ -263,7 +290,7 @@ class SyncClients:
         """Return a handle for another queue that has the job. One that was made from an id only assumes its queue."""
         if handle.is_new:
             return None
-        queues = [self.jobs(name) for name in self.inspector().queues() if name != handle.queue]
+        queues = [self.jobs(name) for name in self._list_queues() if name != handle.queue]
         shards = [
             QueueKeys(jobs.queue, self._sessions.namespace, index)
             for jobs in queues

@@ -10,6 +10,7 @@ from celery.exceptions import ChordError, TaskRevokedError
 
 from echomq import JobId
 from echomq.admin.workers.activity import WorkerInfo
+from echomq.admin.workers.control_sync import find_workers
 from echomq.app import state_of
 from echomq.contrib.celery.revocation import EXPORTED
 from echomq.protocol.notices.records import Subscription
@@ -50,7 +51,7 @@ def test_revocation_outlasts_the_absence_of_workers(project: CeleryProject) -> N
 
 def test_worker_is_controlled_by_its_node_name(project: CeleryProject) -> None:
     workers = project.mq.workers()
-    (worker,) = workers.find(NODE)
+    (worker,) = find_workers(NODE, project.mq.inspector().workers)
     held = [signature(project, "hold") for _ in range(worker.concurrency + 1)]
     workers.set_concurrency(NODE, len(held), timeout=WAIT_TIMEOUT_S)
     for task in held:

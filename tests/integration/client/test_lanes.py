@@ -24,6 +24,7 @@ from echomq.protocol import (
     Taken,
     UniqueKey,
 )
+from echomq.protocol.lanes.calls import lanes as list_lanes
 from echomq.protocol.lanes.records import LaneInfo, LaneUpdated, Reassigned
 from echomq.protocol.queries.records import StoredJob
 from echomq.queues.jobs_sync import Jobs
@@ -250,8 +251,9 @@ async def test_async_listing_spans_pages(server: RealServer, app: EchoMQ) -> Non
             (1, True, None),
             (1, False, 3),
         ]
-        assert (await lanes.waiting(), app.lanes("mail").waiting()) == (2500, 2500)
-        page = await lanes.list(limit=10)
+        assert (await app.ainspector().backlog("mail")).pending_in_lanes == 2500
+        assert app.inspector().backlog("mail").pending_in_lanes == 2500
+        page = await state_of(app).session.aio.run(list_lanes(lanes.keys, limit=10))
         assert (len(page.lanes), page.cursor is None) == (10, False)
         async for info in lanes.list_all():
             assert info.lane == "t0000"
@@ -280,9 +282,10 @@ def test_page_size_may_change_between_pages(app: EchoMQ) -> None:
     lanes, names = app.lanes("mail"), [f"t{n:04}" for n in range(3000)]
     with state_of(app).session.create_sync_connector() as client:
         client.command("SADD", app.jobs("mail").keys.paused, *names)
-    pages = [lanes.list()]
+    run = state_of(app).session.sync.run
+    pages = [run(list_lanes(lanes.keys, limit=100))]
     while pages[-1].cursor is not None:
-        pages.append(lanes.list(cursor=pages[-1].cursor, limit=50 if len(pages) % 2 else 100))
+        pages.append(run(list_lanes(lanes.keys, cursor=pages[-1].cursor, limit=50 if len(pages) % 2 else 100)))
     assert sorted(info.lane for page in pages for info in page.lanes) == names
 
 
@@ -357,7 +360,7 @@ def test_invalid_numbers_are_rejected_before_sending() -> None:
         lambda: lanes.set_limits("acme", concurrency=0),
         lambda: lanes.claim(lease_ms=0),
         lambda: lanes.claim_lane(lease_ms=1000, size=1001),
-        lambda: lanes.list(limit=1001),
+        lambda: list(lanes.list_all(limit=1001)),
         lambda: list(lanes.list_all(limit=0)),
         lambda: mail.set_limits(concurrency=0),
         lambda: mail.consumer.take(lease_ms=1000, size=0),

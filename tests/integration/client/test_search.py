@@ -54,9 +54,7 @@ async def test_jobs_of_every_shard_are_found_before_and_after_they_run(url: str)
         async with running_worker(Worker(app, "orders", options=fast_options())):
             await wait_for_counts(app.ajobs("orders"), completed=9, scheduled=3)
         await check_searches()
-        assert (
-            (await inspector.count_scheduled("orders")).retrying == await inspector.count("tag:all state:retrying") == 3
-        )
+        assert (await inspector.queue_info("orders")).retrying == await inspector.count("tag:all state:retrying") == 3
         *_, summary = [summary async for summary in inspector.scan_errors()]
         assert [(group.state, group.message, group.count) for group in summary.groups] == [
             ("retrying", "order … is stuck", 3)

@@ -170,7 +170,7 @@ async def test_producer_restores_a_lost_count(
     await enqueue(producer, shard)
     with pytest.raises(ShardCountError):
         open_app(1).jobs(queue).check_shards()
-    assert open_app(SHARDS).lanes(queue).waiting() == 1
+    assert sum(lane.depth for lane in open_app(SHARDS).lanes(queue).list_all()) == 1
 
 
 @pytest.mark.parametrize(("stored", "declared"), [(SHARDS, 3), (SHARDS, 1), (1, SHARDS)])
@@ -185,7 +185,7 @@ async def test_rejected_client_does_not_replace_a_lost_count(
     await rejected.aclose()
     with rejected, pytest.raises(ShardCountError):
         await enqueue(rejected, 0)
-    assert open_app(stored).lanes(queue).waiting() == 0
+    assert sum(lane.depth for lane in open_app(stored).lanes(queue).list_all()) == 0
 
 
 async def test_producer_is_rejected_while_the_queue_has_another_count(
@@ -383,7 +383,7 @@ def test_lanes_of_all_shards_are_listed(app: EchoMQ, jobs: Jobs, queue: str) -> 
     jobs.enqueue_many([NewJob(jobs.mint(), b"x", lane=n % 30) for n in range(60)])
     lanes = app.lanes(queue)
     assert sorted((int(info.lane), info.depth) for info in lanes.list_all(limit=2)) == [(n, 2) for n in range(30)]
-    assert (lanes.waiting(), app.inspector().queue_info(queue).lanes) == (60, 30)
+    assert (app.inspector().backlog(queue).pending_in_lanes, app.inspector().queue_info(queue).lanes) == (60, 30)
 
 
 def test_job_is_reassigned_only_within_its_shard(app: EchoMQ, jobs: Jobs, queue: str) -> None:

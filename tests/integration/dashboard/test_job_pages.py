@@ -12,8 +12,8 @@ import httpx
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, Every, JobId, Retry, Worker
+from echomq.admin.bulk.aio import AsyncBulkRunner
 from echomq.app import state_of
-from echomq.client import AsyncBulk
 from echomq.dashboard import REDACTED, Dashboard
 from echomq.dashboard.bulk import BulkRun, BulkRuns
 from echomq.protocol import NewSchedule, StoredState, Taken, UniqueKey
@@ -123,13 +123,13 @@ async def client(app: EchoMQ) -> AsyncIterator[httpx.AsyncClient]:
 @pytest.fixture
 def batches(monkeypatch: pytest.MonkeyPatch) -> asyncio.Semaphore:
     """Lets a bulk deletion process its first batch, and one more for each release."""
-    allowed, change = asyncio.Semaphore(1), AsyncBulk._change
+    allowed, change = asyncio.Semaphore(1), AsyncBulkRunner._change
 
     async def wait_and_change(*arguments: Any) -> list[str | None]:
         await allowed.acquire()
         return await change(*arguments)
 
-    monkeypatch.setattr(AsyncBulk, "_change", wait_and_change)
+    monkeypatch.setattr(AsyncBulkRunner, "_change", wait_and_change)
     return allowed
 
 

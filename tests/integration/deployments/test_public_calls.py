@@ -17,14 +17,12 @@ QUEUE = "mail"
 BASE = QueueKeys(QUEUE, "tour").base
 # These never contact the server, or are covered by `async with app`.
 NOT_CALLED = {
-    "assess",
     *("add_middleware", "cron", "discover", "every", "lifespan", "register_type", "task_by_name"),
     *("audit_log", "workers"),
     *("history", "inspector", "jobs", "lanes", "schedules", "shared", "open", "close", "aclose"),
     *("decode", "handle", "message", "options", "upgrade", "shard", "with_layout"),
     *("workflows", "workflow_handle", "node"),
     *("limits", "bulk"),
-    *("apply", "preview"),  # Every bulk action runs the code of these.
     *("send", "send_many", "try_mint"),  # Every enqueue method calls one of these.
 }
 

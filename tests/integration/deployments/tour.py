@@ -64,7 +64,7 @@ class _Recorded:
 
         async def call(*args: Any, **kwargs: Any) -> Any:
             await asyncio.to_thread(self._tour.before_call)
-            if name in ("events", "list_all", "output", "scan", "scan_backlog", "scan_errors", "scan_workflow"):
+            if name in ("events", "list_all", "output", "scan", "scan_errors"):
                 result = await _collect(method(*args, **kwargs))
             elif self._tour.is_sync:
                 result = await asyncio.to_thread(method, *args, **kwargs)
@@ -192,8 +192,6 @@ class Tour:
         await inspector.jobs(f"queue:{queue} state:pending")
         await inspector.scan("external_id:order-7")
         await inspector.count("tag:order:7")
-        await inspector.count_scheduled(queue)
-        await inspector.queue_totals(queue)
         revivals: tuple[Callable[[], Any], ...] = (
             lambda: jobs.reprocess(soon),
             lambda: self.bulk.retry(f"queue:{queue} state:dead"),
@@ -226,14 +224,13 @@ class Tour:
         await jobs.free_memory("charts")
         await inspector.memory(queue)
         await inspector.health(queue)
-        await inspector.marks()
         await self.bulk.rerun([soon])
         await jobs.pause()
         assert await jobs.is_paused()
         assert (await inspector.queue_info(queue)).paused
         await jobs.resume()
         assert await inspector.queues() == [queue]
-        assert await inspector.namespaces() == ["tour"]
+        assert await state_of(self._app).backend.aio.namespaces() == ["tour"]
         assert not await jobs.register()
         assert await inspector.workers() == []
         assert sum(minute.completed for minute in await inspector.series()) == 0
@@ -258,18 +255,16 @@ class Tour:
             await self.jobs.enqueue(b"x", lane="blue")
         await lanes.pause_for("blue", duration_ms=HOUR_MS)
         assert (await lanes.get_limits("red")).concurrency == 5
-        await lanes.get_limits_many(["red", "blue"])
         await lanes.set_weight("red", 2)
         await lanes.claim(lease_ms=LEASE_MS)
         await lanes.claim_weighted(lease_ms=LEASE_MS)
         await lanes.claim_lane(lease_ms=LEASE_MS, size=1)
-        for call in (lanes.list, lanes.list_all, lanes.waiting):
-            await call()
-        for call in (self.inspector.lanes, self.inspector.backlog, self.inspector.scan_backlog):
+        await lanes.list_all()
+        for call in (self.inspector.lanes, self.inspector.backlog):
             await call(self._queue)
         await self.inspector.lane(self._queue, "red")
         assert (await self.inspector.why_lane(self._queue, "unused"))[-1].code == "lane_empty"
-        assert await self.inspector.miscounted_lanes(self._queue) == []
+        assert await state_of(self._app).backend.aio.merged_queue(self._queue).miscounted_lanes() == []
         for call in (lanes.get, lanes.depth, lanes.reap, lanes.purge):
             await call("red")
         await lanes.resume("blue")
@@ -346,7 +341,7 @@ class Tour:
         for call in (workflows.pump, workflows.sweep, workflows.list):
             await call()
         await workflows.nodes(workflow_id, [0, 1])
-        await self.inspector.scan_workflow(await self.inspector.workflow(workflow_id))
+        await self.inspector.workflow(workflow_id)
         for call in (workflows.get, workflows.cancel, workflows.retry, workflows.delete):
             assert await call(workflow_id)
         await self._obliterate()
@@ -374,7 +369,6 @@ class Tour:
             return -number
 
         await self._app.ajobs(SHARDED_QUEUE).check_shards()
-        await self.inspector.layout(SHARDED_QUEUE)
         handles = await _Recorded(self, negate).enqueue_many([(number,) for number in range(2 * SHARDS)])
         async with running_worker(Worker(self._app, queues=[SHARDED_QUEUE], options=fast_options())):
             for number, handle in enumerate(handles):

@@ -86,12 +86,12 @@ def test_loss_is_marked_once_even_if_a_new_worker_comes_first(app: EchoMQ, own_s
         return state_of(app).session.sync.run(check_continuity(None, seen_ms))
 
     first, second = check(0)[0], check(0)[0]
-    assert (check(first)[1], app.inspector().marks()) == (None, [])
+    assert (check(first)[1], state_of(app).backend.sync.marks()) == (None, [])
     own_server.execute("FLUSHALL")
     wait_until(lambda: SYSTEM_CLOCK.unix_ms() > second)
 
     assert [check(seen_ms)[1] for seen_ms in (0, first, second)] == [None, 0, 0]
-    assert len(app.inspector().marks()) == 1
+    assert len(state_of(app).backend.sync.marks()) == 1
     assert problems(app) == {"data_lost"}
 
 
@@ -104,7 +104,7 @@ def test_short_loss_is_noticed_although_a_surviving_call_comes_first(app: EchoMQ
     lost = check(kept)[0]
     own_server.kill()
     own_server.start()
-    wait_until(lambda: app.inspector().marks() == [] and SYSTEM_CLOCK.unix_ms() > lost)
+    wait_until(lambda: state_of(app).backend.sync.marks() == [] and SYSTEM_CLOCK.unix_ms() > lost)
 
     assert [check(seen_ms)[1] for seen_ms in (kept, lost)] == [None, kept]
 

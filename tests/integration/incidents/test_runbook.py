@@ -54,14 +54,14 @@ def test_bad_release(app: EchoMQ) -> None:
     for number, release in enumerate(["v41", "v42", "v41"], 1):
         with worker(app, release=release), worker(app, release=release):
             notify.enqueue(release).result(60)
-            wait_until(lambda: len(app.inspector().marks()) >= number)  # noqa: B023
+            wait_until(lambda: len(state_of(app).backend.sync.marks()) >= number)  # noqa: B023
 
     with worker(app, release="v41", concurrency=1):
         wait_until(lambda: app.inspector().workers())
         assert "goes back to" in drill("A bad release completed jobs wrongly")
         notify.enqueue("last").result(60)
     assert ran[3:] == ["v42", "last"]
-    assert [mark.release for mark in app.inspector().marks()] == ["v41", "v42", "v41"]
+    assert [mark.release for mark in state_of(app).backend.sync.marks()] == ["v41", "v42", "v41"]
 
 
 def test_job_that_kills_its_process(app: EchoMQ) -> None:

@@ -17,6 +17,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from echomq import EchoMQ, Worker
+from echomq.admin.inspection.merged_aio import AsyncMergedQueue
 from echomq.app import state_of
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.permissions import Role
@@ -194,10 +195,10 @@ def test_a_queue_with_many_lanes_is_read_less_often(app: EchoMQ) -> None:
 
 
 def test_many_delayed_jobs_are_not_read_at_every_scrape(app: EchoMQ) -> None:
-    inspector = type(app.ainspector())
+    read = AsyncMergedQueue.count_scheduled
     with (
         mock.patch.multiple(queue_reader, _SCHEDULED_PER_INTERVAL=1e-9, _INTERVALS_PER_MEASUREMENT=1e9),
-        mock.patch.object(inspector, "count_scheduled", autospec=True, side_effect=inspector.count_scheduled) as scan,
+        mock.patch.object(AsyncMergedQueue, "count_scheduled", autospec=True, side_effect=read) as scan,
         closing(QueueCollector(app, ["mail"], cache=0.001, timeout=WAIT_TIMEOUT_S)) as collector,
     ):
         for count in (1, 2):

@@ -77,7 +77,7 @@ async def test_every_kind_of_write_registers_its_queue(server: RealServer) -> No
 
         names = "foreign lane later limited one paused periodic sharded sync weighted"
         assert await app.ainspector().queues() == names.split()
-        assert (await other.ainspector().queues(), await other.ainspector().namespaces()) == ([], ["shop"])
+        assert (await other.ainspector().queues(), await state_of(other).backend.aio.namespaces()) == ([], ["shop"])
 
 
 async def test_queue_is_registered_once_per_interval(

@@ -9,6 +9,7 @@ from uuid import UUID
 import pytest
 
 from echomq import Context, EchoMQ, JobFailedError, JobId, JobState, ResultNotFoundError, Task, Worker
+from echomq.app import state_of
 from echomq.protocol import MoreToObliterate
 from echomq.protocol.keys import LaneName
 from tests.support.server_probe import ServerProbe
@@ -133,7 +134,7 @@ async def test_namespaces_do_not_see_each_other(server: RealServer, app: EchoMQ,
         assert record.queue == queue
         assert await staging.ainspector().queues() == [queue]
         assert [found for found in await app.ainspector().queues() if f"{queue}-" in found] == []
-        assert {name, f"{name}2"} <= set(await app.ainspector().namespaces())
+        assert {name, f"{name}2"} <= set(await state_of(app).backend.aio.namespaces())
 
 
 async def test_idle_worker_in_a_namespace_is_woken(server: RealServer, queue: str, probe: ServerProbe) -> None:

@@ -58,8 +58,7 @@ def use_sync_api(app: EchoMQ) -> list[LaneInfo]:
     batch = lanes.claim_lane(lease_ms=1000, size=10)
     if not isinstance(batch, Paused):
         print([job.token for job in batch])
-    page = lanes.list(cursor=None, limit=10)
     waiting: Page = app.jobs("mail").browse("pending", lane="acme", limit=10, newest_first=False, after=None)
     more: Page = app.jobs("mail").browse("pending", lane="acme", after=waiting.after)
     print(len(more.jobs))
-    return [*page.lanes, *lanes.list_all(), lanes.get("acme")]
+    return [*lanes.list_all(), lanes.get("acme")]

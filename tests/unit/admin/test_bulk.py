@@ -254,7 +254,7 @@ def test_repeating_an_interrupted_move_runs_each_job_once(
     memory: MemoryApp, app: EchoMQ, send: Task[[int], int], monkeypatch: pytest.MonkeyPatch, lost_reply: str
 ) -> None:
     send.enqueue(1)
-    runner = app.bulk()._runner
+    runner = state_of(app).backend.sync.runner
     run = runner.run_all
 
     def lose_reply(calls: list[Call[Any]]) -> Any:

@@ -6,6 +6,7 @@ import pytest
 
 from echomq import EchoMQ, JobState
 from echomq.admin.search.results import ErrorGrouper, ListedJob
+from echomq.app import state_of
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Taken
 from echomq.protocol.ids import JobId
@@ -84,7 +85,7 @@ def test_backlog_is_scanned_in_batches_and_ranked_across_them(memory: MemoryApp,
     for number in range(500):
         jobs.enqueue(b"x", lane=f"m{number}")
 
-    first, last = app.inspector().scan_backlog(QUEUE)
+    first, last = state_of(app).backend.sync.merged_queue(QUEUE).scan_backlog()
 
     assert (first.lanes_scanned, first.lanes_total, first.pending, first.is_complete) == (500, 502, 502, False)
     assert (last.lanes_scanned, last.pending, last.oldest_wait, last.is_complete) == (502, 504, 60, True)

@@ -94,8 +94,8 @@ def test_job_is_retrying_only_while_it_waits_because_of_a_failure(memory: Memory
     for _ in range(4):
         (listed,) = inspector.jobs("state:scheduled").jobs
         assert inspector.jobs(f"state:{listed.record.state}").jobs == (listed,)
-        assert inspector.count("state:retrying") == inspector.count_scheduled("mail").retrying
-        seen.append((listed.record.state, inspector.count_scheduled("mail").retrying))
+        assert inspector.count("state:retrying") == inspector.queue_info("mail").retrying
+        seen.append((listed.record.state, inspector.queue_info("mail").retrying))
         app.jobs("mail").promote_now(job.job_id)
         memory.drain(raise_errors=False)
     assert seen == [("delayed", 0), ("retrying", 1), ("delayed", 0), ("retrying", 1)]
@@ -107,8 +107,10 @@ def test_retrying_jobs_are_counted_exactly_and_then_sampled(app: EchoMQ) -> None
     task.enqueue_many([()] * 1003)
     fail_pending(app, "boom")
     task.options(delay=3600).enqueue_many([()] * 1100)
-    assert inspector.count_scheduled("mail").retrying == 1003
-    assert inspector.count_scheduled("mail", max_exact=0).retrying == pytest.approx(1003, abs=25)
+    assert inspector.queue_info("mail").retrying == 1003
+    assert state_of(app).backend.sync.merged_queue("mail").count_scheduled(max_exact=0).retrying == pytest.approx(
+        1003, abs=25
+    )
     assert (
         state_of(app).backend.sessions.current.sync.run(count_scheduled(app.jobs("mail").keys, start=3000)).retrying
         == 0
@@ -190,7 +192,7 @@ def test_blocked_job_is_neither_delayed_nor_retrying(memory: MemoryApp, app: Ech
 
     for text in ("", "tag:t", "state:blocked", "tag:t state:blocked"):
         assert [(found.record.state, found.due_at) for found in app.inspector().jobs(text).jobs] == [("blocked", None)]
-    assert app.inspector().count("state:scheduled") == app.inspector().count_scheduled("mail").retrying == 0
+    assert app.inspector().count("state:scheduled") == app.inspector().queue_info("mail").retrying == 0
 
 
 def test_moved_job_is_found_by_its_tag_in_the_new_queue(app: EchoMQ) -> None:

@@ -2,15 +2,18 @@
 
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
+from functools import partial
 from types import SimpleNamespace
-from typing import Any, Self, TypeVar
+from typing import Any, Self, TypeVar, cast
 
 from echomq import EchoMQ
 from echomq._utils.errors import NoPermissionError
+from echomq.admin.bulk.sync import SyncBulkRunner
 from echomq.admin.inspection.inspector_sync import Inspector
+from echomq.admin.inspection.merged_sync import SyncMergedQueue
 from echomq.admin.inspection.status_sync import SyncStatusReader
+from echomq.admin.workers.activity_sync import read_namespaces
 from echomq.audit.sync import AuditLog
-from echomq.client import Bulk
 from echomq.engine.session.node_lease import NodeIdLease
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.history.lookup_sync import History
@@ -23,10 +26,12 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import register_queues
 from echomq.protocol.records import Token
+from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 from echomq.queues.jobs_sync import Jobs
 from echomq.queues.lanes_sync import Lanes
 from echomq.schedules.sync import Schedules
+from echomq.workflows.queue_sync import Workflows
 from tests.support.fakes import OfflineLease
 from tests.support.memory_body import MemoryBody
 
@@ -34,6 +39,14 @@ T = TypeVar("T")
 
 UNKNOWN_ID = "JOB0NgWefAEJfs"
 SERVER_NAME = "valkey://here:6379/0"
+
+
+class _UnshardedDirectory:
+    def declared_count(self, _queue: str) -> int:
+        return 1
+
+    def load_stored(self, queue: str) -> ShardLayout:
+        return ShardLayout([QueueKeys(queue)])
 
 
 class FakeApp:
@@ -48,7 +61,16 @@ class FakeApp:
         self.round_trips: list[str] = []  # The transition or command name of each request.
         self.lose_replies_to: set[str] = set()
         self.denied: set[str] = set()
-        clients = SimpleNamespace(references=SyncReferenceChecker(self, None, dict), stored_output=self._stored_output)
+        self._directory = cast("Any", _UnshardedDirectory())
+        self._merged_queue = partial(SyncMergedQueue, self, self._directory, lambda _: [])
+        clients = SimpleNamespace(
+            merged_queue=self._merged_queue,
+            bulk_runner=self._bulk_runner,
+            namespaces=partial(read_namespaces, self),
+            runner=self,
+            references=SyncReferenceChecker(self, None, dict),
+            stored_output=self._stored_output,
+        )
         self.backend = SimpleNamespace(sync=clients)
         self._state = self
 
@@ -81,17 +103,21 @@ class FakeApp:
             self,
             get_jobs=self.jobs,
             known_queues=tuple,
-            read_servers=lambda _: [],
+            get_queue=self._merged_queue,
+            get_workflows=lambda queue: Workflows(queue, self),
+            history=self.history(),
+            namespace=None,
             now_ms=lambda: self.database.now_ms,
             status_reader=SyncStatusReader(self, lambda channel: [channel, 0], lambda: self.server),
         )
 
     def history(self) -> History:
-        return History(self.jobs, self.inspector(), tuple)
+        return History(self.jobs, self.jobs, lambda: self.inspector().queues(), tuple)
 
-    def bulk(self) -> Bulk:
-        return Bulk(
+    def _bulk_runner(self) -> SyncBulkRunner:
+        return SyncBulkRunner(
             self,
+            self._directory,
             self.jobs,
             self.inspector(),
             self.history(),

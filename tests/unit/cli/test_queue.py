@@ -135,7 +135,11 @@ def test_purge_deletes_jobs_in_lanes_and_keeps_their_settings(jobs: Jobs, lanes:
     lanes.pause("paused")
     result = cli("queue purge mail --json", reply="y")
     assert result.prompts == ["Delete 1,003 pending jobs (1,002 in lanes) from queue mail?"]
-    assert (result.data["purged"], jobs.counts()["pending"], lanes.waiting()) == (1003, 0, 0)
+    assert (result.data["purged"], jobs.counts()["pending"], sum(lane.depth for lane in lanes.list_all())) == (
+        1003,
+        0,
+        0,
+    )
     assert lanes.get("paused").paused
 
 

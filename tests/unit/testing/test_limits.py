@@ -79,7 +79,7 @@ def test_limits_read_back_the_same_with_any_shard_count(rate: str) -> None:
             jobs.set_limits(rate=rate)
             for lane in "abcdef":
                 lanes.set_limits(lane, rate=rate, concurrency="unlimited", max_backlog=3)
-            found.append((jobs.get_limits(), lanes.get_limits_many([*"abcdefg"])))
+            found.append((jobs.get_limits(), {lane: lanes.get_limits(lane) for lane in "abcdefg"}))
     queue_limits, lane_limits = found[0]
     assert queue_limits.rate == queue_limits.lane_rate == lane_limits["a"].own["rate"] == Rate.parse(rate)
     assert found == [found[0]] * 3

@@ -5,7 +5,7 @@ if the jobs that it has changed fail again and match once more, and a confirmati
 """
 
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from functools import cache
 from itertools import product
@@ -22,6 +22,8 @@ from echomq.admin.bulk.selection import (
     BulkProgress,
     BulkRequest,
     JobSelection,
+    after_changes,
+    after_scan,
     parse_selection,
 )
 from echomq.admin.inspection.inspector_aio import AsyncInspector
@@ -48,6 +50,7 @@ from echomq.protocol.states import StoredState
 from echomq.queues.jobs_aio import AsyncJobs
 from echomq.queues.moves_aio import move_jobs
 from echomq.queues.pump_aio import pump_change
+from echomq.sharding.directory_aio import AsyncShardDirectory
 
 _BATCH_SIZE: Final = 250
 _REASONS: Final[dict[type, str]] = {
@@ -83,27 +86,8 @@ class AsyncBulk:
     `ServerError` at any time.
     """
 
-    def __init__(
-        self,
-        runner: AsyncCallRunner,
-        get_jobs: Callable[[str], AsyncJobs],
-        inspector: AsyncInspector,
-        history: AsyncHistory,
-        *,
-        references: AsyncReferenceChecker,
-        registry: TaskRegistry,
-        namespace: str | None,
-        publishes_events: bool,
-    ) -> None:
+    def __init__(self, runner: "AsyncBulkRunner") -> None:
         self._runner = runner
-        self._get_jobs = get_jobs
-        self._inspector = inspector
-        self._history = history
-        self._references = references
-        self._registry = registry
-        self._audit_log = AsyncAuditLog(runner, namespace)
-        self._keys = cache(lambda queue, shard: QueueKeys(queue, namespace, shard))
-        self._publishes_events = publishes_events
 
     async def run_now(self, jobs: JobSelection, **options: Unpack[BulkOptions]) -> BulkProgress:
         """Make delayed and retrying jobs pending immediately."""
@@ -160,8 +144,43 @@ class AsyncBulk:
         """
         return await self._start(BulkAction.RERUN, jobs, options, force=force)
 
+    async def _start(
+        self, action: BulkAction, jobs: JobSelection, options: BulkOptions, **arguments: Any
+    ) -> BulkProgress:
+        limit = options.pop("limit", None)
+        request = BulkRequest(action=action, jobs=parse_selection(action, jobs), limit=limit, **arguments)
+        return await self._runner.apply(request, **options)  # type: ignore[misc]  # `limit` was removed
+
+
+class AsyncBulkRunner:
+    """Selects the jobs of a request, and changes them in batches."""
+
+    def __init__(
+        self,
+        runner: AsyncCallRunner,
+        directory: AsyncShardDirectory,
+        get_jobs: Callable[[str], Awaitable[AsyncJobs]],
+        inspector: AsyncInspector,
+        history: AsyncHistory,
+        *,
+        references: AsyncReferenceChecker,
+        registry: TaskRegistry,
+        namespace: str | None,
+        publishes_events: bool,
+    ) -> None:
+        self._runner = runner
+        self._directory = directory
+        self._get_jobs = get_jobs
+        self._inspector = inspector
+        self._history = history
+        self._references = references
+        self._registry = registry
+        self._audit_log = AsyncAuditLog(runner, namespace)
+        self._keys = cache(lambda queue, shard: QueueKeys(queue, namespace, shard))
+        self._publishes_events = publishes_events
+
     async def preview(self, request: BulkRequest) -> AsyncIterator[BulkProgress]:
-        """Yield the progress of a dry run. Internal."""
+        """Yield the progress of a dry run."""
         selected = _Selected(dict)
         async for progress in self._select(request, selected, self._new_rerun(request)):
             selected.clear()
@@ -175,7 +194,7 @@ class AsyncBulk:
         confirm: Callable[[BulkProgress], bool] | None = None,
         on_progress: Callable[[BulkProgress], None] | None = None,
     ) -> BulkProgress:
-        """Carry out a request. Internal."""
+        """Carry out a request."""
         report, selected = on_progress or (lambda _: None), _Selected(dict)
         if request.action is BulkAction.MOVE and not dry_run:
             await self._finish_moves(request.jobs)
@@ -192,23 +211,17 @@ class AsyncBulk:
                 for start in range(0, len(job_ids), _BATCH_SIZE):
                     batch = {job_id: records[job_id] for job_id in job_ids[start : start + _BATCH_SIZE]}
                     reasons = await self._change(request, route, batch, rerun)
-                    progress = progress.after_changes(reasons)
+                    progress = after_changes(progress, reasons)
                     report(progress)
                 if deletes:  # Workflows may have lost nodes.
                     await pump_change(self._runner, route.source, len(job_ids))
             action.message, action.outcome = f"{progress.summary}.", "done" if progress.changed else "no effect"
         return replace(progress, phase=BulkPhase.DONE)
 
-    async def _start(
-        self, action: BulkAction, jobs: JobSelection, options: BulkOptions, **arguments: Any
-    ) -> BulkProgress:
-        limit = options.pop("limit", None)
-        request = BulkRequest(action=action, jobs=parse_selection(action, jobs), limit=limit, **arguments)
-        return await self.apply(request, **options)  # type: ignore[misc]  # `limit` was removed
-
     def _new_rerun(self, request: BulkRequest) -> AsyncRerun | None:
-        is_rerun = request.action is BulkAction.RERUN
-        return AsyncRerun(request, self._inspector, self._references, self._registry) if is_rerun else None
+        if request.action is not BulkAction.RERUN:
+            return None
+        return AsyncRerun(request, self._inspector, self._directory, self._references, self._registry)
 
     async def _select(
         self, request: BulkRequest, selected: _Selected, rerun: AsyncRerun | None
@@ -230,7 +243,7 @@ class AsyncBulk:
                 elif job.record.job_id not in selected[route]:
                     selected[route][job.record.job_id] = job.record if rerun else request.to and _lane_of(job.record)
                     chosen.append(job)
-            progress = progress.after_scan(scan, chosen, skipped)
+            progress = after_scan(progress, scan, chosen, skipped)
             tasks.update(job.record.task for job in jobs)
             if scan.is_complete or progress.selected == request.limit:
                 if scan.is_complete and (count := await self._count_without_arguments(request, tasks)):
@@ -261,7 +274,7 @@ class AsyncBulk:
         jobs = []
         for job_id in request.jobs:
             if (record := await self._history.get(job_id)) is not None and record.state in LISTED_STATES:
-                client = self._get_jobs(record.queue).with_layout(await self._inspector.layout(record.queue))
+                client = await self._get_jobs(record.queue)
                 jobs.append(ListedJob(record, (await client.locate(job_id)).keys.shard))
         yield JobScan(tuple(jobs), len(jobs), len(request.jobs), None)
 
@@ -287,8 +300,7 @@ class AsyncBulk:
     ) -> list[str | None]:
         """Change one batch, and return for each job why it was skipped, or None."""
         if rerun is not None:
-            queue = route.source.queue
-            client = self._get_jobs(queue).with_layout(await self._inspector.layout(queue))
+            client = await self._get_jobs(route.source.queue)
             return await rerun.enqueue(client, [job for job in batch.values() if isinstance(job, JobRecord)])
         if request.to is not None:
             return await self._move(route, batch, request.to)
@@ -300,9 +312,9 @@ class AsyncBulk:
 
     async def _move(self, route: _Route, batch: _Batch, queue: str) -> list[str | None]:
         # The target may belong to another application, or be a sharded queue that has not been used yet.
-        if (client := self._get_jobs(queue)).declared_shards not in (None, 1):
-            await client.check_shards()
-        layout = await self._inspector.layout(queue)
+        if self._directory.declared_count(queue) not in (None, 1):
+            await self._directory.get(queue)
+        client, layout = await self._get_jobs(queue), await self._directory.load_stored(queue)
         copies = {
             job_id: (layout.for_job(copy_id, lane if isinstance(lane, str) else None), copy_id)
             for (job_id, lane), copy_id in zip(batch.items(), await client.mint_many(len(batch)), strict=True)

@@ -28,6 +28,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.tags import MAX_TAGS
 from echomq.queues.jobs_sync import Jobs
 from echomq.serialization.envelope import RERUN_HEADER, copy_payload, decode_envelope, peek_task_name
+from echomq.sharding.directory_sync import SyncShardDirectory
 
 _TAG: Final = "rerun"
 _UNIQUE_MS: Final = 86_400_000  # An action may wait for its confirmation.
@@ -40,10 +41,16 @@ class SyncRerun:
     """Decides which jobs one action may run again, and copies them."""
 
     def __init__(
-        self, request: BulkRequest, inspector: Inspector, references: SyncReferenceChecker, registry: TaskRegistry
+        self,
+        request: BulkRequest,
+        inspector: Inspector,
+        directory: SyncShardDirectory,
+        references: SyncReferenceChecker,
+        registry: TaskRegistry,
     ) -> None:
         self._request = request
         self._inspector = inspector
+        self._directory = directory
         self._references = references
         self._registry = registry
         self._workers: Sequence[WorkerInfo] = ()
@@ -97,7 +104,7 @@ class SyncRerun:
     def _check_task(self, name: str, queue: str, payload: bytes) -> str | None:
         """Only the application or one of its workers knows whether a task is unique or ordered."""
         if (task := self._registry.find(name)) is not None:
-            shards = len((self._inspector.layout(queue)).shards)
+            shards = len((self._directory.load_stored(queue)).shards)
             return None if accepts_by_name(task.definition, queue, shards) else "needs_task"
         if not any(queue in worker.queues and name in (*worker.tasks, *worker.aliases) for worker in self._workers):
             return "no_worker"

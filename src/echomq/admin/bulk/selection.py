@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from enum import StrEnum
-from typing import Final, Self, TypeAlias, TypedDict
+from typing import Final, TypeAlias, TypedDict
 
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
@@ -136,26 +136,30 @@ class BulkProgress:
         reasons = sorted(self.skipped.items())
         return [f"{count:,} {_SKIP_REASONS.get(name, name.replace('_', ' '))}" for name, count in reasons]
 
-    def after_scan(self, scan: JobScan, selected: Sequence[ListedJob], reasons: Iterable[str]) -> Self:
-        """Add a batch of jobs that were read. Internal."""
-        return replace(
-            self,
-            scanned=scan.scanned,
-            total=scan.total,
-            selected=self.selected + len(selected),
-            samples=(*self.samples, *selected)[:_MAX_SAMPLES],
-            skipped=dict(Counter(self.skipped) + Counter(reasons)),
-        )
 
-    def after_changes(self, reasons: Sequence[str | None]) -> Self:
-        """Add a batch of jobs that were changed, or else skipped for these reasons. Internal."""
-        return replace(
-            self,
-            phase=BulkPhase.CHANGING,
-            processed=self.processed + len(reasons),
-            changed=self.changed + reasons.count(None),
-            skipped=dict(Counter(self.skipped) + Counter(filter(None, reasons))),
-        )
+def after_scan(
+    progress: BulkProgress, scan: JobScan, selected: Sequence[ListedJob], reasons: Iterable[str]
+) -> BulkProgress:
+    """Add a batch of jobs that were read."""
+    return replace(
+        progress,
+        scanned=scan.scanned,
+        total=scan.total,
+        selected=progress.selected + len(selected),
+        samples=(*progress.samples, *selected)[:_MAX_SAMPLES],
+        skipped=dict(Counter(progress.skipped) + Counter(reasons)),
+    )
+
+
+def after_changes(progress: BulkProgress, reasons: Sequence[str | None]) -> BulkProgress:
+    """Add a batch of jobs that were changed, or else skipped for these reasons."""
+    return replace(
+        progress,
+        phase=BulkPhase.CHANGING,
+        processed=progress.processed + len(reasons),
+        changed=progress.changed + reasons.count(None),
+        skipped=dict(Counter(progress.skipped) + Counter(filter(None, reasons))),
+    )
 
 
 class BulkOptions(TypedDict, total=False):

@@ -23,6 +23,8 @@ from echomq.admin.bulk.selection import (
     BulkProgress,
     BulkRequest,
     JobSelection,
+    after_changes,
+    after_scan,
     parse_selection,
 )
 from echomq.admin.inspection.inspector_sync import Inspector
@@ -49,6 +51,7 @@ from echomq.protocol.states import StoredState
 from echomq.queues.jobs_sync import Jobs
 from echomq.queues.moves_sync import move_jobs
 from echomq.queues.pump_sync import pump_change
+from echomq.sharding.directory_sync import SyncShardDirectory
 
 _BATCH_SIZE: Final = 250
 _REASONS: Final[dict[type, str]] = {
@@ -84,27 +87,8 @@ class Bulk:
     `ServerError` at any time.
     """
 
-    def __init__(
-        self,
-        runner: SyncCallRunner,
-        get_jobs: Callable[[str], Jobs],
-        inspector: Inspector,
-        history: History,
-        *,
-        references: SyncReferenceChecker,
-        registry: TaskRegistry,
-        namespace: str | None,
-        publishes_events: bool,
-    ) -> None:
+    def __init__(self, runner: "SyncBulkRunner") -> None:
         self._runner = runner
-        self._get_jobs = get_jobs
-        self._inspector = inspector
-        self._history = history
-        self._references = references
-        self._registry = registry
-        self._audit_log = AuditLog(runner, namespace)
-        self._keys = cache(lambda queue, shard: QueueKeys(queue, namespace, shard))
-        self._publishes_events = publishes_events
 
     def run_now(self, jobs: JobSelection, **options: Unpack[BulkOptions]) -> BulkProgress:
         """Make delayed and retrying jobs pending immediately."""
@@ -161,8 +145,41 @@ class Bulk:
         """
         return self._start(BulkAction.RERUN, jobs, options, force=force)
 
+    def _start(self, action: BulkAction, jobs: JobSelection, options: BulkOptions, **arguments: Any) -> BulkProgress:
+        limit = options.pop("limit", None)
+        request = BulkRequest(action=action, jobs=parse_selection(action, jobs), limit=limit, **arguments)
+        return self._runner.apply(request, **options)  # type: ignore[misc]  # `limit` was removed
+
+
+class SyncBulkRunner:
+    """Selects the jobs of a request, and changes them in batches."""
+
+    def __init__(
+        self,
+        runner: SyncCallRunner,
+        directory: SyncShardDirectory,
+        get_jobs: Callable[[str], Jobs],
+        inspector: Inspector,
+        history: History,
+        *,
+        references: SyncReferenceChecker,
+        registry: TaskRegistry,
+        namespace: str | None,
+        publishes_events: bool,
+    ) -> None:
+        self._runner = runner
+        self._directory = directory
+        self._get_jobs = get_jobs
+        self._inspector = inspector
+        self._history = history
+        self._references = references
+        self._registry = registry
+        self._audit_log = AuditLog(runner, namespace)
+        self._keys = cache(lambda queue, shard: QueueKeys(queue, namespace, shard))
+        self._publishes_events = publishes_events
+
     def preview(self, request: BulkRequest) -> Iterator[BulkProgress]:
-        """Yield the progress of a dry run. Internal."""
+        """Yield the progress of a dry run."""
         selected = _Selected(dict)
         for progress in self._select(request, selected, self._new_rerun(request)):
             selected.clear()
@@ -176,7 +193,7 @@ class Bulk:
         confirm: Callable[[BulkProgress], bool] | None = None,
         on_progress: Callable[[BulkProgress], None] | None = None,
     ) -> BulkProgress:
-        """Carry out a request. Internal."""
+        """Carry out a request."""
         report, selected = on_progress or (lambda _: None), _Selected(dict)
         if request.action is BulkAction.MOVE and not dry_run:
             self._finish_moves(request.jobs)
@@ -193,21 +210,17 @@ class Bulk:
                 for start in range(0, len(job_ids), _BATCH_SIZE):
                     batch = {job_id: records[job_id] for job_id in job_ids[start : start + _BATCH_SIZE]}
                     reasons = self._change(request, route, batch, rerun)
-                    progress = progress.after_changes(reasons)
+                    progress = after_changes(progress, reasons)
                     report(progress)
                 if deletes:  # Workflows may have lost nodes.
                     pump_change(self._runner, route.source, len(job_ids))
             action.message, action.outcome = f"{progress.summary}.", "done" if progress.changed else "no effect"
         return replace(progress, phase=BulkPhase.DONE)
 
-    def _start(self, action: BulkAction, jobs: JobSelection, options: BulkOptions, **arguments: Any) -> BulkProgress:
-        limit = options.pop("limit", None)
-        request = BulkRequest(action=action, jobs=parse_selection(action, jobs), limit=limit, **arguments)
-        return self.apply(request, **options)  # type: ignore[misc]  # `limit` was removed
-
     def _new_rerun(self, request: BulkRequest) -> SyncRerun | None:
-        is_rerun = request.action is BulkAction.RERUN
-        return SyncRerun(request, self._inspector, self._references, self._registry) if is_rerun else None
+        if request.action is not BulkAction.RERUN:
+            return None
+        return SyncRerun(request, self._inspector, self._directory, self._references, self._registry)
 
     def _select(self, request: BulkRequest, selected: _Selected, rerun: SyncRerun | None) -> Iterator[BulkProgress]:
         """Add the jobs to change to `selected`, and yield the progress after each batch."""
@@ -227,7 +240,7 @@ class Bulk:
                 elif job.record.job_id not in selected[route]:
                     selected[route][job.record.job_id] = job.record if rerun else request.to and _lane_of(job.record)
                     chosen.append(job)
-            progress = progress.after_scan(scan, chosen, skipped)
+            progress = after_scan(progress, scan, chosen, skipped)
             tasks.update(job.record.task for job in jobs)
             if scan.is_complete or progress.selected == request.limit:
                 if scan.is_complete and (count := self._count_without_arguments(request, tasks)):
@@ -257,7 +270,7 @@ class Bulk:
         jobs = []
         for job_id in request.jobs:
             if (record := self._history.get(job_id)) is not None and record.state in LISTED_STATES:
-                client = self._get_jobs(record.queue).with_layout(self._inspector.layout(record.queue))
+                client = self._get_jobs(record.queue)
                 jobs.append(ListedJob(record, (client.locate(job_id)).keys.shard))
         yield JobScan(tuple(jobs), len(jobs), len(request.jobs), None)
 
@@ -281,8 +294,7 @@ class Bulk:
     def _change(self, request: BulkRequest, route: _Route, batch: _Batch, rerun: SyncRerun | None) -> list[str | None]:
         """Change one batch, and return for each job why it was skipped, or None."""
         if rerun is not None:
-            queue = route.source.queue
-            client = self._get_jobs(queue).with_layout(self._inspector.layout(queue))
+            client = self._get_jobs(route.source.queue)
             return rerun.enqueue(client, [job for job in batch.values() if isinstance(job, JobRecord)])
         if request.to is not None:
             return self._move(route, batch, request.to)
@@ -294,9 +306,9 @@ class Bulk:
 
     def _move(self, route: _Route, batch: _Batch, queue: str) -> list[str | None]:
         # The target may belong to another application, or be a sharded queue that has not been used yet.
-        if (client := self._get_jobs(queue)).declared_shards not in (None, 1):
-            client.check_shards()
-        layout = self._inspector.layout(queue)
+        if self._directory.declared_count(queue) not in (None, 1):
+            self._directory.get(queue)
+        client, layout = self._get_jobs(queue), self._directory.load_stored(queue)
         copies = {
             job_id: (layout.for_job(copy_id, lane if isinstance(lane, str) else None), copy_id)
             for (job_id, lane), copy_id in zip(batch.items(), client.mint_many(len(batch)), strict=True)

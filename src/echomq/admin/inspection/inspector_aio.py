@@ -8,7 +8,6 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import pairwise
 from typing import Final
 
 from msgspec.structs import replace
@@ -16,15 +15,14 @@ from msgspec.structs import replace
 from echomq._utils.errors import InvalidIdError
 from echomq._utils.redaction import Redactor
 from echomq._utils.validation import check_number
-from echomq.admin.inspection.backlog_aio import AsyncBacklogReader
 from echomq.admin.inspection.health import RECENT_MINUTES, HealthFinding, QueueFacts, assess, long_jobs
+from echomq.admin.inspection.merged_aio import AsyncMergedQueue
 from echomq.admin.inspection.queues import (
     Backlog,
     JobDetails,
     LaneStats,
     LaneStatsPage,
     QueueInfo,
-    QueueTotals,
     add_scheduled,
     describe_backlog,
     describe_job,
@@ -34,33 +32,24 @@ from echomq.admin.search.aio import AsyncJobScanner
 from echomq.admin.search.filters import FilterMatcher, JobFilter
 from echomq.admin.search.results import ErrorGrouper, ErrorSummary, JobScan, ListedJob, ScanCursor
 from echomq.admin.workers.activity import WorkerInfo
-from echomq.admin.workers.activity_aio import AsyncActivityReader
-from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
+from echomq.admin.workers.activity_aio import AsyncActivityReader, read_marks
+from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus, WaitReason
 from echomq.errors import EchoMQError
-from echomq.history.budget import ServerMemory
 from echomq.history.lookup_aio import AsyncHistory, find_job
 from echomq.history.record import decode_journal, summarize_error
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import LaneName, QueueKeys
-from echomq.protocol.maintenance.records import MiscountedLane
-from echomq.protocol.retention.calls import measure_records
+from echomq.protocol.keys import LaneName
+from echomq.protocol.monitoring.calls import Mark
 from echomq.protocol.retention.records import QueueMemory
-from echomq.protocol.schedules.calls import list_schedules
-from echomq.protocol.search.calls import count_scheduled, estimate_jobs
 from echomq.protocol.search.records import ScheduledCounts
 from echomq.protocol.series import MAX_MINUTES
-from echomq.protocol.shards import ShardLayout
-from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.workflows.records import WorkflowInfo
 from echomq.queues.jobs_aio import AsyncJobs
-from echomq.queues.reconcile_aio import find_miscounts
-from echomq.sharding.directory_aio import AsyncShardDirectory
 from echomq.workflows.outline import OutlineBuilder, WorkflowOutline
 from echomq.workflows.queue_aio import AsyncWorkflows, find_workflow
 
-_ASSESSED_SCHEDULES: Final = 200  # Per shard. Those that are due soonest come first.
 _WORKFLOW_NODES_PER_BATCH: Final = 500
 _MAX_LANES_PER_PAGE: Final = 500
 
@@ -78,91 +67,48 @@ class AsyncInspector(AsyncActivityReader):
         self,
         runner: AsyncCallRunner,
         *,
-        get_jobs: Callable[[str], AsyncJobs],
+        get_queue: Callable[[str], AsyncMergedQueue],
+        get_jobs: Callable[[str], Awaitable[AsyncJobs]],
+        get_workflows: Callable[[str], Awaitable[AsyncWorkflows]],
+        history: AsyncHistory,
         known_queues: Callable[[], Iterable[str]],
         now_ms: Callable[[], Awaitable[int]],
         status_reader: AsyncStatusReader,
-        read_servers: Callable[[ShardLayout], Awaitable[list[ServerMemory]]],
-        namespace: str | None = None,
-        directory: AsyncShardDirectory | None = None,
+        namespace: str | None,
     ) -> None:
         super().__init__(runner, now_ms, namespace=namespace)
+        self._get_queue = get_queue
         self._get_jobs = get_jobs
+        self._get_workflows = get_workflows
+        self._history = history
         self._known_queues = known_queues
         self._status_reader = status_reader
-        self._read_servers = read_servers
-        self._directory = directory
-
-    async def layout(self, queue: str) -> ShardLayout:
-        """Return the shards that a queue has on the server, whatever the application declares."""
-        if self._directory is None:
-            return ShardLayout([QueueKeys(queue, self._namespace)])
-        return await self._directory.load_stored(queue)
 
     # Queues and lanes
 
     async def queue_info(self, queue: str) -> QueueInfo:
         """Return a queue's settings and job counts, at a bounded cost. An unknown queue is empty."""
-        totals = await self.queue_totals(queue)
-        return add_scheduled(totals, await self.count_scheduled(queue) if totals.scheduled else ScheduledCounts())
-
-    async def queue_totals(self, queue: str) -> QueueTotals:
-        """Return the part of `queue_info` that takes two requests per shard. Internal."""
-        return await (await self._backlog_reader(queue)).queue_totals()
+        merged = self._get_queue(queue)
+        totals = await merged.totals()
+        return add_scheduled(totals, await merged.count_scheduled() if totals.scheduled else ScheduledCounts())
 
     async def health(self, queue: str) -> list[HealthFinding]:
         """Return what keeps a queue from working normally, most important first. A healthy queue has no findings."""
         info, backlog = await self.queue_info(queue), await self.backlog(queue)
-        return await self.assess(info, backlog, await self.workers())
-
-    async def assess(
-        self, info: QueueInfo, backlog: Backlog, workers: Sequence[WorkerInfo] | None
-    ) -> list[HealthFinding]:
-        """Like `health`, for a caller that has read these already. None means that the registry is down. Internal."""
-        queue, layout = info.name, await self.layout(info.name)
-        pages = await run_or_raise(
-            self._runner, [list_schedules(keys, limit=_ASSESSED_SCHEDULES) for keys in layout.shards]
-        )
-        tasks = await self.task_stats(queue, minutes=MAX_MINUTES) if long_jobs(info, workers or ()) else []
-        facts = QueueFacts(
-            info=info,
-            backlog=backlog,
-            limits=await self._get_jobs(queue).with_layout(layout).get_limits(),
-            workers=None if workers is None else [worker for worker in workers if queue in worker.queues],
-            servers=await self._read_servers(layout),
-            marks=[] if workers is None else await self.marks(),
-            schedules=[schedule for page in pages for schedule in page.schedules],
-            recent=await self.series(queue, minutes=RECENT_MINUTES),
-            longest_runs={each.task: each.run.max for each in tasks if each.run is not None},
-            oldest_blocked=await self._oldest_blocked(info) if info.blocked else None,
-        )
-        return assess(facts)
-
-    async def _oldest_blocked(self, info: QueueInfo) -> JobDetails | None:
-        found = await self.jobs(JobFilter(queues=[info.name], states=["blocked"]), limit=1, newest_first=False)
-        return await self.job(found.jobs[0].record.job_id, queue=info.name) if found.jobs else None
+        marks = partial(read_marks, self._runner, self._namespace)
+        return await assess_queue(self, self._get_queue(queue), marks, info, backlog, await self.workers())
 
     async def memory(self, queue: str) -> QueueMemory:
         """Estimate the memory that a queue's history, charts, finished workflows, results and dead jobs take."""
-        calls = [measure_records(keys) for keys in (await self.layout(queue)).shards]
-        return QueueMemory.merge(await run_or_raise(self._runner, calls))
+        return await self._get_queue(queue).memory()
 
     async def backlog(self, queue: str) -> Backlog:
         """Measure the work that is waiting in a queue. Takes two round trips per 500 lanes."""
         last = None
-        async for snapshot in self.scan_backlog(queue):
+        async for snapshot in self._get_queue(queue).scan_backlog():
             last = snapshot
         assert last is not None
         return last
-
-    async def scan_backlog(self, queue: str) -> AsyncIterator[Backlog]:
-        """Measure the work that is waiting in a queue, reading about 500 lanes at a time. Internal.
-
-        Yields:
-            A cumulative snapshot after each batch, and at least one. The last has `is_complete` set.
-        """
-        async for snapshot in (await self._backlog_reader(queue)).scan():
-            yield snapshot
 
     async def lanes(self, queue: str, *, prefix: str = "", cursor: str | None = None, limit: int = 50) -> LaneStatsPage:
         """List lanes: first those with pending or active jobs, by name, and then those that only have settings.
@@ -177,11 +123,11 @@ class AsyncInspector(AsyncActivityReader):
             InvalidOptionError: The limit or the cursor is invalid.
         """
         check_number("limit", limit, minimum=1, maximum=_MAX_LANES_PER_PAGE)
-        return await (await self._backlog_reader(queue)).lanes(prefix, cursor, limit, await self._now_ms())
+        return await self._get_queue(queue).lanes(prefix, cursor, limit, await self._now_ms())
 
     async def lane(self, queue: str, name: LaneName) -> LaneStats:
         """Return a lane's jobs and settings. An unknown lane has no jobs and the default settings."""
-        return await (await self._backlog_reader(queue)).lane(name, await self._now_ms())
+        return await self._get_queue(queue).lane(name, await self._now_ms())
 
     async def why_lane(self, queue: str, name: LaneName) -> list[WaitReason]:
         """Explain why a lane's jobs are late.
@@ -190,21 +136,13 @@ class AsyncInspector(AsyncActivityReader):
             Whatever holds back the lane's next job, as in `why`, followed by a description of its backlog. The code of
             that is `lane_backlog`, or `lane_empty` if the lane has no pending jobs.
         """
-        reader = await self._backlog_reader(queue)
+        reader = self._get_queue(queue)
         lane, obstacles = await reader.lane_info(name), []
         with suppress(InvalidIdError):  # Other implementations can store any id.
             details = None if lane.oldest is None else await self.job(str(lane.oldest), queue=queue)
             if details is not None and details.status.state is JobState.PENDING:
                 obstacles = [reason for reason in details.reasons if reason.hint]
-        return [*obstacles, describe_backlog(await reader.queue_totals(), lane, has_obstacles=bool(obstacles))]
-
-    async def miscounted_lanes(self, queue: str) -> list[MiscountedLane]:
-        """Return lanes whose count of active jobs is wrong, which other client implementations can cause. Internal.
-
-        Workers and `repair` correct the counts. This returns at most 500 lanes per shard, and skips shards with more
-        than 10,000 active jobs.
-        """
-        return await find_miscounts(self._runner, (await self.layout(queue)).shards)
+        return [*obstacles, describe_backlog(await reader.totals(), lane, has_obstacles=bool(obstacles))]
 
     # Workflows
 
@@ -217,27 +155,11 @@ class AsyncInspector(AsyncActivityReader):
         """
 
         async def get_from(name: str) -> WorkflowInfo | None:
-            return await (await self._workflows(name)).get(workflow_id)
+            return await (await self._get_workflows(name)).get(workflow_id)
 
         if queue is None:
             return await find_workflow(get_from, self._known_queues(), self.queues)
         return await get_from(queue)
-
-    async def scan_workflow(self, info: WorkflowInfo) -> AsyncIterator[WorkflowOutline]:
-        """Summarize the graph of a workflow, reading 500 nodes at a time. Internal.
-
-        Yields:
-            A cumulative snapshot after each batch. The last has `is_complete` set.
-        """
-        workflows, builder = await self._workflows(info.queue), OutlineBuilder(info)
-        for start in range(0, info.size, _WORKFLOW_NODES_PER_BATCH):
-            stop = min(start + _WORKFLOW_NODES_PER_BATCH, info.size)
-            for node in await workflows.nodes(info.workflow_id, range(start, stop)):
-                builder.add(node)
-            yield builder.snapshot(is_complete=stop == info.size)
-
-    async def _workflows(self, queue: str) -> AsyncWorkflows:
-        return AsyncWorkflows(queue, self._runner, namespace=self._namespace).with_layout(await self.layout(queue))
 
     # Jobs
 
@@ -275,8 +197,8 @@ class AsyncInspector(AsyncActivityReader):
         wanted, start = JobFilter.parse(job_filter), ScanCursor.parse(cursor)
         max_jobs = math.inf if limit is None else check_number("limit", limit, minimum=1)
         matcher = FilterMatcher(wanted, now_ms=await self._now_ms(), redactor=redactor or Redactor())
-        shards = {queue: (await self.layout(queue)).shards for queue in wanted.queues or await self.queues()}
-        scanner = AsyncJobScanner(self._runner, shards, matcher, newest_first=newest_first)
+        keys = {queue: await self._get_queue(queue).list_keys() for queue in wanted.queues or await self.queues()}
+        scanner = AsyncJobScanner(self._runner, keys, matcher, newest_first=newest_first)
         async for batch in scanner.scan(start, max_jobs):
             yield batch
 
@@ -320,24 +242,6 @@ class AsyncInspector(AsyncActivityReader):
                 is_complete=batch.is_complete,
             )
 
-    async def count_scheduled(self, queue: str, *, max_exact: int = 10_000) -> ScheduledCounts:
-        """Return how many of a queue's scheduled jobs are retrying, sleeping or awaiting. Internal.
-
-        Args:
-            queue: The queue name.
-            max_exact: The number of scheduled jobs to examine in each shard, soonest first. If more than 1,000 others
-                follow, their share is estimated from a sample. `count` is always exact.
-        """
-        check_number("max_exact", max_exact)
-        shards = (await self.layout(queue)).shards
-        sizes = await run_or_raise(self._runner, [estimate_jobs(keys) for keys in shards])
-        calls = []
-        for keys, size in zip(shards, sizes, strict=True):
-            bounds = sorted({*range(0, min(size.scheduled, max_exact + 1), MAX_BATCH_SIZE), size.scheduled})
-            calls += [count_scheduled(keys, start=start, count=stop - start) for start, stop in pairwise(bounds)]
-        counts = await run_or_raise(self._runner, calls, pipeline_size=len(shards))
-        return ScheduledCounts(*map(sum, zip(*counts, strict=True)))
-
     async def job(self, job_id: JobId | str, *, queue: str | None = None) -> JobDetails | None:
         """Return a job in any state, with its status.
 
@@ -353,12 +257,12 @@ class AsyncInspector(AsyncActivityReader):
         """
         job_id = JobId.parse(job_id)
         if queue is None:
-            record = await AsyncHistory(self._get_jobs, self, self._known_queues).get(job_id)
+            record = await self._history.get(job_id)
         else:
-            record = await find_job(job_id, [await self._client(queue)])
+            record = await find_job(job_id, [await self._get_jobs(queue)])
         if record is None:
             return None
-        jobs = await self._client(record.queue)
+        jobs = await self._get_jobs(record.queue)
         status = await self._status_reader.status(jobs, job_id)
         if status.state.is_terminal and status.state is not record.state:  # It ended between the two reads.
             record = await find_job(job_id, [jobs])
@@ -381,9 +285,47 @@ class AsyncInspector(AsyncActivityReader):
         details = await self.job(job_id, queue=queue)
         return list((details or JobStatus(job_id=JobId.parse(job_id), state=JobState.ABSENT)).reasons)
 
-    async def _client(self, queue: str) -> AsyncJobs:
-        """Return a client that follows the server's shard count, since the queue may be another application's."""
-        return self._get_jobs(queue).with_layout(await self.layout(queue))
 
-    async def _backlog_reader(self, queue: str) -> AsyncBacklogReader:
-        return AsyncBacklogReader(self._runner, await self.layout(queue))
+async def assess_queue(
+    inspector: AsyncInspector,
+    merged: AsyncMergedQueue,
+    marks: Callable[[], Awaitable[list[Mark]]],
+    info: QueueInfo,
+    backlog: Backlog,
+    workers: Sequence[WorkerInfo] | None,
+) -> list[HealthFinding]:
+    """Complete the readings for `Inspector.health`, and judge them. `workers` is None if the registry is down."""
+    queue = info.name
+    tasks = await inspector.task_stats(queue, minutes=MAX_MINUTES) if long_jobs(info, workers or ()) else []
+    facts = QueueFacts(
+        info=info,
+        backlog=backlog,
+        limits=await merged.limits(),
+        workers=None if workers is None else [worker for worker in workers if queue in worker.queues],
+        servers=await merged.servers(),
+        marks=[] if workers is None else await marks(),
+        schedules=await merged.next_schedules(),
+        recent=await inspector.series(queue, minutes=RECENT_MINUTES),
+        longest_runs={each.task: each.run.max for each in tasks if each.run is not None},
+        oldest_blocked=await _oldest_blocked(inspector, info) if info.blocked else None,
+    )
+    return assess(facts)
+
+
+async def _oldest_blocked(inspector: AsyncInspector, info: QueueInfo) -> JobDetails | None:
+    found = await inspector.jobs(JobFilter(queues=[info.name], states=["blocked"]), limit=1, newest_first=False)
+    return await inspector.job(found.jobs[0].record.job_id, queue=info.name) if found.jobs else None
+
+
+async def scan_workflow(workflows: AsyncWorkflows, info: WorkflowInfo) -> AsyncIterator[WorkflowOutline]:
+    """Summarize the graph of a workflow, reading 500 nodes at a time.
+
+    Yields:
+        A cumulative snapshot after each batch. The last has `is_complete` set.
+    """
+    builder = OutlineBuilder(info)
+    for start in range(0, info.size, _WORKFLOW_NODES_PER_BATCH):
+        stop = min(start + _WORKFLOW_NODES_PER_BATCH, info.size)
+        for node in await workflows.nodes(info.workflow_id, range(start, stop)):
+            builder.add(node)
+        yield builder.snapshot(is_complete=stop == info.size)

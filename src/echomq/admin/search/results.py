@@ -16,6 +16,7 @@ from echomq.engine.tasks.states import JobState
 from echomq.errors import InvalidOptionError
 from echomq.history.record import JobRecord, error_group, error_pattern, error_type
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.search.records import ScanPosition
 
 _MAX_REPORTED_GROUPS: Final = 100
@@ -206,40 +207,55 @@ class Candidate(NamedTuple):
     load: Callable[[], ListedJob | None]
 
 
-class ShardBatch(NamedTuple):
-    """What one request has found in a shard. `end` is where it stopped, or None if nothing follows."""
+class CandidateBatch(NamedTuple):
+    """What one request has found. `end` is where it stopped, or None if nothing follows."""
 
     candidates: Sequence[Candidate]
     examined: int
     end: tuple[SortKey, ScanPosition] | None
 
 
-def merge_batches(
-    batches: dict[int, ShardBatch], positions: dict[int, ScanPosition], limit: float
-) -> tuple[list[ListedJob], int]:
-    """Return up to `limit` matches in order and the number of jobs examined, and advance the shards' `positions`.
+class MergedScan:
+    """Makes the scans of a queue's shards look like that of one queue.
 
-    A candidate beyond the point at which another shard has stopped may be out of order, so it is read again later.
+    Attributes:
+        remaining: Where to continue, for each shard that has not ended.
     """
-    bound = min((batch.end[0] for batch in batches.values() if batch.end), default=None)
-    streams = [[(candidate, shard) for candidate in batch.candidates] for shard, batch in batches.items()]
-    unread = {shard: len(batch.candidates) for shard, batch in batches.items()}
-    examined: dict[int, int] = {}
-    jobs: list[ListedJob] = []
-    stopped = {shard for shard, batch in batches.items() if batch.end and batch.end[0] == bound}
-    for candidate, shard in heapq.merge(*streams, key=lambda item: item[0].key):
-        # The history is in the order of arrival, so a shard can have keys beyond its own end.
-        if len(jobs) >= limit or (bound is not None and candidate.key > bound and not any(map(unread.get, stopped))):
-            break
-        positions[shard], examined[shard] = candidate.position, candidate.examined
-        unread[shard] -= 1
-        if (job := candidate.load()) is not None:
-            jobs.append(job)
-    for shard, batch in batches.items():
-        if not unread[shard]:
-            examined[shard] = batch.examined
-            if batch.end is None:
-                del positions[shard]
-            else:
-                positions[shard] = batch.end[1]
-    return jobs, sum(examined.values())
+
+    def __init__(self, shards: Sequence[QueueKeys], positions: dict[int, ScanPosition] | None) -> None:
+        starts = positions or dict.fromkeys(range(len(shards)), ScanPosition())
+        self.remaining = {keys: starts[keys.shard] for keys in shards if keys.shard in starts}
+
+    @property
+    def positions(self) -> dict[int, ScanPosition]:
+        """The `positions` for a cursor."""
+        return {keys.shard: position for keys, position in self.remaining.items()}
+
+    def merge(self, batches: dict[QueueKeys, CandidateBatch], limit: float) -> tuple[list[ListedJob], int]:
+        """Return up to `limit` matches in order and the number of jobs examined, and advance the positions.
+
+        A candidate beyond the point at which another shard has stopped may be out of order, so it is read again later.
+        """
+        bound = min((batch.end[0] for batch in batches.values() if batch.end), default=None)
+        streams = [[(candidate, shard) for candidate in batch.candidates] for shard, batch in batches.items()]
+        unread = {shard: len(batch.candidates) for shard, batch in batches.items()}
+        examined: dict[QueueKeys, int] = {}
+        jobs: list[ListedJob] = []
+        stopped = {shard for shard, batch in batches.items() if batch.end and batch.end[0] == bound}
+        for candidate, shard in heapq.merge(*streams, key=lambda item: item[0].key):
+            # The history is in the order of arrival, so a shard can have keys beyond its own end.
+            is_beyond = bound is not None and candidate.key > bound and not any(map(unread.get, stopped))
+            if len(jobs) >= limit or is_beyond:
+                break
+            self.remaining[shard], examined[shard] = candidate.position, candidate.examined
+            unread[shard] -= 1
+            if (job := candidate.load()) is not None:
+                jobs.append(msgspec.structs.replace(job, shard=shard.shard))
+        for shard, batch in batches.items():
+            if not unread[shard]:
+                examined[shard] = batch.examined
+                if batch.end is None:
+                    del self.remaining[shard]
+                else:
+                    self.remaining[shard] = batch.end[1]
+        return jobs, sum(examined.values())

@@ -1,5 +1,5 @@
 # Generated from aio.py by tools/generate_sync.py. Do not edit.
-"""Scan the jobs that a filter selects: state by state, then queue by queue, with the shards of a queue merged.
+"""Scan the jobs that a filter selects: state by state, then queue by queue.
 
 The server skips most jobs that cannot match, so only candidates are sent and decoded. See docs/protocol/search.md.
 """
@@ -8,6 +8,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -16,12 +17,12 @@ from echomq._utils.clock import from_unix_ms
 from echomq.admin.search.filters import FilterMatcher, JobFilter
 from echomq.admin.search.results import (
     Candidate,
+    CandidateBatch,
     JobScan,
     ListedJob,
+    MergedScan,
     ScanCursor,
-    ShardBatch,
     SortKey,
-    merge_batches,
     sort_key,
 )
 from echomq.engine.session.runner_sync import SyncCallRunner, run_or_raise
@@ -47,7 +48,7 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import StoredState
 from echomq.queues.reconcile_sync import SyncLaneIndexer
 
-_MIN_JOBS_PER_SHARD: Final = 100
+_MIN_JOBS_PER_CALL: Final = 100
 
 
 class _Source(NamedTuple):
@@ -78,18 +79,19 @@ def _select_sources(job_filter: JobFilter) -> Iterator[_Source]:
 
 
 class SyncJobScanner:
-    """One scan of the queues in `shards`. `Inspector.scan` documents it."""
+    """One scan of queues, given their keys by name. `Inspector.scan` documents it."""
 
     def __init__(
         self,
         runner: SyncCallRunner,
-        shards: Mapping[str, Sequence[QueueKeys]],
+        keys: Mapping[str, Sequence[QueueKeys]],
         matcher: FilterMatcher,
         *,
         newest_first: bool | None,
     ) -> None:
         self._runner = runner
-        self._shards = shards
+        self._keys = keys
+        self._all_keys = [*chain.from_iterable(keys.values())]
         self._matcher = matcher
         self._filter = wanted = matcher.filter
         self._lane = str(wanted.lane or "")
@@ -102,7 +104,7 @@ class SyncJobScanner:
     def scan(self, cursor: ScanCursor, limit: float) -> Iterator[JobScan]:
         """Yield a result after each round trip, until the end or until `limit` jobs have matched."""
         if cursor == ScanCursor() and any(source.name is ScanSource.PENDING for source in self._sources):
-            SyncLaneIndexer(self._runner, [keys for each in self._shards.values() for keys in each]).advance()
+            SyncLaneIndexer(self._runner, self._all_keys).advance()
         steps = self._plan(cursor.source, cursor.queue)
         if not steps:
             yield JobScan((), cursor.scanned, cursor.scanned, None)
@@ -111,11 +113,9 @@ class SyncJobScanner:
         positions, scanned, scanned_before = cursor.positions if is_resumed else None, cursor.scanned, cursor.scanned
         while steps and limit > 0:
             index, queue = next(iter(steps))
-            shards = self._shards[queue]
-            starts = positions or dict.fromkeys(range(len(shards)), ScanPosition())
-            positions = {shard: position for shard, position in starts.items() if 0 <= shard < len(shards)}
-            batches = self._read(self._sources[index], shards, positions, limit)
-            jobs, examined = merge_batches(batches, positions, limit)
+            merged = MergedScan(self._keys[queue], positions)
+            jobs, examined = merged.merge(self._read(self._sources[index], merged.remaining, limit), limit)
+            positions = merged.positions
             scanned, limit = scanned + examined, limit - len(jobs)
             if not positions:
                 del steps[index, queue]
@@ -130,57 +130,56 @@ class SyncJobScanner:
 
     def _plan(self, first_source: int, first_queue: str) -> dict[tuple[int, str], int]:
         """Return the remaining pairs of a source and a queue that have jobs, in order, with their sizes."""
-        steps = [(index, queue) for index in range(first_source, len(self._sources)) for queue in sorted(self._shards)]
+        steps = [(index, queue) for index in range(first_source, len(self._sources)) for queue in sorted(self._keys)]
         steps = [step for step in steps if step >= (first_source, first_queue)]
         if not steps or self._filter.tags:
             return dict.fromkeys(steps, 0)
-        shards = [keys for each in self._shards.values() for keys in each]
-        estimates = run_or_raise(self._runner, [estimate_jobs(keys, lane=self._lane) for keys in shards])
-        by_shard = dict(zip(shards, estimates, strict=True))
+        estimates = run_or_raise(self._runner, [estimate_jobs(keys, lane=self._lane) for keys in self._all_keys])
+        by_keys = dict(zip(self._all_keys, estimates, strict=True))
         sizes = {
-            (index, queue): sum(getattr(by_shard[keys], self._sources[index].size) for keys in self._shards[queue])
+            (index, queue): sum(getattr(by_keys[keys], self._sources[index].size) for keys in self._keys[queue])
             for index, queue in steps
         }
         return {step: size for step, size in sizes.items() if size}
 
     def _read(
-        self, source: _Source, shards: Sequence[QueueKeys], positions: Mapping[int, ScanPosition], limit: float
-    ) -> dict[int, ShardBatch]:
-        """Read the next batch of every shard that has not ended."""
-        size = max(MAX_BATCH_SIZE // max(len(positions), 1), _MIN_JOBS_PER_SHARD)
+        self, source: _Source, positions: Mapping[QueueKeys, ScanPosition], limit: float
+    ) -> dict[QueueKeys, CandidateBatch]:
+        """Read the batch that follows each position."""
+        size = max(MAX_BATCH_SIZE // max(len(positions), 1), _MIN_JOBS_PER_CALL)
         if self._selects_all:
-            size = int(min(size, max(limit, _MIN_JOBS_PER_SHARD)))
+            size = int(min(size, max(limit, _MIN_JOBS_PER_CALL)))
         if source.name is None:
-            reads = [read_history(shards[shard], limit=size, before=_before(at)) for shard, at in positions.items()]
+            reads = [read_history(keys, limit=size, before=_before(at)) for keys, at in positions.items()]
             pages = zip(positions, run_or_raise(self._runner, reads), strict=True)
-            return {shard: self._from_history(shards[shard], page, positions[shard]) for shard, page in pages}
+            return {keys: self._from_history(keys, page, positions[keys]) for keys, page in pages}
         backwards = source.is_newest_first if self._newest_first is None else self._newest_first
         scan = partial(scan_jobs, tag="".join(self._filter.tags[:1]), lane=self._lane, contains=self._matcher.needles)
         calls = [
-            scan(shards[shard], source.name, limit=size, backwards=backwards, after=position)
-            for shard, position in positions.items()
+            scan(keys, source.name, limit=size, backwards=backwards, after=position)
+            for keys, position in positions.items()
         ]
         batches = zip(positions, run_or_raise(self._runner, calls), strict=True)
-        return {shard: self._from_rows(shards[shard], source, batch, backwards=backwards) for shard, batch in batches}
+        return {keys: self._from_rows(keys, source, batch, backwards=backwards) for keys, batch in batches}
 
-    def _from_rows(self, keys: QueueKeys, source: _Source, batch: ScannedBatch, *, backwards: bool) -> ShardBatch:
+    def _from_rows(self, keys: QueueKeys, source: _Source, batch: ScannedBatch, *, backwards: bool) -> CandidateBatch:
         completed: dict[JobId, JobRecord] = {}
         if source.name is ScanSource.TAG and (not self._filter.states or JobState.COMPLETED in self._filter.states):
             missing = {job.job_id for job in batch.jobs if not job.fields}
             completed = search_history(keys.queue, lambda **page: self._runner.run(read_history(keys, **page)), missing)
 
         def load(job: ScannedJob) -> ListedJob | None:
-            return self._select(keys, completed.get(job.job_id) or _to_record(keys, job, source.state), job.at_ms)
+            return self._select(completed.get(job.job_id) or _to_record(keys, job, source.state), job.at_ms)
 
         key = partial(sort_key, backwards=backwards)
         candidates = [
             Candidate(key(job.position), job.position, job.examined, partial(load, job)) for job in batch.jobs
         ]
-        return ShardBatch(candidates, batch.examined, batch.after and (key(batch.after), batch.after))
+        return CandidateBatch(candidates, batch.examined, batch.after and (key(batch.after), batch.after))
 
-    def _from_history(self, keys: QueueKeys, page: HistoryBatches, after: ScanPosition) -> ShardBatch:
+    def _from_history(self, keys: QueueKeys, page: HistoryBatches, after: ScanPosition) -> CandidateBatch:
         def load(job_id: JobId, completion: CompletedJob) -> ListedJob | None:
-            return self._select(keys, record_from_completion(keys.queue, job_id, completion), None)
+            return self._select(record_from_completion(keys.queue, job_id, completion), None)
 
         candidates, examined = [], 0
         key: SortKey = (b"", -math.inf, b"")
@@ -191,13 +190,14 @@ class SyncJobScanner:
                     position = ScanPosition(b"", b"%d" % batch.number, job_id.encode())
                     candidates.append(Candidate(key, position, examined, partial(load, job_id, completion)))
         end = None if page.before is None else (key, ScanPosition(b"", b"%d" % page.before))
-        return ShardBatch(candidates, examined, end)
+        return CandidateBatch(candidates, examined, end)
 
-    def _select(self, keys: QueueKeys, job: JobRecord | None, at_ms: int | None) -> ListedJob | None:
+    def _select(self, job: JobRecord | None, at_ms: int | None) -> ListedJob | None:
         if job is None or job.state not in LISTED_STATES or not self._matcher.matches(job):
             return None
         due_at = from_unix_ms(at_ms) if job.is_scheduled else None
-        return ListedJob(job, keys.shard, due_at, from_unix_ms(at_ms) if job.state is JobState.ACTIVE else None)
+        expires_at = from_unix_ms(at_ms) if job.state is JobState.ACTIVE else None
+        return ListedJob(job, due_at=due_at, lease_expires_at=expires_at)
 
 
 def _to_record(keys: QueueKeys, job: ScannedJob, state: StoredState | None) -> JobRecord | None:

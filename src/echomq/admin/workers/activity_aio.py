@@ -53,11 +53,7 @@ class AsyncActivityReader:
         A queue is registered by the first job, schedule, setting or worker, and stays registered until it is
         obliterated. Register a queue that only other implementations use with `app.jobs(queue).register()`.
         """
-        return sorted({keys.queue for keys in await self._registered() if keys.namespace == self._namespace})
-
-    async def namespaces(self) -> list[str]:
-        """Return the sorted names of all namespaces on the server that have a registered queue. Internal."""
-        return sorted({keys.namespace for keys in await self._registered() if keys.namespace is not None})
+        return sorted({keys.queue for keys in await _registered(self._runner) if keys.namespace == self._namespace})
 
     async def workers(self, queue: str | None = None) -> list[WorkerInfo]:
         """Return the live workers in the application's namespace, sorted by host and process id.
@@ -140,16 +136,6 @@ class AsyncActivityReader:
                         records[keys.queue, task].append(record)
         return [task_stats(name, task, records[name, task]) for name, task in sorted(records) if task != ALL_TASKS]
 
-    async def marks(self) -> list[Mark]:
-        """Return the latest deploys and losses of data, oldest first, or none if their node has failed. Internal."""
-        try:
-            return await self._runner.run(list_marks(self._namespace))
-        except (ConnectionFailedError, OutcomeUnknownError):
-            return []
-
-    async def _registered(self) -> list[QueueKeys]:
-        return parse_registered(await self._runner.run(list_queues()))
-
     async def _select(self, queue: str | None, minutes: int) -> tuple[list[QueueKeys], range]:
         """Return the queues to read, and the last minutes on the server clock."""
         check_number("minutes", minutes, minimum=1, maximum=MAX_MINUTES)
@@ -163,6 +149,23 @@ class AsyncActivityReader:
 
     async def _run_batches(self, calls: Sequence[Call[T]]) -> list[T]:
         return await run_or_raise(self._runner, calls, pipeline_size=PIPELINE_SIZE)
+
+
+async def read_namespaces(runner: AsyncCallRunner) -> list[str]:
+    """Return the sorted names of all namespaces on the server that have a registered queue."""
+    return sorted({keys.namespace for keys in await _registered(runner) if keys.namespace is not None})
+
+
+async def read_marks(runner: AsyncCallRunner, namespace: str | None) -> list[Mark]:
+    """Return the latest deploys and losses of data, oldest first, or none if their node has failed."""
+    try:
+        return await runner.run(list_marks(namespace))
+    except (ConnectionFailedError, OutcomeUnknownError):
+        return []
+
+
+async def _registered(runner: AsyncCallRunner) -> list[QueueKeys]:
+    return parse_registered(await runner.run(list_queues()))
 
 
 def _split(items: Sequence[T], size: int) -> list[Sequence[T]]:

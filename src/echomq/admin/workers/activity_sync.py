@@ -52,11 +52,7 @@ class SyncActivityReader:
         A queue is registered by the first job, schedule, setting or worker, and stays registered until it is
         obliterated. Register a queue that only other implementations use with `app.jobs(queue).register()`.
         """
-        return sorted({keys.queue for keys in self._registered() if keys.namespace == self._namespace})
-
-    def namespaces(self) -> list[str]:
-        """Return the sorted names of all namespaces on the server that have a registered queue. Internal."""
-        return sorted({keys.namespace for keys in self._registered() if keys.namespace is not None})
+        return sorted({keys.queue for keys in _registered(self._runner) if keys.namespace == self._namespace})
 
     def workers(self, queue: str | None = None) -> list[WorkerInfo]:
         """Return the live workers in the application's namespace, sorted by host and process id.
@@ -137,16 +133,6 @@ class SyncActivityReader:
                         records[keys.queue, task].append(record)
         return [task_stats(name, task, records[name, task]) for name, task in sorted(records) if task != ALL_TASKS]
 
-    def marks(self) -> list[Mark]:
-        """Return the latest deploys and losses of data, oldest first, or none if their node has failed. Internal."""
-        try:
-            return self._runner.run(list_marks(self._namespace))
-        except (ConnectionFailedError, OutcomeUnknownError):
-            return []
-
-    def _registered(self) -> list[QueueKeys]:
-        return parse_registered(self._runner.run(list_queues()))
-
     def _select(self, queue: str | None, minutes: int) -> tuple[list[QueueKeys], range]:
         """Return the queues to read, and the last minutes on the server clock."""
         check_number("minutes", minutes, minimum=1, maximum=MAX_MINUTES)
@@ -160,6 +146,23 @@ class SyncActivityReader:
 
     def _run_batches(self, calls: Sequence[Call[T]]) -> list[T]:
         return run_or_raise(self._runner, calls, pipeline_size=PIPELINE_SIZE)
+
+
+def read_namespaces(runner: SyncCallRunner) -> list[str]:
+    """Return the sorted names of all namespaces on the server that have a registered queue."""
+    return sorted({keys.namespace for keys in _registered(runner) if keys.namespace is not None})
+
+
+def read_marks(runner: SyncCallRunner, namespace: str | None) -> list[Mark]:
+    """Return the latest deploys and losses of data, oldest first, or none if their node has failed."""
+    try:
+        return runner.run(list_marks(namespace))
+    except (ConnectionFailedError, OutcomeUnknownError):
+        return []
+
+
+def _registered(runner: SyncCallRunner) -> list[QueueKeys]:
+    return parse_registered(runner.run(list_queues()))
 
 
 def _split(items: Sequence[T], size: int) -> list[Sequence[T]]:

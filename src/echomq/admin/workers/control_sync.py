@@ -44,25 +44,6 @@ class Workers:
         self._list_workers = list_workers
         self._namespace = namespace
 
-    def find(self, workers: Targets) -> list[WorkerInfo]:
-        """Return the running workers with these names. Internal.
-
-        Raises:
-            InvalidOptionError: A name matches no worker.
-        """
-        targets = [workers] if isinstance(workers, str | WorkerInfo) else list(workers)
-        running = [] if all(isinstance(target, WorkerInfo) for target in targets) else self._list_workers()
-        found: dict[str, WorkerInfo] = {}
-        for target in targets:
-            matches = [target] if isinstance(target, WorkerInfo) else [w for w in running if target in _names(w)]
-            if not matches:
-                example = running[0].label if running else "web-1:4242"
-                hint = did_you_mean(str(target), {name for worker in running for name in _names(worker)})
-                expected = f"the name of a running worker, such as {example!r}"
-                raise InvalidOptionError("worker", target, expected, hint=hint or "`echomq workers` lists them.")
-            found |= {worker.id: worker for worker in matches}
-        return list(found.values())
-
     def pause(self, workers: Targets, *, timeout: Duration = 10) -> dict[str, ControlOutcome]:
         """Make workers stop fetching. Their running jobs continue, and prefetched ones are returned to the queue."""
         return self._request("pause_workers", workers, "paused", 1, timeout)
@@ -115,7 +96,7 @@ class Workers:
         self, name: str, targets: Targets, field: ControlField, value: int, wait: Duration, concurrency: object = None
     ) -> dict[str, ControlOutcome]:
         wait_s = to_ms("timeout", wait) / 1000
-        workers = self.find(targets)
+        workers = find_workers(targets, self._list_workers)
         calls = {w.id: set_control(self._keys(w), w.control_id, field, value) for w in workers if w.control_id}
         log, labels = AuditLog(self._runner, self._namespace), ", ".join(worker.label for worker in workers)
         with log.action(name, workers=labels, concurrency=concurrency) as action:
@@ -139,6 +120,26 @@ class Workers:
             if not (field in ("drain", "stop") if control is None else getattr(control.applied, field) == value):
                 pending.append(worker_id)
         return pending
+
+
+def find_workers(workers: Targets, list_workers: Callable[[], list[WorkerInfo]]) -> list[WorkerInfo]:
+    """Return the running workers with these names.
+
+    Raises:
+        InvalidOptionError: A name matches no worker.
+    """
+    targets = [workers] if isinstance(workers, str | WorkerInfo) else list(workers)
+    running = [] if all(isinstance(target, WorkerInfo) for target in targets) else list_workers()
+    found: dict[str, WorkerInfo] = {}
+    for target in targets:
+        matches = [target] if isinstance(target, WorkerInfo) else [w for w in running if target in _names(w)]
+        if not matches:
+            example = running[0].label if running else "web-1:4242"
+            hint = did_you_mean(str(target), {name for worker in running for name in _names(worker)})
+            expected = f"the name of a running worker, such as {example!r}"
+            raise InvalidOptionError("worker", target, expected, hint=hint or "`echomq workers` lists them.")
+        found |= {worker.id: worker for worker in matches}
+    return list(found.values())
 
 
 def _names(worker: WorkerInfo) -> tuple[str, ...]:

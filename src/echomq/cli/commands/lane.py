@@ -11,7 +11,7 @@ import typer
 
 from echomq._utils.text import pluralize
 from echomq.admin.search.filters import JobFilter
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.cli.base import command, command_group
 from echomq.cli.exit_codes import CommandError
 from echomq.cli.limits import describe_limits, format_limit_value, to_options
@@ -74,7 +74,7 @@ def list_lanes(
         scanned, scanned_all = scanned[:scan_limit], len(scanned) <= scan_limit
         matches = scanned
         if paused or limited:
-            limits = _read_limits(lanes, scanned)
+            limits = _read_limits(app, queue, scanned)
             own = {lane for lane, found in limits.items() if found.own}
             timed = {lane for lane, found in limits.items() if found.paused_until_ms}
             matches = [info for info in matches if not paused or info.paused or info.lane in timed]
@@ -87,7 +87,7 @@ def list_lanes(
         elif not is_in_order:
             matches.sort(key=lambda info: (not (info.depth or info.in_flight), info.lane))
 
-        limits = _read_limits(lanes, matches[:limit])
+        limits = _read_limits(app, queue, matches[:limit])
         rows = [_lane_row(info, limits.get(info.lane), json=json) for info in matches[:limit]]
         print_table("lanes", rows, {"queue": queue, "is_complete": scanned_all and len(matches) <= limit}, json=json)
         if not scanned:
@@ -105,7 +105,8 @@ def list_lanes(
             lane_count = sum(bool(info.depth or info.in_flight) for info in scanned)
             pending = sum(info.depth for info in scanned)
         else:
-            lane_count, pending = app.inspector().queue_totals(queue).lanes, lanes.waiting()
+            backlog = app.inspector().backlog(queue)
+            lane_count, pending = backlog.lanes_total, backlog.pending_in_lanes
         notice(f"total: {pluralize(lane_count, 'lane')} with jobs, {pluralize(pending, 'job')} pending")
 
 
@@ -211,9 +212,10 @@ def _print_setting(lanes: Lanes, lane: str, setting: Record, *, json: bool) -> N
     print_record({"queue": lanes.queue, "lane": lane, **setting, "pending": lanes.depth(lane)}, json=json)
 
 
-def _read_limits(lanes: Lanes, infos: Sequence[LaneInfo]) -> dict[str, LaneLimitInfo]:
+def _read_limits(app: EchoMQ, queue: str, infos: Sequence[LaneInfo]) -> dict[str, LaneLimitInfo]:
     """Return the limits of lanes, except those that other implementations have given names that cannot be addressed."""
-    return lanes.get_limits_many([info.lane for info in infos if is_lane_name(info.lane)])
+    names = [info.lane for info in infos if is_lane_name(info.lane)]
+    return state_of(app).backend.sync.merged_queue(queue).lane_limits(names)
 
 
 def _lane_row(info: LaneInfo, limits: LaneLimitInfo | None, *, json: bool) -> Record:

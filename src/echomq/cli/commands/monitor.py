@@ -14,7 +14,7 @@ from echomq._utils.text import ellipsize, pluralize
 from echomq.admin.inspection.health import HealthFinding, group_problems
 from echomq.admin.inspection.queues import count_by_state
 from echomq.admin.workers.activity import RunningJob, WorkerInfo
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.cli.commands.workers import format_age, server_time, worker_fields, worker_row
 from echomq.cli.exit_codes import ExitCode
 from echomq.cli.lookup import open_app, warn_if_queue_unknown
@@ -153,7 +153,7 @@ def _read_queue(app: EchoMQ, queue: str, found: Sequence[WorkerInfo]) -> tuple[R
     inspector = app.inspector()
     info, (previous, current) = inspector.queue_info(queue), inspector.series(queue, minutes=2)
     backlog = inspector.backlog(queue)
-    findings = inspector.assess(info, backlog, found)
+    findings = state_of(app).backend.sync.assess(info, backlog, found)
     # The last 60 seconds consist of the current minute and this share of the previous one.
     share = 1 - min(max((info.now - current.minute).total_seconds() / 60, 0), 1)
     return {

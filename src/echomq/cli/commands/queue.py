@@ -8,7 +8,8 @@ import typer
 
 from echomq._utils.text import format_bytes, pluralize
 from echomq.admin.inspection.queues import Backlog, QueueInfo, count_by_state
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
+from echomq.audit.entries import set_outcome
 from echomq.cli.base import command, command_group
 from echomq.cli.commands import lane as lane_commands
 from echomq.cli.commands import task as task_commands
@@ -70,7 +71,7 @@ def list_queues(
         hidden = [state for state in SUSPENDED_STATES if not json and not any(row[state] for row in rows)]
         print_table("queues", [{name: row[name] for name in row if name not in hidden} for row in rows], {}, json=json)
         if not names:
-            namespaces = app.inspector().namespaces()
+            namespaces = state_of(app).backend.sync.namespaces()
             hint = f"; use --namespace to list those of {', '.join(namespaces)}" if namespaces else ""
             notice(f"no queues found on {app.server}{hint}")
 
@@ -295,7 +296,7 @@ def purge(
         if lane is not None:
             lane_commands.purge(app, queue, lane, yes=yes, json=json)
             return
-        jobs, info = app.jobs(queue), app.inspector().queue_totals(queue)
+        jobs, info = app.jobs(queue), app.inspector().queue_info(queue)
         in_lanes = sum(lane.depth for lane in app.lanes(queue).list_all())
         if total := jobs.counts()["pending"] + in_lanes + info.blocked + (info.scheduled if not_due else 0):
             noun = "pending, delayed, retrying, sleeping or awaiting job" if not_due else "pending job"
@@ -342,7 +343,7 @@ def obliterate(
             verdict = jobs.obliterate(force=force)
             while isinstance(verdict, MoreToObliterate):
                 verdict = jobs.obliterate(force=force, cursor=verdict.cursor)
-            action.record_verdict(verdict)
+            set_outcome(action, verdict)
     if isinstance(verdict, HasActiveJobs) and force:
         raise CommandError(
             f"queue {queue} is now paused but is running jobs that hold back others;"

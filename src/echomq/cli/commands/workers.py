@@ -14,6 +14,7 @@ from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
 from echomq.admin.workers.activity import WorkerInfo
 from echomq.admin.workers.control import ControlOutcome, StackDump, describe_outcomes
+from echomq.admin.workers.control_sync import find_workers
 from echomq.app import EchoMQ, state_of
 from echomq.cli.base import command, command_group
 from echomq.cli.exit_codes import CommandError, ExitCode
@@ -188,7 +189,7 @@ def _select(
         message = "name the workers, as in `web-1:4242` or `--queue mail`, or else pass --all"
         raise CommandError(message, ExitCode.USAGE)
     with open_app(url, namespace) as app:
-        found = app.workers().find(names) if names else app.inspector().workers(queue)
+        found = find_workers(names, app.inspector().workers) if names else app.inspector().workers(queue)
         if not (found := [worker for worker in found if queue is None or queue in worker.queues]):
             raise CommandError(f"no such workers are running on {app.server}; `echomq workers` lists those that are")
         yield app, found

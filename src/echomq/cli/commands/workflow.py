@@ -5,6 +5,7 @@ from typing import Annotated, Final
 import typer
 
 from echomq._utils.redaction import Redactor, redact
+from echomq.admin.inspection.inspector_sync import scan_workflow
 from echomq.app import EchoMQ
 from echomq.cli.base import command, command_group
 from echomq.cli.exit_codes import CommandError
@@ -75,7 +76,7 @@ def show(
     """
     with open_app(url, namespace) as app:
         info = _find(app, workflow_id, queue)
-        *_, outline = app.inspector().scan_workflow(info)
+        *_, outline = scan_workflow(app.workflows(info.queue), info)
         failed = app.workflows(info.queue).nodes(info.workflow_id, info.reported_failures)
     record: Record = {
         **_summary(info, json=json),

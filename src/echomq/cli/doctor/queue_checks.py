@@ -7,6 +7,7 @@ from typing import Final
 
 from echomq._utils.text import ellipsize, format_bytes, format_rough_duration, pluralize
 from echomq.admin.inspection.health import MAX_OUTBOX_LAG_S, group_findings
+from echomq.admin.inspection.merged_sync import merge_memory
 from echomq.app import EchoMQ, state_of
 from echomq.cli.doctor.snapshot import Finding, Level, Permission, note, ok, problem
 from echomq.connector.address import Address
@@ -51,7 +52,7 @@ def check_lane_counts(app: EchoMQ, queue: str | None) -> Iterator[Finding]:
     """Report wrong counts of active jobs in one queue, or in every registered queue."""
     inspector = app.inspector()
     for name in inspector.queues() if queue is None else [queue]:
-        if wrong := inspector.miscounted_lanes(name):
+        if wrong := state_of(app).backend.sync.merged_queue(name).miscounted_lanes():
             first = wrong[0]
             yield problem(
                 "lanes",
@@ -69,12 +70,12 @@ def check_retention(app: EchoMQ, queue: str | None, findings: Sequence[Finding])
     inspector, connections = app.inspector(), state_of(app).session.sync
     by_server = defaultdict[Address, defaultdict[str, list[QueueMemory]]](lambda: defaultdict(list))
     for name in inspector.queues() if queue is None else [queue]:
-        for keys in inspector.layout(name).shards:
+        for keys in state_of(app).backend.sync.merged_queue(name).list_keys():
             by_server[connections.node_for(keys.base)][name].append(connections.run(measure_records(keys)))
     limits = (finding.facts.get("maxmemory_bytes") for finding in findings)
     default = next((ServerMemory(limit).default_budget for limit in limits if isinstance(limit, int) and limit), 0)
     for queues in by_server.values():  # Each has a budget of its own.
-        yield from _check_budget({name: QueueMemory.merge(shards) for name, shards in queues.items()}, default)
+        yield from _check_budget({name: merge_memory(found) for name, found in queues.items()}, default)
 
 
 def _check_budget(found: Mapping[str, QueueMemory], default: int) -> Iterator[Finding]:

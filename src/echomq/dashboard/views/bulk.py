@@ -14,7 +14,16 @@ from starlette.routing import Route
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.validation import MAX_SAFE_INTEGER
 from echomq.admin.bulk.selection import BulkAction, BulkPhase, BulkProgress, BulkRequest, parse_selection
-from echomq.dashboard.web import ActionResult, action, choice_param, get_app, int_param, render, text_param, url
+from echomq.dashboard.web import (
+    ActionResult,
+    action,
+    choice_param,
+    get_clients,
+    int_param,
+    render,
+    text_param,
+    url,
+)
 from echomq.history.record import summarize_error
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import MAX_TIMESTAMP_MS
@@ -30,7 +39,7 @@ class _Preview(NamedTuple):
 
 async def _preview_page(request: Request) -> Response:
     """Show which jobs an action would change, and ask for confirmation."""
-    app, params = get_app(request), request.query_params
+    params = request.query_params
     bulk = _parse_request(request, params)
     if bulk.before is None:  # In the URL, the time makes each visit count again, and keeps refreshes from doing so.
         given = {name: params.get(name) for name in ("action", "q", "to", "cancelled")}
@@ -38,7 +47,7 @@ async def _preview_page(request: Request) -> Response:
         return RedirectResponse(target, HTTPStatus.SEE_OTHER)
 
     async def scan() -> AsyncIterator[_Preview]:
-        async for progress in app.abulk().preview(bulk):
+        async for progress in get_clients(request).bulk_runner().preview(bulk):
             preview = _Preview(progress)
             if preview.is_complete or progress.scanned >= MAX_BATCH_SIZE:  # A small preview appears at once.
                 yield preview

@@ -17,6 +17,7 @@ from echomq.dashboard.web import (
     action,
     choice_param,
     get_app,
+    get_clients,
     int_param,
     paginate,
     read_backlog,
@@ -38,8 +39,9 @@ async def _lanes_page(request: Request) -> Response:
     order, prefix, edit = choice_param(params, "order", _ORDERS), text_param(params, "q"), text_param(params, "edit")
     order = "name" if prefix else order
     inspector, jobs = get_app(request).ainspector(), get_app(request).ajobs(queue)
+    merged = get_clients(request).merged_queue(queue)
     info, limits, backlog = await asyncio.gather(
-        inspector.queue_totals(queue),
+        merged.totals(),
         jobs.get_limits(),
         read_backlog(request, queue),
     )
@@ -61,7 +63,7 @@ async def _lanes_page(request: Request) -> Response:
         queue=queue,
         info=info,
         limits=limits,
-        lane_limits=await get_app(request).alanes(queue).get_limits_many(names),
+        lane_limits=await merged.lane_limits(names),
         limit_labels=LIMIT_LABELS,
         from_unix_ms=from_unix_ms,
         backlog=backlog,

@@ -14,7 +14,7 @@ from echomq.admin.inspection.health import HealthFinding, group_problems
 from echomq.admin.inspection.queues import Backlog, QueueInfo
 from echomq.dashboard.charts import PERIODS, activity_charts, period_param, rate_chart
 from echomq.dashboard.listing import read_queue_info
-from echomq.dashboard.web import get_app, paginate, read_backlog, read_each, render
+from echomq.dashboard.web import get_app, get_clients, paginate, read_backlog, read_each, render
 from echomq.engine.tasks.states import SUSPENDED_STATES
 
 _QUEUES_PER_PAGE: Final = 50
@@ -38,7 +38,7 @@ async def _overview(request: Request) -> Response:
     async def read_row(queue: str) -> _QueueRow:
         backlog = await read_backlog(request, queue)
         info = await read_queue_info(request, queue)
-        return _QueueRow(info, backlog, await inspector.assess(info, backlog, workers))
+        return _QueueRow(info, backlog, await get_clients(request).assess(info, backlog, workers))
 
     registry = request.state.registry
     queues, workers = await asyncio.gather(registry.queues(request), registry.workers(request))
@@ -65,7 +65,7 @@ async def _overview(request: Request) -> Response:
         rate=rate_chart(
             now, completed=sum(info.completed for info in infos), dead=sum(info.dead_lettered for info in infos)
         ),
-        charts=activity_charts(minutes, await inspector.marks() if minutes else []),
+        charts=activity_charts(minutes, await get_clients(request).marks() if minutes else []),
     )
 
 

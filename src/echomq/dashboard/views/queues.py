@@ -16,6 +16,7 @@ from echomq.dashboard.web import (
     action,
     choice_param,
     get_app,
+    get_clients,
     read_backlog,
     render,
     text_param,
@@ -45,7 +46,7 @@ async def _queue_page(request: Request) -> Response:
     state = choice_param(params, "state", _STATES)
     filters: dict[str, Any] = {name: text_param(params, name) for name in _FILTERS}
     wanted = JobFilter(queues=[queue], states=[state], **filters)
-    inspector, jobs = get_app(request).ainspector(), get_app(request).ajobs(queue)
+    jobs = get_app(request).ajobs(queue)
     info, limits, backlog, workers, listing = await asyncio.gather(
         read_queue_info(request, queue),
         jobs.get_limits(),
@@ -68,7 +69,7 @@ async def _queue_page(request: Request) -> Response:
         filters=filters,
         filter=wanted,
         listing=listing,
-        findings=await inspector.assess(info, backlog, workers),
+        findings=await get_clients(request).assess(info, backlog, workers),
         live="stopped" not in params,
         task_names=sorted({task for worker in workers or () for task in worker.tasks})[:200],
     )

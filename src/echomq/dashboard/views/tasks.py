@@ -16,6 +16,7 @@ from echomq.dashboard.web import (
     action,
     choice_param,
     get_app,
+    get_clients,
     paginate,
     read_each,
     render,
@@ -75,7 +76,7 @@ async def _tasks(request: Request) -> Response:
         task_names={stats.task for stats in all_stats},
         limit_labels=LIMIT_LABELS,
         next_page=next_page,
-        charts=activity_charts(minutes, await inspector.marks() if minutes else []),
+        charts=activity_charts(minutes, await get_clients(request).marks() if minutes else []),
     )
 
 

@@ -10,6 +10,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
+from echomq.admin.inspection.inspector_aio import scan_workflow
 from echomq.app import state_of
 from echomq.dashboard.formatting import split_error
 from echomq.dashboard.graph import draw
@@ -73,7 +74,7 @@ async def _workflow(request: Request) -> Response:
         raise HTTPException(HTTPStatus.NOT_FOUND, message)
     client = app.aworkflows(info.queue)
     outline = await request.state.scans.latest(
-        ("workflow", info.queue, workflow_id, info.state), lambda: inspector.scan_workflow(info)
+        ("workflow", info.queue, workflow_id, info.state), lambda: scan_workflow(client, info)
     )
     indexes, next_page = paginate(params, range(info.size), _PAGE_SIZE)
     failed = await client.nodes(workflow_id, info.reported_failures)

@@ -1,8 +1,6 @@
 """The kinds of record that the retention budget covers, and their sizes."""
 
-from collections import Counter
-from collections.abc import Sequence
-from typing import Final, Literal, Self, get_args
+from typing import Final, Literal, get_args
 
 from msgspec import Struct
 
@@ -26,16 +24,6 @@ class QueueMemory(Struct, frozen=True):
     results: dict[str, int]
     budget: int | None
     dropped_dead: int
-
-    @classmethod
-    def merge(cls, shards: Sequence[Self]) -> Self:
-        """Add up the shards of a queue. Internal."""
-        return cls(
-            {kind: sum(shard.sizes[kind] for shard in shards) for kind in RETAINED_KINDS},
-            dict(sum((Counter(shard.results) for shard in shards), Counter[str]()).most_common()),
-            max(shard.budget or 0 for shard in shards) or None,
-            sum(shard.dropped_dead for shard in shards),
-        )
 
 
 class Dropped(Struct, frozen=True):

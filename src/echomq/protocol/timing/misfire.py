@@ -67,15 +67,6 @@ class MisfirePolicy:
         """Enqueue the most recent `max_catch_up` runs, oldest first, and drop the others."""
         return cls(MisfireMode.ALL, max_catch_up=max_catch_up)
 
-    @property
-    def max_ticks(self) -> int:
-        """The maximum number of ticks fired at a time. Internal."""
-        return self.max_catch_up if self.mode is MisfireMode.ALL else 1
-
-    def should_fire(self, last_ms: int, now_ms: int) -> bool:
-        """Return whether the most recent due tick, `last_ms`, is still recent enough to fire. Internal."""
-        return self.mode is not MisfireMode.SKIP or now_ms - last_ms <= self.grace_ms
-
 
 DEFAULT_MISFIRE_POLICY: Final = MisfirePolicy()
 
@@ -99,18 +90,20 @@ def plan_firing(trigger: Trigger, policy: MisfirePolicy, *, due_ms: int, now_ms:
     from it, which preserves their phase.
     """
     assert due_ms <= now_ms, "nothing is due yet"
+    max_ticks = policy.max_catch_up if policy.mode is MisfireMode.ALL else 1
     match trigger:
         case Every(period_ms=period_ms):
             count = (now_ms - due_ms) // period_ms + 1
-            first = max(count - policy.max_ticks, 0)
+            first = max(count - max_ticks, 0)
             candidates = [due_ms + index * period_ms for index in range(first, count)]
             next_ms = due_ms + count * period_ms
         case Cron():
-            candidates, count = _due_cron_ticks(trigger, due_ms, now_ms, policy.max_ticks)
+            candidates, count = _due_cron_ticks(trigger, due_ms, now_ms, max_ticks)
             next_ms = next(trigger.runs_after(now_ms))
         case _:
             assert_never(trigger)
-    ticks = tuple(candidates) if policy.should_fire(candidates[-1], now_ms) else ()
+    is_too_late = policy.mode is MisfireMode.SKIP and now_ms - candidates[-1] > policy.grace_ms
+    ticks = () if is_too_late else tuple(candidates)
     return FiringPlan(ticks, count - len(ticks), next_ms)
 
 

@@ -10,7 +10,7 @@ from echomq._utils.errors import InvalidIdError
 from echomq._utils.text import pluralize
 from echomq.admin.bulk.selection import BulkAction, BulkPhase, BulkProgress, BulkRequest, parse_selection
 from echomq.admin.search.filters import JobFilter
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.cli.base import command
 from echomq.cli.commands.job.common import find_job, get_state, group, has_completed, locate, resolve_target
 from echomq.cli.exit_codes import CommandError
@@ -244,7 +244,7 @@ def _apply(
             report = bar.enter_context(progress_bar("Changing jobs"))
             return True
 
-        result = app.bulk().apply(request, dry_run=dry_run, confirm=ask, on_progress=show)
+        result = state_of(app).backend.sync.bulk_runner().apply(request, dry_run=dry_run, confirm=ask, on_progress=show)
 
     skipped = ", ".join(result.describe_skipped())
     record: Record = {"selected": result.selected, "changed": None if dry_run else result.changed}

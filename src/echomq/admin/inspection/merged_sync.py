@@ -1,13 +1,16 @@
-# Generated from backlog_aio.py by tools/generate_sync.py. Do not edit.
-"""Read the sizes of a queue and of its lanes, over all of its shards."""
+# Generated from merged_aio.py by tools/generate_sync.py. Do not edit.
+"""Merge what the shards of a queue report, so that the inspector and its callers see one queue."""
 
 import heapq
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from itertools import pairwise
 from typing import Final
 
 from msgspec.structs import replace
 
 from echomq._utils.clock import from_unix_ms
+from echomq._utils.validation import check_number
 from echomq.admin.inspection.queues import (
     MAX_RANKED_LANES,
     Backlog,
@@ -21,34 +24,109 @@ from echomq.admin.inspection.queues import (
 )
 from echomq.engine.session.runner_sync import SyncCallRunner, run_or_raise
 from echomq.errors import InvalidOptionError, ServerError
+from echomq.history.budget import ServerMemory
+from echomq.limits.reports import LaneLimitInfo, QueueLimitInfo
+from echomq.limits.sync import SyncLimitStore
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane
 from echomq.protocol.lanes.calls import IDLE_LANES, get_lane, lanes, waiting
 from echomq.protocol.lanes.records import LaneInfo, WaitingLane
+from echomq.protocol.maintenance.records import MiscountedLane
 from echomq.protocol.queries.calls import overview
 from echomq.protocol.queries.records import Overview
+from echomq.protocol.retention.calls import measure_records
+from echomq.protocol.retention.records import RETAINED_KINDS, QueueMemory
+from echomq.protocol.schedules.calls import list_schedules
+from echomq.protocol.schedules.records import StoredSchedule
+from echomq.protocol.search.calls import count_scheduled, estimate_jobs
+from echomq.protocol.search.records import ScheduledCounts
 from echomq.protocol.shards import ShardLayout
-from echomq.queues.reconcile_sync import SyncLaneIndexer
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.queues.reconcile_sync import SyncLaneIndexer, find_miscounts
+from echomq.sharding.directory_sync import SyncShardDirectory
 
 _LANES_PER_BATCH: Final = 500  # Blocks the server for about 5 ms, and an exporter pipelines several batches.
 _MIN_LANES_PER_SHARD: Final = 100
+_SCHEDULES_PER_SHARD: Final = 200
 _MAX_IDLE_REQUESTS: Final = 20
 
 
-class SyncBacklogReader:
-    """Implements the inspector's methods for one queue. They are documented there."""
+class SyncMergedQueue:
+    """Reads the shards that a queue has on the server, whatever the application declares.
 
-    def __init__(self, runner: SyncCallRunner, layout: ShardLayout) -> None:
+    It remembers their number, so create one for each reading. `read_servers` returns the memory of their servers.
+    """
+
+    def __init__(
+        self,
+        runner: SyncCallRunner,
+        directory: SyncShardDirectory,
+        read_servers: Callable[[Sequence[QueueKeys]], list[ServerMemory]],
+        queue: str,
+    ) -> None:
         self._runner = runner
-        self._layout = layout
+        self._directory = directory
+        self._read_servers = read_servers
+        self._queue = queue
+        self._layout: ShardLayout | None = None
 
-    def queue_totals(self) -> QueueTotals:
-        """Add up the overviews of the shards."""
-        self.update_index()
+    def list_keys(self) -> Sequence[QueueKeys]:
+        """Return the keys of each shard."""
+        return (self._load_layout()).shards
+
+    def memory(self) -> QueueMemory:
+        """Estimate the memory that the records of finished work take."""
+        return merge_memory(run_or_raise(self._runner, [*map(measure_records, self.list_keys())]))
+
+    def servers(self) -> list[ServerMemory]:
+        """Return the memory of each server that holds a shard."""
+        return self._read_servers(self.list_keys())
+
+    def limits(self) -> QueueLimitInfo:
+        """Return the limits of the queue and the defaults of its lanes."""
+        return SyncLimitStore(self._runner, self._load_layout()).read_queue()
+
+    def lane_limits(self, names: Sequence[LaneName]) -> dict[str, LaneLimitInfo]:
+        """Return the limits that apply to lanes, by their names as strings."""
+        return SyncLimitStore(self._runner, self._load_layout()).read_lanes(names)
+
+    def next_schedules(self) -> list[StoredSchedule]:
+        """Return the schedules that are due soonest in each shard."""
+        calls = [list_schedules(keys, limit=_SCHEDULES_PER_SHARD) for keys in self.list_keys()]
+        return [schedule for page in run_or_raise(self._runner, calls) for schedule in page.schedules]
+
+    def count_scheduled(self, *, max_exact: int = 10_000) -> ScheduledCounts:
+        """Return how many of the queue's scheduled jobs are retrying, sleeping or awaiting.
+
+        Args:
+            max_exact: The number of scheduled jobs to examine in each shard, soonest first. If more than 1,000 others
+                follow, their share is estimated from a sample. `count` is always exact.
+        """
+        check_number("max_exact", max_exact)
+        shards = self.list_keys()
+        sizes = run_or_raise(self._runner, [estimate_jobs(keys) for keys in shards])
+        calls = []
+        for keys, size in zip(shards, sizes, strict=True):
+            bounds = sorted({*range(0, min(size.scheduled, max_exact + 1), MAX_BATCH_SIZE), size.scheduled})
+            calls += [count_scheduled(keys, start=start, count=stop - start) for start, stop in pairwise(bounds)]
+        counts = run_or_raise(self._runner, calls, pipeline_size=len(shards))
+        return ScheduledCounts(*map(sum, zip(*counts, strict=True)))
+
+    def miscounted_lanes(self) -> list[MiscountedLane]:
+        """Return lanes whose count of active jobs is wrong, which other client implementations can cause.
+
+        Workers and `repair` correct the counts. This returns at most 500 lanes per shard, and skips shards with more
+        than 10,000 active jobs.
+        """
+        return find_miscounts(self._runner, self.list_keys())
+
+    def totals(self) -> QueueTotals:
+        """Return the part of `QueueInfo` that takes two requests per shard."""
+        self._update_index()
         parts = self._overviews()
         now = from_unix_ms(parts[0].now_ms)
         assert now is not None
         return QueueTotals(
-            name=self._layout.shards[0].queue,
+            name=self._queue,
             paused=all(part.paused for part in parts),
             concurrency=sum(part.concurrency or 0 for part in parts) or None,
             shards=len(parts),
@@ -63,13 +141,13 @@ class SyncBacklogReader:
             now=now,
         )
 
-    def update_index(self) -> None:
+    def _update_index(self) -> None:
         """Take in the lanes that base clients have filled or emptied, without reading every lane of a large queue."""
-        SyncLaneIndexer(self._runner, self._layout.shards).advance()
+        SyncLaneIndexer(self._runner, self.list_keys()).advance()
 
-    def scan(self) -> Iterator[Backlog]:
-        """Yield a cumulative snapshot after each batch of lanes."""
-        indexer = SyncLaneIndexer(self._runner, self._layout.shards)
+    def scan_backlog(self) -> Iterator[Backlog]:
+        """Yield a cumulative snapshot after about every 500 lanes, and at least one. The last is complete."""
+        indexer = SyncLaneIndexer(self._runner, self.list_keys())
         indexer.advance()
         for snapshot in self._scan_index():
             if indexer.is_done:
@@ -81,7 +159,7 @@ class SyncBacklogReader:
                 return
 
     def _scan_index(self) -> Iterator[Backlog]:
-        parts = dict(zip(self._layout.shards, self._overviews(), strict=True))
+        parts = dict(zip(self.list_keys(), self._overviews(), strict=True))
         now_ms = max(part.now_ms for part in parts.values())
         flat, total = sum(part.pending for part in parts.values()), sum(part.lanes for part in parts.values())
         ready = {keys: part.pending + part.due + part.expired + part.due_maintenance for keys, part in parts.items()}
@@ -122,7 +200,7 @@ class SyncBacklogReader:
 
     def lane(self, name: LaneName, now_ms: int) -> LaneStats:
         """Read one lane from its shard."""
-        keys, after = self._layout.for_lane(name), _just_before(check_lane(name))
+        keys, after = (self._load_layout()).for_lane(name), _just_before(check_lane(name))
         info = self.lane_info(name)
         batch = self._runner.run(waiting(keys, after=after, limit=1, top=1))
         since_ms = earliest(lane.since_ms for lane in batch.top if lane.info.lane == info.lane)
@@ -130,26 +208,27 @@ class SyncBacklogReader:
 
     def lane_info(self, name: LaneName) -> LaneInfo:
         """Return a lane's counts, settings and first job."""
-        return self._runner.run(get_lane(self._layout.for_lane(name), name))
+        return self._runner.run(get_lane((self._load_layout()).for_lane(name), name))
 
     def lanes(self, prefix: str, cursor: str | None, limit: int, now_ms: int) -> LaneStatsPage:
         """List the lanes with jobs, and then the others. A cursor is `live:<name>` or `<shard>:<its cursor>`."""
+        shards = self.list_keys()
         section, separator, position = ("live:" if cursor is None else str(cursor)).partition(":")
-        if not separator or section not in ("live", *map(str, range(len(self._layout.shards)))):
+        if not separator or section not in ("live", *map(str, range(len(shards)))):
             raise InvalidOptionError("cursor", cursor, "the `cursor` of the previous page")
         if cursor is None:
-            self.update_index()
+            self._update_index()
         found: list[LaneStats] = []
         if section == "live":
-            live, following = self.live_lanes(max(prefix, position), limit)
+            live, following = self._live_lanes(max(prefix, position), limit)
             live = [lane for lane in live if lane.info.depth or lane.info.in_flight]
             found = [lane_stats(lane, now_ms) for lane in live if lane.info.lane.startswith(prefix)]
             if following is not None and following.startswith(prefix):
                 return LaneStatsPage(tuple(found), f"live:{following}")
             section, position = "0", IDLE_LANES
-        shard, shard_count = int(section), len(self._layout.shards)
+        shard, shard_count = int(section), len(shards)
         for _ in range(_MAX_IDLE_REQUESTS + shard_count):
-            keys = self._layout.shards[shard]
+            keys = shards[shard]
             # With a full page, look ahead to find out whether another one follows.
             try:
                 page = self._runner.run(lanes(keys, cursor=position, limit=max(limit - len(found), 1)))
@@ -167,16 +246,30 @@ class SyncBacklogReader:
                 return LaneStatsPage(tuple(found), None)
         return LaneStatsPage(tuple(found), f"{shard}:{position}")
 
-    def live_lanes(self, first: str, limit: int) -> tuple[list[WaitingLane], str | None]:
+    def _live_lanes(self, first: str, limit: int) -> tuple[list[WaitingLane], str | None]:
         """Return up to `limit` (at most 999) lanes with jobs from the name `first` on, and the name of the next."""
         after = _just_before(first.encode(errors="replace"))
-        calls = [waiting(keys, after=after, limit=limit + 1, top=limit + 1) for keys in self._layout.shards]
+        calls = [waiting(keys, after=after, limit=limit + 1, top=limit + 1) for keys in self.list_keys()]
         found = [lane for batch in run_or_raise(self._runner, calls) for lane in batch.top]
         found.sort(key=lambda lane: lane.info.lane)
         return found[:limit], found[limit].info.lane if len(found) > limit else None
 
     def _overviews(self) -> list[Overview]:
-        return run_or_raise(self._runner, [overview(keys) for keys in self._layout.shards])
+        return run_or_raise(self._runner, [overview(keys) for keys in self.list_keys()])
+
+    def _load_layout(self) -> ShardLayout:
+        self._layout = self._layout or self._directory.load_stored(self._queue)
+        return self._layout
+
+
+def merge_memory(shards: Sequence[QueueMemory]) -> QueueMemory:
+    """Add up the shards of a queue."""
+    return QueueMemory(
+        {kind: sum(shard.sizes[kind] for shard in shards) for kind in RETAINED_KINDS},
+        dict(sum((Counter(shard.results) for shard in shards), Counter[str]()).most_common()),
+        max(shard.budget or 0 for shard in shards) or None,
+        sum(shard.dropped_dead for shard in shards),
+    )
 
 
 def _count_runnable(shard: Overview, ready: int) -> int:

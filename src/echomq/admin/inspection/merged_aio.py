@@ -1,12 +1,15 @@
-"""Read the sizes of a queue and of its lanes, over all of its shards."""
+"""Merge what the shards of a queue report, so that the inspector and its callers see one queue."""
 
 import heapq
-from collections.abc import AsyncIterator
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from itertools import pairwise
 from typing import Final
 
 from msgspec.structs import replace
 
 from echomq._utils.clock import from_unix_ms
+from echomq._utils.validation import check_number
 from echomq.admin.inspection.queues import (
     MAX_RANKED_LANES,
     Backlog,
@@ -20,34 +23,109 @@ from echomq.admin.inspection.queues import (
 )
 from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
 from echomq.errors import InvalidOptionError, ServerError
+from echomq.history.budget import ServerMemory
+from echomq.limits.aio import AsyncLimitStore
+from echomq.limits.reports import LaneLimitInfo, QueueLimitInfo
 from echomq.protocol.keys import LaneName, QueueKeys, check_lane
 from echomq.protocol.lanes.calls import IDLE_LANES, get_lane, lanes, waiting
 from echomq.protocol.lanes.records import LaneInfo, WaitingLane
+from echomq.protocol.maintenance.records import MiscountedLane
 from echomq.protocol.queries.calls import overview
 from echomq.protocol.queries.records import Overview
+from echomq.protocol.retention.calls import measure_records
+from echomq.protocol.retention.records import RETAINED_KINDS, QueueMemory
+from echomq.protocol.schedules.calls import list_schedules
+from echomq.protocol.schedules.records import StoredSchedule
+from echomq.protocol.search.calls import count_scheduled, estimate_jobs
+from echomq.protocol.search.records import ScheduledCounts
 from echomq.protocol.shards import ShardLayout
-from echomq.queues.reconcile_aio import AsyncLaneIndexer
+from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.queues.reconcile_aio import AsyncLaneIndexer, find_miscounts
+from echomq.sharding.directory_aio import AsyncShardDirectory
 
 _LANES_PER_BATCH: Final = 500  # Blocks the server for about 5 ms, and an exporter pipelines several batches.
 _MIN_LANES_PER_SHARD: Final = 100
+_SCHEDULES_PER_SHARD: Final = 200
 _MAX_IDLE_REQUESTS: Final = 20
 
 
-class AsyncBacklogReader:
-    """Implements the inspector's methods for one queue. They are documented there."""
+class AsyncMergedQueue:
+    """Reads the shards that a queue has on the server, whatever the application declares.
 
-    def __init__(self, runner: AsyncCallRunner, layout: ShardLayout) -> None:
+    It remembers their number, so create one for each reading. `read_servers` returns the memory of their servers.
+    """
+
+    def __init__(
+        self,
+        runner: AsyncCallRunner,
+        directory: AsyncShardDirectory,
+        read_servers: Callable[[Sequence[QueueKeys]], Awaitable[list[ServerMemory]]],
+        queue: str,
+    ) -> None:
         self._runner = runner
-        self._layout = layout
+        self._directory = directory
+        self._read_servers = read_servers
+        self._queue = queue
+        self._layout: ShardLayout | None = None
 
-    async def queue_totals(self) -> QueueTotals:
-        """Add up the overviews of the shards."""
-        await self.update_index()
+    async def list_keys(self) -> Sequence[QueueKeys]:
+        """Return the keys of each shard."""
+        return (await self._load_layout()).shards
+
+    async def memory(self) -> QueueMemory:
+        """Estimate the memory that the records of finished work take."""
+        return merge_memory(await run_or_raise(self._runner, [*map(measure_records, await self.list_keys())]))
+
+    async def servers(self) -> list[ServerMemory]:
+        """Return the memory of each server that holds a shard."""
+        return await self._read_servers(await self.list_keys())
+
+    async def limits(self) -> QueueLimitInfo:
+        """Return the limits of the queue and the defaults of its lanes."""
+        return await AsyncLimitStore(self._runner, await self._load_layout()).read_queue()
+
+    async def lane_limits(self, names: Sequence[LaneName]) -> dict[str, LaneLimitInfo]:
+        """Return the limits that apply to lanes, by their names as strings."""
+        return await AsyncLimitStore(self._runner, await self._load_layout()).read_lanes(names)
+
+    async def next_schedules(self) -> list[StoredSchedule]:
+        """Return the schedules that are due soonest in each shard."""
+        calls = [list_schedules(keys, limit=_SCHEDULES_PER_SHARD) for keys in await self.list_keys()]
+        return [schedule for page in await run_or_raise(self._runner, calls) for schedule in page.schedules]
+
+    async def count_scheduled(self, *, max_exact: int = 10_000) -> ScheduledCounts:
+        """Return how many of the queue's scheduled jobs are retrying, sleeping or awaiting.
+
+        Args:
+            max_exact: The number of scheduled jobs to examine in each shard, soonest first. If more than 1,000 others
+                follow, their share is estimated from a sample. `count` is always exact.
+        """
+        check_number("max_exact", max_exact)
+        shards = await self.list_keys()
+        sizes = await run_or_raise(self._runner, [estimate_jobs(keys) for keys in shards])
+        calls = []
+        for keys, size in zip(shards, sizes, strict=True):
+            bounds = sorted({*range(0, min(size.scheduled, max_exact + 1), MAX_BATCH_SIZE), size.scheduled})
+            calls += [count_scheduled(keys, start=start, count=stop - start) for start, stop in pairwise(bounds)]
+        counts = await run_or_raise(self._runner, calls, pipeline_size=len(shards))
+        return ScheduledCounts(*map(sum, zip(*counts, strict=True)))
+
+    async def miscounted_lanes(self) -> list[MiscountedLane]:
+        """Return lanes whose count of active jobs is wrong, which other client implementations can cause.
+
+        Workers and `repair` correct the counts. This returns at most 500 lanes per shard, and skips shards with more
+        than 10,000 active jobs.
+        """
+        return await find_miscounts(self._runner, await self.list_keys())
+
+    async def totals(self) -> QueueTotals:
+        """Return the part of `QueueInfo` that takes two requests per shard."""
+        await self._update_index()
         parts = await self._overviews()
         now = from_unix_ms(parts[0].now_ms)
         assert now is not None
         return QueueTotals(
-            name=self._layout.shards[0].queue,
+            name=self._queue,
             paused=all(part.paused for part in parts),
             concurrency=sum(part.concurrency or 0 for part in parts) or None,
             shards=len(parts),
@@ -62,13 +140,13 @@ class AsyncBacklogReader:
             now=now,
         )
 
-    async def update_index(self) -> None:
+    async def _update_index(self) -> None:
         """Take in the lanes that base clients have filled or emptied, without reading every lane of a large queue."""
-        await AsyncLaneIndexer(self._runner, self._layout.shards).advance()
+        await AsyncLaneIndexer(self._runner, await self.list_keys()).advance()
 
-    async def scan(self) -> AsyncIterator[Backlog]:
-        """Yield a cumulative snapshot after each batch of lanes."""
-        indexer = AsyncLaneIndexer(self._runner, self._layout.shards)
+    async def scan_backlog(self) -> AsyncIterator[Backlog]:
+        """Yield a cumulative snapshot after about every 500 lanes, and at least one. The last is complete."""
+        indexer = AsyncLaneIndexer(self._runner, await self.list_keys())
         await indexer.advance()
         async for snapshot in self._scan_index():
             if indexer.is_done:
@@ -81,7 +159,7 @@ class AsyncBacklogReader:
                 return
 
     async def _scan_index(self) -> AsyncIterator[Backlog]:
-        parts = dict(zip(self._layout.shards, await self._overviews(), strict=True))
+        parts = dict(zip(await self.list_keys(), await self._overviews(), strict=True))
         now_ms = max(part.now_ms for part in parts.values())
         flat, total = sum(part.pending for part in parts.values()), sum(part.lanes for part in parts.values())
         ready = {keys: part.pending + part.due + part.expired + part.due_maintenance for keys, part in parts.items()}
@@ -122,7 +200,7 @@ class AsyncBacklogReader:
 
     async def lane(self, name: LaneName, now_ms: int) -> LaneStats:
         """Read one lane from its shard."""
-        keys, after = self._layout.for_lane(name), _just_before(check_lane(name))
+        keys, after = (await self._load_layout()).for_lane(name), _just_before(check_lane(name))
         info = await self.lane_info(name)
         batch = await self._runner.run(waiting(keys, after=after, limit=1, top=1))
         since_ms = earliest(lane.since_ms for lane in batch.top if lane.info.lane == info.lane)
@@ -130,26 +208,27 @@ class AsyncBacklogReader:
 
     async def lane_info(self, name: LaneName) -> LaneInfo:
         """Return a lane's counts, settings and first job."""
-        return await self._runner.run(get_lane(self._layout.for_lane(name), name))
+        return await self._runner.run(get_lane((await self._load_layout()).for_lane(name), name))
 
     async def lanes(self, prefix: str, cursor: str | None, limit: int, now_ms: int) -> LaneStatsPage:
         """List the lanes with jobs, and then the others. A cursor is `live:<name>` or `<shard>:<its cursor>`."""
+        shards = await self.list_keys()
         section, separator, position = ("live:" if cursor is None else str(cursor)).partition(":")
-        if not separator or section not in ("live", *map(str, range(len(self._layout.shards)))):
+        if not separator or section not in ("live", *map(str, range(len(shards)))):
             raise InvalidOptionError("cursor", cursor, "the `cursor` of the previous page")
         if cursor is None:
-            await self.update_index()
+            await self._update_index()
         found: list[LaneStats] = []
         if section == "live":
-            live, following = await self.live_lanes(max(prefix, position), limit)
+            live, following = await self._live_lanes(max(prefix, position), limit)
             live = [lane for lane in live if lane.info.depth or lane.info.in_flight]
             found = [lane_stats(lane, now_ms) for lane in live if lane.info.lane.startswith(prefix)]
             if following is not None and following.startswith(prefix):
                 return LaneStatsPage(tuple(found), f"live:{following}")
             section, position = "0", IDLE_LANES
-        shard, shard_count = int(section), len(self._layout.shards)
+        shard, shard_count = int(section), len(shards)
         for _ in range(_MAX_IDLE_REQUESTS + shard_count):
-            keys = self._layout.shards[shard]
+            keys = shards[shard]
             # With a full page, look ahead to find out whether another one follows.
             try:
                 page = await self._runner.run(lanes(keys, cursor=position, limit=max(limit - len(found), 1)))
@@ -167,16 +246,30 @@ class AsyncBacklogReader:
                 return LaneStatsPage(tuple(found), None)
         return LaneStatsPage(tuple(found), f"{shard}:{position}")
 
-    async def live_lanes(self, first: str, limit: int) -> tuple[list[WaitingLane], str | None]:
+    async def _live_lanes(self, first: str, limit: int) -> tuple[list[WaitingLane], str | None]:
         """Return up to `limit` (at most 999) lanes with jobs from the name `first` on, and the name of the next."""
         after = _just_before(first.encode(errors="replace"))
-        calls = [waiting(keys, after=after, limit=limit + 1, top=limit + 1) for keys in self._layout.shards]
+        calls = [waiting(keys, after=after, limit=limit + 1, top=limit + 1) for keys in await self.list_keys()]
         found = [lane for batch in await run_or_raise(self._runner, calls) for lane in batch.top]
         found.sort(key=lambda lane: lane.info.lane)
         return found[:limit], found[limit].info.lane if len(found) > limit else None
 
     async def _overviews(self) -> list[Overview]:
-        return await run_or_raise(self._runner, [overview(keys) for keys in self._layout.shards])
+        return await run_or_raise(self._runner, [overview(keys) for keys in await self.list_keys()])
+
+    async def _load_layout(self) -> ShardLayout:
+        self._layout = self._layout or await self._directory.load_stored(self._queue)
+        return self._layout
+
+
+def merge_memory(shards: Sequence[QueueMemory]) -> QueueMemory:
+    """Add up the shards of a queue."""
+    return QueueMemory(
+        {kind: sum(shard.sizes[kind] for shard in shards) for kind in RETAINED_KINDS},
+        dict(sum((Counter(shard.results) for shard in shards), Counter[str]()).most_common()),
+        max(shard.budget or 0 for shard in shards) or None,
+        sum(shard.dropped_dead for shard in shards),
+    )
 
 
 def _count_runnable(shard: Overview, ready: int) -> int:
