@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from echomq import EchoMQ, WorkerOptions
-from echomq.engine.worker.maintenance.leadership import group_name
+from echomq.wiring.consumers import group_name
 from tests.simulator.fleet import Fleet, run_fleet
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("refreeze_gc")]

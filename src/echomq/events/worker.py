@@ -7,12 +7,12 @@ between loses the event.
 import asyncio
 from collections.abc import Sequence
 from contextvars import copy_context
-from typing import Final, Self
+from typing import Final
 
 from echomq._utils.log_throttle import LogThrottle
-from echomq.app import EchoMQ, state_of
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction, DeferAction, RetryAction
+from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.log import LOG
 from echomq.errors import CANCELLED, EXPIRED, parse_dead_reason
@@ -25,14 +25,16 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
 MAX_PENDING_EVENTS: Final = 10_000
-"""Further events of a queue or shard are dropped until the server catches up."""
+"""Further events of a queue are dropped until the server catches up."""
 
 
-class EventPublisher:
-    """Publishes the events of one queue or shard in order. The next batch accumulates while one is in flight.
+class EventPublisher(Feature):
+    """Publishes the events of one queue in order. The next batch accumulates while one is in flight.
 
     Recording an event never waits or fails. Must be used from the event loop.
     """
+
+    observes_jobs = True
 
     def __init__(self, runner: AsyncCallRunner, keys: QueueKeys) -> None:
         self._runner = runner
@@ -42,16 +44,11 @@ class EventPublisher:
         self._context = copy_context()
         self._log_throttle = LogThrottle(initial=MAX_PENDING_EVENTS, maximum=100 * MAX_PENDING_EVENTS)
 
-    @classmethod
-    def for_app(cls, app: EchoMQ, keys: QueueKeys) -> Self | None:
-        """Return a publisher for a queue or shard, or None if the application does not publish events."""
-        return cls(state_of(app).backend.aio.runner, keys) if state_of(app).publishes_events else None
-
-    def record_started(self, job: ActiveJob) -> None:
+    def job_started(self, job: ActiveJob) -> None:
         """Record the start of an attempt."""
         self._add_attempt(EventType.STARTED, job)
 
-    def record_ack(self, job: ActiveJob, action: AckAction, verdict: object) -> None:
+    def job_acknowledged(self, job: ActiveJob, action: AckAction, verdict: object) -> None:
         """Record the server's verdict on an acknowledgement. One that was not applied has no event."""
         delay_ms = action.delay_ms if isinstance(action, RetryAction | DeferAction) else None
         match verdict:
@@ -68,12 +65,12 @@ class EventPublisher:
             case Dead():
                 self._record_dead(job, action)
 
-    def record_recovered(self, job_ids: Sequence[JobId]) -> None:
+    def jobs_requeued(self, job_ids: Sequence[JobId]) -> None:
         """Record jobs that are pending again because their leases expired."""
         for job_id in job_ids:
             self._add(encode_event(EventType.REQUEUED, job_id, reason="lease_expired"))
 
-    def record_reaped(self, job: ActiveJob) -> None:
+    def job_reaped(self, job: ActiveJob) -> None:
         """Record a job that was dead-lettered because its lease expired."""
         self._add_attempt(EventType.DEAD, job, reason="lease_expired")
 

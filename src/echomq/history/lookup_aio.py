@@ -4,18 +4,13 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 
 from echomq.errors import InvalidOptionError
-from echomq.history.record import (
-    JobRecord,
-    decode_completions,
-    record_from_completion,
-    record_from_result,
-    record_from_row,
-)
+from echomq.history.record import JobRecord, record_from_completion, record_from_result, record_from_row
 from echomq.protocol import Finished
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.results.records import HistoryBatches
 from echomq.queues.jobs_aio import AsyncJobs
+from echomq.serialization.history import decode_completions
 from echomq.transactions.aio import find_or_send
 from echomq.transactions.deferred import Outbox
 

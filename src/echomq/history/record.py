@@ -1,14 +1,13 @@
-"""The job history: its options, the records that users read, and their stored form. See docs/protocol/history.md."""
+"""The job history: its options, and the records that users read."""
 
 import re
-import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -20,32 +19,21 @@ from echomq.errors import COMPENSATED, UNDO_INCOMPLETE, DecodeError
 from echomq.protocol import Finished
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import StoredJob
-from echomq.protocol.results.calls import MAX_FAILURES_BYTES
-from echomq.protocol.results.records import HistoryBatch
 from echomq.protocol.states import StoredState
-from echomq.protocol.steps.records import Journal, Record, RecordKind
 from echomq.serialization.celery_calls import is_celery_call, read_celery_arguments, read_celery_id
 from echomq.serialization.codecs import Encoding
-from echomq.serialization.encryption import Keyring
 from echomq.serialization.envelope import (
     EARLIER_ATTEMPTS_HEADER,
     MAX_DISPLAYED_BYTES,
     decode_envelope,
-    decrypt_payload,
     peek_task_name,
 )
+from echomq.serialization.history import CompletedJob, StoredAttempt, decode_failures
 from echomq.serialization.secrets import redactor_for
 from echomq.serialization.values import decode_stored_arguments
 
 T = TypeVar("T")
 
-MAX_SHOWN_STEPS: Final = 100
-"""How many of a job's latest steps and signals are listed, and kept in the history."""
-
-_MAX_STEP_VALUE_BYTES: Final = 1024
-_MAX_FAILURES: Final = 25
-_MAX_ERROR_BYTES: Final = 12 * 1024  # One error always fits the limit, even if it does not compress.
-_MAX_UNCOMPRESSED_BYTES: Final = 1024 * 1024
 _ERROR_TYPE: Final = re.compile(
     r"((?:[\w<>]+\.)+\w+|[A-Z]\w*(?:Error|Exception|Group|Exit|Interrupt|Iteration))(?::|$)"
 )
@@ -224,76 +212,10 @@ class JobRecord:
         return None if link is None else link.id
 
 
-class StoredAttempt(NamedTuple):
-    """An attempt as it is stored. Times are Unix seconds, and `worker` ends with a space and any release."""
-
-    number: int
-    worker: str
-    started_s: float
-    finished_s: float
-    error: str | None
-
-
-class CompletedJob(NamedTuple):
-    """A job of the history, decoded just enough to rule it out in a search."""
-
-    task: str
-    lane: str | None
-    payload: bytes | None
-    result: bytes | None
-    failures: bytes | None
-    last: StoredAttempt
-    steps: bytes | None
-
-
-StoredCompletion = tuple[
-    bytes, int, str, str | None, bytes | None, bytes | None, float | None, float, bytes | None, int, bytes | None
-]
-"""Id, token, task, lane, payload, result, start, end, failures, attempt and steps. Workers build one for every job."""
-
-_encode: Final = msgspec.msgpack.Encoder().encode
-_decode_batch: Final = msgspec.msgpack.Decoder(tuple[str, float, list[StoredCompletion]]).decode
-_decode_records: Final = msgspec.msgpack.Decoder(list[Record]).decode
-_decode_attempts: Final = msgspec.msgpack.Decoder(list[StoredAttempt]).decode
-
-
-def encode_batch(worker: str, origin_s: float, jobs: Sequence[StoredCompletion]) -> bytes:
-    """Encode completed jobs, whose times are in seconds since the Unix time `origin_s`."""
-    return _encode((worker, origin_s, jobs))
-
-
-def decrypt_batch(keyring: Keyring, records: bytes) -> bytes:
-    """Decrypt the payloads, results, failures and steps of a batch, as far as the keys allow."""
-
-    def decrypt(job: StoredCompletion) -> StoredCompletion:
-        job_id, token, task, lane, payload, result, started_s, finished_s, failures, attempt, steps = job
-        payload = payload and decrypt_payload(keyring, payload)
-        result, failures, steps = (value and keyring.decrypt(value) for value in (result, failures, steps))
-        return job_id, token, task, lane, payload, result, started_s, finished_s, failures, attempt, steps
-
-    worker, origin_s, jobs = _decode_batch(records)
-    return encode_batch(worker, origin_s, [*map(decrypt, jobs)])
-
-
-def decode_completions(batch: HistoryBatch) -> Iterator[tuple[JobId, CompletedJob]]:
-    """Yield the jobs of a batch, newest first. A batch in an unknown format is empty."""
-    try:
-        worker, origin_s, jobs = _decode_batch(batch.records)
-    except (msgspec.DecodeError, ValueError):
-        return
-    # If two attempts of a job share a batch, only the later one can have been accepted.
-    by_id = {job[0]: job for job in sorted(jobs, key=lambda job: job[1])}
-    for job_id in reversed(batch.job_ids):
-        if (job := by_id.get(job_id.encode())) is not None:
-            _, _, task, lane, payload, result, started_s, finished_s, failures, attempt, steps = job
-            last = StoredAttempt(attempt, worker, origin_s + (started_s or finished_s), origin_s + finished_s, None)
-            yield job_id, CompletedJob(task, lane, payload, result, failures, last, steps)
-
-
 def record_from_completion(queue: str, job_id: JobId, job: CompletedJob) -> JobRecord:
     """Describe a job of the history."""
     enqueued_at, earlier = _enqueued_at(job_id), _earlier_attempts(job.payload)
-    attempts = _to_attempts([*_decode_failures(job.failures), job.last], enqueued_at, earlier)
+    attempts = _to_attempts([*decode_failures(job.failures), job.last], enqueued_at, earlier)
     return JobRecord(
         job_id=job_id,
         queue=queue,
@@ -308,39 +230,6 @@ def record_from_completion(queue: str, job_id: JobId, job: CompletedJob) -> JobR
         attempts=attempts,
         stored_steps=job.steps,
     )
-
-
-def encode_journal(records: Iterable[Record], *, max_bytes: int, has_values: bool) -> bytes:
-    """Encode as many of a job's latest steps and signals as fit, without their large values."""
-
-    def shorten(record: Record) -> Record:
-        is_kept = len(record.value) <= _MAX_STEP_VALUE_BYTES and (has_values or record.kind is RecordKind.RECEIVED)
-        return record if is_kept else msgspec.structs.replace(record, value=b"")
-
-    listed = [record for record in records if record.kind not in (RecordKind.KEYS, RecordKind.DECLARED)]
-    kept = [*map(shorten, sorted(listed, key=lambda record: record.saved_at_ms)[-MAX_SHOWN_STEPS:])]
-    while len(encoded := zlib.compress(_encode(kept), 1)) > max_bytes:
-        del kept[: 1 + len(kept) // 4]
-    return encoded
-
-
-def decode_journal(encoded: bytes | None) -> Journal:
-    """Decode the result of `encode_journal`. Anything else is empty."""
-    records = _decode_compressed(encoded, _decode_records)
-    signals = tuple(record for record in records if record.kind is RecordKind.SIGNAL)
-    return Journal(steps=tuple(record for record in records if record.kind is not RecordKind.SIGNAL), signals=signals)
-
-
-def add_failure(failures: bytes | None, attempt: StoredAttempt) -> bytes:
-    """Add a failed attempt to the encoded earlier ones, dropping the oldest if necessary.
-
-    Retries usually repeat the same traceback, so the compressed list is barely larger than one error.
-    """
-    error = (attempt.error or "").encode("utf-8", "replace")[:_MAX_ERROR_BYTES].decode("utf-8", "ignore")
-    attempts = [*_decode_failures(failures), attempt._replace(error=error)][-_MAX_FAILURES:]
-    while len(encoded := zlib.compress(_encode(attempts))) > MAX_FAILURES_BYTES:
-        del attempts[0]
-    return encoded
 
 
 def record_from_row(queue: str, row: StoredJob) -> JobRecord:
@@ -358,7 +247,7 @@ def record_from_row(queue: str, row: StoredJob) -> JobRecord:
         enqueued_at=enqueued_at,
         finished_at=from_unix_ms(row.died_at_ms or None),
         attempt_count=earlier + row.started_attempts,
-        attempts=_to_attempts(_decode_failures(row.extra.get(b"failures")), enqueued_at, earlier),
+        attempts=_to_attempts(decode_failures(row.extra.get(b"failures")), enqueued_at, earlier),
         is_flow_parent=row.state is StoredState.AWAITING_CHILDREN,
     )
 
@@ -415,17 +304,6 @@ def _read_arguments(
         envelope, encoding = decode_envelope(payload)
         return read(envelope.arguments(encoding, max_bytes=max_bytes), encoding)
     return None
-
-
-def _decode_failures(failures: bytes | None) -> list[StoredAttempt]:
-    return _decode_compressed(failures, _decode_attempts)
-
-
-def _decode_compressed(encoded: bytes | None, decode: Callable[[bytes], list[T]]) -> list[T]:
-    if encoded:
-        with suppress(zlib.error, msgspec.DecodeError, ValueError):
-            return decode(zlib.decompressobj().decompress(encoded, _MAX_UNCOMPRESSED_BYTES))
-    return []
 
 
 def _earlier_attempts(payload: bytes | None) -> int:

@@ -1,17 +1,19 @@
-"""Runs the `GateKeeper` of one shard in the background."""
+"""Runs the `GateKeeper` of one queue in the background, and stores its declared limits."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from functools import partial
 
-from echomq.engine.worker.ack.acker import PendingAck
+from echomq.connector.aio.connector import AsyncConnector
+from echomq.engine.session.session import Session
+from echomq.engine.worker.attempt.outcome import AckAction
 from echomq.engine.worker.feature import Feature
+from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.service import BatchResult, ServiceContext
 from echomq.errors import EchoMQError
 from echomq.limits.admission import GateKeeper
-from echomq.protocol.ids import JobId
 
 
 class GateServices(Feature):
@@ -43,14 +45,13 @@ class GateServices(Feature):
         if "gates" in in_use:
             self._sweeper.trigger()
 
-    def acks_flushed(self, acks: Sequence[PendingAck]) -> None:
+    def ack_sent(self, job: ActiveJob, action: AckAction) -> None:
         """Unblock the jobs that follow."""
-        for ack in acks:
-            self._gates.record_ack(ack.job.job_id, ack.job.gates, ack.action)
+        self._gates.record_ack(job.job_id, job.gates, action)
 
-    def job_reaped(self, job_id: JobId) -> None:
+    def job_reaped(self, job: ActiveJob) -> None:
         """Unblock the job that follows."""
-        self._gates.record_dead(job_id)
+        self._gates.record_dead(job.job_id)
 
     async def close(self, *, timeout_ms: int) -> None:
         """Stop the services, and unblock the jobs that follow the last ones that this worker ran."""
@@ -62,3 +63,30 @@ class GateServices(Feature):
 
 async def _step(batch: Callable[[], Awaitable[bool]]) -> BatchResult:
     return BatchResult(moved=False, more=await batch())
+
+
+class StoredLimits(Feature):
+    """Calls `store` before the first fetch, and whenever the server may have come back without the declared limits."""
+
+    def __init__(self, store: Callable[[], Awaitable[None]], session: Session) -> None:
+        self.fetch_conditions = [self]
+        self._store = store
+        self._session = session
+        self._stored_on: AsyncConnector | None = None
+        self._disconnects = 0
+
+    @property
+    def is_met(self) -> bool:
+        """Whether the connection has lasted since the limits were stored."""
+        return self._stored_on is not None and self._stored_on.disconnects == self._disconnects
+
+    async def establish(self) -> None:
+        """Store the limits."""
+        connector = await self._session.aio.connector()
+        disconnects = connector.disconnects
+        await self._store()
+        self._stored_on, self._disconnects = connector, disconnects
+
+    def invalidate(self) -> None:
+        """Have them stored again."""
+        self._stored_on = None

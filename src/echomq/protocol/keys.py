@@ -309,6 +309,11 @@ class QueueKeys:
         namespace = "" if self.namespace is None else f", {self.namespace!r}"
         return f"QueueKeys({self.queue!r}{namespace}{f', shard={self.shard}' if self.shard else ''})"
 
+    @property
+    def label(self) -> str:
+        """The name for messages about problems that may affect only one shard. Shard 0 has the plain queue name."""
+        return f"{self.queue} (shard {self.shard})" if self.shard else self.queue
+
     @classmethod
     def from_key(cls, key: bytes) -> Self:
         """Return the keys of the queue that a key or a `base` belongs to, or raise `InvalidNameError`."""

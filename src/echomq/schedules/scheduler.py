@@ -11,6 +11,7 @@ from typing import Final
 from echomq._utils.clock import SYSTEM_CLOCK, format_unix_ms
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
+from echomq.engine.worker.feature import DueWork, Feature
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.service import BatchResult
 from echomq.engine.worker.stats import WorkerStats
@@ -33,7 +34,7 @@ _LATE_AFTER_MS: Final = 100
 
 
 class ScheduleFilter:
-    """Selects the schedules that this worker fires in one shard.
+    """Selects the schedules that this worker fires in one queue.
 
     A schedule from code is fired only by workers that declare it, and any other only by workers that can run its task.
 
@@ -118,7 +119,7 @@ class ScheduleFilter:
         )
 
 
-class Scheduler:
+class Scheduler(Feature):
     """Fires a queue's due schedules, and the repeatable jobs registered by other client implementations.
 
     A schedule that cannot be fired is logged and does not block the others.
@@ -138,6 +139,7 @@ class Scheduler:
         batch_size: int,
         schedule_filter: ScheduleFilter | None = None,
     ) -> None:
+        self.due_work = [DueWork("schedules", "scheduler", self.step, self.is_tick_late)]
         self._schedules = schedules
         self._queue = schedules.queue
         self._stats = stats

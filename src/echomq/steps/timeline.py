@@ -10,9 +10,9 @@ from echomq._utils.clock import from_unix_ms
 from echomq._utils.redaction import ENCRYPTED, Redactor
 from echomq.engine.tasks.status import JobStatus
 from echomq.errors import DecodeError
-from echomq.history.record import MAX_SHOWN_STEPS
 from echomq.protocol.steps.records import Record, RecordKind, describe_step
 from echomq.serialization.encryption import is_encrypted
+from echomq.serialization.history import MAX_SHOWN_STEPS
 from echomq.serialization.results import decode_stored_result
 from echomq.steps.exceptions import FailedCalls
 

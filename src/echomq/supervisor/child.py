@@ -21,7 +21,7 @@ from echomq._utils.framing import RECV_BYTES, FrameBuffer, encode_frame
 from echomq.admin.workers.control import DesiredState, ReportedControl
 from echomq.connector.credentials import Credentials
 from echomq.engine.worker.fetch.run_queue import MAX_PENDING_ACKS
-from echomq.engine.worker.fetch.slots import MAX_WORKER_SHARDS
+from echomq.engine.worker.fetch.slots import MAX_CONSUMERS
 from echomq.engine.worker.job_table import JobTable, TableField
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.processes.subprocesses import ChildInterpreter, Launch
@@ -121,7 +121,7 @@ class ChildProcess:
         self._writer: asyncio.StreamWriter | None = None
         # Each queue can hold running jobs, jobs that await acknowledgement, and as many inherited ones.
         concurrency = config.options.concurrency
-        capacity = 2 * MAX_WORKER_SHARDS * (MAX_PENDING_ACKS + 2 * concurrency)
+        capacity = 2 * MAX_CONSUMERS * (MAX_PENDING_ACKS + 2 * concurrency)
         self._table = JobTable.create(capacity + concurrency * MAX_BATCH_SIZE)  # A slot can hold a batch.
         kwargs = {"table_fd": self._table.fd, "lock_fd": lock_fd, "config_json": msgspec.json.encode(config).decode()}
         kwargs["control_json"] = msgspec.json.encode(control).decode()

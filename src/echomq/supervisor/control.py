@@ -49,11 +49,10 @@ class ShutdownRequest(msgspec.Struct, frozen=True, tag=True):
 class TimedOutJob(msgspec.Struct, frozen=True):
     """An attempt whose process was replaced. `reason` is None if the job exceeded its own timeout."""
 
-    queue: str
+    key_prefix: bytes
     job_id: str
     token: int
     reason: str | None
-    shard: int = 0
 
 
 class Handover(msgspec.Struct, frozen=True, tag=True):
@@ -63,12 +62,11 @@ class Handover(msgspec.Struct, frozen=True, tag=True):
 
 
 class WorkerReady(msgspec.Struct, frozen=True, tag=True):
-    """Reports that the worker has started, and where its jobs are. The `JobTable` numbers `shards` from 0."""
+    """Reports that the worker has started, and where its jobs are."""
 
     connection: ConnectionOptions
-    shards: list[tuple[str, int]]
-    """The name of each queue with the index of each of its shards."""
-    namespace: str | None
+    key_prefixes: list[bytes]
+    """The `QueueKeys.base` of each queue, by its number in the `JobTable`."""
     has_credentials_callback: bool = False
 
 

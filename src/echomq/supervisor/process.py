@@ -41,7 +41,6 @@ from echomq.processes.fork_server import ForkServer, TaskProcessExit
 from echomq.processes.subprocesses import available_cpus, exit_with_parent, kill_on_hangup
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
-from echomq.sharding.worker import list_shards, poll_scale
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.control import (
     ControlChannel,
@@ -60,6 +59,7 @@ from echomq.supervisor.log_config import LOG, configure_logging
 from echomq.supervisor.metrics_report import MetricsReport
 from echomq.supervisor.monitors import Monitor, enforce_memory_limit, run_monitors, stop_when_idle
 from echomq.supervisor.watchdog import is_suspended
+from echomq.wiring.consumers import consumed_keys, poll_scale
 from echomq.wiring.worker import Supervision, Worker
 
 _BURST_POLL_INTERVAL_S: Final = 0.2  # Short, because a burst only ends after one more empty fetch.
@@ -240,8 +240,8 @@ class _WorkerProcess:
         options = state_of(self._app).session.sync.resolve_options()
         await self._send_credentials(options)  # Before the first job, which may never release the GIL.
         connection, has_callback = replace(options, credentials=None), options.credentials is not None
-        shards = list_shards(self._app, self._queues)
-        self._channel.send(WorkerReady(connection, shards, self._app.namespace, has_callback))
+        prefixes = [keys.base for keys in consumed_keys(self._app, self._queues)]
+        self._channel.send(WorkerReady(connection, prefixes, has_callback))
         await self._handed_over.wait()
 
     async def _share_credentials(self) -> None:
@@ -287,7 +287,7 @@ class _WorkerProcess:
         else:
             for job in message.jobs:
                 self._worker.fail_timed_out(
-                    job.queue, job.shard, JobId.parse(job.job_id), Token(job.token), reason=job.reason
+                    job.key_prefix, JobId.parse(job.job_id), Token(job.token), reason=job.reason
                 )
             self._handed_over.set()
 

@@ -53,7 +53,7 @@ class Watchdog:
     def __init__(self, table: JobTable, ready: WorkerReady, *, lease_ms: int, max_attempts: int) -> None:
         self.released: list[str] = []
         self._table = table
-        self._keys = [QueueKeys(queue, ready.namespace, shard) for queue, shard in ready.shards]
+        self._keys = [QueueKeys.from_key(prefix) for prefix in ready.key_prefixes]
         self._connector = AsyncConnector(ready.connection)  # Connects on first use, which is normally never.
         self._lease_ms = lease_ms
         self._max_attempts = max_attempts
@@ -111,11 +111,10 @@ class Watchdog:
         await self._release(others)
         return [
             TimedOutJob(
-                self._keys[record.queue_number].queue,
+                self._keys[record.queue_number].base,
                 str(record.job_id),
                 record.token,
                 None if record.is_overdue(now_ms) else self._blame,
-                self._keys[record.queue_number].shard,
             )
             for record in timed_out
         ]

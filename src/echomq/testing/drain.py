@@ -36,7 +36,7 @@ from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import EchoMQError
 from echomq.events.worker import EventPublisher
-from echomq.history.recorder import HistoryWriter
+from echomq.history.worker import create_history_writer
 from echomq.protocol import Claimed, Completed, Completion, Dead, Paused, Scheduled
 from echomq.protocol.ack.records import Delayed, Released
 from echomq.protocol.ids import JobId
@@ -221,7 +221,7 @@ class Drain:
         self._limit = limit
         self._clock = clock
         self._rng = rng
-        self._history = HistoryWriter(state_of(app).history_options, clock, app.registry.keyring)
+        self._history = create_history_writer(state_of(app).history_options, clock, app.registry.keyring)
         self._queues: list[_DrainedQueue] = []
         self._started = 0
         self._job_finished = asyncio.Event()
@@ -355,7 +355,7 @@ class Drain:
         if job.lease.lost_reason is None:
             verdict = await send_ack(queue.resources, PendingAck(job, action), self._history)
             if queue.events is not None:
-                queue.events.record_ack(job, action, verdict)
+                queue.events.job_acknowledged(job, action, verdict)
             queue.resources.gates.record_ack(job.job_id, job.gates, action)
             await queue.resources.gates.flush()
             if isinstance(action, BlockAction):  # This was not an attempt.
@@ -407,12 +407,12 @@ class _DrainedQueue:
         self.jobs = jobs
         self._unacked = unacked
         self._job_finished = job_finished
-        self.events = EventPublisher.for_app(app, jobs.keys)
         self.resources = queue = create_queue_resources(
             app, jobs.keys, ActiveJobSet(), shard_count=jobs.declared_shards or 1
         )
         self.workflows = queue.workflows(name, jobs.keys.shard)
-        self.executor = Executor(resources, queue, self, self.events)
+        self.events = EventPublisher(queue.runner, queue.keys) if state_of(app).publishes_events else None
+        self.executor = Executor(resources, queue, self, [self.events] if self.events else [])
         self.batcher = Batcher(resources, self.executor, self.executor.start, uses_timers=False)
         self._options = resources.options
         self._notices = NoticeReader(queue, self.executor.hooks)
@@ -462,9 +462,9 @@ class _DrainedQueue:
                 limit=options.maintenance_batch_size, max_attempts=options.max_attempts, max_crashes=options.max_crashes
             )
             if self.events is not None:
-                self.events.record_recovered(reaped.recovered)
+                self.events.jobs_requeued(reaped.recovered)
                 for job_id in reaped.dead:
-                    self.events.record_reaped(ActiveJob(job_id, Token(0), None, None, self.name))
+                    self.events.job_reaped(ActiveJob(job_id, Token(0), None, None, self.name))
             has_due_gates = await self.resources.gates.sweep()
             for job_id in reaped.dead:
                 self.resources.gates.record_dead(job_id)

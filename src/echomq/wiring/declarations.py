@@ -24,7 +24,7 @@ from echomq._utils.errors import NoPermissionError, ShardCountError, WrongTypeEr
 from echomq._utils.event_loop import wait_event
 from echomq.app import EchoMQ, state_of
 from echomq.engine.session.encryption import encrypt_call
-from echomq.engine.worker.log import LOG, describe_shard
+from echomq.engine.worker.log import LOG
 from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.service import BatchResult, OutageLogger, PeriodicService
 from echomq.engine.worker.stats import WorkerStats
@@ -189,7 +189,7 @@ class Declarations:
         app = self._app
         count = state_of(app).shard_count(queue)
         interval_ms = _INTERVAL_MS * (
-            max(_UNSHARDED_INTERVALS, self._leadership.shard_count // _CHECKS_PER_INTERVAL) if count == 1 else 1
+            max(_UNSHARDED_INTERVALS, self._leadership.consumer_count // _CHECKS_PER_INTERVAL) if count == 1 else 1
         )
         self._add_service("shard count check", partial(self._check_shard_count, queue), queue, interval_ms)
         for shard in range(count):
@@ -199,7 +199,7 @@ class Declarations:
             self.filters[queue, shard] = ScheduleFilter(queue, names, tasks)
             if schedules or queue in state_of(app).declared_limits:
                 step = partial(self._reconcile, keys, schedules)
-                service = self._add_service("declarations", step, describe_shard(keys), _INTERVAL_MS)
+                service = self._add_service("declarations", step, keys.label, _INTERVAL_MS)
                 self._shard_services[queue, shard] = service
 
     def _add_service(

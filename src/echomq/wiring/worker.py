@@ -24,11 +24,11 @@ from echomq.admin.reporting.stacks import StackReader
 from echomq.admin.workers.control import DesiredState, ReportedControl
 from echomq.app import EchoMQ, Lifespan, state_of
 from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK
-from echomq.engine.tasks.definition import TaskDefinition, TaskKind
+from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.worker.attempt.outcome import RetryDefaults
 from echomq.engine.worker.cancellation import CancellationListener
-from echomq.engine.worker.consumer import QueueConsumer
+from echomq.engine.worker.consumer import SharedServices
 from echomq.engine.worker.consumer_set import ConsumerSet
 from echomq.engine.worker.execution.deadlock import DeadlockDetector
 from echomq.engine.worker.execution.dependencies import enter_lifespans
@@ -39,13 +39,13 @@ from echomq.engine.worker.execution.isolation import Isolation, Replacement
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
-from echomq.engine.worker.fetch.slots import JobLimit, QueueSlots, check_weights
+from echomq.engine.worker.fetch.slots import JobLimit, check_weights
 from echomq.engine.worker.fetch.wakeups import SharedWakeups
-from echomq.engine.worker.job import ActiveJob, ActiveJobSet
+from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.job_table import JobTable
 from echomq.engine.worker.leases.heartbeat import Heartbeat
 from echomq.engine.worker.log import LOG, enable_loggers, finish_logging_setup
-from echomq.engine.worker.maintenance.leadership import Leadership, group_name
+from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.maintenance.maintenance import warn_about_eviction
 from echomq.engine.worker.metrics import MetricsRecorder, TaskMetrics
 from echomq.engine.worker.options import WorkerOptions
@@ -53,22 +53,20 @@ from echomq.engine.worker.service import OutageLogger
 from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.engine.worker.stats import ConsumerHealth, WorkerStats
 from echomq.errors import InvalidOptionError
-from echomq.history.worker import RetentionKeeper
+from echomq.history.worker import RetentionKeeper, create_history_writer
 from echomq.processes.fork_server import ForkServer
 from echomq.processes.ipc import TASK_PROCESS_HOOKS, LoadRequest
 from echomq.processes.process_main import is_task_process
 from echomq.processes.process_pool import ProcessPool, check_process_tasks, locate_app
 from echomq.processes.subprocesses import available_cpus, default_signals_in_forks
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import QueueKeys, check_queue
+from echomq.protocol.keys import check_queue
 from echomq.protocol.records import Token
-from echomq.sharding.worker import list_shards, poll_scale
 from echomq.transactions.worker import OutboxRelays
+from echomq.wiring.consumers import ConsumerFactory, consumed_keys, group_name, log_start, scale_poll_interval
 from echomq.wiring.declarations import Declarations
-from echomq.wiring.queue_resources import create_queue_resources
 
 _DEFAULT_OPTIONS: Final = WorkerOptions()
-_MAX_LOGGED_TASKS: Final = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,10 +279,10 @@ class Worker:
         # Of a batch, prefer a job that still has a record in the supervisor's table.
         return None if found is None else min(found.members, key=lambda job: job.lease.table is None, default=None)
 
-    def fail_timed_out(self, queue: str, shard: int, job_id: JobId, token: Token, *, reason: str | None) -> None:
+    def fail_timed_out(self, key_prefix: bytes, job_id: JobId, token: Token, *, reason: str | None) -> None:
         """Fail an attempt whose process was replaced. Internal: used by `echomq worker`."""
         if self._consumers is not None:
-            self._consumers.fail_timed_out(queue, shard, job_id, token, reason=reason)
+            self._consumers.fail_timed_out(key_prefix, job_id, token, reason=reason)
 
     def inherit_pause(self, previous: "Worker") -> None:
         """Start paused if an operator has paused the worker that this one replaces. Internal: used for Celery."""
@@ -348,6 +346,7 @@ class Worker:
                 if self._supervision is not None:
                     await self._supervision.on_started()
                     await self._consumers.wait_for_inherited()
+                log_start(self._app, weights, self.concurrency, is_raw=self._raw_invoker is not None)
                 self._report = await self._consumers.run()
                 self._consumers = None  # Makes the final report available even if the cleanup hangs.
                 if self._error is not None:
@@ -497,10 +496,8 @@ class Worker:
     def _create_leadership(self, weights: Mapping[str, int]) -> Leadership:
         app, options = self._app, self._options
         group = group_name(app, weights, options, is_raw=self._raw_invoker is not None)
-        shard_count = len(list_shards(app, weights))  # Rejects too many shards before anything is stored.
-        return Leadership(
-            state_of(app).session, app.namespace, group, shard_count=shard_count, lease_ms=options.lease_ms
-        )
+        count = len(consumed_keys(app, weights))  # Rejects too many before anything is stored.
+        return Leadership(state_of(app).session, app.namespace, group, consumer_count=count, lease_ms=options.lease_ms)
 
     def _create_declarations(
         self, weights: Mapping[str, int], outage: OutageLogger, leadership: Leadership
@@ -525,7 +522,7 @@ class Worker:
     ) -> ConsumerSet:
         """Create the consumers, and start what runs beside them."""
         app, supervision = self._app, self._supervision
-        options = _scale_poll_interval(self._options, queue_count=len(weights), scale=poll_scale(app, weights))
+        options = scale_poll_interval(app, weights, self._options)
         resources = replace(resources, options=options)
         heartbeat = Heartbeat(options, self._stats, clock=self._clock, session=state_of(app).session)
         pool_size = options.concurrency if resources.processes is None else resources.processes.size
@@ -556,7 +553,8 @@ class Worker:
         heartbeat.while_blocked = control.serve_while_blocked
         trackers = [consumer.cancellations for consumer in consumers.consumers]
         await stack.enter_async_context(CancellationListener(trackers, state_of(app).session, control))
-        await stack.enter_async_context(run_reporters([status, MarkWriter(app, options), *series]))
+        marks = MarkWriter(state_of(app).session, options, app.namespace, app.ainspector)
+        await stack.enter_async_context(run_reporters([status, marks, *series]))
         await stack.enter_async_context(control)
         if (keyring := app.registry.keyring).key_ids:
             written = f"key {keyring.key_ids[0]}" if keyring.encrypts else "no key"
@@ -584,51 +582,34 @@ class Worker:
         *,
         retention: RetentionKeeper,
     ) -> ConsumerSet:
-        app, options, is_raw = self._app, resources.options, self._raw_invoker is not None
-        shards = list_shards(app, weights)
+        app, state, options, is_raw = self._app, state_of(self._app), resources.options, self._raw_invoker is not None
+        keys = consumed_keys(app, weights)
         assert self._declarations is not None
         assert self._leadership is not None
-        schedule_filters, leadership = self._declarations.filters, self._leadership
-        wakeups = SharedWakeups(state_of(app).session, options.poll_interval_ms) if len(shards) > 1 else None
+        shared = SharedServices(
+            session=state.session,
+            clock=self._clock,
+            heartbeat=heartbeat,
+            leadership=self._leadership,
+            outage=outage,
+            history=create_history_writer(state.history_options, self._clock, app.registry.keyring, options.release),
+            storage=retention.meter,
+            metrics=self._metrics if options.record_metrics else None,
+            wakeups=SharedWakeups(state.session, options.poll_interval_ms) if len(keys) > 1 else None,
+            job_limit=self._job_limit,
+        )
         table = None if self._supervision is None else self._supervision.table
-        prefetch = PrefetchLimit(options.max_prefetch if self._can_prefetch() else 0, concurrency=options.concurrency)
-
-        def new_consumer(queue: str, shard: int, slots: QueueSlots) -> QueueConsumer:
-            active = ActiveJobSet(table, shards.index((queue, shard)))
-            deadlocks.add_queue(app.ajobs(queue), active)
-            return QueueConsumer(
-                app,
-                create_queue_resources(
-                    app, QueueKeys(queue, app.namespace, shard), active, shard_count=state_of(app).shard_count(queue)
-                ),
-                resources,
-                clock=self._clock,
-                slots=slots,
-                tasks=[] if is_raw else _expected_tasks(app, queue),
-                heartbeat=heartbeat,
-                leadership=leadership,
-                wakeups=wakeups,
-                retention=retention,
-                outage=outage,
-                schedule_filter=schedule_filters[queue, shard],
-                job_limit=self._job_limit,
-                metrics=self._metrics.for_queue(queue) if options.record_metrics else None,
-                task_summary="" if is_raw else _describe_tasks(app, queue),
-            )
-
+        factory = ConsumerFactory(app, keys, resources, shared, self._declarations, retention, deadlocks, table, is_raw)
+        can_prefetch = not is_raw and self._job_limit is None  # `max_jobs` counts claims, not starts.
+        prefetch = PrefetchLimit(options.max_prefetch if can_prefetch else 0, concurrency=options.concurrency)
         return ConsumerSet(
             weights,
-            new_consumer,
+            factory.consume,
             heartbeat,
             concurrency=options.concurrency,
             strict=self._strict_priority,
-            shard_counts={queue: state_of(app).shard_count(queue) for queue in weights},
             prefetch=prefetch,
         )
-
-    def _can_prefetch(self) -> bool:
-        """Return whether jobs may be claimed ahead of the free slots."""
-        return self._raw_invoker is None and self._job_limit is None  # `max_jobs` counts claims, not starts.
 
     def _create_reporters(
         self, consumers: ConsumerSet, weights: Mapping[str, int], relays: OutboxRelays
@@ -793,22 +774,3 @@ def _queue_weights(queues: str | Sequence[str] | Mapping[str, int]) -> dict[str,
     if len(set(queues)) < len(queues):
         raise InvalidOptionError("queues", list(queues), "unique")
     return check_weights(dict.fromkeys(queues, 1))
-
-
-def _scale_poll_interval(options: WorkerOptions, *, queue_count: int, scale: int) -> WorkerOptions:
-    # An idle worker finds expired leases by polling, so sharding must not stretch the interval beyond the lease.
-    interval_ms = min(options.poll_interval_ms * scale, options.lease_ms // 2)
-    return replace(options, poll_interval=max(interval_ms, options.poll_interval_ms * queue_count) / 1000)
-
-
-def _expected_tasks(app: EchoMQ, queue: str) -> list[TaskDefinition]:
-    """Return the queue's tasks. A queue that no task declares can receive any of them."""
-    definitions = [task.definition for task in app.registry]
-    return [item for item in definitions if item.queue == queue] or definitions
-
-
-def _describe_tasks(app: EchoMQ, queue: str) -> str:
-    """List a queue's tasks for the end of the startup log line."""
-    names = sorted(task.name for task in app.registry if task.definition.queue == queue)
-    more = f" and {len(names) - _MAX_LOGGED_TASKS} more" if len(names) > _MAX_LOGGED_TASKS else ""
-    return f"; tasks: {', '.join(names[:_MAX_LOGGED_TASKS]) or 'none'}{more}"

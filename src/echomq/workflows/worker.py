@@ -1,4 +1,4 @@
-"""Keeps the workflows and flows of one queue or shard moving.
+"""Keeps the workflows and flows of one queue moving.
 
 A finished node only leaves an entry in its queue's outbox. The nodes that follow are enqueued when a client pumps that
 outbox, so a worker pumps as soon as it has acknowledged a node. It also pumps within a second of any other job, which
@@ -8,20 +8,19 @@ and sweeps of `Maintenance`.
 
 import asyncio
 import contextlib
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from functools import partial
 from math import inf
 from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq.engine.worker.ack.acker import PendingAck
-from echomq.engine.worker.attempt.outcome import DeferAction, RetryAction
+from echomq.engine.worker.attempt.outcome import AckAction, DeferAction, RetryAction
 from echomq.engine.worker.feature import Feature
+from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.service import BatchResult, ServiceContext
 from echomq.engine.worker.stats import FetchStatus
 from echomq.errors import EchoMQError
-from echomq.protocol.ids import JobId
 from echomq.workflows.queue_aio import AsyncWorkflows
 
 _BUSY_INTERVAL_MS: Final = 1_000
@@ -32,17 +31,8 @@ _ACTIVITY_WINDOW_S: Final = 60
 _MAY_WAIT: Final = (DeferAction, RetryAction)
 
 
-def _involves_workflow(acks: Sequence[PendingAck]) -> bool:
-    """Return whether any of the acks reports to a workflow or starts one."""
-    for ack in acks:
-        action = ack.action
-        if ack.job.node_link is not None or (isinstance(action, _MAY_WAIT) and action.wait and action.wait.workflows):
-            return True
-    return False
-
-
 class WorkflowPump(Feature):
-    """Pumps and sweeps the workflows of one shard."""
+    """Pumps and sweeps the workflows of one queue."""
 
     def __init__(
         self,
@@ -55,7 +45,7 @@ class WorkflowPump(Feature):
         self._workflows = workflows
         self._fetch = fetch
         self._timer: asyncio.TimerHandle | None = None
-        self._is_due = True  # Whether a job may have reported since the last pump began.
+        self._pumped_ack_batches: int | None = None
         self._is_urgent = False
         self._is_pumping = False
         self._active_until = -inf
@@ -83,8 +73,13 @@ class WorkflowPump(Feature):
         """Whether a pump that may enqueue jobs is due or in progress."""
         return self._is_due or self._is_pumping
 
+    @property
+    def _is_due(self) -> bool:
+        """Whether a job may have reported since the last pump began."""
+        return self._is_urgent or self._fetch.ack_batches != self._pumped_ack_batches
+
     def sweep(self, in_use: Collection[str]) -> None:
-        """Pump and sweep if the shard has workflows."""
+        """Pump and sweep if the queue has workflows."""
         if "workflows" in in_use:
             self._pump_and_sweep()
 
@@ -97,23 +92,21 @@ class WorkflowPump(Feature):
         for service in self.services:
             service.trigger()
 
-    def acks_flushed(self, acks: Sequence[PendingAck]) -> None:
-        """Pump soon."""
-        self._record_ends(has_nodes=_involves_workflow(acks))
+    def ack_sent(self, job: ActiveJob, action: AckAction) -> None:
+        """Pump soon if the job reports to a workflow or starts one."""
+        if job.node_link is not None or (isinstance(action, _MAY_WAIT) and action.wait and action.wait.workflows):
+            self._pump_soon()
 
-    def job_reaped(self, job_id: JobId) -> None:
-        """Pump at once."""
-        self._record_ends(has_nodes=True)
+    def job_reaped(self, job: ActiveJob) -> None:
+        """Pump soon, since the job may be part of a workflow."""
+        self._pump_soon()
 
-    def _record_ends(self, *, has_nodes: bool) -> None:
-        """Record that jobs have ended. Pumps soon if one is known to be part of a workflow."""
-        self._is_due = True
-        self._is_urgent |= has_nodes
-        if has_nodes:
-            if not self._fetch.has_backlog:
-                self._pump_service.trigger()
-            elif self._timer is None:
-                self._timer = asyncio.get_running_loop().call_later(_BACKLOG_DELAY_S, self._pump_service.trigger)
+    def _pump_soon(self) -> None:
+        self._is_urgent = True
+        if not self._fetch.has_backlog:
+            self._pump_service.trigger()
+        elif self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(_BACKLOG_DELAY_S, self._pump_service.trigger)
 
     async def close(self, *, timeout_ms: int) -> None:
         """Stop the services, and enqueue the nodes that follow the last ones that this worker ran."""
@@ -124,7 +117,7 @@ class WorkflowPump(Feature):
                 await asyncio.wait_for(self._workflows.pump(), timeout_ms / 1000)
 
     async def _pump(self) -> BatchResult:
-        self._is_due, self._is_urgent, self._is_pumping = False, False, True
+        self._pumped_ack_batches, self._is_urgent, self._is_pumping = self._fetch.ack_batches, False, True
         self._cancel_timer()
         try:
             work = await self._workflows.pump()

@@ -177,7 +177,7 @@ async def test_supervisor_renews_leases_beside_a_frozen_node(cluster: ClusterDep
                 taken = await app.ajobs(queue).consumer.take(lease_ms=60_000, size=1)
                 assert isinstance(taken, Taken)
                 table.add(taken.jobs[0].job_id, number, taken.jobs[0].token, lease_deadline_ms=1)
-            ready = WorkerReady(ConnectionOptions(url=cluster.url), [(queue, 0) for queue in queues], None)
+            ready = WorkerReady(ConnectionOptions(url=cluster.url), [QueueKeys(queue).base for queue in queues])
             watchdog = Watchdog(table, ready, lease_ms=60_000, max_attempts=20)
 
             async def is_renewed() -> bool:

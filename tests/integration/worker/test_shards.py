@@ -10,9 +10,8 @@ import pytest
 
 from echomq import Context, EchoMQ, JobId, Worker, WorkerOptions
 from echomq._utils.errors import ShardCountError
-from echomq.engine.worker.fetch import slots
 from echomq.engine.worker.job import QueueResources
-from echomq.engine.worker.maintenance import maintenance
+from echomq.engine.worker.maintenance import reaper
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ack.calls import complete_recorded
 from echomq.protocol.keys import QueueKeys
@@ -91,7 +90,7 @@ async def test_shards_are_one_queue_to_tasks_and_operators(
 async def test_no_shard_starves_behind_a_backlog(
     app: EchoMQ, queue: str, concurrency: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(slots, "_TURN_MS", 0)  # As if every job took longer than a turn.
+    monkeypatch.setattr("echomq.sharding.worker._TURN_MS", 0)  # As if every job took longer than a turn.
     workload = Workload(app, queue)
     for shard in range(SHARDS):
         await workload.add(shard, 50)
@@ -211,7 +210,7 @@ async def test_maintenance_covers_every_shard(app: EchoMQ, queue: str) -> None:
 async def test_worker_with_a_job_limit_reaps_without_waiting_at_startup(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(maintenance, "_MAX_WINDOW_MS", 3_600_000)  # Longer than the worker lives.
+    monkeypatch.setattr(reaper, "_MAX_WINDOW_MS", 3_600_000)  # Longer than the worker lives.
     workload = Workload(app, queue)
     await workload.add(1)
     await workload.jobs.shard(1).consumer.take(lease_ms=1, size=1)

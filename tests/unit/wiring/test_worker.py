@@ -6,7 +6,7 @@ import pytest
 
 from echomq import Backoff, Context, EchoMQ, Worker
 from echomq.errors import InvalidNameError, InvalidOptionError
-from echomq.wiring.worker import _describe_tasks
+from echomq.wiring.consumers import _describe_tasks
 
 UNREACHABLE_URL = "unix:///nowhere"
 

@@ -25,7 +25,7 @@ async def test_checks_end_with_the_last_job(has_backlog: bool, monkeypatch: pyte
     await time.advance(0)
     workflows.reset_mock()
 
-    pump.acks_flushed([])
+    fetch.ack_batches += 1
     for _ in range(5):
         await time.advance(1_001)
     assert (workflows.pump.await_count, workflows.sweep.await_count) == (1, 0)

@@ -39,7 +39,7 @@ from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus, WaitReason
 from echomq.errors import EchoMQError
 from echomq.history.lookup_sync import History, find_job
-from echomq.history.record import decode_journal, summarize_error
+from echomq.history.record import summarize_error
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName
 from echomq.protocol.monitoring.calls import Mark
@@ -48,6 +48,7 @@ from echomq.protocol.search.records import ScheduledCounts
 from echomq.protocol.series import MAX_MINUTES
 from echomq.protocol.workflows.records import WorkflowInfo
 from echomq.queues.jobs_sync import Jobs
+from echomq.serialization.history import decode_journal
 from echomq.workflows.outline import OutlineBuilder, WorkflowOutline
 from echomq.workflows.queue_sync import Workflows, find_workflow
 

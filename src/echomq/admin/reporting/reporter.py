@@ -13,7 +13,7 @@ import os
 import platform
 import socket
 from abc import abstractmethod
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import cache, partial
 from operator import sub
@@ -25,9 +25,9 @@ from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import NoPermissionError, OutOfMemoryError
 from echomq._utils.log_throttle import LogThrottle
 from echomq.admin.inspection.health import describe_loss
+from echomq.admin.inspection.inspector_aio import AsyncInspector
 from echomq.admin.workers.activity import ReportedJob, WorkerReport
 from echomq.admin.workers.control import DesiredState, ReportedControl
-from echomq.app import EchoMQ, state_of
 from echomq.engine.session.session import Session
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.log import LOG
@@ -253,9 +253,12 @@ class StatusReporter(Reporter):
 class MarkWriter(Reporter):
     """Marks the start of a new release, and notices if the server comes back empty or with older data."""
 
-    def __init__(self, app: EchoMQ, options: WorkerOptions) -> None:
-        super().__init__("marks", state_of(app).session, options)
-        self._app = app
+    def __init__(
+        self, session: Session, options: WorkerOptions, namespace: str | None, inspector: Callable[[], AsyncInspector]
+    ) -> None:
+        super().__init__("marks", session, options)
+        self._namespace = namespace
+        self._inspector = inspector
         self._unmarked_release = options.release
         self._seen_ms = self._intervals_to_skip = 0
 
@@ -265,7 +268,7 @@ class MarkWriter(Reporter):
         if self._intervals_to_skip:
             self._intervals_to_skip -= 1
             return
-        self._seen_ms, lost_from_ms = await self._session.aio.run(check_continuity(self._app.namespace, self._seen_ms))
+        self._seen_ms, lost_from_ms = await self._session.aio.run(check_continuity(self._namespace, self._seen_ms))
         self._intervals_to_skip = _INTERVALS_PER_CONTINUITY_CHECK - 1
         if lost_from_ms is not None:
             LOG.error("Data was lost: %s", describe_loss(lost_from_ms))
@@ -275,20 +278,20 @@ class MarkWriter(Reporter):
 
     async def _mark_deploy(self, release: str) -> None:
         """A worker that joins others of its release is no deploy, even if another release has started since."""
-        namespace, run = self._app.namespace, self._session.aio.run
+        namespace, run = self._namespace, self._session.aio.run
         deploys = [mark for mark in await run(list_marks(namespace)) if mark.release is not None]
         previous_ms = deploys[-1].at_ms if deploys else 0
         if deploys and deploys[-1].release == release:
             return
         if any(mark.release == release for mark in deploys):
-            peers = [worker for worker in await self._app.ainspector().workers() if worker.release == release]
+            peers = [worker for worker in await self._inspector().workers() if worker.release == release]
             if any(peer.started_at.timestamp() * 1000 < previous_ms for peer in peers):
                 return
         await run(mark_deploy(namespace, release, previous_ms=previous_ms))
 
 
 class SeriesWriter(Reporter):
-    """Adds what one queue's metrics have gained to the series, which shard 0 holds.
+    """Adds what one queue's metrics have gained to its series.
 
     A worker with many queues writes each less often, so that its cost does not grow with their number.
     """

@@ -28,13 +28,7 @@ from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
 from echomq.engine.tasks.states import LISTED_STATES, SCHEDULED_STATES, JobState, to_job_state
 from echomq.errors import InvalidOptionError
 from echomq.history.lookup_aio import search_history
-from echomq.history.record import (
-    CompletedJob,
-    JobRecord,
-    decode_completions,
-    record_from_completion,
-    record_from_row,
-)
+from echomq.history.record import JobRecord, record_from_completion, record_from_row
 from echomq.protocol.call import MalformedReplyError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -46,6 +40,7 @@ from echomq.protocol.search.records import ScannedBatch, ScannedJob, ScanPositio
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.states import StoredState
 from echomq.queues.reconcile_aio import AsyncLaneIndexer
+from echomq.serialization.history import CompletedJob, decode_completions
 
 _MIN_JOBS_PER_CALL: Final = 100
 

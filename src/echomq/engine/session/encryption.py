@@ -15,12 +15,12 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from echomq.errors import CANCELLED, COMPENSATED, EXPIRED
-from echomq.history.record import decrypt_batch
 from echomq.protocol.call import Call
 from echomq.protocol.results.records import HistoryBatch
 from echomq.protocol.steps.records import RecordKind
 from echomq.serialization.encryption import Keyring, escape_marker
 from echomq.serialization.envelope import decrypt_payload, encrypt_payload
+from echomq.serialization.history import decrypt_batch
 
 T = TypeVar("T")
 

@@ -1,19 +1,18 @@
 """Delivers cancellation requests from clients to the jobs that this worker holds.
 
-One pub/sub connection per primary serves the queues and shards that it owns, so a failed node affects no others.
+One pub/sub connection per primary serves the queues that it owns, so a failed node affects no others.
 The listener polls once after each reconnect for requests that it missed. If pub/sub is unavailable (RESP2, or no ACL
-permission for the channel), it polls periodically. Notifications for `RemoteControl` take the same path.
+permission for the channel), it polls periodically. Notifications for a `ChannelListener` take the same path.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, Protocol
 
 from echomq._utils.errors import RequiresResp3Error
 from echomq._utils.event_loop import wait_event
 from echomq._utils.log_throttle import LogThrottle
-from echomq.admin.reporting.listener import RemoteControl
 from echomq.connector.address import Address
 from echomq.connector.aio.pubsub import AsyncPubSub
 from echomq.engine.session.session import Session
@@ -36,6 +35,18 @@ _REGROUP_INTERVAL_S: Final = 2
 _STOP_TIMEOUT_MS: Final = 1_000
 _RECHECK_DELAYS_S: Final = (0.05, 0.5, 2.0)
 _MAX_PENDING: Final = 10_000
+
+
+class ChannelListener(Protocol):
+    """Listens to another channel on the same connection, as remote control does."""
+
+    channel: bytes
+
+    def handle_message(self, payload: bytes) -> None:
+        """React to a message."""
+
+    def refresh(self) -> None:
+        """React to messages that may have been missed."""
 
 
 class CancellationTracker:
@@ -138,7 +149,7 @@ class CancellationListener(Service):
     """
 
     def __init__(
-        self, trackers: Iterable[CancellationTracker], session: Session, control: RemoteControl | None = None
+        self, trackers: Iterable[CancellationTracker], session: Session, control: ChannelListener | None = None
     ) -> None:
         super().__init__("cancellation listener")
         self._control = control
@@ -163,7 +174,7 @@ class CancellationListener(Service):
             await _stop_all(list(self._subscribers.values()))
 
     async def _follow_owners(self) -> None:
-        """Keep one subscriber per primary. It follows a failover by itself, but resharding can split its group."""
+        """Keep one subscriber per primary. It follows a failover by itself, but a migration can split its group."""
         while True:
             await asyncio.gather(*map(self._update_owner, self._owners))
             by_owner: dict[Address | None, list[CancellationTracker]] = {}
@@ -198,7 +209,7 @@ class _Subscriber(Service):
     """Listens for the trackers whose keys are on one primary."""
 
     def __init__(
-        self, trackers: Sequence[CancellationTracker], session: Session, control: RemoteControl | None
+        self, trackers: Sequence[CancellationTracker], session: Session, control: ChannelListener | None
     ) -> None:
         super().__init__("cancellation subscriber")
         self._control = control

@@ -1,4 +1,4 @@
-"""Connects the components that process a queue or one of its shards, and shuts them down in order.
+"""Connects the components that process a queue, and shuts them down in order.
 
     Fetcher --claimed jobs--> RunQueue --jobs with a slot--> Executor --actions--> Acker
        ^                         |                                                   |
@@ -20,14 +20,16 @@ without running it.
 
 import asyncio
 from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 from typing import Final
 
 from echomq._utils.clock import Clock
 from echomq._utils.event_loop import wait_for_any
-from echomq.app import EchoMQ, state_of
+from echomq.engine.session.session import Session
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.worker.ack.acker import Acker, AckRecorder, PendingAck
 from echomq.engine.worker.ack.delay import AckDelay
+from echomq.engine.worker.ack.history import HistoryWriter, StorageMeter
 from echomq.engine.worker.attempt.lease import failover_grace_ms
 from echomq.engine.worker.attempt.outcome import AckAction
 from echomq.engine.worker.attempt.state import Event, Phase
@@ -41,23 +43,18 @@ from echomq.engine.worker.fetch.wakeups import SharedWakeups
 from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.engine.worker.leases.heartbeat import Heartbeat
 from echomq.engine.worker.leases.lease_keeper import LeaseKeeper
-from echomq.engine.worker.log import LOG, describe_shard
+from echomq.engine.worker.log import LOG
 from echomq.engine.worker.maintenance.leadership import Leadership
-from echomq.engine.worker.maintenance.maintenance import Maintenance, RecoveryWindow
+from echomq.engine.worker.maintenance.maintenance import Maintenance
 from echomq.engine.worker.maintenance.notices import NoticeReader, NoticeService
+from echomq.engine.worker.maintenance.reaper import Reaper, RecoveryWindow
 from echomq.engine.worker.maintenance.recovery import JobRecovery
-from echomq.engine.worker.metrics import QueueMetrics
+from echomq.engine.worker.metrics import MetricsRecorder
 from echomq.engine.worker.service import OutageLogger, Service, ServiceContext, wait_for_first_crash
 from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport, ShutdownReportBuilder
 from echomq.engine.worker.stats import ConsumerHealth
-from echomq.events.worker import EventPublisher
-from echomq.history.recorder import HistoryWriter
-from echomq.history.worker import RetentionKeeper
-from echomq.limits.worker import GateServices
+from echomq.protocol import Completion
 from echomq.protocol.ids import JobId
-from echomq.schedules.scheduler import ScheduleFilter, Scheduler
-from echomq.wiring.cleanup import Cleanup
-from echomq.workflows.worker import WorkflowPump
 
 SERVICE_STOP_TIMEOUT_MS: Final = 2_000
 """The minimum time that a service gets to finish its last server call during shutdown."""
@@ -66,28 +63,50 @@ SERVICE_STOP_TIMEOUT_MS: Final = 2_000
 _THREAD_EXIT_TIMEOUT_S: Final = 0.1
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SharedServices:
+    """What all consumers of a worker use, apart from the `WorkerResources` that run the jobs.
+
+    Attributes:
+        session: Provides the connections.
+        clock: Source of monotonic time.
+        heartbeat: Renews the leases. `ConsumerSet` starts and stops it.
+        leadership: Shows whether this worker sweeps.
+        outage: Logs connection failures.
+        history: Encodes the records of finished attempts.
+        storage: Counts what finished jobs leave on the server.
+        metrics: Receives the finished attempts, unless metrics are off.
+        wakeups: The blocking connection, if the worker has several consumers.
+        job_limit: The worker's `max_jobs` limit, if any.
+    """
+
+    session: Session
+    clock: Clock
+    heartbeat: Heartbeat
+    leadership: Leadership
+    outage: OutageLogger
+    history: HistoryWriter
+    storage: StorageMeter
+    metrics: MetricsRecorder | None
+    wakeups: SharedWakeups | None
+    job_limit: JobLimit | None
+
+
 class QueueConsumer:
-    """Fetches, executes and acknowledges the jobs of one queue or shard during one `Worker.run`.
+    """Fetches, executes and acknowledges the jobs of one queue during one `Worker.run`.
 
     Args:
-        app: Provides the server connections.
-        queue: The clients and state of the queue or shard.
-        resources: The state shared with the worker's other queues.
-        clock: Source of monotonic time.
+        queue: The keys, connections and state of the queue.
+        resources: What the worker's queues share to run jobs.
+        shared: What else they share.
+        context: Creates the periodic services.
+        features: What attaches to this consumer.
         slots: This queue's share of the worker's slots.
         tasks: The tasks that are expected in the queue.
-        heartbeat: The worker's heartbeat, which `ConsumerSet` starts and stops.
-        leadership: Shows whether this worker sweeps.
-        wakeups: The blocking connection, if the worker has several consumers.
-        retention: Counts what finished jobs leave on the server.
-        outage: Logs connection failures.
-        schedule_filter: Selects the schedules to fire.
-        job_limit: The worker's `max_jobs` limit, if any.
-        metrics: Receives the finished attempts, unless metrics are off.
-        task_summary: Appended to the startup log message.
 
     Attributes:
         queue: As above.
+        fetcher: Claims the jobs.
         run_queue: Holds the jobs that have not started.
         executor: Runs the others.
         cancellations: Matches the cancellation requests of clients to the jobs.
@@ -97,32 +116,21 @@ class QueueConsumer:
 
     def __init__(
         self,
-        app: EchoMQ,
         queue: QueueResources,
         resources: WorkerResources,
+        shared: SharedServices,
         *,
-        clock: Clock,
+        context: ServiceContext,
+        features: Sequence[Feature],
         slots: QueueSlots,
         tasks: Collection[TaskDefinition],
-        heartbeat: Heartbeat,
-        leadership: Leadership,
-        wakeups: SharedWakeups | None,
-        retention: RetentionKeeper,
-        outage: OutageLogger,
-        schedule_filter: ScheduleFilter | None,
-        job_limit: JobLimit | None,
-        metrics: QueueMetrics | None,
-        task_summary: str,
     ) -> None:
-        keys, options, stats, rng = queue.keys, resources.options, resources.stats, resources.rng
-        name, shard = keys.queue, keys.shard
-        self._app = app
+        keys, options, stats, rng, clock = queue.keys, resources.options, resources.stats, resources.rng, shared.clock
+        self._shared = shared
         self._options = options
         self._clock = clock
-        self._heartbeat = heartbeat
-        self._retention = retention
+        self._features = list(features)
         self._isolation = resources.isolation
-        self._task_summary = task_summary
         self._draining = asyncio.Event()
         self._graceful = asyncio.Event()
         self._immediate = asyncio.Event()
@@ -130,69 +138,74 @@ class QueueConsumer:
         self._report = ShutdownReportBuilder()
         self.final_report = ShutdownReport()
         self.queue = queue
-        queue.output.retention = retention
 
-        events = self._events = EventPublisher.for_app(app, keys)
+        observers = [feature for feature in features if feature.observes_jobs]
+        metrics = None if shared.metrics is None else shared.metrics.for_queue(keys.queue)
         recorder = AckRecorder(
-            name, queue.active, stats, self, clock=clock, report=self._report, events=events, metrics=metrics
+            keys.queue,
+            queue.active,
+            stats,
+            self,
+            clock=clock,
+            report=self._report,
+            observers=observers,
+            metrics=metrics,
         )
-        history = HistoryWriter(state_of(app).history_options, clock, app.registry.keyring, options.release)
-        delay = AckDelay(state_of(app).session, keys, queue.fetch, clock)
-        self._acker = Acker(queue, recorder, options, self, history=history, clock=clock, rng=rng, delay=delay)
+        delay = AckDelay(shared.session, keys, queue.fetch, clock)
+        self._acker = Acker(queue, recorder, options, self, history=shared.history, clock=clock, rng=rng, delay=delay)
         self.run_queue = RunQueue(
-            resources, queue, self._acker, slots, clock=clock, tasks=tasks, job_limit=job_limit, events=events
-        )
-        executor = self.executor = self.run_queue.executor
-        heartbeat.add_queue(keys, queue.active, self._on_lease_lost)
-        self.cancellations = CancellationTracker(queue, executor)
-        context = ServiceContext(queue=describe_shard(keys), stats=stats, rng=rng, outage=outage)
-        gates = GateServices(queue.gates, context, leadership, 2 * options.maintenance_interval_ms)
-        self._features: list[Feature] = [
-            WorkflowPump(queue.workflows(name, shard), queue.fetch, context, leadership, options.poll_interval_ms),
-            gates,
-            Cleanup(queue, options, stats, context=context, leadership=leadership),
-        ]
-        if (notices := NoticeReader(queue, executor.hooks)).is_enabled:
-            self._features.append(NoticeService(notices, queue.fetch, context, leadership, options.poll_interval_ms))
-        self.recovery = JobRecovery(queue, executor, self._acker, self._features, options, clock)
-        scheduler = Scheduler(
-            app.aschedules(name).shard(shard),
-            stats,
-            batch_size=options.maintenance_batch_size,
-            schedule_filter=schedule_filter,
-        )
-        self._maintenance = Maintenance(
+            resources,
             queue,
-            options,
-            stats,
-            context=context,
-            leadership=leadership,
-            fetch=queue.fetch,
-            recovery=RecoveryWindow(
-                options.lease_ms,
-                clock,
-                is_enabled=lambda: failover_grace_ms(options, state_of(app).session) > 0,
-                opens_at_start=job_limit is None,  # Workers that never outlive the window would never reap.
-            ),
-            scheduler=scheduler,
-            features=self._features,
-            reaped_jobs=self.recovery,
+            self._acker,
+            slots,
+            clock=clock,
+            tasks=tasks,
+            job_limit=shared.job_limit,
+            observers=observers,
         )
-        self._fetcher = Fetcher(
+        self.executor = self.run_queue.executor
+        shared.heartbeat.add_queue(keys, queue.active, self._on_lease_lost)
+        self.cancellations = CancellationTracker(queue, self.executor)
+        self.recovery = JobRecovery(queue, self.executor, self._acker, features, options, clock)
+        self._maintenance = self._create_maintenance(context)
+        self.fetcher = Fetcher(
             queue,
             options,
             stats,
             self._maintenance,
             self.run_queue,
             status=queue.fetch,
-            session=state_of(app).session,
+            session=shared.session,
             clock=clock,
             rng=rng,
-            outage=outage,
-            limits=state_of(app).backend.aio.limits if name in state_of(app).declared_limits else None,
-            wakeups=wakeups,
+            outage=shared.outage,
+            conditions=[condition for feature in features for condition in feature.fetch_conditions],
+            wakeups=shared.wakeups,
         )
-        queue.gates.watch(gates.opener.trigger, self._fetcher.job_scheduled)
+
+    def _create_maintenance(self, context: ServiceContext) -> Maintenance:
+        queue, options, shared = self.queue, self._options, self._shared
+        due_work = [work for feature in self._features for work in feature.due_work]
+        if (reader := NoticeReader(queue, self.executor.hooks)).is_enabled:
+            notices = NoticeService(reader, queue.fetch, context, shared.leadership, options.poll_interval_ms)
+            self._features.append(notices)
+            due_work = [notices.hold_ticks(work) for work in due_work]
+        window = RecoveryWindow(
+            options.lease_ms,
+            shared.clock,
+            is_enabled=lambda: failover_grace_ms(options, shared.session) > 0,
+            opens_at_start=shared.job_limit is None,  # Workers that never outlive the window would never reap.
+        )
+        reaper = Reaper(queue, options, context, window, self.recovery)
+        return Maintenance(
+            queue,
+            options,
+            context=context,
+            leadership=shared.leadership,
+            reaper=reaper,
+            due_work=due_work,
+            features=self._features,
+        )
 
     def health(self) -> ConsumerHealth:
         """Return a snapshot for health checks."""
@@ -221,22 +234,12 @@ class QueueConsumer:
 
         If a service crashes or this coroutine is cancelled, the consumer shuts down immediately and re-raises.
         """
-        services: list[Service] = [self._acker, self._fetcher, *self._maintenance.services]
+        services: list[Service] = [self._acker, self.fetcher, *self._maintenance.services]
         services += [service for feature in self._features for service in feature.services]
         for service in services:
             service.start()
-        if (keys := self.queue.keys).shard == 0:
-            shard_count = state_of(self._app).shard_count(keys.queue)
-            LOG.info(
-                "Worker started on queue %s (using %s, total concurrency %d%s)%s",
-                keys.queue,
-                self._app.server,
-                self.run_queue.concurrency,
-                f", {shard_count} shards" if shard_count > 1 else "",
-                self._task_summary,
-            )
         try:
-            await wait_for_any(self._draining.wait(), self._watch_for_crash([self._heartbeat, *services]))
+            await wait_for_any(self._draining.wait(), self._watch_for_crash([self._shared.heartbeat, *services]))
         except asyncio.CancelledError:
             self.stop(ShutdownPhase.IMMEDIATE)
             await self._shut_down_shielded()
@@ -250,7 +253,7 @@ class QueueConsumer:
         """Stop fetching, and begin the shutdown or advance it to `phase`. Idempotent."""
         self._report.start()
         self.executor.announce_shutdown()
-        for service in (self._fetcher, *self._maintenance.services):
+        for service in (self.fetcher, *self._maintenance.services):
             service.stop()
         for feature in self._features:
             feature.stop()
@@ -264,7 +267,7 @@ class QueueConsumer:
     def set_capacity(self, concurrency: int, *, is_paused: bool) -> None:
         """Change the number of slots, and stop or resume fetching."""
         self.run_queue.set_capacity(concurrency, is_paused=is_paused)
-        self._fetcher.end_long_poll()
+        self.fetcher.end_long_poll()
 
     def _on_lease_lost(self, job: ActiveJob) -> None:
         self.executor.stop(job, Event.LOSE_LEASE, job.lease.lost_reason or "")
@@ -273,25 +276,28 @@ class QueueConsumer:
 
     def acks_flushed(self, acks: Sequence[PendingAck]) -> None:
         """Notify the features, and resume fetching if it was waiting for the acknowledgements."""
-        for feature in self._features:
-            feature.acks_flushed(acks)
+        self.queue.fetch.ack_batches += 1
+        for ack in acks:
+            if type(ack.action) is not Completion or ack.job.gates is not None or ack.job.node_link is not None:
+                for feature in self._features:
+                    feature.ack_sent(ack.job, ack.action)
         self.run_queue.wake_fetcher()
 
     def job_scheduled(self, job_id: JobId, delay_ms: int) -> None:
         """Fetch again when the job is due."""
         self.queue.recently_scheduled.append(job_id)
-        self._fetcher.job_scheduled(delay_ms)
+        self.fetcher.job_scheduled(delay_ms)
 
     def jobs_completed(self, jobs: Sequence[ActiveJob]) -> None:
         """Count what the jobs have stored, and run their hooks."""
-        self._retention.record_completed(self.queue.keys, jobs)
+        self._shared.storage.record_completed(self.queue.keys, jobs)
         for hooks in self.executor.hooks.dispatch_success(jobs):
             hooks.add_done_callback(lambda _: self.run_queue.wake_fetcher())
 
     def job_failed(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> None:
         """Count a dead job's size, and run the job's hooks."""
         if is_dead:
-            self._retention.record_dead(job)
+            self._shared.storage.record_dead(job)
         if (hooks := self.executor.hooks.dispatch_failure(job, action, is_dead=is_dead)) is not None:
             hooks.add_done_callback(lambda _: self.run_queue.wake_fetcher())
 
@@ -330,8 +336,8 @@ class QueueConsumer:
         for job in list(executor.running):
             executor.stop(job, Event.RELEASE, "the worker is shutting down")
         # A fetch in flight may still deliver jobs, so the acker has to outlive the fetcher to release them.
-        if not await self._fetcher.join(timeout_ms=timeout_ms):
-            name = describe_shard(self.queue.keys)
+        if not await self.fetcher.join(timeout_ms=timeout_ms):
+            name = self.queue.keys.label
             LOG.warning("Queue %s: last fetch timed out, any jobs it claimed run after their lease expires", name)
         await self._wait_for_interrupted_jobs()
 
@@ -345,12 +351,10 @@ class QueueConsumer:
         services = (self._acker, *self._maintenance.services)
         await asyncio.gather(*(service.join(timeout_ms=timeout_ms) for service in services))
         await asyncio.gather(*(feature.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS) for feature in self._features))
-        await self._fetcher.wait_for_handovers()
+        await self.fetcher.wait_for_handovers()
         for job in self._acker.unacknowledged:
             self._report.record("abandoned", job.job_id)
             self.queue.active.discard([job])  # stop renewing its lease while other queues are still shutting down
-        if self._events is not None:
-            await self._events.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS)
         await self._wait_for_hooks(deadline_ms)
         await self.queue.output.close(SERVICE_STOP_TIMEOUT_MS / 1000)
         self.run_queue.close()
@@ -381,7 +385,7 @@ class QueueConsumer:
                 self._report.record("abandoned", job.job_id)
         if members and not active.is_supervised:
             active.discard(members)
-            keys, connector = self.queue.keys, state_of(self._app).session.create_async_connector()
+            keys, connector = self.queue.keys, self._shared.session.create_async_connector()
             LeaseKeeper(jobs, keys, connector, lease_ms=self._options.lease_ms, clock=self._clock).start()
 
     async def _wait_for_running_jobs(self, timeout_ms: int) -> None:

@@ -1,4 +1,4 @@
-"""Runs the consumers of all queues and shards as one worker."""
+"""Runs the consumers of all queues as one worker."""
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
@@ -7,39 +7,56 @@ from typing import Final
 from echomq.engine.worker.attempt.state import Phase
 from echomq.engine.worker.consumer import QueueConsumer
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
-from echomq.engine.worker.fetch.slots import QueueSlots, ShardRotation, ShardSlots, SlotPool
+from echomq.engine.worker.fetch.slots import SlotPool
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.leases.heartbeat import Heartbeat
 from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport, log_report, merge_reports
-from echomq.engine.worker.stats import ConsumerHealth, merge_health
+from echomq.engine.worker.stats import ConsumerHealth
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 
 _HEARTBEAT_STOP_TIMEOUT_MS: Final = 2_000
 
 
+class ConsumedQueue:
+    """What takes one share of the `SlotPool`. Here that is a single consumer, but a subclass may divide the share."""
+
+    def __init__(self, consumer: QueueConsumer) -> None:
+        self.consumers = [consumer]
+
+    def start_next(self) -> None:
+        """Start a waiting job in a slot that the pool has assigned to it."""
+        self.consumers[0].run_queue.start_next()
+
+    def wake_fetcher(self) -> None:
+        """Report that the share has free slots."""
+        self.consumers[0].run_queue.wake_fetcher()
+
+    def health(self) -> ConsumerHealth:
+        """Return a snapshot for health checks."""
+        return self.consumers[0].health()
+
+
 class ConsumerSet:
-    """Runs one `QueueConsumer` per queue or shard. The consumers share slots and a heartbeat, and stop together.
+    """Runs a worker's consumers, which share slots and a heartbeat, and stop together.
 
     Args:
         weights: The weight of each queue, in priority order.
-        new_consumer: Creates the consumer for a queue and a shard index.
+        consume: Creates what consumes a queue.
         heartbeat: Runs for as long as any consumer does.
         concurrency: The total number of slots.
         strict: Allocate slots by queue order instead of by weight.
-        shard_counts: The number of shards of each queue.
         prefetch: How many jobs may be claimed beyond the slots. By default, none.
     """
 
     def __init__(
         self,
         weights: Mapping[str, int],
-        new_consumer: Callable[[str, int, QueueSlots], QueueConsumer],
+        consume: Callable[[SlotPool, str], ConsumedQueue],
         heartbeat: Heartbeat,
         *,
         concurrency: int,
         strict: bool,
-        shard_counts: Mapping[str, int],
         prefetch: PrefetchLimit | None = None,
     ) -> None:
         self._heartbeat = heartbeat
@@ -47,18 +64,8 @@ class ConsumerSet:
             weights, concurrency=concurrency, strict=strict, prefetch=prefetch, on_change=self._on_slots_changed
         )
         self._is_wake_scheduled = False
-        self._rotations = {queue: ShardRotation() for queue in weights if shard_counts[queue] > 1}
-
-        def new_slots(queue: str, shard: int) -> QueueSlots:
-            if queue in self._rotations:
-                return ShardSlots(self._pool, queue, self._rotations[queue], shard)
-            return QueueSlots(self._pool, queue)
-
-        self._by_queue = {
-            queue: [new_consumer(queue, shard, new_slots(queue, shard)) for shard in range(shard_counts[queue])]
-            for queue in weights
-        }
-        self.consumers = [consumer for shards in self._by_queue.values() for consumer in shards]
+        self._queues = {name: consume(self._pool, name) for name in weights}
+        self.consumers = [consumer for queue in self._queues.values() for consumer in queue.consumers]
 
     @property
     def running(self) -> int:
@@ -79,10 +86,11 @@ class ConsumerSet:
         claimed = (job for consumer in self.consumers for job in consumer.queue.active.snapshot())
         return [job for job in claimed if job.batch is not None and job.batch.phase is Phase.WAITING]
 
-    def fail_timed_out(self, queue: str, shard: int, job_id: JobId, token: Token, *, reason: str | None) -> None:
-        """Pass an attempt whose process was replaced to the consumer of its shard, if there still is one."""
-        if shard < len(self._by_queue.get(queue, ())):
-            self._by_queue[queue][shard].recovery.fail_timed_out(job_id, token, reason=reason)
+    def fail_timed_out(self, key_prefix: bytes, job_id: JobId, token: Token, *, reason: str | None) -> None:
+        """Pass an attempt whose process was replaced to the consumer of its queue, if there still is one."""
+        for consumer in self.consumers:
+            if consumer.queue.keys.base == key_prefix:
+                consumer.recovery.fail_timed_out(job_id, token, reason=reason)
 
     async def wait_for_inherited(self) -> None:
         """Fail the inherited attempts before any queue fetches, since a new job might block the event loop."""
@@ -90,7 +98,7 @@ class ConsumerSet:
 
     def health(self) -> Sequence[ConsumerHealth]:
         """Return a health snapshot for each queue."""
-        return [merge_health([consumer.health() for consumer in shards]) for shards in self._by_queue.values()]
+        return [queue.health() for queue in self._queues.values()]
 
     def current_report(self) -> ShutdownReport:
         """Return the combined shutdown report so far. Thread-safe."""
@@ -122,8 +130,8 @@ class ConsumerSet:
             await asyncio.wait(tasks)
             raise
         finally:
-            for queue, shards in self._by_queue.items():
-                log_report(queue, merge_reports([consumer.final_report for consumer in shards]))
+            for name, queue in self._queues.items():
+                log_report(name, merge_reports([consumer.final_report for consumer in queue.consumers]))
             self._heartbeat.stop()
             await self._heartbeat.join(timeout_ms=_HEARTBEAT_STOP_TIMEOUT_MS)
         # `gather` raises the first error and marks the others as retrieved.
@@ -132,8 +140,7 @@ class ConsumerSet:
     def _on_slots_changed(self) -> None:
         """Give free slots to waiting jobs first, then offer the rest to the fetchers."""
         while (queue := self._pool.next_waiting()) is not None:
-            rotation = self._rotations.get(queue)
-            self._by_queue[queue][0 if rotation is None else rotation.waiting.popleft()].run_queue.start_next()
+            self._queues[queue].start_next()
         if not self._pool.running:
             # The last job also flushes the acks. Without a delay here, the next fetch is sent in the same write.
             self._wake_fetchers()
@@ -146,5 +153,4 @@ class ConsumerSet:
         self._is_wake_scheduled = False
         for queue, share in self._pool.shares().items():
             if share:
-                rotation = self._rotations.get(queue)
-                self._by_queue[queue][0 if rotation is None else rotation.current or 0].run_queue.wake_fetcher()
+                self._queues[queue].wake_fetcher()

@@ -1,17 +1,59 @@
-"""The interface through which a feature attaches to the consumer of one queue or shard."""
+"""The interface through which a feature attaches to the consumer of one queue. `wiring/consumers.py` lists them."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import NamedTuple, Protocol
 
-from echomq.engine.worker.ack.acker import PendingAck
+from echomq.engine.worker.attempt.outcome import AckAction
+from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.service import BatchResult, PeriodicService
 from echomq.protocol.ids import JobId
 
 
+class DueWork(NamedTuple):
+    """Work that makes jobs pending at times that the server knows. `Maintenance` runs it when it is due.
+
+    Attributes:
+        kind: Its name in the replies of `find_due` and `list_features`.
+        name: Its name in the log.
+        step: Processes one batch.
+        is_late: Returns whether to run it although the server has reported nothing.
+    """
+
+    kind: str
+    name: str
+    step: Callable[[], Awaitable[BatchResult]]
+    is_late: Callable[[], bool]
+
+
+class FetchCondition(Protocol):
+    """State that the server must have before jobs are claimed, and that it can lose in a restart."""
+
+    @property
+    def is_met(self) -> bool:
+        """Whether the server is known to have it."""
+
+    async def establish(self) -> None:
+        """Write it."""
+
+    def invalidate(self) -> None:
+        """Assume that it has been lost."""
+
+
 class Feature:
-    """The consumer starts the `services`, reports the events below, and calls `close` last. All are optional."""
+    """The consumer starts the `services`, reports the events below, and calls `close` last. All are optional.
+
+    Attributes:
+        services: Run beside the fetcher.
+        due_work: Runs when the server reports that it is due.
+        fetch_conditions: No job starts from a fetch during which one of them was not met.
+        observes_jobs: Whether to call `job_started` and `job_acknowledged`, which adds work to every job.
+    """
 
     services: Sequence[PeriodicService] = ()
+    due_work: Sequence[DueWork] = ()
+    fetch_conditions: Sequence[FetchCondition] = ()
+    observes_jobs = False
 
     @property
     def is_busy(self) -> bool:
@@ -24,14 +66,19 @@ class Feature:
     def work_due(self, name: str, delay_ms: int) -> None:
         """React to an entry from `find_due`."""
 
-    async def fire(self, fire: Callable[[], Awaitable[BatchResult]]) -> BatchResult:
-        """Wrap a step of the scheduler."""
-        return await fire()
+    def job_started(self, job: ActiveJob) -> None:
+        """React to the start of an attempt."""
 
-    def acks_flushed(self, acks: Sequence[PendingAck]) -> None:
-        """React to jobs that this worker has acknowledged."""
+    def job_acknowledged(self, job: ActiveJob, action: AckAction, verdict: object) -> None:
+        """React to an acknowledgement that the server has applied."""
 
-    def job_reaped(self, job_id: JobId) -> None:
+    def ack_sent(self, job: ActiveJob, action: AckAction) -> None:
+        """React to an acknowledgement, whatever its verdict, unless it completes a job that has used no feature."""
+
+    def jobs_requeued(self, job_ids: Sequence[JobId]) -> None:
+        """React to jobs that are pending again because their worker had died."""
+
+    def job_reaped(self, job: ActiveJob) -> None:
         """React to a job that was dead-lettered because its worker had died."""
 
     def stop(self) -> None:

@@ -28,7 +28,6 @@ from echomq.engine.worker.tracebacks import format_exception, user_traceback
 from echomq.errors import CANCELLED, parse_dead_reason
 from echomq.protocol import Completed, Dead, Scheduled
 from echomq.protocol.ack.records import Delayed, Released
-from echomq.protocol.keys import QueueKeys
 
 LOG: Final = logging.getLogger("echomq.worker")
 
@@ -364,11 +363,6 @@ def _report_to_sentry(record: logging.LogRecord) -> None:
         with contextlib.suppress(Exception):
             if sdk.get_client().get_integration("dedupe") is not None:
                 importlib.import_module("sentry_sdk.integrations.logging").EventHandler().handle(record)
-
-
-def describe_shard(keys: QueueKeys) -> str:
-    """Name a queue in messages about problems that may affect only one of its shards. Shard 0 has the plain name."""
-    return f"{keys.queue} (shard {keys.shard})" if keys.shard else keys.queue
 
 
 def enable_loggers() -> None:

@@ -178,7 +178,7 @@ class MetricsRecorder:
     """The metrics of all queues of a worker.
 
     Attributes:
-        queues: The metrics of each queue, which its shards share.
+        queues: The metrics of each queue.
     """
 
     def __init__(self) -> None:

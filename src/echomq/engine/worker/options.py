@@ -55,8 +55,7 @@ class WorkerOptions:
             it survives a failover. Any value above 0 also covers slot migrations of any length. None uses 60 seconds,
             or 0 with the embedded server or a Unix socket.
         poll_interval: How long an idle worker blocks on the server before it fetches again. New jobs wake the worker
-            immediately, so this only bounds the delay after a missed wake-up. It is multiplied by the number of queues,
-            or by up to 6 for sharded queues.
+            immediately, so this only bounds the delay after a missed wake-up. It is multiplied by the number of queues.
         max_attempts: Attempt limit for jobs that do not set their own. Failures and crashes count as attempts. With
             the default backoff, 20 attempts span between 76 and 152 minutes.
         max_crashes: Dead-letter a job after this many crashes, even if it has attempts left. A crash is a started

@@ -326,7 +326,7 @@ class _Pacing(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceContext:
-    """What the periodic services of one shard have in common."""
+    """What the periodic services of one queue have in common."""
 
     queue: str
     stats: WorkerStats

@@ -53,7 +53,7 @@ class ShutdownReport:
 
 
 class ShutdownReportBuilder:
-    """Builds the report for one queue or shard. Ignores everything recorded before `start`."""
+    """Builds the report for one queue. Ignores everything recorded before `start`."""
 
     def __init__(self) -> None:
         self.is_started = False
@@ -93,7 +93,7 @@ class ShutdownReportBuilder:
 
 
 def merge_reports(reports: Sequence[ShutdownReport]) -> ShutdownReport:
-    """Combine the reports of several queues or shards."""
+    """Combine the reports of several queues."""
     merged = {
         field.name: tuple(job_id for report in reports for job_id in getattr(report, field.name))
         for field in fields(ShutdownReport)

@@ -67,7 +67,7 @@ class WorkerStats:
 
 @dataclass(slots=True)
 class FetchStatus:
-    """What the fetcher of a queue or shard knows. Others only reset `is_queue_empty`, when they unblock jobs.
+    """What the fetcher and the acker of a queue know. Others only reset `is_queue_empty`, when they unblock jobs.
 
     Attributes:
         is_idle: Whether the last fetch left no claimable jobs and reported the next due time.
@@ -77,6 +77,8 @@ class FetchStatus:
         last_fetch_ms: When the latest fetch was sent, on the monotonic clock.
         last_successful_fetch_ms: When the latest fetch that received a reply was sent.
         ruled_tasks: The tasks that an operator had paused or limited when jobs were last claimed.
+        fetches: The number of successful fetches.
+        ack_batches: The number of batches of acknowledgements that have been sent.
     """
 
     is_idle: bool = False
@@ -86,6 +88,8 @@ class FetchStatus:
     last_fetch_ms: int = 0
     last_successful_fetch_ms: int = 0
     ruled_tasks: frozenset[str] = frozenset()
+    fetches: int = 0
+    ack_batches: int = 0
 
     @property
     def tracks_due_times(self) -> bool:
@@ -95,9 +99,7 @@ class FetchStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ConsumerHealth:
-    """The state of one queue's consumer, used by health checks and burst mode. Internal.
-
-    For a sharded queue, the times are those of the shard that has gone longest without a fetch.
+    """The state of one queue's consumer, used by health checks and burst mode.
 
     Attributes:
         queue: The queue name.
@@ -118,19 +120,6 @@ class ConsumerHealth:
     crash: str = ""
     stuck: int = 0
     slots: int = 1
-
-
-def merge_health(shards: Sequence[ConsumerHealth]) -> ConsumerHealth:
-    """Combine the states of a queue's shards."""
-    return replace(
-        shards[0],
-        last_fetch_ms=min(shard.last_fetch_ms for shard in shards),
-        last_successful_fetch_ms=min(shard.last_successful_fetch_ms for shard in shards),
-        has_capacity=all(shard.has_capacity for shard in shards),
-        is_idle=all(shard.is_idle for shard in shards),
-        crash=next((shard.crash for shard in shards if shard.crash), ""),
-        stuck=sum(shard.stuck for shard in shards),
-    )
 
 
 TASK_PROCESS_BYTES: Final[dict[int, int]] = {}

@@ -137,7 +137,7 @@ class FakeApp:
 
     directory = runner = _state = session
     max_payload_bytes = 1024
-    history_options = None
+    history_options = ainspector = None
     publishes_events = False
     registry = TaskRegistry()
 

@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from echomq.engine.worker.consumer import QueueConsumer
-from echomq.engine.worker.consumer_set import ConsumerSet
-from echomq.engine.worker.fetch.slots import QueueSlots
+from echomq.engine.worker.consumer_set import ConsumedQueue, ConsumerSet
+from echomq.engine.worker.fetch.slots import QueueSlots, SlotPool
 
 CALLBACKS: list[Callable[[], None]] = []
 
@@ -82,12 +82,11 @@ class Simulation:
             Mock(),
             concurrency=concurrency,
             strict=strict,
-            shard_counts=dict.fromkeys(queues, 1),
         )
 
-    def _new_consumer(self, _queue: str, _shard: int, slots: QueueSlots) -> QueueConsumer:
-        self.consumers.append(FakeConsumer(slots))
-        return cast("QueueConsumer", self.consumers[-1])
+    def _new_consumer(self, pool: SlotPool, queue: str) -> ConsumedQueue:
+        self.consumers.append(FakeConsumer(QueueSlots(pool, queue)))
+        return ConsumedQueue(cast("QueueConsumer", self.consumers[-1]))
 
     @property
     def free(self) -> int:

@@ -5,6 +5,7 @@ import logging
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import cast
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -12,9 +13,11 @@ from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import RandomSource
 from echomq._utils.errors import WrongTypeError
 from echomq.engine.session.session import Session
+from echomq.engine.worker.feature import DueWork
 from echomq.engine.worker.job import QueueResources
 from echomq.engine.worker.maintenance.leadership import Leadership
-from echomq.engine.worker.maintenance.maintenance import Maintenance, RecoveryWindow
+from echomq.engine.worker.maintenance.maintenance import Maintenance
+from echomq.engine.worker.maintenance.reaper import Reaper, RecoveryWindow
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.service import BatchResult, OutageLogger, ServiceContext
 from echomq.engine.worker.stats import FetchStatus, WorkerStats
@@ -23,8 +26,7 @@ from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.records import LanesIndexed, PromotedMany, Purged, Reaped
-from echomq.schedules.scheduler import Scheduler
-from echomq.wiring.cleanup import Cleanup, LaneReconciler
+from echomq.queues.cleanup import Cleanup, LaneReconciler
 from tests.support.fakes import FakeClock, FixedRandom
 from tests.unit.engine.worker.helpers import FakeResources, ManualLoopTime, make_job_id, wait_until
 
@@ -47,6 +49,7 @@ class FakeQueue(FakeResources):
         self.features = ["schedules", "dead"]
         self.due = dict.fromkeys(["leases", "delayed", "schedules"], 0)
         self.recounts = 0
+        self.fetch = FetchStatus()
 
     async def list_features(self) -> list[str]:
         return self.features
@@ -97,23 +100,23 @@ class MaintenanceHarness:
     def __init__(self, **options: float | None) -> None:
         self.queue = FakeQueue()
         self.stats = WorkerStats()
-        self.fetch = FetchStatus()
+        self.fetch = self.queue.fetch
         self.has_grace = False
         self.clock = FakeClock()
         self.outage = OutageLogger(FakeClock())
         settings = WorkerOptions(**{"maintenance_interval": 3600, "cleanup_interval": 3600, **options})  # type: ignore[arg-type]
         session = cast("Session", SimpleNamespace(aio=self.queue))
-        shared = cast("QueueResources", self.queue), settings, self.stats
+        shared = cast("QueueResources", self.queue), settings
         context = ServiceContext(queue="q", stats=self.stats, rng=FixedRandom(0.0), outage=self.outage)
-        leadership = Leadership(session, None, "group", shard_count=1, lease_ms=LEASE_MS)
+        leadership = Leadership(session, None, "group", consumer_count=1, lease_ms=LEASE_MS)
         cleanup = Cleanup(*shared, context=context, leadership=leadership)
+        window = RecoveryWindow(LEASE_MS, self.clock, is_enabled=lambda: self.has_grace)
         self.maintenance = Maintenance(
             *shared,
             context=context,
             leadership=leadership,
-            fetch=self.fetch,
-            recovery=RecoveryWindow(LEASE_MS, self.clock, is_enabled=lambda: self.has_grace),
-            scheduler=cast("Scheduler", self.queue),
+            reaper=Reaper(*shared, context, window, Mock(report_dead=AsyncMock())),
+            due_work=[DueWork("schedules", "scheduler", self.queue.step, self.queue.is_tick_late)],
             features=[cleanup],
         )
         self.services = [*self.maintenance.services, *cleanup.services]
@@ -163,7 +166,7 @@ async def test_fetches_show_that_there_was_no_outage() -> None:
     harness.has_grace = True
     harness.queue.reaps = [Reaped((make_job_id(1),), (), (), more=False)]
     for _ in range(5):
-        harness.maintenance.record_fetch()
+        harness.maintenance.recovery_window.record_contact()
         harness.clock.now_ms += LEASE_MS // 4
     assert await harness.maintenance.catch_up()
 

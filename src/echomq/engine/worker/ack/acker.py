@@ -28,6 +28,7 @@ from echomq._utils.event_loop import wait_event
 from echomq._utils.log_throttle import LogThrottle
 from echomq._utils.text import pluralize
 from echomq.engine.worker.ack.delay import MAX_ACK_DELAY_S, AckDelay
+from echomq.engine.worker.ack.history import HistoryWriter
 from echomq.engine.worker.attempt.outcome import (
     AckAction,
     BlockAction,
@@ -36,6 +37,7 @@ from echomq.engine.worker.attempt.outcome import (
     ReleaseAction,
     RetryAction,
 )
+from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.engine.worker.log import LOG, log_ack, log_completed_jobs, log_job_event
 from echomq.engine.worker.metrics import QueueMetrics
@@ -44,8 +46,6 @@ from echomq.engine.worker.service import MAX_OUTAGE_BACKOFF_MS, Service
 from echomq.engine.worker.shutdown import ShutdownReportBuilder
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import ConnectionFailedError, EchoMQError, ServerError, ValidationError, parse_dead_reason
-from echomq.events.worker import EventPublisher
-from echomq.history.recorder import HistoryWriter
 from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Scheduled, Stale
 from echomq.protocol.ack.calls import bury, complete, complete_recorded, delay, release, retry
 from echomq.protocol.ack.records import Delayed, Released
@@ -504,7 +504,7 @@ class AckRecorder:
         listener: Notified of each outcome.
         clock: The clock of the lease deadlines.
         report: Receives the verdicts during a shutdown.
-        events: Publishes the outcomes, if events are enabled.
+        observers: The features to tell of each outcome.
         metrics: Receives the finished attempts, unless metrics are off.
     """
 
@@ -517,7 +517,7 @@ class AckRecorder:
         *,
         clock: Clock,
         report: ShutdownReportBuilder,
-        events: EventPublisher | None = None,
+        observers: Sequence[Feature] = (),
         metrics: QueueMetrics | None = None,
     ) -> None:
         self._queue = queue
@@ -526,7 +526,7 @@ class AckRecorder:
         self._clock = clock
         self._listener = listener
         self._shutdown_report = report
-        self._events = events
+        self._observers = observers
         self._metrics = metrics
         self._log_throttle = LogThrottle()
 
@@ -541,8 +541,8 @@ class AckRecorder:
         self._listener.jobs_completed(jobs)
         for ack in acks:
             ack.is_recorded = True
-            if self._events is not None:
-                self._events.record_ack(ack.job, ack.action, Completed(ack.job.job_id))
+            for observer in self._observers:
+                observer.job_acknowledged(ack.job, ack.action, Completed(ack.job.job_id))
             if self._shutdown_report.is_started:
                 self._shutdown_report.record_ack(ack.job.job_id, Completed(ack.job.job_id))
 
@@ -567,16 +567,9 @@ class AckRecorder:
         log_job_event(logging.ERROR, "lost", job, "Job lease lost, its result is discarded: %s", reason)
         self._shutdown_report.record("lost", job.job_id)
 
-    def record_requeued(self, job_ids: Sequence[JobId]) -> None:
-        """Record that the reaper has requeued jobs."""
-        if self._events is not None:
-            self._events.record_recovered(job_ids)
-
     def record_reaped(self, job: ActiveJob, action: BuryAction) -> None:
         """Record that the reaper has dead-lettered a job."""
         log_ack(job, action, Dead(job.job_id))
-        if self._events is not None:
-            self._events.record_reaped(job)
         self._record_failed(job, action, is_dead=True)
 
     def record_send_failure(self, batch: Sequence[PendingAck], error: EchoMQError) -> None:
@@ -650,8 +643,8 @@ class AckRecorder:
 
     def _report(self, ack: PendingAck, verdict: Completed | Scheduled | Dead | Delayed | Released) -> None:
         log_ack(ack.job, ack.action, verdict)
-        if self._events is not None:
-            self._events.record_ack(ack.job, ack.action, verdict)
+        for observer in self._observers:
+            observer.job_acknowledged(ack.job, ack.action, verdict)
         if isinstance(verdict, Scheduled | Dead):
             self._record_failed(ack.job, ack.action, is_dead=isinstance(verdict, Dead))
         elif isinstance(verdict, Completed):

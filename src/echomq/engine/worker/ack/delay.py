@@ -30,7 +30,7 @@ _SUSPENSION_MS: Final = 60_000
 
 
 class AckDelay:
-    """Tracks whether the completions of one queue or shard may be delayed by `MAX_ACK_DELAY_S`."""
+    """Tracks whether the completions of one queue may be delayed by `MAX_ACK_DELAY_S`."""
 
     def __init__(self, session: Session, keys: QueueKeys, fetch: FetchStatus, clock: Clock) -> None:
         self._session = session

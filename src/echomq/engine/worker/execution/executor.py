@@ -19,7 +19,7 @@ all of them have been.
 import asyncio
 import logging
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
@@ -45,6 +45,7 @@ from echomq.engine.worker.execution.prepare import JobPreparer
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.execution.timeouts import TimeoutTracker
+from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, QueueResources
 from echomq.engine.worker.job_table import RecordState
 from echomq.engine.worker.log import log_job_event
@@ -52,7 +53,6 @@ from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.stats import WorkerStats
 from echomq.engine.worker.tracebacks import format_thread_stack
 from echomq.errors import EXPIRED, JobTimeoutError
-from echomq.events.worker import EventPublisher
 from echomq.processes.ipc import TASK_PROCESS_HOOKS, RunRequest
 from echomq.processes.process_pool import ProcessPool, TaskProcess
 from echomq.protocol import Completion
@@ -120,7 +120,7 @@ class Executor:
     """
 
     def __init__(
-        self, resources: WorkerResources, queue: QueueResources, owner: JobOwner, events: EventPublisher | None = None
+        self, resources: WorkerResources, queue: QueueResources, owner: JobOwner, observers: Sequence[Feature] = ()
     ) -> None:
         self.running: dict[ActiveJob, None] = {}
         self.stuck: set[ActiveJob] = set()
@@ -138,7 +138,7 @@ class Executor:
         self._resources = resources
         self._queue = queue
         self._owner = owner
-        self._events = events
+        self._observers = observers
         self._loop = asyncio.get_running_loop()
         self._context_vars = copy_context()
         self._may_be_idle = asyncio.Event()
@@ -375,9 +375,9 @@ class Executor:
             job.set_hard_deadline(deadline_ms, needs_loop=needs_loop)
         if job.token > 1 or type(job) is ActiveBatch:
             self._backend.resume_output(job)
-        if self._events is not None:
+        for observer in self._observers:
             for member in job.members:
-                self._events.record_started(member)
+                observer.job_started(member)
 
     def _submit_to_thread(self, job: ActiveJob, invoker: Invoker) -> None:
         self._end_preparation(job)

@@ -38,7 +38,7 @@ class _Key(Struct, frozen=True, gc=False):
 
 
 class Batcher:
-    """Forms the batches of one queue or shard. Must be used from the event loop.
+    """Forms the batches of one queue. Must be used from the event loop.
 
     Args:
         resources: The worker's tasks and options.

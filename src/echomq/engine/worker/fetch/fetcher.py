@@ -1,4 +1,4 @@
-"""The fetch loop of one queue, or of one shard of a queue.
+"""The fetch loop of one queue.
 
 Each iteration waits for free slots and claims a batch of jobs, or waits for jobs if the last reply left none behind.
 
@@ -9,11 +9,12 @@ token instead. If a token is lost anyway, for example in a crash, `poll_interval
 `fetch/idle.py` describes the two ways to wait. A long poll is the normal one. The loop parks instead if it has no slot
 to spare, or if a `BLPOP` would have to end at a due time, which the server's timer is too coarse for.
 
-A worker with several queues or shards always parks, on one connection for all of them. See `fetch/wakeups.py`.
+A worker with several queues always parks, on one connection for all of them. See `fetch/wakeups.py`.
 """
 
 import asyncio
 import logging
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -22,21 +23,20 @@ from typing import Final
 from echomq._utils.backoff import ExponentialBackoff
 from echomq._utils.clock import SYSTEM_CLOCK, Clock, RandomSource
 from echomq._utils.log_throttle import LogThrottle
-from echomq.connector.aio.connector import AsyncConnector
 from echomq.connector.aio.long_poll import SERVER_TIMER_RESOLUTION_MS
 from echomq.engine.session.session import Session
 from echomq.engine.worker.attempt.lease import Lease, failover_grace_ms
+from echomq.engine.worker.feature import FetchCondition
 from echomq.engine.worker.fetch.idle import NOT_WOKEN, DueTimer, HeldWakeups, IdleWaiter, parse_wakeup_count
 from echomq.engine.worker.fetch.run_queue import RunQueue
 from echomq.engine.worker.fetch.wakeups import SharedWakeups
 from echomq.engine.worker.job import ActiveJob, QueueResources
-from echomq.engine.worker.log import LOG, describe_shard
+from echomq.engine.worker.log import LOG
 from echomq.engine.worker.maintenance.maintenance import Maintenance
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.service import MAX_OUTAGE_BACKOFF_MS, OutageLogger, Service
 from echomq.engine.worker.stats import FetchStatus, WorkerStats
 from echomq.errors import EchoMQError, OutcomeUnknownError
-from echomq.limits.aio import AsyncLimitDeclarer
 from echomq.protocol import Paused, Taken
 from echomq.protocol.attempt.calls import extend_many
 from echomq.protocol.claim.calls import MAX_PARK_MS, take
@@ -44,10 +44,10 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 
 _MAX_BACKOFF_MS: Final = 2_000
 
-# How long a fetch may reserve slots that other queues and shards could use, in case its server has stopped responding.
+# How long a fetch may reserve slots that other queues could use, in case its server has stopped responding.
 _MAX_RESERVATION_S: Final = 0.2
 
-# How long a queue or shard keeps a wake-up token while it waits for its turn.
+# How long a queue keeps a wake-up token while it waits for its turn.
 _MAX_TOKEN_HOLD_MS: Final = 50
 
 
@@ -76,35 +76,11 @@ class _IdleWait:
     park_only: bool = False  # set if a long poll would return immediately and make the loop spin
 
 
-class _DeclaredLimits:
-    """Stores a queue's declared limits at the start, and whenever the server may have come back without them."""
-
-    def __init__(self, declarer: AsyncLimitDeclarer, queue: QueueResources, session: Session) -> None:
-        self._declarer = declarer
-        self._queue = queue
-        self._session = session
-        self._stored_on: AsyncConnector | None = None
-        self._disconnects = 0
-
-    @property
-    def are_stored(self) -> bool:
-        return self._stored_on is not None and self._stored_on.disconnects == self._disconnects
-
-    async def store(self) -> None:
-        connector = await self._session.aio.connector()
-        disconnects = connector.disconnects
-        await self._declarer.store(self._queue.keys.queue, self._queue.keys.shard)
-        self._stored_on, self._disconnects = connector, disconnects
-
-    def invalidate(self) -> None:
-        self._stored_on = None
-
-
 class Fetcher(Service):
     """Claims as many jobs as the run queue has capacity for, and adds them to it.
 
     `stop` does not abandon a fetch in flight, because its jobs are already leased. The run queue releases them.
-    The declared `limits` are stored before the first fetch, and again after an error, which may have been a restart.
+    The `conditions` are established before the first fetch, and again after an error, which may have been a restart.
 
     Attributes:
         status: Shows the other components what the latest fetch found.
@@ -123,12 +99,12 @@ class Fetcher(Service):
         clock: Clock,
         rng: RandomSource,
         outage: OutageLogger,
-        limits: AsyncLimitDeclarer | None = None,
+        conditions: Sequence[FetchCondition] = (),
         wakeups: SharedWakeups | None = None,
     ) -> None:
         super().__init__("fetcher")
         self._queue = queue
-        self._name = describe_shard(queue.keys)
+        self._name = queue.keys.label
         self._stats = stats
         self._maintenance = maintenance
         self._clock = clock
@@ -139,7 +115,7 @@ class Fetcher(Service):
         self._session = session
         self.status = status
         self._outage = outage
-        self._limits = None if limits is None else _DeclaredLimits(limits, queue, session)
+        self._conditions = conditions
         self._poll_interval_ms = min(options.poll_interval_ms, MAX_PARK_MS)
 
         self._wakeups = HeldWakeups(queue, clock)
@@ -265,8 +241,8 @@ class Fetcher(Service):
 
     async def _wait_for_jobs(self, wait: _IdleWait) -> _IdleWait | None:
         """Long poll if possible, and otherwise park."""
-        if self._limits is not None and not self._limits.are_stored:
-            return None  # A fetch stores them.
+        if self._conditions and self._unmet_condition():
+            return None  # A fetch establishes it.
         free = self._capacity.free()
         if free <= 0 and not self._slots.takes_turns:
             return None  # The last reply will be outdated by the time a slot is free, so a fetch has to follow.
@@ -319,9 +295,9 @@ class Fetcher(Service):
             if not is_prefetch:
                 await self._run_queue.send_acks()
             # This comes last, because the connection can be lost during any wait.
-            while self._limits is not None and not self._limits.are_stored:
+            while condition := self._unmet_condition():
                 self.status.last_fetch_ms = self._clock.monotonic_ms()
-                await self._limits.store()
+                await condition.establish()
             request = self._new_request(size, self._poll_interval_ms, is_prefetch=is_prefetch)
             verdict = await self._queue.run(
                 take,
@@ -336,6 +312,9 @@ class Fetcher(Service):
             if expiry is not None:
                 expiry.cancel()
         return await self._handle_reply(verdict, request)
+
+    def _unmet_condition(self) -> FetchCondition | None:
+        return next((condition for condition in self._conditions if not condition.is_met), None)
 
     def _cancel_reservation(self) -> None:
         """Give up the slots and the turn. Jobs that still arrive wait for a slot inside the worker."""
@@ -431,7 +410,8 @@ class Fetcher(Service):
         self.status.is_queue_empty = isinstance(verdict, Paused)
         self._wakeups.fetch_succeeded(has_backlog=self.status.has_backlog)
         self._outage.recovered(self._name)
-        self._maintenance.record_fetch()
+        self.status.fetches += 1
+        self._maintenance.recovery_window.record_contact()
         if self._error_backoff.failures:
             self._error_backoff.reset()
             self._error_throttle.reset()
@@ -469,7 +449,7 @@ class Fetcher(Service):
             for job in verdict.jobs
         ]
         # A request that was not sent before the connection was lost goes to whichever server comes back.
-        self._run_queue.add(jobs, may_start=self._limits is None or self._limits.are_stored)
+        self._run_queue.add(jobs, may_start=not (self._conditions and self._unmet_condition()))
 
     async def _maintain(self) -> _IdleWait | None:
         if await self._maintenance.catch_up():
@@ -492,8 +472,8 @@ class Fetcher(Service):
 
     async def _handle_error(self, error: EchoMQError) -> None:
         self.status.is_idle = False
-        if self._limits is not None:
-            self._limits.invalidate()
+        for condition in self._conditions:
+            condition.invalidate()
         self._stats.errors += 1
         if not self._outage.report(self._name, "fetch", error):
             if isinstance(error, OutcomeUnknownError):

@@ -25,7 +25,7 @@ from echomq.engine.session.session import Session
 from echomq.engine.worker.fetch.slots import Capacity
 from echomq.engine.worker.fetch.wakeups import QueueWakeups, SharedWakeups
 from echomq.engine.worker.job import QueueResources
-from echomq.engine.worker.log import LOG, describe_shard
+from echomq.engine.worker.log import LOG
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError
 from echomq.protocol.call import Call
@@ -105,7 +105,7 @@ class HeldWakeups:
                 for count in filter(None, counts):
                     await self._queue.run(wake, wakeups=count, watcher=watcher)
         except (EchoMQError, TimeoutError) as error:
-            LOG.debug("Queue %s: failed to forward a wake-up: %r", describe_shard(self._queue.keys), error)
+            LOG.debug("Queue %s: failed to forward a wake-up: %r", self._queue.keys.label, error)
 
 
 class IdleWaiter:
@@ -124,7 +124,7 @@ class IdleWaiter:
         self, keys: QueueKeys, connections: Session | SharedWakeups, stats: WorkerStats, capacity: Capacity
     ) -> None:
         self._keys = keys
-        self._queue = describe_shard(keys)
+        self._queue = keys.label
         self._connections = connections
         self._stats = stats
         self._capacity = capacity

@@ -21,11 +21,11 @@ from echomq.engine.worker.ack.acker import Acker
 from echomq.engine.worker.attempt.outcome import AckAction, DeferAction
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.execution.executor import Executor, WorkerResources
+from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.fetch.batch_tasks import Batcher
 from echomq.engine.worker.fetch.slots import Capacity, JobLimit, QueueSlots
 from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.engine.worker.log import LOG
-from echomq.events.worker import EventPublisher
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
 MAX_PENDING_ACKS: Final = 2_000
@@ -36,7 +36,7 @@ _MAX_CHECKS: Final = 3
 
 
 class RunQueue:
-    """Passes the claimed jobs of one queue or shard to its executor, and their outcomes to its acker.
+    """Passes the claimed jobs of one queue to its executor, and their outcomes to its acker.
 
     Args:
         resources: The state shared with the worker's other queues.
@@ -46,7 +46,7 @@ class RunQueue:
         clock: Source of monotonic time.
         tasks: The tasks that are expected in the queue.
         job_limit: The worker's `max_jobs` limit, if any.
-        events: Publishes the starts of jobs, if events are enabled.
+        observers: The features to tell of each start.
 
     Attributes:
         concurrency: The worker's current number of slots.
@@ -67,7 +67,7 @@ class RunQueue:
         clock: Clock,
         tasks: Collection[TaskDefinition],
         job_limit: JobLimit | None,
-        events: EventPublisher | None,
+        observers: Sequence[Feature],
     ) -> None:
         self._options = options = resources.options
         self._queue = queue
@@ -87,7 +87,7 @@ class RunQueue:
         self.concurrency = options.concurrency
         self.slots = slots
         self.waiting: OrderedDict[ActiveJob, None] = OrderedDict()  # A dict is slow to drain from the front.
-        self.executor = Executor(resources, queue, self, events)
+        self.executor = Executor(resources, queue, self, observers)
         self.capacity = Capacity(
             self.free,
             concurrency=options.concurrency,
@@ -231,7 +231,7 @@ class RunQueue:
 
     @property
     def has_capacity(self) -> bool:
-        """Whether the queue could accept a job, even if it is another shard's turn to fetch."""
+        """Whether the queue could accept a job, even if it is not its turn to fetch."""
         return self._limit(self.slots.free_for_queue()) > 0
 
     def free(self) -> int:

@@ -10,18 +10,14 @@ waits in the run queue. Once all are taken, the queue counts as backlogged inste
 is given one. The only queue of a worker has nobody to share with, and may fetch for exactly the free slots.
 
 While jobs are short, the backlogged queues also divide the `PrefetchLimit` among them, in the same way as free slots.
-
-A sharded queue counts as one queue. Its shards take turns at using its share; see `ShardRotation`.
 """
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from heapq import heapify, heapreplace
 from typing import ClassVar, Final
 
-from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.event_loop import wait_event
 from echomq._utils.validation import check_number
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
@@ -31,10 +27,8 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 
 MAX_QUEUES: Final = 64
 MAX_QUEUE_WEIGHT: Final = 1_000
-MAX_WORKER_SHARDS: Final = 512
-"""The limit on the shards of all queues together. In a cluster, an idle worker has a connection for each."""
-
-_TURN_MS: Final = 20
+MAX_CONSUMERS: Final = 512
+"""In a cluster, an idle worker has a connection for each consumer."""
 
 # With fewer slots than this, fetching half of them at a time would make the batches too small.
 _MIN_SLOTS_TO_SPLIT: Final = 64
@@ -189,7 +183,7 @@ class QueueSlots:
 
     Attributes:
         prefetch: The pool's prefetch limit.
-        is_shared: Whether other queues or shards use the same slots.
+        is_shared: Whether other consumers use the same slots.
     """
 
     takes_turns: ClassVar[bool] = False
@@ -227,7 +221,7 @@ class QueueSlots:
         return False
 
     def request_turn(self) -> None:
-        """Request a turn to fetch, which only shards need. Does not wait for it. Idempotent."""
+        """Request a turn to fetch, if the subclass `takes_turns`. Does not wait for it. Idempotent."""
 
     def is_waiting_for_turn(self) -> bool:
         """Return whether the free slots are reserved for another queue's fetch, which may not need them."""
@@ -290,107 +284,6 @@ class QueueSlots:
         self._pool.reserved += slots - self._state.reserved
         self._state.reserved = slots
         self._pool.cached_shares = None
-
-
-class ShardRotation:
-    """The shards of one queue that want to fetch, in round-robin order. The first may use the queue's whole share.
-
-    Dividing the share instead would shrink every batch of claims and acknowledgements by the number of shards. For the
-    same reason, a shard with a backlog keeps its turn for 20 ms, or for one fetch if that takes longer. A shard that
-    has caught up leaves the rotation until it is woken.
-
-    Attributes:
-        current: The shard whose turn it is.
-        waiting: The shard of each claimed job that has no slot yet, oldest first.
-    """
-
-    def __init__(self, clock: Clock = SYSTEM_CLOCK) -> None:
-        self._clock = clock
-        self._shards: dict[int, None] = {}
-        self._turn_ends_ms = 0
-        self.current: int | None = None
-        self.waiting: deque[int] = deque()
-
-    def join(self, shard: int) -> None:
-        """Add a shard at the end, unless it is already waiting."""
-        self._shards[shard] = None
-        if self.current is None:
-            self._start_turn()
-
-    def fetch_finished(self, shard: int, *, is_backlogged: bool) -> None:
-        """Remove a shard that has caught up, and move one with a backlog to the end if its turn is over."""
-        is_current = shard == self.current
-        if not is_backlogged or (is_current and self._clock.monotonic_ms() >= self._turn_ends_ms):
-            self._shards.pop(shard, None)
-            if is_current:
-                self._start_turn()
-        if is_backlogged:
-            self.join(shard)
-
-    def _start_turn(self) -> None:
-        self.current = next(iter(self._shards), None)
-        self._turn_ends_ms = self._clock.monotonic_ms() + _TURN_MS
-
-
-class ShardSlots(QueueSlots):
-    """One shard's view of its queue's share. The queue is backlogged while any shard is in the rotation.
-
-    Unlike an unsharded queue, a shard claims no job without a free slot, except to prefetch. A busy worker would
-    otherwise hold back one job per shard from the idle workers.
-    """
-
-    takes_turns = True
-
-    def __init__(self, pool: SlotPool, queue: str, rotation: ShardRotation, shard: int) -> None:
-        super().__init__(pool, queue)
-        self._rotation = rotation
-        self._shard = shard
-
-    def free(self) -> int:
-        """Return the queue's share during this shard's turn, and otherwise 0."""
-        is_ready = self._rotation.current == self._shard and self._state.is_backlogged
-        return super().free() if is_ready else 0
-
-    def free_for_queue(self) -> int:
-        """Return the share that the queue has, or would have if a shard asked for it."""
-        return min(self._pool.free, super().free())
-
-    def is_used_by_others(self) -> bool:
-        """Return whether jobs are running, which at the start of a turn are usually the previous shard's."""
-        return self._pool.running > 0
-
-    def request_turn(self) -> None:
-        """Join the rotation."""
-        self._rotation.join(self._shard)
-        if self._rotation.current == self._shard and not self._state.is_backlogged:
-            self._set_backlogged(is_backlogged=True)
-
-    def is_waiting_for_turn(self) -> bool:
-        """Return whether another shard has the turn and not all slots are running jobs."""
-        return self._rotation.current != self._shard and self._pool.running < self._pool.concurrency
-
-    def fetch_finished(self, *, is_backlogged: bool) -> None:
-        """Return the unused reservation, and pass the turn on if it is over."""
-        is_other_turn = self._rotation.current not in (self._shard, None)  # The reservation is then not this shard's.
-        self._rotation.fetch_finished(self._shard, is_backlogged=is_backlogged)
-        if not is_other_turn:
-            super().fetch_finished(is_backlogged=self._rotation.current is not None)
-
-    def yield_share(self) -> None:
-        """Let other queues use the share until `request_turn`. The shard keeps its turn."""
-        super().fetch_finished(is_backlogged=False)
-
-    def acquire(self) -> bool:
-        """Take a slot from the pool, or put the job in line behind those of all shards."""
-        has_slot = super().acquire()
-        if not has_slot:
-            self._rotation.waiting.append(self._shard)
-        return has_slot
-
-    def discard_waiting(self) -> None:
-        """Stop counting a job as waiting."""
-        super().discard_waiting()
-        self._rotation.waiting.remove(self._shard)
 
 
 class Capacity:

@@ -1,11 +1,11 @@
-"""One blocking connection for all queues and shards of a worker.
+"""One blocking connection for all queues of a worker.
 
 A single `BLPOP` waits on the wake-up lists of all of them. Adding a list means interrupting it, so a queue's list stays
 while the queue fetches: it will probably park again. It only leaves when it receives a token that it was not waiting
 for, which keeps a busy worker from taking the tokens of idle ones.
 
 A command cannot span the slots of a cluster, so there each queue has its own connection. The same applies if the server
-rejects the command, as a sharding proxy does.
+rejects the command, as a cluster proxy does.
 """
 
 import asyncio

@@ -5,37 +5,19 @@ atomic on the server, so a worker that is in doubt acts as the leader. A term is
 dies, another has taken over before its jobs can be recovered.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
 from echomq._utils.clock import SYSTEM_RANDOM
-from echomq.app import EchoMQ, state_of
 from echomq.engine.session.session import Session
-from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.service import Service
 from echomq.errors import EchoMQError
-from echomq.limits.reports import rule_of
-from echomq.protocol.declarations.calls import digest
-from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import lead_sweeps
-from echomq.protocol.schedules.calls import register_schedule
 
 _MAX_TERM_MS: Final = 12_000
 _RENEWALS_PER_TERM: Final = 2.4
 _STOP_TIMEOUT_MS: Final = 500
-
-
-def group_name(app: EchoMQ, queues: Collection[str], options: WorkerOptions, *, is_raw: bool) -> str:
-    """Return a digest of everything that a worker's sweeps depend on."""
-    facts: list[object] = [*queues, options.dead_ttl_ms, options.cleanup_interval_ms, options.lease_ms]
-    if not is_raw:
-        tasks = [task.definition for task in app.registry]
-        facts += [(task.name, task.limit and (task.limit.name, rule_of(task.limit))) for task in tasks]
-        for periodic in [each for each in state_of(app).periodic_registry if each.queue in queues]:
-            facts.append((periodic.queue, register_schedule(QueueKeys(periodic.queue), periodic.to_schedule()).args))
-        facts += [*state_of(app).declared_limits.items(), state_of(app).middleware.subscription]
-    return digest(sorted(map(repr, facts)))
 
 
 class Leadership(Service):
@@ -43,22 +25,24 @@ class Leadership(Service):
 
     Attributes:
         is_leader: False only while another worker is known to lead.
-        shard_count: The number of queues and shards that the worker consumes.
-        on_contact: Called after each reply from a server that holds all of them.
+        consumer_count: The number of the worker's consumers.
+        on_contact: Called after each reply from a server that holds all of their queues.
     """
 
-    def __init__(self, session: Session, namespace: str | None, group: str, *, shard_count: int, lease_ms: int) -> None:
+    def __init__(
+        self, session: Session, namespace: str | None, group: str, *, consumer_count: int, lease_ms: int
+    ) -> None:
         super().__init__("leadership")
         self.is_leader = True
-        self.shard_count = shard_count
+        self.consumer_count = consumer_count
         self.on_contact: list[Callable[[], None]] = []
         self._connections = session.aio
         self._candidacy = namespace, group, SYSTEM_RANDOM.token_hex(8)
         self._term_ms = min(lease_ms // 2, _MAX_TERM_MS)
 
     def gap_ms(self, interval_ms: float) -> float:
-        """Return the `min_gap_ms` of a shard's service. In a follower, all shards together run once per interval."""
-        return 0 if self.is_leader else interval_ms * (self.shard_count - 1)
+        """Return the `min_gap_ms` of a queue's service. In a follower, all queues together run once per interval."""
+        return 0 if self.is_leader else interval_ms * (self.consumer_count - 1)
 
     async def __aenter__(self) -> None:
         self.start()

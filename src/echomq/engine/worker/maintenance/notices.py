@@ -7,7 +7,7 @@ from typing import Final
 from echomq.engine.tasks.message import check_headers
 from echomq.engine.tasks.middleware import DiscardedJob, EnqueueRequest
 from echomq.engine.worker.execution.hooks import OutcomeHooks
-from echomq.engine.worker.feature import Feature
+from echomq.engine.worker.feature import DueWork, Feature
 from echomq.engine.worker.job import QueueResources
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.maintenance.leadership import Leadership
@@ -143,9 +143,11 @@ class NoticeService(Feature):
         """Renew the subscriptions."""
         self._service.trigger()
 
-    async def fire(self, fire: Callable[[], Awaitable[BatchResult]]) -> BatchResult:
-        """Pass the jobs of schedules through the hooks."""
-        return await self._reader.fire(fire, self._service.trigger)
+    def hold_ticks(self, work: DueWork) -> DueWork:
+        """Return the same work, but pass the jobs that schedules create through the hooks."""
+        if work.kind != "schedules":
+            return work
+        return work._replace(step=partial(self._reader.fire, work.step, self._service.trigger))
 
     def stop(self) -> None:
         """Leave further notices to other workers."""

@@ -82,7 +82,8 @@ class JobRecovery:
 
     def report_requeued(self, job_ids: Sequence[JobId]) -> None:
         """Report jobs that were requeued because their leases expired."""
-        self._acker.recorder.record_requeued(job_ids)
+        for feature in self._features:
+            feature.jobs_requeued(job_ids)
 
     async def report_dead(self, job_id: JobId) -> None:
         """Log a job that died with its worker and run its failure hooks, since that worker cannot."""
@@ -92,10 +93,10 @@ class JobRecovery:
             if isinstance(row := await self._queue.run(get_job, job_id), StoredJob):
                 job = ActiveJob(job_id, Token(row.attempts), row.payload, row.lane, name)
                 job.earlier, reason = EarlierAttempts(row.unstarted_claims), row.last_error or reason
-        for feature in self._features:
-            feature.job_reaped(job_id)
         job.task_name, job.max_attempts = peek_task_name(job.payload) or "", 0
         job.error = JobFailedError(str(job_id), job.task_name, reason, job.attempt)
+        for feature in self._features:
+            feature.job_reaped(job)
         self._acker.recorder.record_reaped(job, BuryAction(reason))
 
     async def _fail(self, job: ActiveJob, reason: str | None) -> None:

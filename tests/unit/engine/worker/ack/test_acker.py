@@ -17,7 +17,7 @@ from echomq.engine.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError, PayloadTooLargeError, ServerError
-from echomq.history.recorder import HistoryWriter
+from echomq.history.worker import create_history_writer
 from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Scheduled, Stale
 from echomq.protocol.ack.records import Released
 from echomq.protocol.ids import JobId
@@ -94,7 +94,7 @@ class AckerHarness:
             recorder,
             WorkerOptions(batch_window=batch_window_ms / 1000),
             listener,
-            history=HistoryWriter(None, self.clock, NO_KEYS),
+            history=create_history_writer(None, self.clock, NO_KEYS),
             clock=self.clock,
             rng=FixedRandom(0.0),
             delay=None if delay is None else delay(self.clock),

@@ -82,6 +82,7 @@ class FakeMaintenance:
         self.catch_ups = 0
         self.triggers = 0
         self.due = 0
+        self.recovery_window = Mock()
 
     async def catch_up(self) -> bool:
         self.catch_ups += 1
@@ -90,8 +91,6 @@ class FakeMaintenance:
 
     def trigger(self) -> None:
         self.triggers += 1
-
-    def record_fetch(self) -> None: ...
 
 
 class FetchHarness:

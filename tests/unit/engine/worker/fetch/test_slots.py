@@ -6,8 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from echomq.engine.worker.fetch.slots import QueueSlots, ShardRotation, ShardSlots, SlotPool, check_weights
+from echomq.engine.worker.fetch.slots import QueueSlots, SlotPool, check_weights
 from echomq.errors import InvalidNameError, InvalidOptionError
+from echomq.sharding.worker import ShardRotation, ShardSlots
 from tests.support.fakes import FakeClock
 
 WEIGHTS = {"critical": 6, "default": 3, "low": 1}

@@ -11,7 +11,6 @@ from echomq.engine.worker.log import LOG
 from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.service import BatchResult, PeriodicService, ServiceContext
-from echomq.engine.worker.stats import WorkerStats
 from echomq.protocol.enqueue.calls import MAX_HOLD_MS, sweep_unique
 from echomq.protocol.ids import JobId
 from echomq.protocol.maintenance.calls import index_lanes, purge, recount_lanes, sweep_expired
@@ -30,7 +29,7 @@ _MAX_RECOUNT_INTERVALS: Final = 20
 
 
 class LaneReconciler:
-    """Corrects the lane data of one shard that base clients leave out of date."""
+    """Corrects the lane data of one queue that base clients leave out of date."""
 
     def __init__(self, queue: QueueResources) -> None:
         self._queue = queue
@@ -61,20 +60,19 @@ class LaneReconciler:
 
 
 class Cleanup(Feature):
-    """The clean-up of one shard. After the start, only the leader does it, and only for the features in use."""
+    """The clean-up of one queue. After the start, only the leader does it, and only for the features in use."""
 
     def __init__(
         self,
         queue: QueueResources,
         options: WorkerOptions,
-        stats: WorkerStats,
         *,
         context: ServiceContext,
         leadership: Leadership,
     ) -> None:
         self._queue = queue
         self._options = options
-        self._stats = stats
+        self._stats = context.stats
         self._batch_size = options.maintenance_batch_size
         self._trim_cursor: JobId | None = None
         self._in_use: Collection[str] = ()

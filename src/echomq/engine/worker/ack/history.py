@@ -1,30 +1,40 @@
-"""Builds the history records that accompany acknowledgements. Nothing here performs I/O."""
+"""Builds the history records that accompany acknowledgements, and counts what they store. No I/O."""
 
 import os
 import socket
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from itertools import groupby
+from operator import attrgetter
 from typing import Final, Protocol, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
-from echomq._utils.validation import to_ms
 from echomq.engine.tasks.definition import DEFAULT_RESULT_TTL_MS
 from echomq.engine.worker.job import ActiveJob
-from echomq.history.record import (
-    HistoryOptions,
-    StoredAttempt,
-    StoredCompletion,
-    add_failure,
-    encode_batch,
-    encode_journal,
-)
+from echomq.protocol import Completion
 from echomq.protocol.ack.records import Retention
+from echomq.protocol.call import Call
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.retention.calls import index_results
 from echomq.serialization.encryption import Keyring
 from echomq.serialization.envelope import encrypt_payload, replace_secrets
+from echomq.serialization.history import StoredAttempt, StoredCompletion, add_failure, encode_batch, encode_journal
 
 _MAX_VALUE_BYTES: Final = 64 * 1024
 _MAX_BATCH_BYTES: Final = 1024 * 1024
 # The server drops whole batches, so each may only be a small part of the history.
 _MIN_BATCHES: Final = 8
+
+INDEX_AFTER_BYTES: Final = 128 * 1024
+_MAX_NAMES: Final = 100
+_MAX_UNSENT_CALLS: Final = 1_000
+_RECEIPT_PREFIX_LENGTH: Final = 9
+
+# What the server needs, apart from payloads and results.
+_KEY_BYTES: Final = 300
+_RECEIPT_BYTES: Final = 16
+_DEAD_BYTES: Final = 3_000
 
 
 class _Ack(Protocol):
@@ -41,32 +51,24 @@ class HistoryWriter:
     """Encodes the completed and failed attempts of one worker.
 
     Args:
-        options: The limits of the history, or None if it is disabled. Receipts are written either way.
+        retention: The limits to send with each batch.
         clock: Source of wall-clock time.
         keyring: Encrypts the data of completed jobs.
         release: The worker's release label.
-
-    Attributes:
-        retention: The limits to send with each batch.
+        is_enabled: If False, only receipts are written.
     """
 
     def __init__(
-        self, options: HistoryOptions | None, clock: Clock, keyring: Keyring, release: str | None = None
+        self, retention: Retention, clock: Clock, keyring: Keyring, release: str | None, *, is_enabled: bool
     ) -> None:
-        self._is_enabled = options is not None
+        self._is_enabled = is_enabled
         self._clock = clock
         self._keyring = keyring
         self._worker = f"{socket.gethostname()}:{os.getpid()} {release or ''}".rstrip()
-        options = options or HistoryOptions()
-        self._max_batch_jobs = max(1, options.max_jobs // _MIN_BATCHES)
-        self._max_batch_bytes = min(_MAX_BATCH_BYTES, options.max_bytes // _MIN_BATCHES)
+        self._max_batch_jobs = max(1, retention.max_jobs // _MIN_BATCHES)
+        self._max_batch_bytes = min(_MAX_BATCH_BYTES, retention.max_bytes // _MIN_BATCHES)
         self._max_value_bytes = min(_MAX_VALUE_BYTES, self._max_batch_bytes)
-        self.retention = Retention(
-            receipt_ttl_ms=DEFAULT_RESULT_TTL_MS,
-            max_jobs=options.max_jobs,
-            max_bytes=options.max_bytes,
-            max_age_ms=to_ms("max_age", options.max_age),
-        )
+        self.retention = retention
 
     def pack(self, acks: list[A]) -> list[tuple[list[A], bytes]]:
         """Divide completions into calls, normally one, and return the `records` argument of each."""
@@ -130,7 +132,7 @@ class HistoryWriter:
 
     def _encode(self, acks: list[A], rows: Sequence[StoredCompletion], origin_s: float) -> list[tuple[list[A], bytes]]:
         if len(rows) <= self._max_batch_jobs:
-            records = encode_batch(self._worker, origin_s, rows)
+            records = encode_batch((self._worker, origin_s, rows))
             if len(records) <= self._max_batch_bytes or len(rows) == 1:
                 return [(acks, records)]
         half = len(rows) // 2
@@ -147,3 +149,79 @@ def _history_mode(job: ActiveJob) -> bool | str:
 
 def _stores_result(job: ActiveJob) -> bool:
     return job.request is not None and job.request.definition.result_ttl_ms is not None
+
+
+@dataclass(slots=True)
+class _Results:
+    """Results and receipts of one task that have yet to be indexed."""
+
+    names: dict[str, None] = field(default_factory=dict)
+    size: int = 0
+    expires_at_ms: int = 0
+
+
+class StorageMeter:
+    """Estimates what one worker's finished jobs leave on the server, and lists their results for the index.
+
+    Args:
+        on_index_due: Called when `take_index_calls` has enough to send.
+        on_check_due: Called when `written_bytes` has reached `check_at_bytes`, which the owner then raises.
+    """
+
+    def __init__(self, on_index_due: Callable[[], None], on_check_due: Callable[[], None]) -> None:
+        self._on_index_due = on_index_due
+        self._on_check_due = on_check_due
+        self._results: dict[tuple[QueueKeys, str], _Results] = {}
+        self._unsent = deque[Call[int]](maxlen=_MAX_UNSENT_CALLS)
+        self.unindexed_bytes = 0
+        self.written_bytes = 0
+        self.check_at_bytes: float = INDEX_AFTER_BYTES
+
+    def record_completed(self, keys: QueueKeys, jobs: Sequence[ActiveJob]) -> None:
+        """Count what the completion of jobs has stored."""
+        now_ms, stored, recorded = SYSTEM_CLOCK.monotonic_ms(), 0, 0
+        for task, group in groupby(jobs, attrgetter("task_name")):
+            results = self._results.pop((keys, task), None) or _Results()
+            for job in group:
+                action = job.action
+                if type(action) is Completion and action.result is not None and action.result_ttl_ms:
+                    name, size, ttl_ms = str(job.job_id), len(action.result), action.result_ttl_ms
+                else:
+                    name, size, ttl_ms = str(job.job_id)[:_RECEIPT_PREFIX_LENGTH], _RECEIPT_BYTES, DEFAULT_RESULT_TTL_MS
+                if name not in results.names:
+                    if len(results.names) == _MAX_NAMES or results.size >= INDEX_AFTER_BYTES:
+                        self._seal(keys, task, results)
+                        results = _Results()
+                    results.names[name] = None
+                    size += _KEY_BYTES
+                results.size += size
+                results.expires_at_ms = max(results.expires_at_ms, now_ms + ttl_ms)
+                stored += size
+                recorded += len(job.payload or b"") + _KEY_BYTES
+            self._results[keys, task] = results
+        self.unindexed_bytes += stored
+        if self.unindexed_bytes >= INDEX_AFTER_BYTES:
+            self._on_index_due()
+        self.count_written(stored + recorded)
+
+    def record_dead(self, job: ActiveJob) -> None:
+        """Count a job that has been dead-lettered."""
+        self.count_written(len(job.payload or b"") + _DEAD_BYTES)
+
+    def take_index_calls(self) -> list[Call[int]]:
+        """Return the calls that index the results since the previous time."""
+        for (keys, task), results in self._results.items():
+            self._seal(keys, task, results)
+        calls, self._results, self.unindexed_bytes = list(self._unsent), {}, 0
+        self._unsent.clear()
+        return calls
+
+    def count_written(self, size: int) -> None:
+        """Count bytes that have been stored."""
+        self.written_bytes += size
+        if self.written_bytes >= self.check_at_bytes:
+            self._on_check_due()
+
+    def _seal(self, keys: QueueKeys, task: str, results: _Results) -> None:
+        if (ttl_ms := results.expires_at_ms - SYSTEM_CLOCK.monotonic_ms()) > 0:
+            self._unsent.append(index_results(keys, task, results.names, size=results.size, ttl_ms=ttl_ms))

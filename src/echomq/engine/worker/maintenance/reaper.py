@@ -1,0 +1,134 @@
+"""Recovers the jobs whose leases have expired, unless an outage may be the reason."""
+
+import asyncio
+from collections.abc import Callable, Iterable
+from math import inf
+from typing import Final
+
+from echomq._utils.clock import Clock
+from echomq.engine.worker.job import QueueResources
+from echomq.engine.worker.log import LOG
+from echomq.engine.worker.maintenance.recovery import JobRecovery
+from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.service import BatchResult, ServiceContext
+from echomq.protocol.ids import JobId
+from echomq.protocol.maintenance.calls import reap
+from echomq.protocol.queues.calls import is_paused
+
+_MIN_WINDOW_MS: Final = 1_000
+_MAX_START_WINDOW_MS: Final = 2_000
+# If an endpoint was silent, another worker only reconnects after its current attempt has timed out.
+_MAX_WINDOW_MS: Final = 7_000
+_MAX_WINDOW_RESTARTS: Final = 3
+
+
+class RecoveryWindow:
+    """Postpones reaping after a possible outage, so that healthy workers can renew their expired leases first.
+
+    Errors do not reliably show an outage: the connector waits out short ones, and a new worker has seen none.
+    Instead, any gap between two replies that is long enough to endanger a lease opens the window.
+
+    Args:
+        lease_ms: The lease duration.
+        clock: Source of monotonic time.
+        is_enabled: Returns whether jobs outlast their lease during an outage. If not, there is nothing to wait for.
+        opens_at_start: Whether the first reply opens the window, however soon it arrives.
+
+    Attributes:
+        contact_interval_ms: How often the server has to reply to keep the window safely closed.
+    """
+
+    def __init__(
+        self, lease_ms: int, clock: Clock, *, is_enabled: Callable[[], bool], opens_at_start: bool = True
+    ) -> None:
+        self.is_enabled = is_enabled
+        self._max_gap_ms = lease_ms // 3
+        self.contact_interval_ms = self._max_gap_ms / 2
+        self._is_reap_postponed = False
+        self._clock = clock
+        self._duration_ms = min(max(lease_ms // 2, _MIN_WINDOW_MS), _MAX_WINDOW_MS)
+        self._last_contact_ms = clock.monotonic_ms()
+        self._opens_at_next_contact = opens_at_start
+        self._closes_ms = -inf
+        self._restarts = 0
+
+    def record_contact(self) -> None:
+        """Record that the queue's server has just executed a transition."""
+        now_ms = self._clock.monotonic_ms()
+        # The limit lets a worker reap even if its event loop is blocked so often that it sees nothing but gaps.
+        if now_ms - self._last_contact_ms > self._max_gap_ms and self._restarts < _MAX_WINDOW_RESTARTS:
+            self._closes_ms = now_ms + self._duration_ms
+            self._restarts += self._is_reap_postponed
+        elif self._opens_at_next_contact:
+            self._closes_ms = now_ms + min(self._duration_ms, _MAX_START_WINDOW_MS)
+        self._last_contact_ms, self._opens_at_next_contact = now_ms, False
+
+    def request_reap(self) -> float:
+        """Return how many milliseconds a reap has to wait, or 0 if it may run now."""
+        wait_ms = max(0, self._closes_ms - self._clock.monotonic_ms())
+        self._is_reap_postponed = wait_ms > 0
+        if not self._is_reap_postponed:
+            self._restarts = 0
+        return wait_ms
+
+
+class Reaper:
+    """Requeues or dead-letters the jobs of one queue whose leases have expired.
+
+    Attributes:
+        window: Decides when that may happen.
+        service: Reaps whenever it is triggered.
+    """
+
+    def __init__(
+        self,
+        queue: QueueResources,
+        options: WorkerOptions,
+        context: ServiceContext,
+        window: RecoveryWindow,
+        recovery: JobRecovery,
+    ) -> None:
+        self.window = window
+        self.service = context.periodic("reap", self._reap_after_window)
+        self._queue = queue
+        self._options = options
+        self._stats = context.stats
+        self._recovery = recovery
+
+    async def _reap_after_window(self) -> BatchResult:
+        window = self.window
+        if window.is_enabled():
+            # Probe with a read first. A call that is waiting for a connection runs as soon as the outage ends.
+            await self._queue.run(is_paused)
+            window.record_contact()
+            if wait_ms := window.request_reap():
+                self.service.trigger_in(min(wait_ms, window.contact_interval_ms))
+                return BatchResult(moved=False, more=False)
+        return await self._reap()
+
+    async def _reap(self) -> BatchResult:
+        options = self._options
+        reaped = await self._queue.run(
+            reap,
+            limit=options.maintenance_batch_size,
+            max_attempts=options.max_attempts,
+            max_crashes=options.max_crashes,
+        )
+        stats, queue = self._stats, self._queue.keys.queue
+        if reaped.recovered:
+            stats.recovered += len(reaped.recovered)
+            LOG.warning("Queue %s: lease expired, requeued: %s", queue, _join_ids(reaped.recovered))
+            self._recovery.report_requeued(reaped.recovered)
+        if reaped.dead:
+            stats.reaped_dead += len(reaped.dead)
+            message = "Queue %s: lease expired, dead-lettered because of max_attempts or max_crashes: %s"
+            LOG.warning(message, queue, _join_ids(reaped.dead))
+            await asyncio.gather(*map(self._recovery.report_dead, reaped.dead))
+        if reaped.ghosts:
+            stats.corrupt += len(reaped.ghosts)
+            LOG.warning("Queue %s: removed leases that have no job data: %s", queue, _join_ids(reaped.ghosts))
+        return BatchResult(moved=bool(reaped.recovered or reaped.dead or reaped.ghosts), more=reaped.more)
+
+
+def _join_ids(job_ids: Iterable[JobId]) -> str:
+    return ", ".join(map(str, job_ids))

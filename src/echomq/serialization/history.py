@@ -1,0 +1,136 @@
+"""The stored form of the job history. See docs/protocol/history.md."""
+
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple, TypeVar
+
+import msgspec
+
+from echomq.protocol.ids import JobId
+from echomq.protocol.results.calls import MAX_FAILURES_BYTES
+from echomq.protocol.results.records import HistoryBatch
+from echomq.protocol.steps.records import Journal, Record, RecordKind
+from echomq.serialization.encryption import Keyring
+from echomq.serialization.envelope import (
+    decrypt_payload,
+)
+
+T = TypeVar("T")
+
+MAX_SHOWN_STEPS: Final = 100
+"""How many of a job's latest steps and signals are listed, and kept in the history."""
+
+_MAX_STEP_VALUE_BYTES: Final = 1024
+_MAX_FAILURES: Final = 25
+_MAX_ERROR_BYTES: Final = 12 * 1024  # One error always fits the limit, even if it does not compress.
+_MAX_UNCOMPRESSED_BYTES: Final = 1024 * 1024
+
+
+class StoredAttempt(NamedTuple):
+    """An attempt as it is stored. Times are Unix seconds, and `worker` ends with a space and any release."""
+
+    number: int
+    worker: str
+    started_s: float
+    finished_s: float
+    error: str | None
+
+
+class CompletedJob(NamedTuple):
+    """A job of the history, decoded just enough to rule it out in a search."""
+
+    task: str
+    lane: str | None
+    payload: bytes | None
+    result: bytes | None
+    failures: bytes | None
+    last: StoredAttempt
+    steps: bytes | None
+
+
+StoredCompletion = tuple[
+    bytes, int, str, str | None, bytes | None, bytes | None, float | None, float, bytes | None, int, bytes | None
+]
+"""Id, token, task, lane, payload, result, start, end, failures, attempt and steps. Workers build one for every job."""
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode_batch: Final = msgspec.msgpack.Decoder(tuple[str, float, list[StoredCompletion]]).decode
+_decode_records: Final = msgspec.msgpack.Decoder(list[Record]).decode
+_decode_attempts: Final = msgspec.msgpack.Decoder(list[StoredAttempt]).decode
+
+encode_batch: Final[Callable[[tuple[str, float, Sequence[StoredCompletion]]], bytes]] = _encode
+"""Encodes a worker, a Unix time, and completed jobs whose times are in seconds since then."""
+
+
+def decrypt_batch(keyring: Keyring, records: bytes) -> bytes:
+    """Decrypt the payloads, results, failures and steps of a batch, as far as the keys allow."""
+
+    def decrypt(job: StoredCompletion) -> StoredCompletion:
+        job_id, token, task, lane, payload, result, started_s, finished_s, failures, attempt, steps = job
+        payload = payload and decrypt_payload(keyring, payload)
+        result, failures, steps = (value and keyring.decrypt(value) for value in (result, failures, steps))
+        return job_id, token, task, lane, payload, result, started_s, finished_s, failures, attempt, steps
+
+    worker, origin_s, jobs = _decode_batch(records)
+    return encode_batch((worker, origin_s, [*map(decrypt, jobs)]))
+
+
+def decode_completions(batch: HistoryBatch) -> Iterator[tuple[JobId, CompletedJob]]:
+    """Yield the jobs of a batch, newest first. A batch in an unknown format is empty."""
+    try:
+        worker, origin_s, jobs = _decode_batch(batch.records)
+    except (msgspec.DecodeError, ValueError):
+        return
+    # If two attempts of a job share a batch, only the later one can have been accepted.
+    by_id = {job[0]: job for job in sorted(jobs, key=lambda job: job[1])}
+    for job_id in reversed(batch.job_ids):
+        if (job := by_id.get(job_id.encode())) is not None:
+            _, _, task, lane, payload, result, started_s, finished_s, failures, attempt, steps = job
+            last = StoredAttempt(attempt, worker, origin_s + (started_s or finished_s), origin_s + finished_s, None)
+            yield job_id, CompletedJob(task, lane, payload, result, failures, last, steps)
+
+
+def encode_journal(records: Iterable[Record], *, max_bytes: int, has_values: bool) -> bytes:
+    """Encode as many of a job's latest steps and signals as fit, without their large values."""
+
+    def shorten(record: Record) -> Record:
+        is_kept = len(record.value) <= _MAX_STEP_VALUE_BYTES and (has_values or record.kind is RecordKind.RECEIVED)
+        return record if is_kept else msgspec.structs.replace(record, value=b"")
+
+    listed = [record for record in records if record.kind not in (RecordKind.KEYS, RecordKind.DECLARED)]
+    kept = [*map(shorten, sorted(listed, key=lambda record: record.saved_at_ms)[-MAX_SHOWN_STEPS:])]
+    while len(encoded := zlib.compress(_encode(kept), 1)) > max_bytes:
+        del kept[: 1 + len(kept) // 4]
+    return encoded
+
+
+def decode_journal(encoded: bytes | None) -> Journal:
+    """Decode the result of `encode_journal`. Anything else is empty."""
+    records = _decode_compressed(encoded, _decode_records)
+    signals = tuple(record for record in records if record.kind is RecordKind.SIGNAL)
+    return Journal(steps=tuple(record for record in records if record.kind is not RecordKind.SIGNAL), signals=signals)
+
+
+def add_failure(failures: bytes | None, attempt: StoredAttempt) -> bytes:
+    """Add a failed attempt to the encoded earlier ones, dropping the oldest if necessary.
+
+    Retries usually repeat the same traceback, so the compressed list is barely larger than one error.
+    """
+    error = (attempt.error or "").encode("utf-8", "replace")[:_MAX_ERROR_BYTES].decode("utf-8", "ignore")
+    attempts = [*decode_failures(failures), attempt._replace(error=error)][-_MAX_FAILURES:]
+    while len(encoded := zlib.compress(_encode(attempts))) > MAX_FAILURES_BYTES:
+        del attempts[0]
+    return encoded
+
+
+def decode_failures(failures: bytes | None) -> list[StoredAttempt]:
+    """Decode the result of `add_failure`. Anything else is empty."""
+    return _decode_compressed(failures, _decode_attempts)
+
+
+def _decode_compressed(encoded: bytes | None, decode: Callable[[bytes], list[T]]) -> list[T]:
+    if encoded:
+        with suppress(zlib.error, msgspec.DecodeError, ValueError):
+            return decode(zlib.decompressobj().decompress(encoded, _MAX_UNCOMPRESSED_BYTES))
+    return []

@@ -1,0 +1,138 @@
+"""Builds the consumers of a worker, one for each queue or shard, and attaches the features to them."""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Final
+
+from echomq.app import EchoMQ, state_of
+from echomq.engine.tasks.definition import TaskDefinition
+from echomq.engine.worker.consumer import QueueConsumer, SharedServices
+from echomq.engine.worker.consumer_set import ConsumedQueue
+from echomq.engine.worker.execution.deadlock import DeadlockDetector
+from echomq.engine.worker.execution.executor import WorkerResources
+from echomq.engine.worker.fetch.slots import QueueSlots, SlotPool
+from echomq.engine.worker.job import ActiveJobSet
+from echomq.engine.worker.job_table import JobTable
+from echomq.engine.worker.log import LOG
+from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.service import ServiceContext
+from echomq.events.worker import EventPublisher
+from echomq.history.worker import RetentionKeeper
+from echomq.limits.reports import rule_of
+from echomq.limits.worker import GateServices, StoredLimits
+from echomq.protocol.declarations.calls import digest
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.schedules.calls import register_schedule
+from echomq.queues.cleanup import Cleanup
+from echomq.schedules.scheduler import Scheduler
+from echomq.sharding.worker import ShardedQueue, list_shards
+from echomq.wiring.declarations import Declarations
+from echomq.wiring.queue_resources import create_queue_resources
+from echomq.workflows.worker import WorkflowPump
+
+_MAX_SHARD_POLL_SCALE: Final = 6
+_MAX_LOGGED_TASKS: Final = 20
+
+
+def consumed_keys(app: EchoMQ, queues: Collection[str]) -> list[QueueKeys]:
+    """Return the keys of each consumer, in the order in which a supervisor's `JobTable` numbers them."""
+    return list_shards({queue: state_of(app).shard_count(queue) for queue in queues}, app.namespace)
+
+
+def poll_scale(app: EchoMQ, queues: Collection[str]) -> int:
+    """Return the factor for `poll_interval`, which offsets the idle load of polling each queue and shard separately."""
+    return max(len(queues), min(len(consumed_keys(app, queues)), _MAX_SHARD_POLL_SCALE))
+
+
+def scale_poll_interval(app: EchoMQ, queues: Collection[str], options: WorkerOptions) -> WorkerOptions:
+    """Return the options for the consumers of these queues."""
+    # An idle worker finds expired leases by polling, so sharding must not stretch the interval beyond the lease.
+    interval_ms = min(options.poll_interval_ms * poll_scale(app, queues), options.lease_ms // 2)
+    return replace(options, poll_interval=max(interval_ms, options.poll_interval_ms * len(queues)) / 1000)
+
+
+def group_name(app: EchoMQ, queues: Collection[str], options: WorkerOptions, *, is_raw: bool) -> str:
+    """Return a digest of everything that a worker's sweeps depend on."""
+    facts: list[object] = [*queues, options.dead_ttl_ms, options.cleanup_interval_ms, options.lease_ms]
+    if not is_raw:
+        tasks = [task.definition for task in app.registry]
+        facts += [(task.name, task.limit and (task.limit.name, rule_of(task.limit))) for task in tasks]
+        for periodic in [each for each in state_of(app).periodic_registry if each.queue in queues]:
+            facts.append((periodic.queue, register_schedule(QueueKeys(periodic.queue), periodic.to_schedule()).args))
+        facts += [*state_of(app).declared_limits.items(), state_of(app).middleware.subscription]
+    return digest(sorted(map(repr, facts)))
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerFactory:
+    """Creates the consumers for one `Worker.run`. `all_keys` comes from `consumed_keys`."""
+
+    app: EchoMQ
+    all_keys: Sequence[QueueKeys]
+    resources: WorkerResources
+    shared: SharedServices
+    declarations: Declarations
+    retention: RetentionKeeper
+    deadlocks: DeadlockDetector
+    table: JobTable | None
+    is_raw: bool
+
+    def consume(self, pool: SlotPool, queue: str) -> ConsumedQueue:
+        """Create the consumer of a queue, or those of its shards."""
+        shards = [keys for keys in self.all_keys if keys.queue == queue]
+        if len(shards) > 1:
+            return ShardedQueue(pool, shards, self._create_consumer)
+        return ConsumedQueue(self._create_consumer(shards[0], QueueSlots(pool, queue)))
+
+    def _create_consumer(self, keys: QueueKeys, slots: QueueSlots) -> QueueConsumer:
+        app, state, resources, shared = self.app, state_of(self.app), self.resources, self.shared
+        name, options, leadership = keys.queue, resources.options, shared.leadership
+        active = ActiveJobSet(self.table, self.all_keys.index(keys))
+        self.deadlocks.add_queue(app.ajobs(name), active)
+        queue = create_queue_resources(app, keys, active, shard_count=state.shard_count(name))
+        queue.output.retention = self.retention
+        context = ServiceContext(queue=keys.label, stats=resources.stats, rng=resources.rng, outage=shared.outage)
+
+        gates = GateServices(queue.gates, context, leadership, 2 * options.maintenance_interval_ms)
+        features = [
+            WorkflowPump(queue.workflows(name, keys.shard), queue.fetch, context, leadership, options.poll_interval_ms),
+            gates,
+            Cleanup(queue, options, context=context, leadership=leadership),
+            Scheduler(
+                app.aschedules(name).shard(keys.shard),
+                resources.stats,
+                batch_size=options.maintenance_batch_size,
+                schedule_filter=self.declarations.filters[name, keys.shard],
+            ),
+        ]
+        if name in state.declared_limits:
+            features.append(StoredLimits(partial(state.backend.aio.limits.store, name, keys.shard), shared.session))
+        if state.publishes_events:
+            features.append(EventPublisher(queue.runner, keys))
+
+        tasks = [] if self.is_raw else _expected_tasks(app, name)
+        consumer = QueueConsumer(queue, resources, shared, context=context, features=features, slots=slots, tasks=tasks)
+        queue.gates.watch(gates.opener.trigger, consumer.fetcher.job_scheduled)
+        return consumer
+
+
+def log_start(app: EchoMQ, queues: Collection[str], concurrency: int, *, is_raw: bool) -> None:
+    """Log one line for each queue that the worker is about to consume."""
+    for queue in queues:
+        shards = f", {count} shards" if (count := state_of(app).shard_count(queue)) > 1 else ""
+        message = "Worker started on queue %s (using %s, total concurrency %d%s)%s"
+        LOG.info(message, queue, app.server, concurrency, shards, "" if is_raw else _describe_tasks(app, queue))
+
+
+def _expected_tasks(app: EchoMQ, queue: str) -> list[TaskDefinition]:
+    """Return the queue's tasks. A queue that no task declares can receive any of them."""
+    definitions = [task.definition for task in app.registry]
+    return [item for item in definitions if item.queue == queue] or definitions
+
+
+def _describe_tasks(app: EchoMQ, queue: str) -> str:
+    """List a queue's tasks for the end of the startup log line."""
+    names = sorted(task.name for task in app.registry if task.definition.queue == queue)
+    more = f" and {len(names) - _MAX_LOGGED_TASKS} more" if len(names) > _MAX_LOGGED_TASKS else ""
+    return f"; tasks: {', '.join(names[:_MAX_LOGGED_TASKS]) or 'none'}{more}"
