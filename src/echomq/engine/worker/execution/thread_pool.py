@@ -99,17 +99,19 @@ class ThreadPool:
                 self._idle.pop().release()
 
     def _wake_thread(self) -> None:
+        if self._is_waking:
+            return
+        # Set before waiting for the lock. Other threads would queue up behind it, and each would then wake one more.
+        self._is_waking = True
         with self._lock:
-            if self._is_waking or self._is_closed:
-                return
             if self._idle:
-                self._is_waking = True
                 self._idle.pop().release()
-            elif self._thread_count < self.size and not self._is_retry_scheduled:
+            elif self._thread_count < self.size and not (self._is_retry_scheduled or self._is_closed):
                 self._start_thread()
+            else:
+                self._is_waking = False
 
     def _start_thread(self) -> None:
-        self._is_waking = True
         try:
             threading.Thread(target=self._serve, name=f"{self._name}_{self._thread_count}").start()
         except (RuntimeError, MemoryError) as error:

@@ -149,3 +149,17 @@ async def test_hand_over_waits_for_the_thread_to_wake_up_but_not_for_the_call(
     is_waking = pool._is_waking
     may_return.set()
     assert not is_waking
+
+
+async def test_threads_do_not_queue_up_to_wake_others(pool: ThreadPool) -> None:
+    """A thread that waited for the lock once per call made a backlog of short calls start hundreds of threads."""
+    started, proceed, finished = threading.Barrier(3), threading.Event(), threading.Semaphore(0)
+    for _ in range(2):
+        pool.submit(lambda _: (started.wait(60), proceed.wait(60)), None, lambda *_: None)
+    started.wait(60)
+    for _ in range(5):
+        pool.submit(lambda _: finished.release(), None, lambda *_: None)
+    with pool._lock:  # One thread waits for it with the first call, while the other runs the rest.
+        proceed.set()
+        assert all(finished.acquire(timeout=10) for _ in range(4))
+    assert finished.acquire(timeout=10)
