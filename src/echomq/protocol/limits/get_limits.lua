@@ -9,8 +9,9 @@
 --   `["limits", now, queue, [lane_concurrency, lane_rate, throttled, next], [lane, ...]]`: unset values are empty
 --   `WRONGTYPE`: `meta` has the wrong type
 --
--- The queue and each lane are `[concurrency, rate, paused_until, limited_until]`. A lane's limits are its own, without
--- the defaults. `throttled` is the size of that key and `next` its lowest finite score.
+-- The queue and each lane are `[concurrency, rate, paused_until, limited_until]`. `limited_until` is when an exhausted
+-- rate limit next allows a job. A lane only reports its own concurrency and rate: `lane_concurrency` and `lane_rate` are
+-- the defaults. `throttled` is the number of throttled lanes, and `next` is when the first of them may start a job.
 --@use parse_counter
 --@use try_read
 --@use now_ms
@@ -25,37 +26,58 @@ if #ARGV > 1000 then
   return redis.error_reply('ERR at most 1000 lanes are allowed')
 end
 
-local function parse_concurrency(text)
+-- Claims ignore a stored limit that is invalid, so these two return nil for it.
+local function valid_concurrency(text)
   local count = text and parse_counter(text)
-  return count and count >= 1 and count or ''
+  return count and count >= 1 and count or nil
 end
 
 local function valid_rate(text)
-  return load_throttle(base .. 'bucket', text, nil, now) and text or ''
+  local throttle = load_throttle(base .. 'bucket', text, nil, now)
+  return throttle and throttle.rate
 end
 
-local function describe(concurrency, rate, throttle)
-  local paused_until, limited_until = throttle and throttle.paused_until, throttle and throttle.refill_at()
-  return { parse_concurrency(concurrency), rate, paused_until or '', limited_until or '' }
+-- Build the entry of the queue or a lane. It only has a throttle if it has a rate limit or a timed pause.
+local function build_entry(concurrency, rate, throttle)
+  local paused_until = throttle and throttle.paused_until
+  local limited_until = throttle and throttle.refill_at()
+  return { concurrency or '', rate or '', paused_until or '', limited_until or '' }
 end
 
-local settings = or_raise(read_fields(meta_key, 'concurrency', 'rate', 'paused_until'))
-local queue_throttle = load_queue_throttle(base, settings.rate, settings.paused_until, now)
-local queue = describe(settings.concurrency, valid_rate(settings.rate), queue_throttle)
-local limits, defaults, lanes = load_lane_limits(base, now), { '', '', 0, '' }, {}
-if limits then
-  local throttled_key = base .. 'throttled'
-  local first = redis.call('ZRANGE', throttled_key, 0, '(1e15', 'BYSCORE', 'LIMIT', 0, 1, 'WITHSCORES')[2]
-  local count = redis.call('ZCARD', throttled_key)
-  defaults = { limits.concurrency or '', valid_rate(limits.rate), count, first and math.floor(first) or '' }
+local function describe_queue()
+  local settings = or_raise(read_fields(meta_key, 'concurrency', 'rate', 'paused_until'))
+  local throttle = load_queue_throttle(base, settings.rate, settings.paused_until, now)
+  return build_entry(valid_concurrency(settings.concurrency), valid_rate(settings.rate), throttle)
 end
-for i = more_args_at, #ARGV, more_args_width do
-  local lane = { group = ARGV[i] }
-  if limits then
-    limits.apply(lane)
+
+local function summarize_lanes()
+  local defaults = load_lane_limits(base, now)
+  if not defaults then
+    return { '', '', 0, '' }
   end
-  local rate = try_read('HGET', base .. 'grate', lane.group)
-  local concurrency = try_read('HGET', base .. 'glimit', lane.group)
-  lanes[i] = describe(concurrency, rate and (valid_rate(rate) == '' and 'unlimited' or rate) or '', lane.throttle)
+  -- A throttled lane's score is when it may start a job, or infinite if it waits for a running job to finish.
+  local throttled_key = base .. 'throttled'
+  local throttled_count = redis.call('ZCARD', throttled_key)
+  local earliest = redis.call('ZRANGE', throttled_key, 0, '(1e15', 'BYSCORE', 'LIMIT', 0, 1, 'WITHSCORES')[2]
+  local next_ms = earliest and math.floor(earliest)
+  return { defaults.concurrency or '', valid_rate(defaults.rate) or '', throttled_count, next_ms or '' }
 end
-return { 'limits', now, queue, defaults, lanes }
+
+local function describe_lane(group)
+  local concurrency = try_read('HGET', base .. 'glimit', group)
+  local rate = try_read('HGET', base .. 'grate', group)
+  if rate and not valid_rate(rate) then
+    rate = 'unlimited' -- Any stored value overrides the default rate.
+  end
+  local lane, limits = { group = group }, load_lane_limits(base, now)
+  if limits then
+    limits.apply(lane) -- Sets `lane.throttle`.
+  end
+  return build_entry(valid_concurrency(concurrency), rate, lane.throttle)
+end
+
+local lanes = {}
+for i = more_args_at, #ARGV, more_args_width do
+  lanes[#lanes + 1] = describe_lane(ARGV[i])
+end
+return { 'limits', now, describe_queue(), summarize_lanes(), lanes }

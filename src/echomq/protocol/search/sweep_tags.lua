@@ -8,8 +8,9 @@
 -- Reply:
 --   `count`: jobs in the larger step; call again if it equals the limit
 --
--- A job whose row is gone moves from `tags:due` to `tags:done`, scored by the newest batch of the history. Its entries
--- are removed once the history has dropped that batch. This only frees memory: a lookup skips stale entries.
+-- A tag must find its job for as long as the job exists or is in the history. Step 1 moves the jobs that no longer
+-- exist from `tags:due` to `tags:done`. Step 2 removes their tags once the history has dropped every batch that could
+-- contain them. This only frees memory: a lookup skips stale entries.
 --@use parse_int
 --@use parse_limit
 --@use now_ms
@@ -18,46 +19,64 @@
 --@use try_read
 --@use parse_batch
 
-local call, now, max_count = redis.call, now_ms(), parse_limit('limit', limit, 100)
+-- The three sorted sets, with their members for the job JOB1 that has the tags `a` and `b`:
+local index_key = base_key .. 'tags' -- "a JOB1" and "b JOB1"
+local due_key = base_key .. 'tags:due' -- "a b JOB1", scored by when to check whether the job still exists
+local done_key = base_key .. 'tags:done' -- "a b JOB1", scored by the last history batch that could contain the job
+
+local call, now = redis.call, now_ms()
+local max_count = parse_limit('limit', limit, 100)
 local next_check = format_int(now + parse_int('recheck_ms', recheck_ms, 1, 1e12))
-local index_key, due_key, done_key = base_key .. 'tags', base_key .. 'tags:due', base_key .. 'tags:done'
 call('ZCARD', index_key) -- type check
 call('ZCARD', done_key) -- type check
 
-local function batch_number(index)
-  local entries = try_read('LRANGE', base_key .. 'history', index, index) or {}
-  return (parse_batch(entries[1] or ''))
+local function id_of(member)
+  return string.match(member, '^.* (.*)$') or member
 end
 
--- A record is the job's tags followed by its id.
-local function id_if_gone(record)
-  local id = string.match(record, '^.* (.*)$') or record
-  return call('EXISTS', base_key .. 'job:' .. id) == 0 and id
+local function job_exists(id)
+  return call('EXISTS', base_key .. 'job:' .. id) == 1
 end
 
-local oldest, newest = batch_number(0) or '1', batch_number(-1) or '0'
-local due = call('ZRANGE', due_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, max_count)
--- ZREM first: it is allowed at maxmemory, and so is every write after the first.
+local function read_by_score(key, min, max)
+  return call('ZRANGE', key, min, max, 'BYSCORE', 'LIMIT', 0, max_count)
+end
+
+local function read_batch_number(position)
+  local entries = try_read('LRANGE', base_key .. 'history', position, position) or {}
+  local number = parse_batch(entries[1] or '')
+  return number
+end
+
+-- The history has the batches in this range. If it has none, the range is empty.
+local oldest_batch, newest_batch = read_batch_number(0) or '1', read_batch_number(-1) or '0'
+
+-- Step 1: check the jobs that are due. ZREM is allowed at maxmemory, and so is every write after the first.
+local due = read_by_score(due_key, '-inf', now)
 call_in_chunks('ZREM', due_key, due)
-for _, record in ipairs(due) do
-  if id_if_gone(record) then
-    call('ZADD', done_key, newest, record)
+for _, member in ipairs(due) do
+  if job_exists(id_of(member)) then
+    call('ZADD', due_key, next_check, member)
   else
-    call('ZADD', due_key, next_check, record)
+    call('ZADD', done_key, newest_batch, member)
   end
 end
 
-local dropped = call('ZRANGE', done_key, '-inf', '(' .. oldest, 'BYSCORE', 'LIMIT', 0, max_count)
-if #dropped == 0 then -- The numbers start again after the whole history has expired.
-  dropped = call('ZRANGE', done_key, '(' .. newest, '+inf', 'BYSCORE', 'LIMIT', 0, max_count)
+-- Step 2: remove the tags of the jobs whose batch is outside that range. A batch can also be above it, because the
+-- numbers start again at 1 after the whole history has expired.
+local dropped = read_by_score(done_key, '-inf', '(' .. oldest_batch)
+if #dropped == 0 then
+  dropped = read_by_score(done_key, '(' .. newest_batch, '+inf')
 end
-local entries = {}
-for _, record in ipairs(dropped) do
-  local id = id_if_gone(record) -- The id may have been enqueued again.
-  for tag in string.gmatch(id and record or '', '([^ ]+) ') do
-    entries[#entries + 1] = tag .. ' ' .. id
+local stale_entries = {}
+for _, member in ipairs(dropped) do
+  local id = id_of(member)
+  if not job_exists(id) then -- The id may have been enqueued again.
+    for tag in string.gmatch(member, '([^ ]+) ') do
+      stale_entries[#stale_entries + 1] = tag .. ' ' .. id
+    end
   end
 end
 call_in_chunks('ZREM', done_key, dropped)
-call_in_chunks('ZREM', index_key, entries)
+call_in_chunks('ZREM', index_key, stale_entries)
 return math.max(#due, #dropped)
