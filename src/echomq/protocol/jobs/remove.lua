@@ -19,16 +19,14 @@
 --
 -- Also deletes corrupt and partial rows. The lane's bookkeeping is updated as far as its keys are valid. A flow
 -- parent treats the job as failed.
---@use excludes_others
 --@use read_fields
+--@use try_read
 --@use unlist_job
---@use end_lease
 --@use discard_job
 --@use queue_base
 --@use load_lane
 --@use is_locked
 --@use now_ms
---@use load_concurrency
 --@use changes
 --@use flush_lanes
 
@@ -40,8 +38,9 @@ local owns_dedup
 if did ~= '' then
   owns_dedup = call('GET', dedup_key) == id
 end
-local present = call('EXISTS', job_key, result_key) > 0
-if state and state ~= '' and present and (job.state and job.state ~= state or call('EXISTS', job_key) == 0) then
+local has_row = job.state or call('EXISTS', job_key) == 1
+local present = has_row or call('EXISTS', result_key) == 1
+if state and state ~= '' and present and (job.state and job.state ~= state or not has_row) then
   return { 'changed' }
 end
 
@@ -51,25 +50,33 @@ end
 
 if job.moved_to then
   return redis.error_reply('EMQLOCK ' .. id .. ' is being moved')
-elseif call('EXISTS', job_key) == 1 and is_locked(job_key, job.lock, leased) then
+elseif has_row and is_locked(job_key, job.lock, leased) then
   return redis.error_reply('EMQLOCK a worker holds ' .. id)
 end
 local base = queue_base(job_key, id)
-local lane = job.group and load_lane(base, job.group)
-load_concurrency(base, active_key)
-local has_slot = job.state and (changes.capacity or (lane and (lane.limit or lane.default_limit)))
-if leased() and (has_slot or excludes_others(base, { id })) then
-  return redis.error_reply('EMQLOCK ' .. id .. ' is running and holds back other jobs; cancel it instead')
+-- A lane only changes if the job is running or waits in it.
+local waits_in_lane = job.group and try_read('ZSCORE', base .. 'g:' .. job.group .. ':pending', id)
+local group = (leased_until or waits_in_lane) and job.group
+local lane = group and load_lane(base, group)
+if leased_until then
+  --@use load_concurrency
+  --@use excludes_others
+  load_concurrency(base, active_key)
+  local has_slot = job.state and (changes.capacity or (lane and (lane.limit or lane.default_limit)))
+  if leased() and (has_slot or excludes_others(base, { id })) then
+    return redis.error_reply('EMQLOCK ' .. id .. ' is running and holds back other jobs; cancel it instead')
+  end
 end
 call('ZCARD', pending_key) -- type check
 call('ZCARD', schedule_key) -- type check
 call('ZCARD', dead_key) -- type check
 
 -- This also removes ghosts.
-unlist_job(base, id, job.group)
+unlist_job(base, id, group)
 call('ZREM', dead_key, id)
 if leased_until then
-  end_lease(active_key, base, id, job.group, lane)
+  --@use end_lease
+  end_lease(active_key, base, id, group, lane)
 end
 flush_lanes(base)
 if not present then

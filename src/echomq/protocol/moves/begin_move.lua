@@ -83,7 +83,7 @@ if job.last_error then
   call('HSET', job_key, 'moved_error', job.last_error)
 end
 unlist_job(base, id, job.group)
-release_key_and_gates(base, id)
+release_key_and_gates(base, id, job)
 if wait_gate(job) then
   set_wait(job_key)
 end

@@ -1,10 +1,9 @@
 -- Release the unique key and the gates of a job that is being discarded. Call this before delete_job.
 --
 -- Otherwise a key with a period would take the missing job for a completed one. Corrupt keys are left alone.
---@use read_fields
+-- `job` has `attempts`, `unique`, `gate` and `wait`.
 --@use wait_gate
-local function release_key_and_gates(base, id)
-  local job = read_fields(base .. 'job:' .. id, 'attempts', 'unique', 'gate', 'wait')
+local function release_key_and_gates(base, id, job)
   for _, gate in ipairs({ job.gate or false, wait_gate(job) or false }) do
     if gate then
       --@use leave_gate

@@ -8,23 +8,24 @@
 --
 -- A dead job was reported when it died, so it leaves no notice.
 --@use read_fields
---@use child_lost
 --@use release_key_and_gates
 --@use abandon_workflow
 --@use erase_job
 --@use add_discard
 local function discard_job(base, id, ending)
   local job_key = base .. 'job:' .. id
-  local job, corruption = read_fields(job_key, 'attempts', 'state', 'parent', 'wait', 'awaited', 'watchers', 'output_end')
+  local job, corruption =
+    read_fields(job_key, 'attempts', 'state', 'parent', 'wait', 'awaited', 'watchers', 'output_end', 'unique', 'gate')
   local cause = ending.detail and ending.reason .. ': ' .. ending.detail or ending.reason
   if ending.notify_parent then
     ending.notify_parent(cause)
   elseif job.parent then
+    --@use child_lost
     child_lost(base, job_key, id, cause)
   end
-  release_key_and_gates(base, id)
+  release_key_and_gates(base, id, job)
   abandon_workflow(base, job)
-  erase_job(base, id)
+  erase_job(base, id, job)
   if job.watchers and string.find(' ' .. job.watchers .. ' ', ' ' .. id .. ' ', 1, true) then -- Its output has a reader.
     redis.call('SET', job_key .. ':output:end', string.match(job.output_end or '', '%S+$') or '0-0', 'PX', 60000)
   end

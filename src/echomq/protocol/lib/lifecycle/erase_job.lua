@@ -1,10 +1,12 @@
 -- Delete a job and notify only its watchers. Use discard_job unless the job has moved or its queue is being deleted.
+--
+-- A caller that has read `attempts`, `watchers` and `output_end` passes them as `job`.
 --@use read_fields
 --@use delete_job
 --@use notify_watchers
-local function erase_job(base, id)
+local function erase_job(base, id, job)
   local job_key = base .. 'job:' .. id
-  local job = read_fields(job_key, 'attempts', 'watchers', 'output_end')
+  job = job or read_fields(job_key, 'attempts', 'watchers', 'output_end')
   delete_job(job_key)
   if job.output_end then
     --@use delete_output
