@@ -17,14 +17,21 @@
 --   `WRONGTYPE`: the row is not a hash
 --
 -- A partial row (one without `attempts`) is replaced. Otherwise a stray write could block the id forever.
+--@use count_enqueue_keys
 --@use create_job
 
 local base = string.sub(pending_key, 1, -#'pending' - 1)
-local reply, fields, job_options, may_be_limited = check_new_job(job_key, id, max_attempts, options, base)
+-- The same command shows whether there can be wake-up tokens. A worker that is waiting has left none.
+local found_keys = count_enqueue_keys(base, job_key, wake_key or job_key)
+local wake_length = wake_key and (found_keys == 0 and 0 or redis.pcall('LLEN', wake_key))
+local may_be_limited = found_keys > (wake_key and wake_length ~= 0 and 1 or 0)
+local reply, fields, job_options = check_new_job(job_key, id, max_attempts, options, base, may_be_limited)
 if reply then
   return reply
 end
-local wake_length = wake_key and redis.call('LLEN', wake_key)
+if type(wake_length) == 'table' then
+  return wake_length -- the error from LLEN
+end
 if may_be_limited then
   --@use check_backlog
   redis.call('ZCARD', pending_key) -- type check

@@ -39,6 +39,7 @@
 --@use or_raise
 --@use load_wake_length
 --@use wake_if_earliest
+--@use count_enqueue_keys
 --@use create_job
 --@use find_holder
 --@use hasten_holder
@@ -53,7 +54,8 @@ local due = mode .. value ~= '' and due_time(mode, value)
 local period = parse_int('period_ms', period_ms, 0, 1e12)
 local deadline = max_delay_ms ~= '' and now + parse_int('max_delay_ms', max_delay_ms, 0, 1e12)
 local expiry = expires_at and expires_at ~= '' and format_int(parse_int('expires_at', expires_at, 0))
-local reply, fields, job_options, may_be_limited = check_new_job(job_key, id, max_attempts, options, base)
+local may_be_limited = count_enqueue_keys(base, job_key) > 0
+local reply, fields, job_options = check_new_job(job_key, id, max_attempts, options, base, may_be_limited)
 if reply then
   return reply
 end

@@ -24,11 +24,12 @@
 --
 -- Without the `lanes` key, the lane is not registered and a worker is only woken if the lane enters the ring.
 --@use queue_base
+--@use count_enqueue_keys
 --@use create_job
 
 local call, base = redis.call, queue_base(job_key, id)
-local reply, fields, job_options, may_be_limited =
-  check_new_job(job_key, id, max_attempts, options, base, base .. 'glimit', base .. 'paused')
+local may_be_limited = count_enqueue_keys(base, job_key, base .. 'glimit', base .. 'paused') > 0
+local reply, fields, job_options = check_new_job(job_key, id, max_attempts, options, base, may_be_limited)
 if reply then
   return reply
 end

@@ -23,11 +23,13 @@
 -- A time in the past is due immediately. If the job is now the earliest, one worker is woken to shorten its wait.
 --@use due_time
 --@use wake_if_earliest
+--@use count_enqueue_keys
 --@use create_job
 
 local due = due_time(mode, value)
 local base = string.sub(schedule_key, 1, -#'schedule' - 1)
-local reply, fields, job_options, may_be_limited = check_new_job(job_key, id, max_attempts, options, base)
+local may_be_limited = count_enqueue_keys(base, job_key) > 0
+local reply, fields, job_options = check_new_job(job_key, id, max_attempts, options, base, may_be_limited)
 if reply then
   return reply
 end

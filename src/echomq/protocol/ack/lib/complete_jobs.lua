@@ -10,18 +10,21 @@ local function complete_jobs(name, base, active_key, jobs_at)
   if count > 1000 then
     return redis.error_reply('ERR ' .. name .. ' takes at most 1000 jobs'), {}
   end
-  local ids, rows, row_prefix = {}, {}, base .. 'job:'
+  local ids, rows, flow_counters, row_prefix = {}, {}, {}, base .. 'job:'
   local has_lanes, has_parents = false, false
   for i = 1, count do
     ids[i] = args[jobs_at + (i - 1) * 4]
-    local row = redis.pcall('HMGET', row_prefix .. ids[i], 'attempts', 'group', 'parent', 'watchers')
+    local key = row_prefix .. ids[i]
+    flow_counters[i] = key .. ':dependencies'
+    local row = redis.pcall('HMGET', key, 'attempts', 'group', 'parent', 'watchers')
     local attempts, group, parent, watchers = unpack(row)
     rows[i] = row.err and row or { attempts = attempts, group = group, parent = parent, watchers = watchers }
     has_lanes, has_parents = has_lanes or group, has_parents or parent
   end
   local leases = count > 0 and call('ZMSCORE', active_key, unpack(ids))
+  local has_settings_or_flows = call('EXISTS', base .. 'meta', unpack(flow_counters)) > 0
   -- The jobs are simple if all are leased, none has a parent, and the queue has no concurrency limit.
-  local is_simple = not has_parents and not redis.pcall('HGET', base .. 'meta', 'concurrency')
+  local is_simple = not has_parents and not (has_settings_or_flows and redis.pcall('HGET', base .. 'meta', 'concurrency'))
   for i = 1, count do
     is_simple = is_simple and leases[i]
   end
@@ -37,7 +40,7 @@ local function complete_jobs(name, base, active_key, jobs_at)
   end
 
   -- `ttls` maps each completed id to the TTL of its result, or to false.
-  local replies, ttls, completed, to_delete, counters, ttl_text, ttl = {}, {}, {}, {}, {}, '', false
+  local replies, ttls, completed, to_delete, ttl_text, ttl = {}, {}, {}, {}, '', false
   for i = 1, count do
     local pos = jobs_at + (i - 1) * 4
     local id, token, row, key = ids[i], args[pos + 1], rows[i], row_prefix .. ids[i]
@@ -57,7 +60,7 @@ local function complete_jobs(name, base, active_key, jobs_at)
     end
     if replies[i] == 'completed' then
       local used = #to_delete
-      ttls[id], completed[#completed + 1], counters[#counters + 1] = ttl, id, key .. ':dependencies'
+      ttls[id], completed[#completed + 1] = ttl, id
       to_delete[used + 1], to_delete[used + 2], to_delete[used + 3] = key, key .. ':logs', key .. ':lock'
       to_delete[used + 4], to_delete[used + 5] = key .. ':failed', ttl and key .. ':result' or nil
     end
@@ -69,7 +72,8 @@ local function complete_jobs(name, base, active_key, jobs_at)
   -- ZREM first: it is allowed at maxmemory, and so is every write after the first.
   call('ZREM', active_key, unpack(completed))
   call('DEL', unpack(to_delete))
-  local has_flows, without_result, now = call('EXISTS', unpack(counters)) > 0, {}, nil
+  local has_flows = has_settings_or_flows and call('EXISTS', unpack(flow_counters)) > 0
+  local without_result, now = {}, nil
   for i = 1, count do
     if replies[i] == 'completed' then
       local id, row, pos = ids[i], rows[i], jobs_at + (i - 1) * 4

@@ -2,16 +2,15 @@
 --
 -- check_new_job returns nil, the field count of any partial row, and the table of check_options if the id
 -- is free. Otherwise it returns the reply: 0 (duplicate), EMQKIND or WRONGTYPE. One HLEN checks existence and type.
--- A producer's transition passes `base`, and any keys other than `backlog` that store limits. A late copy is then a
--- duplicate too, and the last result is whether any limit may exist. Both usually cost no command.
+-- A producer's transition passes `base`, and whether count_enqueue_keys has found any key. A late copy is then a
+-- duplicate too.
 --
 -- Callers add the id to its sorted set between the two. If that fails (wrong type, out of memory), nothing is written.
 -- The score in a ready set is `0 - priority`. The last arguments of create_job are further fields and values.
-local function check_new_job(job_key, id, max_attempts, options, base, ...)
+local function check_new_job(job_key, id, max_attempts, options, base, any_exists)
   if string.sub(id, 1, 3) ~= 'JOB' then
     return redis.error_reply('EMQKIND ' .. id .. ' does not begin with JOB')
   end
-  local any_exists = base and redis.call('EXISTS', job_key, base .. 'backlog', base .. 'resent', ...) > 0
   local fields = any_exists == false and 0 or redis.pcall('HLEN', job_key)
   if fields ~= 0 then
     --@use is_wrong_type
@@ -31,9 +30,9 @@ local function check_new_job(job_key, id, max_attempts, options, base, ...)
   end
   if max_attempts or options then
     --@use check_options
-    return nil, fields, check_options(max_attempts, options), any_exists
+    return nil, fields, check_options(max_attempts, options)
   end
-  return nil, fields, { priority = 0 }, any_exists
+  return nil, fields, { priority = 0 }
 end
 
 local function create_job(job_key, fields, state, payload, group, options, ...)
