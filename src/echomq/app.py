@@ -280,6 +280,7 @@ class EchoMQ:
         def create_backend() -> ClientBackend:
             from echomq.engine.session.connections import ServerAddress  # noqa: PLC0415
             from echomq.engine.session.session import EnqueuePolicy, SessionManager  # noqa: PLC0415
+            from echomq.sharding.counts import ShardCounts  # noqa: PLC0415
             from echomq.wiring.backend import ClientBackend  # noqa: PLC0415 - see the module docstring
             from echomq.wiring.settings import ClientSettings  # noqa: PLC0415
 
@@ -294,12 +295,10 @@ class EchoMQ:
                 registry=self._registry,
                 middleware=self._state.middleware,
                 declared_limits=self._state.declared_limits,
-                shards=self._shards or {},
-                layouts=sessions.layouts,
                 max_payload_bytes=max_payload_bytes,
                 publishes_events=publishes_events,
             )
-            return ClientBackend(sessions, settings)
+            return ClientBackend(sessions, settings, ShardCounts(sessions, self._shards or {}))
 
         periodic_registry = PeriodicRegistry(
             self._declared_shards, lambda: bool(self._state.middleware.outbox_databases)

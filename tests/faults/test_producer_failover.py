@@ -13,6 +13,7 @@ from echomq.protocol.queries.records import StoredJob
 from tests.integration.client.helpers import define_double
 from tests.integration.client.test_durability import has_waitaof
 from tests.integration.client.test_enqueue_retry import PATIENT, both, call
+from tests.support.handles import shard_of
 from tests.support.topologies import ClusterDeployment, cluster_deployment, sentinel_deployment
 from tests.support.workers import eventually
 
@@ -121,10 +122,10 @@ async def test_durable_enqueues_follow_shards_and_moved_slots(cluster: ClusterDe
         task = define_double(app, queue)
         cluster.call_all("CONFIG", "RESETSTAT")
         handles = await call(task, "enqueue_many", [(number,) for number in range(60)], is_sync=is_sync)
-        used = {cluster.owner(app.ajobs(queue).shard(handle.shard).keys.base) for handle in handles}
+        used = {cluster.owner(app.ajobs(queue).shard(shard_of(handle)).keys.base) for handle in handles}
         assert all("cmdstat_waitaof" in node.info("commandstats") for node in used)
         await asyncio.to_thread(cluster.move_slot, app.ajobs(queue).shard(1).keys.base)
         for shard in range(3):
-            job_id = next(handle.job_id for handle in handles if handle.shard == shard)
+            job_id = next(handle.job_id for handle in handles if shard_of(handle) == shard)
             assert not (await call(task.options(job_id=job_id), "enqueue", 1, is_sync=is_sync)).is_new
         assert (await app.ajobs(queue).counts())["pending"] == 60

@@ -65,21 +65,6 @@ class ShardLayout:
         """Return the shard that a new job is enqueued on, or raise `InvalidOptionError` if it cannot have one."""
         return self.only or self.for_job(job.job_id, placement(job), job.unique)
 
-    def group_jobs(
-        self, ids: Sequence[JobId], lanes: Sequence[LaneName | None] | None
-    ) -> dict[QueueKeys, Sequence[int]]:
-        """Return the positions of the jobs that go to each shard. `lanes` is None if no job has a lane."""
-        if self.only is not None:
-            return {self.only: range(len(ids))}
-        names: Iterable[bytes] = (job_id.encode() for job_id in ids)
-        if lanes is not None:
-            names = [name if lane is None else check_lane(lane) for name, lane in zip(names, lanes, strict=True)]
-        count = len(self.shards)
-        groups: list[list[int]] = [[] for _ in range(count)]
-        for position, checksum in enumerate(map(crc32, names)):
-            groups[checksum % count].append(position)
-        return {keys: positions for keys, positions in zip(self.shards, groups, strict=True) if positions}
-
     def for_schedule(self, name: str, lane: LaneName | None) -> QueueKeys:
         """Return the shard that stores a schedule and receives its jobs."""
         return self.shards[crc32(check_schedule(name) if lane is None else check_lane(lane)) % len(self.shards)]

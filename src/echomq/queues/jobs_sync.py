@@ -491,7 +491,7 @@ class Jobs(SyncFlowEnqueuer):
             return verdict
         cursor = layout.next_cursor(keys, verdict.cursor if isinstance(verdict, MoreToObliterate) else None)
         if cursor is None and self._directory is not None:
-            self._directory.checked().pop(self.queue, None)  # The stored count is gone too.
+            self._directory.forget(self.queue)  # The stored count is gone too.
         if cursor is None and (self._pinned is None or self._directory is None):  # Not just one of its shards.
             self._runner.run(unregister_queue(keys))
         return Obliterated() if cursor is None else MoreToObliterate(cursor)

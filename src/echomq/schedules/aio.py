@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.errors import UnexpectedReplyError
 from echomq.audit.aio import audited
+from echomq.engine.producer.minter_aio import MAX_COLLISION_RETRIES
 from echomq.engine.session.node_lease import NodeIdLease
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.tasks.options.on_commit import OnCommit
@@ -57,7 +58,6 @@ from echomq.protocol.schedules.records import (
 from echomq.protocol.shards import merge_schedule_pages
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, Cron, FiringPlan, MisfirePolicy, Trigger, plan_firing
-from echomq.queues.enqueue_aio import MAX_COLLISION_RETRIES
 from echomq.queues.jobs_aio import AsyncJobs
 from echomq.schedules.firing import first_batch, skip_cursor
 from echomq.sharding.directory_aio import AsyncShardDirectory
@@ -331,7 +331,8 @@ class AsyncSchedules(AsyncQueueBase):
         for _ in range(MAX_COLLISION_RETRIES):
             if verdict != Duplicate(new_id):
                 break
-            new_id = await self._jobs.mint_after_collision(new_id)
+            self._node_lease().report_collision(new_id)
+            new_id = await self._jobs.mint()
             verdict = await self._runner.run(run_schedule(keys, name, new_id, tick_ms=tick_ms))
         return verdict
 

@@ -1,18 +1,21 @@
 """The shard counts of an application's queues, checked against those on the server."""
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
-from typing import Final, Literal
+from typing import Final
 
 from echomq._utils.errors import ShardCountError
+from echomq.engine.producer.bulk_aio import Destination
 from echomq.engine.session.runner_aio import AsyncSessionRunner
 from echomq.errors import DisconnectedError, EchoMQError, InvalidOptionError, OutcomeUnknownError
 from echomq.protocol.enqueue.records import NewJob
-from echomq.protocol.keys import QueueKeys
+from echomq.protocol.ids import JobId
+from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.queues.calls import shard_count
 from echomq.protocol.queues.records import ShardCount
 from echomq.protocol.shards import ShardLayout
+from echomq.sharding.counts import ShardCounts
 
 # The first three shards are in different thirds of the slot range, so one failed node rarely holds them all.
 _FALLBACK_SHARDS: Final = 3
@@ -21,29 +24,23 @@ _log: Final = logging.getLogger("echomq.worker")
 
 
 class AsyncShardDirectory:
-    """Provides the layout of each queue, which is read from the server once per session.
+    """Provides the layout of each queue, which is read from the server once per session. It routes the producer.
 
     Attributes:
         checked: Returns the layouts that the current session has read, by queue name.
+        forget: Drops the layout of a queue from them.
     """
 
-    def __init__(
-        self,
-        runner: AsyncSessionRunner,
-        counts: Mapping[str, int] | Literal["stored"],
-        checked: Callable[[], dict[str, ShardLayout]],
-        *,
-        namespace: str | None,
-    ) -> None:
-        self.checked = checked
+    def __init__(self, runner: AsyncSessionRunner, counts: ShardCounts, *, namespace: str | None) -> None:
+        self.checked, self.forget = counts.checked, counts.forget
         self._runner = runner
-        self._counts = None if isinstance(counts, str) else counts
+        self._counts = counts
         self._namespace = namespace
         self._declared_layout = cache(lambda queue: self.layout_of(queue, self.require_count(queue)))
 
     def declared_count(self, queue: str) -> int | None:
         """Return the count that the application declares, or None if it adopts the stored one."""
-        return None if self._counts is None else self._counts.get(queue, 1)
+        return None if self._counts.declared is None else self._counts.declared.get(queue, 1)
 
     def require_count(self, queue: str) -> int:
         """Return the count that the application declares, or raise `InvalidOptionError` if it declares none."""
@@ -88,12 +85,21 @@ class AsyncShardDirectory:
             ShardCountError: The application declares another count than the server has.
         """
         layout = await self._load(queue, self.declared_count(queue), select)
-        self.checked()[queue] = layout
+        self._counts.remember(queue, layout)
         return layout
 
-    async def load_for_enqueue(self, queue: str, select: Callable[[ShardLayout], QueueKeys]) -> ShardLayout:
-        """Like `load`, but retried as a part of an enqueue."""
-        return await self._runner.retry(lambda: self.load(queue, select))
+    async def load_for_enqueue(self, queue: str, job_id: JobId, lane: LaneName | None) -> ShardLayout:
+        """Like `load`, but retried as a part of a job's enqueue."""
+        return await self._runner.retry(lambda: self.load(queue, lambda layout: layout.for_job(job_id, lane)))
+
+    async def find_destination(self, queue: str, first: NewJob) -> Destination:
+        """Check the count, and return a queue's keys or the function that chooses among its shards."""
+        layout = self.checked().get(queue) or await self.load_for_enqueue(queue, first.job_id, first.lane)
+        return layout.only or layout.route
+
+    def expected_keys(self, queue: str, job: NewJob) -> QueueKeys | None:
+        """Return the shard for the handle of an unsent job, or None unless the application shards the queue."""
+        return None if self.declared_count(queue) in (None, 1) else self.route_unchecked(queue, job)
 
     async def load_stored(self, queue: str) -> ShardLayout:
         """Return a queue's layout on the server, whatever the application declares."""
@@ -103,7 +109,7 @@ class AsyncShardDirectory:
         self, queue: str, declared: int | None, select: Callable[[ShardLayout], QueueKeys] | None
     ) -> ShardLayout:
         expected = self.layout_of(queue, declared or _FALLBACK_SHARDS)
-        conflicts = self._runner.conflicting_counts
+        conflicts = self._counts.conflicts
         # After a conflict, the caller's shard may hold a count that this process has restored, so shard 0 decides.
         preferred = [select(expected)] if select is not None and declared is not None and queue not in conflicts else []
         try:
@@ -130,7 +136,7 @@ class AsyncShardDirectory:
                 return found.count
             if keys.shard != 0:
                 continue
-            if declared is not None and (conflicting := self._runner.conflicting_counts.get(keys.queue)):
+            if declared is not None and (conflicting := self._counts.conflicts.get(keys.queue)):
                 return conflicting  # The server may have lost it while the clients that use it are still running.
             if (known := self.checked().get(keys.queue)) is not None and known.only is None:
                 stored = await self._store(keys.queue, len(known.shards))

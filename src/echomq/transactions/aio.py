@@ -5,6 +5,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from echomq.audit.entries import ACTOR
+from echomq.engine.producer.minter_aio import AsyncMinter
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.message import Message
@@ -14,7 +15,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.outbox.calls import find_duplicated
 from echomq.protocol.outbox.records import Relayed
-from echomq.queues.enqueue_aio import AsyncEnqueuer
 from echomq.serialization.encryption import Keyring
 from echomq.transactions.deferred import DeferredSend, DeferredSends, Outbox, OutboxEntry
 from echomq.transactions.rows import Change, change_row, order_keys_of
@@ -23,13 +23,13 @@ from echomq.transactions.selection import TransactionalStack
 T = TypeVar("T")
 
 
-async def mint_ids(jobs: AsyncEnqueuer, count: int, outbox: Outbox | None) -> list[JobId]:
+async def mint_ids(minter: AsyncMinter, queue: str, count: int, outbox: Outbox | None) -> list[JobId]:
     """Return new job ids. With an outbox, that works without the server."""
-    if count == 1 and (job_id := jobs.try_mint()):  # Faster than `mint_many`.
+    if count == 1 and (job_id := minter.try_mint()):  # Faster than `mint_many`.
         return [job_id]
     if outbox is None or not count:
-        return await jobs.mint_many(count)
-    return await AsyncWaits.for_call(partial(outbox.mint_many, jobs.queue, count))
+        return await minter.mint_many(count)
+    return await AsyncWaits.for_call(partial(outbox.mint_many, queue, count))
 
 
 async def divert(messages: Sequence[Message[Any]], outbox: Outbox | None) -> Deferral | None:

@@ -3,6 +3,8 @@
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
+from echomq.engine.producer.aio import AsyncRouter
+from echomq.engine.producer.minter_aio import AsyncMinter
 from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.handle import DeferredHandle, HandleBackend, JobHandle
 from echomq.engine.tasks.message import Message, build_job
@@ -13,7 +15,6 @@ from echomq.engine.tasks.status import JobStatus
 from echomq.limits.references_aio import AsyncReferenceChecker
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import check_sizes
-from echomq.queues.enqueue_aio import AsyncEnqueuer, shard_of
 from echomq.transactions.aio import check_routes, divert, mint_ids
 from echomq.transactions.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.transactions.rows import message_row
@@ -26,9 +27,10 @@ class AsyncJobDeferrer:
 
     Args:
         middleware: The application's middleware.
-        get_jobs: Returns the enqueuer of a queue.
+        minter: Mints the ids.
         backend: Serves the handles of deferred jobs.
         send_deferred: The synchronous producer's `send`.
+        router: Finds the keys of queues.
         references: Checks the jobs that only name their task.
         deferred: Tracks the deferred jobs.
         get_outbox: Returns the transactional outbox, if one is in use.
@@ -38,10 +40,11 @@ class AsyncJobDeferrer:
     def __init__(
         self,
         middleware: MiddlewareStack,
-        get_jobs: Callable[[str], AsyncEnqueuer],
+        minter: AsyncMinter,
         backend: HandleBackend,
         send_deferred: Callable[[Sequence[Message[Any]], Sequence[Message[Any] | None]], list[JobHandle[Any]]],
         *,
+        router: AsyncRouter,
         references: AsyncReferenceChecker,
         deferred: DeferredSends[JobStatus],
         get_outbox: Callable[[], Outbox | None],
@@ -49,7 +52,8 @@ class AsyncJobDeferrer:
     ) -> None:
         self._references = references
         self._middleware = middleware
-        self._get_jobs = get_jobs
+        self._minter = minter
+        self._router = router
         self._backend = backend
         self._send_deferred = send_deferred
         self._deferred = deferred
@@ -58,7 +62,7 @@ class AsyncJobDeferrer:
 
     async def mint_ids(self, queue: str, count: int) -> list[JobId]:
         """Return new job ids. With an outbox, that works without the server."""
-        return await mint_ids(self._get_jobs(queue), count, self._get_outbox())
+        return await mint_ids(self._minter, queue, count, self._get_outbox())
 
     async def defer(
         self, messages: Sequence[Message[R]], originals: Sequence[Message[R] | None], deferral: Deferral | None
@@ -117,14 +121,12 @@ class AsyncJobDeferrer:
         return [*handles]
 
     async def _deferred_handle(self, message: Message[R]) -> DeferredHandle[R]:
-        jobs, job = self._get_jobs(message.definition.queue), build_job(message, id_of(message), b"")
+        queue, job = message.definition.queue, build_job(message, id_of(message), b"")
         if self._get_outbox() is None:
             await self._references.check([message.definition])
-            await jobs.keys_for(job.job_id, job.lane, job.unique)  # Checks the shard count.
-        shard = shard_of(jobs, job, job.job_id)
-        return DeferredHandle.expecting(
-            JobHandle[R](job.job_id, message.definition, backend=self._backend, shard=shard)
-        )
+            await self._router.find_destination(queue, job)  # Raises now what the send would.
+        keys = self._router.expected_keys(queue, job)
+        return DeferredHandle.expecting(JobHandle[R](job.job_id, message.definition, backend=self._backend, keys=keys))
 
 
 def _describe_unsent(message: Message[Any], payload: bytes) -> Unsent[JobStatus]:

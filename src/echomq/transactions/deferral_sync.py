@@ -4,6 +4,8 @@
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
+from echomq.engine.producer.minter_sync import SyncMinter
+from echomq.engine.producer.sync import SyncRouter
 from echomq.engine.session.waits import SyncWaits
 from echomq.engine.tasks.handle import DeferredHandle, HandleBackend, JobHandle
 from echomq.engine.tasks.message import Message, build_job
@@ -14,7 +16,6 @@ from echomq.engine.tasks.status import JobStatus
 from echomq.limits.references_sync import SyncReferenceChecker
 from echomq.protocol.ids import JobId
 from echomq.protocol.sizes import check_sizes
-from echomq.queues.enqueue_sync import SyncEnqueuer, shard_of
 from echomq.transactions.deferred import DeferredSends, Outbox, OutboxEntry, Unsent
 from echomq.transactions.rows import message_row
 from echomq.transactions.sync import check_routes, divert, mint_ids
@@ -27,9 +28,10 @@ class SyncJobDeferrer:
 
     Args:
         middleware: The application's middleware.
-        get_jobs: Returns the enqueuer of a queue.
+        minter: Mints the ids.
         backend: Serves the handles of deferred jobs.
         send_deferred: The synchronous producer's `send`.
+        router: Finds the keys of queues.
         references: Checks the jobs that only name their task.
         deferred: Tracks the deferred jobs.
         get_outbox: Returns the transactional outbox, if one is in use.
@@ -39,10 +41,11 @@ class SyncJobDeferrer:
     def __init__(
         self,
         middleware: MiddlewareStack,
-        get_jobs: Callable[[str], SyncEnqueuer],
+        minter: SyncMinter,
         backend: HandleBackend,
         send_deferred: Callable[[Sequence[Message[Any]], Sequence[Message[Any] | None]], list[JobHandle[Any]]],
         *,
+        router: SyncRouter,
         references: SyncReferenceChecker,
         deferred: DeferredSends[JobStatus],
         get_outbox: Callable[[], Outbox | None],
@@ -50,7 +53,8 @@ class SyncJobDeferrer:
     ) -> None:
         self._references = references
         self._middleware = middleware
-        self._get_jobs = get_jobs
+        self._minter = minter
+        self._router = router
         self._backend = backend
         self._send_deferred = send_deferred
         self._deferred = deferred
@@ -59,7 +63,7 @@ class SyncJobDeferrer:
 
     def mint_ids(self, queue: str, count: int) -> list[JobId]:
         """Return new job ids. With an outbox, that works without the server."""
-        return mint_ids(self._get_jobs(queue), count, self._get_outbox())
+        return mint_ids(self._minter, queue, count, self._get_outbox())
 
     def defer(
         self, messages: Sequence[Message[R]], originals: Sequence[Message[R] | None], deferral: Deferral | None
@@ -118,14 +122,12 @@ class SyncJobDeferrer:
         return [*handles]
 
     def _deferred_handle(self, message: Message[R]) -> DeferredHandle[R]:
-        jobs, job = self._get_jobs(message.definition.queue), build_job(message, id_of(message), b"")
+        queue, job = message.definition.queue, build_job(message, id_of(message), b"")
         if self._get_outbox() is None:
             self._references.check([message.definition])
-            jobs.keys_for(job.job_id, job.lane, job.unique)  # Checks the shard count.
-        shard = shard_of(jobs, job, job.job_id)
-        return DeferredHandle.expecting(
-            JobHandle[R](job.job_id, message.definition, backend=self._backend, shard=shard)
-        )
+            self._router.find_destination(queue, job)  # Raises now what the send would.
+        keys = self._router.expected_keys(queue, job)
+        return DeferredHandle.expecting(JobHandle[R](job.job_id, message.definition, backend=self._backend, keys=keys))
 
 
 def _describe_unsent(message: Message[Any], payload: bytes) -> Unsent[JobStatus]:

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from echomq.audit.entries import ACTOR
+from echomq.engine.producer.minter_sync import SyncMinter
 from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.engine.session.waits import SyncWaits
 from echomq.engine.tasks.message import Message
@@ -15,7 +16,6 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.outbox.calls import find_duplicated
 from echomq.protocol.outbox.records import Relayed
-from echomq.queues.enqueue_sync import SyncEnqueuer
 from echomq.serialization.encryption import Keyring
 from echomq.transactions.deferred import DeferredSend, DeferredSends, Outbox, OutboxEntry
 from echomq.transactions.rows import Change, change_row, order_keys_of
@@ -24,13 +24,13 @@ from echomq.transactions.selection import TransactionalStack
 T = TypeVar("T")
 
 
-def mint_ids(jobs: SyncEnqueuer, count: int, outbox: Outbox | None) -> list[JobId]:
+def mint_ids(minter: SyncMinter, queue: str, count: int, outbox: Outbox | None) -> list[JobId]:
     """Return new job ids. With an outbox, that works without the server."""
-    if count == 1 and (job_id := jobs.try_mint()):  # Faster than `mint_many`.
+    if count == 1 and (job_id := minter.try_mint()):  # Faster than `mint_many`.
         return [job_id]
     if outbox is None or not count:
-        return jobs.mint_many(count)
-    return SyncWaits.for_call(partial(outbox.mint_many, jobs.queue, count))
+        return minter.mint_many(count)
+    return SyncWaits.for_call(partial(outbox.mint_many, queue, count))
 
 
 def divert(messages: Sequence[Message[Any]], outbox: Outbox | None) -> Deferral | None:

@@ -7,8 +7,6 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any
 
-from msgspec.structs import replace
-
 from echomq._utils.blocking import blocking_client
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import BlockingCallGuard
@@ -52,6 +50,7 @@ from echomq.queues.lanes_aio import AsyncLanes
 from echomq.queues.lanes_sync import Lanes
 from echomq.schedules.aio import AsyncSchedules
 from echomq.schedules.sync import Schedules
+from echomq.sharding.counts import RecentShardCounts, ShardCounts
 from echomq.transactions.database import GuardedDatabase
 from echomq.transactions.deferred import DeferredSends
 from echomq.transactions.producer import OutboxProducer
@@ -76,7 +75,8 @@ class ClientBackend:
         deferred_workflows: Its workflows that do.
     """
 
-    def __init__(self, sessions: SessionManager, settings: ClientSettings) -> None:
+    def __init__(self, sessions: SessionManager, settings: ClientSettings, counts: ShardCounts) -> None:
+        self._counts = counts
         self.middleware = settings.middleware
         self.sessions = sessions
         self.settings = settings
@@ -84,8 +84,8 @@ class ClientBackend:
         self._diagnostics = WaitDiagnostics()
         self.deferred_jobs = DeferredSends[JobStatus]()
         self.deferred_workflows = DeferredSends[WorkflowStatus]()
-        self.sync = SyncClients(sessions, settings, self)
-        self.aio = AsyncClients(sessions, settings, self)
+        self.sync = SyncClients(sessions, settings, counts, self)
+        self.aio = AsyncClients(sessions, settings, counts, self)
         self.producer, self.aproducer = self.sync.producer, self.aio.producer
         self.workflow_backend = ClientWorkflowBackend(
             self.sync.graphs,
@@ -116,8 +116,7 @@ class ClientBackend:
 
     def with_stored_shards(self) -> "ClientBackend":
         """Return a backend that shares this one's connections but follows the server's shard counts."""
-        settings = replace(self.settings, shards="stored", layouts=self.sessions.recent_layouts)
-        return ClientBackend(self.sessions, settings)
+        return ClientBackend(self.sessions, self.settings, RecentShardCounts(self.sessions, self._counts))
 
     def get_outbox(self) -> OutboxProducer | None:
         """Return the transactional outbox, if any. Tests have none: a row left behind would run on the real server."""

@@ -22,8 +22,11 @@ from echomq.admin.workers.control_aio import AsyncWorkers
 from echomq.audit.aio import AsyncAuditLog, record_action
 from echomq.audit.entries import Actor, acting_as, within_action
 from echomq.engine.producer.aio import AsyncProducer
+from echomq.engine.producer.minter_aio import AsyncMinter
+from echomq.engine.session.connections import AsyncConnectionManager
 from echomq.engine.session.encryption import decrypt_verdict
 from echomq.engine.session.results.common import TerminalState
+from echomq.engine.session.retry_aio import AsyncWriteHooks
 from echomq.engine.session.runner_aio import AsyncSessionRunner
 from echomq.engine.session.session import SessionManager
 from echomq.engine.session.waits import AsyncWaits
@@ -55,11 +58,11 @@ from echomq.protocol.results.calls import get_result
 from echomq.protocol.schedules.records import NewSchedule, ScheduleGone, ScheduleRegistered
 from echomq.protocol.sizes import check_size
 from echomq.protocol.steps.calls import SignalResult, check_signal
-from echomq.queues.enqueue_aio import AsyncEnqueuer
 from echomq.queues.jobs_aio import AsyncJobs
 from echomq.queues.lanes_aio import AsyncLanes
 from echomq.schedules.aio import AsyncSchedules
 from echomq.serialization.envelope import check_task
+from echomq.sharding.counts import ShardCounts
 from echomq.sharding.directory_aio import AsyncShardDirectory
 from echomq.steps.values import encode_signal
 from echomq.transactions.aio import AsyncChangeDeferrer, follow_duplicate
@@ -94,13 +97,16 @@ class _Backend(HandleBackend, Protocol):
 class AsyncClients:
     """The clients of an application, which share one runner and one shard directory."""
 
-    def __init__(self, sessions: SessionManager, settings: ClientSettings, backend: _Backend) -> None:
+    def __init__(
+        self, sessions: SessionManager, settings: ClientSettings, counts: ShardCounts, backend: _Backend
+    ) -> None:
         self._sessions = sessions
         self._settings = settings
         self._backend = backend
         namespace, max_payload_bytes = sessions.namespace, settings.max_payload_bytes
-        self.runner = runner = AsyncSessionRunner(sessions)
-        self.directory = directory = AsyncShardDirectory(runner, settings.shards, settings.layouts, namespace=namespace)
+        self.runner = runner = AsyncSessionRunner(sessions, AsyncWriteHooks(counts.list_checks, _make_room))
+        self.directory = directory = AsyncShardDirectory(runner, counts, namespace=namespace)
+        publish = partial(publish_enqueued, runner) if settings.publishes_events else None
         self.jobs = partial(
             AsyncJobs,
             runner=runner,
@@ -108,7 +114,7 @@ class AsyncClients:
             max_payload_bytes=max_payload_bytes,
             namespace=namespace,
             directory=directory,
-            publish_enqueued=partial(publish_enqueued, runner) if settings.publishes_events else None,
+            publish_enqueued=publish,
         )
         self.audit_log = AsyncAuditLog(runner, namespace, sessions.keyring)
         self.record_action = partial(record_action, runner, namespace)
@@ -132,27 +138,29 @@ class AsyncClients:
             runner, directory, settings.declared_limits, lambda: sessions.current.limits_due_at
         )
         self.references = AsyncReferenceChecker(runner, sessions.namespace, lambda: sessions.current.references_due_at)
-        # Unlike the public client, its base class does not check on every call whether it is being awaited.
-        enqueuers = cache(partial(AsyncEnqueuer, **self.jobs.keywords))
+        minter = AsyncMinter(runner, sessions.node_lease)
         deferrer = AsyncJobDeferrer(
             settings.middleware,
-            enqueuers,
+            minter,
             backend,
             partial(self._send_deferred, lambda sync: sync.producer.send),
+            router=directory,
             references=self.references,
             deferred=backend.deferred_jobs,
             get_outbox=backend.get_outbox,
             max_payload_bytes=max_payload_bytes,
         )
         self.producer = AsyncProducer(
-            enqueuers,
+            sessions,
             runner,
+            minter,
             settings.middleware,
             backend,
+            router=directory,
             deferrer=deferrer,
             declarer=self.limits,
             check_references=self.references.check,
-            subscribed_until=lambda: sessions.current.subscribed_until,
+            publish_enqueued=publish,
             max_payload_bytes=max_payload_bytes,
         )
         self._changes = AsyncChangeDeferrer(
@@ -167,6 +175,7 @@ class AsyncClients:
             self.workflows,
             settings.middleware,
             settings.registry,
+            producer=self.producer,
             references=self.references,
             list_queues=self._list_queues,
             wait=self._wait_for_workflow,
@@ -255,7 +264,7 @@ class AsyncClients:
 
     def jobs_for(self, handle: JobHandle[Any]) -> AsyncJobs:
         """Return the client for the job's shard if the handle knows it, and otherwise for the whole queue."""
-        return self._jobs(handle.queue) if handle.shard is None else self._shard(handle.queue, handle.shard)
+        return self._jobs(handle.queue) if handle.keys is None else self._shard(handle.queue, handle.keys.shard)
 
     async def possible_keys(self, handle: JobHandle[Any]) -> list[QueueKeys]:
         """Return the keys of each shard that may have the job."""
@@ -286,7 +295,7 @@ class AsyncClients:
         await self.check_task(handle)
         if found == handle.job_id:
             found = await follow_duplicate(self.runner, await self.possible_keys(handle), found)
-        sent = JobHandle[Any](found, handle.definition, handle.is_new, self._backend, handle.shard)
+        sent = JobHandle[Any](found, handle.definition, handle.is_new, self._backend, handle.keys)
         return await self._search_queues(sent) or sent
 
     async def _search_queues(self, handle: JobHandle[Any]) -> JobHandle[Any] | None:
@@ -310,7 +319,7 @@ class AsyncClients:
 
     def _handle_on(self, keys: QueueKeys, handle: JobHandle[Any]) -> JobHandle[Any]:
         definition = handle.definition.on_queue(keys.queue)
-        return JobHandle(handle.job_id, definition, handle.is_new, self._backend, keys.shard)
+        return JobHandle(handle.job_id, definition, handle.is_new, self._backend, keys)
 
     async def locate(self, handle: JobHandle[Any]) -> JobHandle[Any]:
         """Return a handle for the queue that has the job, or else the same one."""
@@ -512,3 +521,7 @@ class AsyncClients:
         """A running workflow has the row of a job, so the result waiters can wait for it."""
         row = JobHandle[Any](workflow_id, self._workflow_row(queue), backend=self._backend)
         return await self._backend.await_finished(row, timeout_ms)
+
+
+async def _make_room(connections: AsyncConnectionManager, keys: QueueKeys) -> bool:
+    return await AsyncRetention(connections, keys.namespace).make_room(keys.base)

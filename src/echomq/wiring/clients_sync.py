@@ -22,9 +22,12 @@ from echomq.admin.workers.activity_sync import SyncActivityReader, read_marks, r
 from echomq.admin.workers.control_sync import Workers
 from echomq.audit.entries import Actor, acting_as, within_action
 from echomq.audit.sync import AuditLog, record_action
+from echomq.engine.producer.minter_sync import SyncMinter
 from echomq.engine.producer.sync import SyncProducer
+from echomq.engine.session.connections import SyncConnectionManager
 from echomq.engine.session.encryption import decrypt_verdict
 from echomq.engine.session.results.common import TerminalState
+from echomq.engine.session.retry_sync import SyncWriteHooks
 from echomq.engine.session.runner_sync import SyncSessionRunner
 from echomq.engine.session.session import SessionManager
 from echomq.engine.session.waits import SyncWaits
@@ -56,11 +59,11 @@ from echomq.protocol.results.calls import get_result
 from echomq.protocol.schedules.records import NewSchedule, ScheduleGone, ScheduleRegistered
 from echomq.protocol.sizes import check_size
 from echomq.protocol.steps.calls import SignalResult, check_signal
-from echomq.queues.enqueue_sync import SyncEnqueuer
 from echomq.queues.jobs_sync import Jobs
 from echomq.queues.lanes_sync import Lanes
 from echomq.schedules.sync import Schedules
 from echomq.serialization.envelope import check_task
+from echomq.sharding.counts import ShardCounts
 from echomq.sharding.directory_sync import SyncShardDirectory
 from echomq.steps.values import encode_signal
 from echomq.transactions.deferral_sync import SyncJobDeferrer
@@ -95,13 +98,16 @@ class _Backend(HandleBackend, Protocol):
 class SyncClients:
     """The clients of an application, which share one runner and one shard directory."""
 
-    def __init__(self, sessions: SessionManager, settings: ClientSettings, backend: _Backend) -> None:
+    def __init__(
+        self, sessions: SessionManager, settings: ClientSettings, counts: ShardCounts, backend: _Backend
+    ) -> None:
         self._sessions = sessions
         self._settings = settings
         self._backend = backend
         namespace, max_payload_bytes = sessions.namespace, settings.max_payload_bytes
-        self.runner = runner = SyncSessionRunner(sessions)
-        self.directory = directory = SyncShardDirectory(runner, settings.shards, settings.layouts, namespace=namespace)
+        self.runner = runner = SyncSessionRunner(sessions, SyncWriteHooks(counts.list_checks, _make_room))
+        self.directory = directory = SyncShardDirectory(runner, counts, namespace=namespace)
+        publish = partial(publish_enqueued, runner) if settings.publishes_events else None
         self.jobs = partial(
             Jobs,
             runner=runner,
@@ -109,7 +115,7 @@ class SyncClients:
             max_payload_bytes=max_payload_bytes,
             namespace=namespace,
             directory=directory,
-            publish_enqueued=partial(publish_enqueued, runner) if settings.publishes_events else None,
+            publish_enqueued=publish,
         )
         self.audit_log = AuditLog(runner, namespace, sessions.keyring)
         self.record_action = partial(record_action, runner, namespace)
@@ -133,27 +139,29 @@ class SyncClients:
             runner, directory, settings.declared_limits, lambda: sessions.current.limits_due_at
         )
         self.references = SyncReferenceChecker(runner, sessions.namespace, lambda: sessions.current.references_due_at)
-        # Unlike the public client, its base class does not check on every call whether it is being awaited.
-        enqueuers = cache(partial(SyncEnqueuer, **self.jobs.keywords))
+        minter = SyncMinter(runner, sessions.node_lease)
         deferrer = SyncJobDeferrer(
             settings.middleware,
-            enqueuers,
+            minter,
             backend,
             partial(self._send_deferred, lambda sync: sync.producer.send),
+            router=directory,
             references=self.references,
             deferred=backend.deferred_jobs,
             get_outbox=backend.get_outbox,
             max_payload_bytes=max_payload_bytes,
         )
         self.producer = SyncProducer(
-            enqueuers,
+            sessions,
             runner,
+            minter,
             settings.middleware,
             backend,
+            router=directory,
             deferrer=deferrer,
             declarer=self.limits,
             check_references=self.references.check,
-            subscribed_until=lambda: sessions.current.subscribed_until,
+            publish_enqueued=publish,
             max_payload_bytes=max_payload_bytes,
         )
         self._changes = SyncChangeDeferrer(
@@ -168,6 +176,7 @@ class SyncClients:
             self.workflows,
             settings.middleware,
             settings.registry,
+            producer=self.producer,
             references=self.references,
             list_queues=self._list_queues,
             wait=self._wait_for_workflow,
@@ -254,7 +263,7 @@ class SyncClients:
 
     def jobs_for(self, handle: JobHandle[Any]) -> Jobs:
         """Return the client for the job's shard if the handle knows it, and otherwise for the whole queue."""
-        return self._jobs(handle.queue) if handle.shard is None else self._shard(handle.queue, handle.shard)
+        return self._jobs(handle.queue) if handle.keys is None else self._shard(handle.queue, handle.keys.shard)
 
     def possible_keys(self, handle: JobHandle[Any]) -> list[QueueKeys]:
         """Return the keys of each shard that may have the job."""
@@ -283,7 +292,7 @@ class SyncClients:
         self.check_task(handle)
         if found == handle.job_id:
             found = follow_duplicate(self.runner, self.possible_keys(handle), found)
-        sent = JobHandle[Any](found, handle.definition, handle.is_new, self._backend, handle.shard)
+        sent = JobHandle[Any](found, handle.definition, handle.is_new, self._backend, handle.keys)
         return self._search_queues(sent) or sent
 
     def _search_queues(self, handle: JobHandle[Any]) -> JobHandle[Any] | None:
@@ -307,7 +316,7 @@ class SyncClients:
 
     def _handle_on(self, keys: QueueKeys, handle: JobHandle[Any]) -> JobHandle[Any]:
         definition = handle.definition.on_queue(keys.queue)
-        return JobHandle(handle.job_id, definition, handle.is_new, self._backend, keys.shard)
+        return JobHandle(handle.job_id, definition, handle.is_new, self._backend, keys)
 
     def locate(self, handle: JobHandle[Any]) -> JobHandle[Any]:
         """Return a handle for the queue that has the job, or else the same one."""
@@ -509,3 +518,7 @@ class SyncClients:
         """A running workflow has the row of a job, so the result waiters can wait for it."""
         row = JobHandle[Any](workflow_id, self._workflow_row(queue), backend=self._backend)
         return self._backend.wait_finished(row, timeout_ms)
+
+
+def _make_room(connections: SyncConnectionManager, keys: QueueKeys) -> bool:
+    return SyncRetention(connections, keys.namespace).make_room(keys.base)

@@ -9,7 +9,7 @@ from msgspec import structs
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import NoPermissionError, WrongTypeError, invalid_workflow_error
-from echomq.engine.producer.sync import subscribe_to_discards
+from echomq.engine.producer.sync import SyncProducer
 from echomq.engine.session.encryption import encrypt_call
 from echomq.engine.session.waits import SyncWaits
 from echomq.engine.tasks.message import Message, with_options
@@ -75,6 +75,7 @@ class SyncGraphClient:
         get_workflows: Returns the workflows client of a queue.
         middleware: The application's middleware.
         registry: The application's tasks, whose return types decode the results.
+        producer: Mints the ids, and subscribes to discarded nodes.
         references: Checks the nodes that only name their task.
         list_queues: Returns the queues that are registered on the server.
         wait: Waits for the row of a workflow to disappear, given its queue, id and a timeout in milliseconds.
@@ -92,6 +93,7 @@ class SyncGraphClient:
         middleware: TransactionalStack,
         registry: TaskRegistry,
         *,
+        producer: SyncProducer,
         references: SyncReferenceChecker,
         list_queues: Callable[[], list[str]],
         wait: Callable[[str, JobId, int | None], object],
@@ -105,6 +107,7 @@ class SyncGraphClient:
         self._get_workflows = get_workflows
         self._middleware = middleware
         self._registry = registry
+        self._producer = producer
         self._references = references
         self._list_queues = list_queues
         self._wait = wait
@@ -195,7 +198,7 @@ class SyncGraphClient:
     def _subscribe_to_discards(self, request: WorkflowRequest, messages: Sequence[Message[Any]]) -> None:
         if self._middleware.subscription.discards:
             queues = {request.queue, *(message.definition.queue for message in messages)}
-            subscribe_to_discards(map(self._get_jobs, queues))
+            self._producer.subscribe_to_discards(queues)
 
     def get(self, queue: str | None, workflow_id: JobId) -> WorkflowInfo:
         """Return the summary of a workflow, or raise `WorkflowNotFoundError`. Without a queue, search all of them."""
@@ -320,7 +323,8 @@ class SyncGraphClient:
         if self._get_outbox() is None:  # With one, the caller must not wait for the server.
             self._references.check(message.definition for message in graph.messages)
         with self._middleware.minting(graph.messages):
-            workflow_id, *job_ids = mint_ids(self._get_jobs(queue), len(graph.messages) + 1, self._get_outbox())
+            count = len(graph.messages) + 1
+            workflow_id, *job_ids = mint_ids(self._producer.minter, queue, count, self._get_outbox())
         pairs = zip(graph.messages, job_ids, strict=True)
         messages = [with_options(message, job_id=job_id, **options) for message, job_id in pairs]
         return workflow_id, *self._middleware.run_enqueue_hooks(messages)

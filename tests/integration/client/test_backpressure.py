@@ -67,7 +67,7 @@ def test_enqueue_many_reports_the_jobs_that_do_not_fit(app: EchoMQ, queue: str, 
 
 
 def test_full_lane_does_not_hold_back_later_batches(app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("echomq.queues.enqueue_sync.PIPELINE_SIZE", 1)
+    monkeypatch.setattr("echomq.engine.producer.bulk_sync.PIPELINE_SIZE", 1)
     double = define(app, queue)
     app.jobs(queue).set_limits(lane_max_backlog=1)
     messages = [double.options(lane="big").message(1)] * 1500 + [double.options(lane="small").message(2)]

@@ -7,7 +7,6 @@ import pytest
 
 from echomq import EchoMQ, JobId
 from echomq.app import state_of
-from echomq.engine.session.runner_sync import SyncSessionRunner
 from echomq.errors import ClosedError, InvalidNameError, InvalidOptionError, PayloadTooLargeError
 from echomq.protocol import (
     AlreadyInLane,
@@ -107,13 +106,13 @@ def test_id_collision_is_retried_in_the_same_lane(app: EchoMQ, lane: str | None)
     existing_id = app.jobs("mail").enqueue(b"theirs", lane="zoo").job_id
     single_client = Jobs(
         "mail",
-        SyncSessionRunner(state_of(app).backend.sessions),
+        state_of(app).backend.sync.runner,
         cache(lambda: CollidingLease(existing_id)),
         max_payload_bytes=10,
     )
     batch_client = Jobs(
         "mail",
-        SyncSessionRunner(state_of(app).backend.sessions),
+        state_of(app).backend.sync.runner,
         cache(lambda: CollidingLease(existing_id)),
         max_payload_bytes=10,
     )

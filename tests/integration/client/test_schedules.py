@@ -14,7 +14,6 @@ import pytest
 from echomq import ConnectionOptions, Cron, EchoMQ, Every, JobId, MisfirePolicy
 from echomq._utils.errors import WrongTypeError
 from echomq.app import state_of
-from echomq.engine.session.runner_sync import SyncSessionRunner
 from echomq.errors import InvalidNameError, PayloadTooLargeError
 from echomq.protocol import Duplicate, NewSchedule, ScheduleGone
 from echomq.protocol.queries.records import StoredJob
@@ -148,7 +147,7 @@ def test_register_and_resume_ignore_client_clock_skew(app: EchoMQ, time: LuaBody
     jobs = app.jobs("mail")
     schedules = Schedules(
         jobs,
-        SyncSessionRunner(state_of(app).backend.sessions),
+        state_of(app).backend.sync.runner,
         lambda: state_of(app).session.node_lease,
         max_payload_bytes=10,
         clock=SkewedClock(skew_ms, time),
@@ -289,10 +288,8 @@ def test_id_collision_does_not_lose_a_tick(app: EchoMQ, schedules: Schedules, ti
 
     minted: list[JobId] = []
     lease = OfflineLease()
-    colliding = CollidingJobs(
-        "mail", SyncSessionRunner(state_of(app).backend.sessions), lambda: lease, max_payload_bytes=10
-    )
-    other = Schedules(colliding, SyncSessionRunner(state_of(app).backend.sessions), lambda: lease, max_payload_bytes=10)
+    colliding = CollidingJobs("mail", state_of(app).backend.sync.runner, lambda: lease, max_payload_bytes=10)
+    other = Schedules(colliding, state_of(app).backend.sync.runner, lambda: lease, max_payload_bytes=10)
     other.register("hourly", Every.from_ms(HOUR), b"")
     time.advance(1)
     (fired,) = other.fire_due().fired

@@ -36,6 +36,7 @@ from echomq.protocol.shards import job_shard
 from echomq.protocol.timing import Every
 from echomq.testing import memory_app, server_app
 from tests.support.cli import cli
+from tests.support.handles import shard_of
 from tests.support.servers import RealServer
 
 SHARDS = 6
@@ -264,7 +265,7 @@ def test_handles_know_their_shard(app: EchoMQ, jobs: Jobs) -> None:
     task = app.task(double)
     messages = [task.options(lane=n if n % 2 else None, delay=60 if n % 3 else None).message(n) for n in range(24)]
     handles = [task.enqueue(1), *task.enqueue_many(messages), *task.enqueue_many([(1,)] * 12)]
-    assert [holders(jobs, handle.job_id) for handle in handles] == [[handle.shard] for handle in handles]
+    assert [holders(jobs, handle.job_id) for handle in handles] == [[shard_of(handle)] for handle in handles]
 
 
 def test_handles_of_deferred_jobs_know_their_shard(app: EchoMQ, jobs: Jobs) -> None:
@@ -278,7 +279,7 @@ def test_handles_of_deferred_jobs_know_their_shard(app: EchoMQ, jobs: Jobs) -> N
     task = app.task(double)
     handles = task.enqueue_many([task.options(lane=n if n % 2 else None).message(n) for n in range(12)])
     sends.pop()()
-    assert [holders(jobs, handle.job_id) for handle in handles] == [[handle.shard] for handle in handles]
+    assert [holders(jobs, handle.job_id) for handle in handles] == [[shard_of(handle)] for handle in handles]
 
 
 # Finding jobs

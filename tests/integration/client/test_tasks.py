@@ -10,11 +10,11 @@ import pytest
 
 from echomq import EchoMQ
 from echomq.app import state_of
+from echomq.engine.producer.minter_sync import SyncMinter
 from echomq.engine.session.connections import AsyncConnectionManager
 from echomq.errors import InvalidArgumentsError, InvalidOptionError, OutcomeUnknownError, PayloadTooLargeError
 from echomq.protocol.call import Call
 from echomq.protocol.queries.records import StoredJob
-from echomq.queues.enqueue_sync import SyncEnqueuer
 from echomq.tasks import JobHandle, Task
 from tests.support.servers import RealServer, valkey_server
 
@@ -181,7 +181,7 @@ def test_id_collision_does_not_lose_a_job(app: EchoMQ, queue: str, monkeypatch: 
     """A newly minted id that already exists must not be reported as a duplicate."""
     task = define_welcome(app, queue)
     first = task.enqueue(1)
-    cls, calls = SyncEnqueuer, [[first.job_id, first.job_id]]
+    cls, calls = SyncMinter, [[first.job_id, first.job_id]]
     original = cls.mint_many
     monkeypatch.setattr(cls, "mint_many", lambda jobs, count: calls.pop() if calls else original(jobs, count))
     handles = task.enqueue_many([task.message(2), task.options(delay=60).message(3)])

@@ -23,7 +23,7 @@ NOT_CALLED = {
     *("decode", "handle", "message", "options", "upgrade", "shard", "with_layout"),
     *("workflows", "workflow_handle", "node"),
     *("limits", "bulk"),
-    *("send", "send_many", "try_mint"),  # Every enqueue method calls one of these.
+    "send_many",  # `enqueue_many` calls it.
 }
 
 

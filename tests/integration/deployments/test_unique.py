@@ -8,6 +8,7 @@ from collections import Counter
 import pytest
 
 from echomq import EchoMQ, Unique, Worker, WorkerOptions
+from tests.support.handles import shard_of
 from tests.support.subprocesses import WAIT_TIMEOUT_S, wait_until
 from tests.support.topologies import ClusterDeployment
 
@@ -59,7 +60,7 @@ async def test_duplicates_share_a_result_and_workers_free_the_keys(cluster: Clus
         first = await echo.aenqueue_many([task.message(key, "first") for key, task in enumerate(tasks)])
         second = [await task.aenqueue(key, "second") for key, task in enumerate(tasks)]
         assert first == second
-        assert len({job.shard for job in second[::2]}) > 1
+        assert len({shard_of(job) for job in second[::2]}) > 1
 
         def unique_keys() -> list[object]:
             replies = [*cluster.call_all("KEYS", "*}:de:*"), *cluster.call_all("KEYS", "*}:unique")]

@@ -362,7 +362,6 @@ class Tour:
         await self.jobs.locate(job_id)
         await self.jobs.subscribe_to_notices(Subscription(discards=True))
         await self.jobs.consumer.run_on_only_shard(take_notices, Subscription(discards=True), limit=1)
-        await self.jobs.mint_after_collision(job_id)
 
         @self._app.task(name="negate", queue=SHARDED_QUEUE)
         async def negate(number: int) -> int:

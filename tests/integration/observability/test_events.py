@@ -19,6 +19,7 @@ from echomq.protocol.events import QueueEvent
 from echomq.protocol.keys import QueueKeys
 from tests.support.acl import role_rules
 from tests.support.connection import execute
+from tests.support.handles import shard_of
 from tests.support.jobs import J1
 from tests.support.servers import RealServer, valkey_server
 from tests.support.subprocesses import WAIT_TIMEOUT_S, Subprocess
@@ -252,7 +253,7 @@ async def test_subscriptions_cover_all_shards_and_follow_a_failover(topology: st
 
             async def check_delivery() -> None:
                 handles = await send.aenqueue_many([send.message("succeed")] * 60)
-                assert len({handle.shard for handle in handles}) > 3
+                assert len({shard_of(handle) for handle in handles}) > 3
                 for reader in (first, second):
                     assert {event.job_id for event in await reader.take(60)} == {handle.job_id for handle in handles}
 

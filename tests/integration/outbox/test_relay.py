@@ -42,6 +42,7 @@ from echomq.workflows import chain
 from tests.integration.outbox.shop import ROWS, Base, OpenShop, Order, Recorder, Shop, sqlite_only
 from tests.support.cli import cli
 from tests.support.connection import RawConnection
+from tests.support.handles import shard_of
 from tests.support.servers import RealServer, valkey_server
 from tests.support.subprocesses import wait_until
 from tests.support.topologies import cluster_deployment
@@ -223,7 +224,7 @@ def test_row_for_a_shard_that_does_not_exist_is_kept(open_shop: OpenShop) -> Non
 
     correct.relay()
 
-    assert [(row.job_id, row.failures) for row in correct.rows()] == [(job.job_id, 1) for job in jobs if job.shard]
+    assert [(row.job_id, row.failures) for row in correct.rows()] == [(job.job_id, 1) for job in jobs if shard_of(job)]
 
 
 def test_later_transaction_does_not_overtake_one_with_the_same_key(shop: Shop) -> None:

@@ -67,9 +67,8 @@ def test_name_must_leave_room_for_the_shard() -> None:
 def test_consecutive_ids_are_spread_evenly(count: int) -> None:
     layout = ShardLayout([QueueKeys("mail", None, shard) for shard in range(count)])
     ids = [JobId.from_snowflake((1 << 50) + sequence) for sequence in range(4000)]
-    groups = layout.group_jobs(ids, None)
-    assert max(map(len, groups.values())) < 1.2 * len(ids) / count
-    assert all(layout.for_job(ids[position], None) is keys for keys, group in groups.items() for position in group)
+    sizes = Counter(layout.for_job(job_id, None) for job_id in ids)
+    assert max(sizes.values()) < 1.2 * len(ids) / count
 
 
 def test_merged_schedule_page_ends_where_a_shard_was_cut_short() -> None:

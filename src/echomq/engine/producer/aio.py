@@ -6,26 +6,43 @@ server. Without hooks, only the last one is left.
 
 import logging
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol, TypeVar, cast
+
+from msgspec.structs import replace
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.engine.producer.backpressure_aio import enqueue_many_with_wait, enqueue_with_wait
-from echomq.engine.session.runner_aio import AsyncSessionRunner
+from echomq.engine.producer.bulk_aio import Destination, keys_of, plan_round_trips, run_round_trips
+from echomq.engine.producer.minter_aio import MAX_COLLISION_RETRIES, AsyncMinter
+from echomq.engine.session.runner_aio import AsyncCallRunner, AsyncSessionRunner, run_or_raise
+from echomq.engine.session.session import SessionManager
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.handle import HandleBackend, JobHandle
 from echomq.engine.tasks.message import Message, build_job, with_options
 from echomq.engine.tasks.middleware import MiddlewareStack, id_of
 from echomq.engine.tasks.options.on_commit import Deferral
-from echomq.errors import EchoMQError, PartialEnqueueError, PayloadTooLargeError, QueueFullError
+from echomq.errors import (
+    EchoMQError,
+    PartialEnqueueError,
+    PayloadTooLargeError,
+    QueueFullError,
+)
 from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled
+from echomq.protocol.enqueue.calls import enqueue_job
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import LaneName, QueueKeys
+from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
-from echomq.protocol.sizes import check_sizes
-from echomq.queues.enqueue_aio import MAX_COLLISION_RETRIES, AsyncEnqueuer, shard_of
+from echomq.protocol.sizes import (
+    check_sizes,
+)
 
 R = TypeVar("R")
 _Verdict = Enqueued | Scheduled | Duplicate
+
+_Sent = tuple[QueueKeys, _Verdict, bytes, LaneName | None]  # A job's queue, verdict, payload and lane.
+AsyncPublisher = Callable[[Iterable[_Sent]], Awaitable[None]]
 
 _RESUBSCRIBE_S: Final = 60
 
@@ -59,42 +76,123 @@ class AsyncQueueDeclarer(Protocol):
         ...
 
 
-class AsyncProducer:
+class AsyncRouter(Protocol):
+    """Resolves the queue names that are not in `Session.queue_keys`."""
+
+    async def find_destination(self, queue: str, first: NewJob) -> Destination:
+        """Return where the jobs for this name go, or raise if none may be sent."""
+        ...
+
+    def expected_keys(self, queue: str, job: NewJob) -> QueueKeys | None:
+        """Return the `keys` for the handle of a job that is sent later, without contacting the server."""
+        ...
+
+    async def list_keys(self, queue: str) -> Sequence[QueueKeys]:
+        """Return every queue that the jobs for this name can go to."""
+        ...
+
+
+class AsyncJobWriter:
+    """Writes serialized jobs, whose size the caller has checked. Every enqueue ends here."""
+
+    def __init__(self, runner: AsyncCallRunner, minter: AsyncMinter, publish_enqueued: AsyncPublisher | None) -> None:
+        self.minter = minter
+        self._runner = runner
+        self._publish_enqueued = publish_enqueued
+
+    async def write(self, destination: Destination, job: NewJob, *, is_minted: bool) -> tuple[QueueKeys, _Verdict]:
+        """Enqueue a job. If its id was just minted but already exists, retry under a new one."""
+        retries = MAX_COLLISION_RETRIES if is_minted else 0
+        while True:
+            keys = destination if isinstance(destination, QueueKeys) else destination(job)
+            verdict = await self._runner.run(enqueue_job(keys, job))
+            if type(verdict) is not Duplicate or verdict.job_id != job.job_id or not retries:
+                break  # A duplicate with another id is the holder of a unique key.
+            job, retries = await self._replace_collided_id(job), retries - 1
+        if self._publish_enqueued:
+            await self._publish_enqueued([(keys, verdict, job.payload, job.lane)])
+        return keys, verdict
+
+    async def write_many(
+        self, destination: Destination, jobs: Sequence[NewJob], minted: Container[int]
+    ) -> list[_Verdict]:
+        """Like `write`, with the errors of `Jobs.enqueue_many`. `minted` has the positions of the new ids."""
+        jobs = list(jobs)
+        verdicts: list[_Verdict | None] = [None] * len(jobs)
+        failure = await run_round_trips(
+            self._runner, plan_round_trips(destination, jobs, range(len(jobs))), verdicts, jobs
+        )
+        for _ in range(MAX_COLLISION_RETRIES):
+            collided = [
+                index
+                for index, verdict in enumerate(verdicts)
+                if type(verdict) is Duplicate and index in minted and verdict.job_id == jobs[index].job_id
+            ]
+            if failure is not None or not collided:
+                break
+            for index in collided:
+                jobs[index], verdicts[index] = await self._replace_collided_id(jobs[index]), None
+            failure = await run_round_trips(self._runner, plan_round_trips(destination, jobs, collided), verdicts, jobs)
+        if self._publish_enqueued:
+            events = [
+                (keys_of(destination, job), verdict, job.payload, job.lane)
+                for job, verdict in zip(jobs, verdicts, strict=True)
+                if verdict is not None
+            ]
+            await self._publish_enqueued(events)
+        if failure is None:
+            return cast("list[_Verdict]", verdicts)
+        if not any(verdicts) and not failure.is_outcome_unknown:
+            raise failure
+        remaining = [job for job, verdict in zip(jobs, verdicts, strict=True) if verdict is None]
+        raise PartialEnqueueError(verdicts, remaining, failure) from failure
+
+    async def _replace_collided_id(self, job: NewJob) -> NewJob:
+        return replace(job, job_id=await self.minter.mint_after_collision(job.job_id))
+
+
+class AsyncProducer(AsyncJobWriter):
     """Enqueues the messages of tasks.
 
     Args:
-        get_jobs: Returns the cached enqueuer of a queue.
-        runner: Provides the server's time.
+        sessions: Holds the current session.
+        runner: Runs the calls.
+        minter: Mints the ids.
         middleware: The application's middleware.
         backend: Serves the handles.
+        router: Finds the keys of queues.
         deferrer: Is offered the jobs that have been through `on_enqueue`.
         declarer: Prepares their queues.
         check_references: Raises for a task that cannot be enqueued by its name alone.
-        subscribed_until: Returns the session's record of when `subscribe_to_discards` is due for each queue.
+        publish_enqueued: Publishes the events of new jobs, if those are enabled.
         max_payload_bytes: The size limit of each payload.
     """
 
+    _runner: AsyncSessionRunner
+
     def __init__(
         self,
-        get_jobs: Callable[[str], AsyncEnqueuer],
+        sessions: SessionManager,
         runner: AsyncSessionRunner,
+        minter: AsyncMinter,
         middleware: MiddlewareStack,
         backend: HandleBackend,
         *,
+        router: AsyncRouter,
         deferrer: AsyncDeferrer,
         declarer: AsyncQueueDeclarer,
         check_references: Callable[[Iterable[TaskDefinition]], Awaitable[None]],
-        subscribed_until: Callable[[], dict[str, float]],
+        publish_enqueued: AsyncPublisher | None,
         max_payload_bytes: int,
     ) -> None:
-        self._get_jobs = get_jobs
-        self._runner = runner
+        super().__init__(runner, minter, publish_enqueued)
+        self._sessions = sessions
+        self._router = router
         self._middleware = middleware
         self._backend = backend
         self._deferrer = deferrer
         self._declarer = declarer
         self._check_references = check_references
-        self._subscribed_until = subscribed_until
         self._max_payload_bytes = max_payload_bytes
 
     def handle(self, definition: TaskDefinition, job_id: JobId) -> JobHandle[Any]:
@@ -105,7 +203,7 @@ class AsyncProducer:
         """Enqueue or defer one job."""
         if self._middleware.has_producer_hooks or message.options.on_commit:
             return (await self._enqueue_with_hooks([message], is_bulk=False))[0]
-        return await self._write(message)
+        return await self._write_message(message)
 
     async def enqueue_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         """Enqueue or defer jobs after validating all of them, one queue after another.
@@ -118,7 +216,7 @@ class AsyncProducer:
             return []
         if self._middleware.has_producer_hooks or any(message.options.on_commit for message in messages):
             return await self._enqueue_with_hooks(messages, is_bulk=True)
-        return await self._write_many(messages)
+        return await self._write_messages(messages)
 
     async def _enqueue_with_hooks(self, originals: Sequence[Message[R]], *, is_bulk: bool) -> list[JobHandle[R]]:
         """Give each job its id and run `on_enqueue`. This also rejects an `on_commit` that no middleware reads."""
@@ -148,46 +246,62 @@ class AsyncProducer:
             retries: How often a job whose new id turns out to exist starts over with another.
         """
         with self._middleware.run_send_hooks(messages) as (final, job_ids):
-            handles = await self._write_many(final) if is_bulk or len(final) > 1 else [await self._write(final[0])]
+            handles = (
+                await self._write_messages(final)
+                if is_bulk or len(final) > 1
+                else [await self._write_message(final[0])]
+            )
             job_ids += [handle.job_id for handle in handles]
         for index, (message, original, handle) in enumerate(zip(messages, originals, handles, strict=True)):
             if not handle.is_new and handle.job_id == id_of(message) and original is not None and retries:
                 # The old id is not discarded: the job that has it will report its own outcome.
-                job_id = await self._get_jobs(message.definition.queue).mint_after_collision(handle.job_id)
+                job_id = await self.minter.mint_after_collision(handle.job_id)
                 again, _ = self._middleware.run_enqueue_hooks([with_options(original, job_id=job_id)])
                 [handles[index]] = await self.send(again, [original], retries=retries - 1)
         if self._middleware.subscription.discards:
-            due_at, now = self._subscribed_until(), SYSTEM_CLOCK.monotonic()
+            due_at, now = self._sessions.current.subscribed_until, SYSTEM_CLOCK.monotonic()
             queues = {queue for message in messages if due_at.get(queue := message.definition.queue, 0) <= now}
             due_at.update(dict.fromkeys(queues, now + _RESUBSCRIBE_S))
-            await subscribe_to_discards(map(self._get_jobs, queues))
+            await self.subscribe_to_discards(queues)
         return handles
 
-    async def _write(self, message: Message[R]) -> JobHandle[R]:
+    async def subscribe_to_discards(self, queues: Iterable[str]) -> None:
+        """Have queues keep notices of discarded jobs even before a worker has started. Errors are only logged."""
+        subscription = Subscription(discards=True)
+        for queue in queues:
+            try:
+                calls = [take_notices(keys, subscription, limit=0) for keys in await self._router.list_keys(queue)]
+                await run_or_raise(self._runner, calls)
+            except EchoMQError as error:
+                _log.debug("Queue %s: failed to subscribe to discarded jobs: %s", queue, error)
+
+    async def _write_message(self, message: Message[R]) -> JobHandle[R]:
         if message.definition.is_reference:
             await self._check_references([message.definition])
         if self._declarer.declared:
             await self._declarer.before_enqueue([message.definition.queue])
         options = message.options
         if options.wait_for_capacity_ms:
-            return await enqueue_with_wait(self._write, message, self._runner.sleep)
+            return await enqueue_with_wait(self._write_message, message, self._runner.sleep)
         expires_at = None
         if options.expires_in_ms is not None:
             expires_at = message.expires_at(await self._runner.enqueue_time_ms())
         payload = message.payload(expires_at=expires_at)
         if len(payload) > self._max_payload_bytes:
             raise PayloadTooLargeError("payload", len(payload), self._max_payload_bytes)
-        jobs = self._get_jobs(message.definition.queue)
-        job = build_job(message, options.job_id or jobs.try_mint() or await jobs.mint(), payload, expires_at)
-        verdict = await jobs.send(job, is_minted=options.job_id is None)
-        shard = None if jobs.declared_shards == 1 else shard_of(jobs, job, verdict.job_id)
-        return JobHandle(verdict.job_id, message.definition, type(verdict) is not Duplicate, self._backend, shard)
+        session, queue = self._sessions.current, message.definition.queue
+        job_id = options.job_id or session.node_lease.try_mint() or await self.minter.mint()
+        job = build_job(message, job_id, payload, expires_at)
+        destination = session.queue_keys.get(queue) or await self._router.find_destination(queue, job)
+        keys, verdict = await self.write(destination, job, is_minted=options.job_id is None)
+        routed = None if keys is destination else keys
+        return JobHandle(verdict.job_id, message.definition, type(verdict) is not Duplicate, self._backend, routed)
 
-    async def _write_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
+    async def _write_messages(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         await self._check_references(message.definition for message in messages)
         await self._declarer.before_enqueue(message.definition.queue for message in messages)
         if any(message.options.wait_for_capacity_ms for message in messages):
-            return await enqueue_many_with_wait(self._write_many, messages, self._runner.sleep)
+            return await enqueue_many_with_wait(self._write_messages, messages, self._runner.sleep)
         new_jobs = await self._build_jobs(messages)
         by_queue: defaultdict[str, list[int]] = defaultdict(list)
         for index, message in enumerate(messages):
@@ -195,13 +309,10 @@ class AsyncProducer:
         handles: list[JobHandle[R] | None] = [None] * len(messages)
         failure: EchoMQError | None = None
         for queue, positions in by_queue.items():
-            jobs = self._get_jobs(queue)
-            options = [messages[index].options for index in positions]
-            minted = {offset for offset, each in enumerate(options) if each.job_id is None}
-            verdicts, final_jobs, error = await _try_send(jobs, [new_jobs[index] for index in positions], minted)
-            for index, verdict, job in zip(positions, verdicts, final_jobs, strict=True):
-                new_jobs[index] = job
-                handles[index] = self._to_handle(jobs, messages[index].definition, job, verdict) if verdict else None
+            jobs = [new_jobs[index] for index in positions]
+            sent, jobs, error = await self._try_queue(queue, [messages[index] for index in positions], jobs)
+            for index, handle, job in zip(positions, sent, jobs, strict=True):
+                handles[index], new_jobs[index] = handle, job
             failure = error or failure
             if failure is not None and not isinstance(failure, QueueFullError):  # Other queues may have room.
                 break
@@ -212,46 +323,41 @@ class AsyncProducer:
         remaining = [_for_retry(messages[index], job) for index, job in enumerate(new_jobs) if handles[index] is None]
         raise PartialEnqueueError(handles, remaining, failure) from failure
 
+    async def _try_queue(
+        self, queue: str, messages: Sequence[Message[R]], jobs: list[NewJob]
+    ) -> tuple[list[JobHandle[R] | None], list[NewJob], EchoMQError | None]:
+        """Return a handle or None per job, the jobs with the ids that they were last sent under, and any error."""
+        minted = {index for index, message in enumerate(messages) if message.options.job_id is None}
+        known, failure = self._sessions.current.queue_keys.get(queue), None
+        verdicts: Sequence[_Verdict | None]
+        try:
+            destination = known or await self._router.find_destination(queue, jobs[0])
+            verdicts = await self.write_many(destination, jobs, minted)
+        except PartialEnqueueError as error:
+            verdicts, remaining, failure = error.results, iter(error.remaining), error.cause
+            jobs = [job if verdict else next(remaining) for job, verdict in zip(jobs, verdicts, strict=True)]
+        except EchoMQError as error:
+            return [None] * len(jobs), jobs, error
+
+        def to_handle(message: Message[R], job: NewJob, verdict: _Verdict | None) -> JobHandle[R] | None:
+            if verdict is None:
+                return None
+            routed = None if isinstance(destination, QueueKeys) else destination(replace(job, job_id=verdict.job_id))
+            return JobHandle(verdict.job_id, message.definition, type(verdict) is not Duplicate, self._backend, routed)
+
+        return list(map(to_handle, messages, jobs, verdicts)), jobs, failure
+
     async def _build_jobs(self, messages: Sequence[Message[R]]) -> list[NewJob]:
         has_expiry = any(message.options.expires_in_ms is not None for message in messages)
         now_ms = await self._runner.enqueue_time_ms() if has_expiry else 0
         payloads = [message.payload(expires_at=message.expires_at(now_ms)) for message in messages]
         check_sizes("payload", payloads, self._max_payload_bytes)
         missing_ids = sum(message.options.job_id is None for message in messages)
-        minted = iter(await self._get_jobs(messages[0].definition.queue).mint_many(missing_ids))
+        minted = iter(await self.minter.mint_many(missing_ids))
         return [
             build_job(message, message.options.job_id or next(minted), payload, message.expires_at(now_ms))
             for message, payload in zip(messages, payloads, strict=True)
         ]
-
-    def _to_handle(
-        self, jobs: AsyncEnqueuer, definition: TaskDefinition, job: NewJob, verdict: _Verdict
-    ) -> JobHandle[Any]:
-        shard = shard_of(jobs, job, verdict.job_id)
-        return JobHandle(verdict.job_id, definition, type(verdict) is not Duplicate, self._backend, shard)
-
-
-async def subscribe_to_discards(queues: Iterable[AsyncEnqueuer]) -> None:
-    """Have queues keep notices of discarded jobs even before a worker has started. Errors are only logged."""
-    for jobs in queues:
-        try:
-            await jobs.subscribe_to_notices(Subscription(discards=True))
-        except EchoMQError as error:
-            _log.debug("Queue %s: failed to subscribe to discarded jobs: %s", jobs.queue, error)
-
-
-async def _try_send(
-    jobs: AsyncEnqueuer, new_jobs: list[NewJob], minted: set[int]
-) -> tuple[Sequence[_Verdict | None], list[NewJob], EchoMQError | None]:
-    """Return a verdict or None per job, the jobs with the ids that they were last sent under, and any error."""
-    try:
-        return await jobs.send_many(new_jobs, minted=minted), new_jobs, None
-    except PartialEnqueueError as error:
-        remaining = iter(error.remaining)
-        pairs = zip(new_jobs, error.results, strict=True)
-        return error.results, [job if verdict else next(remaining) for job, verdict in pairs], error.cause
-    except EchoMQError as error:
-        return [None] * len(new_jobs), new_jobs, error
 
 
 def _for_retry(message: Message[R], job: NewJob) -> Message[R]:

@@ -9,9 +9,9 @@ is not a daemon, which lets a script enqueue one job and exit.
 import logging
 import os
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import NoPermissionError
@@ -28,6 +28,13 @@ _TIMEOUT_S: Final = 2.0
 _MAX_TRACKED: Final = 10_000
 
 _log: Final = logging.getLogger("echomq.connector")
+
+
+class QueueCheck(NamedTuple):
+    """A call that precedes a write whenever its queue is registered, and the receiver of its verdict or error."""
+
+    call: Call[Any]
+    receive: Callable[[object], None]
 
 
 @dataclass(slots=True)

@@ -9,7 +9,7 @@ resent, because the first request may only be stalled, and either of the two can
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
@@ -17,11 +17,11 @@ from echomq._utils.errors import ConnectTimeoutError, OutOfMemoryError, Overload
 from echomq.connector.handshake import ServerNotReadyError
 from echomq.engine.session.connections import SyncConnectionManager
 from echomq.engine.session.node_lease import CLUSTER_LEASE_TIMEOUT_MS, LeaseUnreachableError
+from echomq.engine.session.registrar import QueueCheck
 from echomq.engine.session.retries import PendingEnqueue, Presence
 from echomq.engine.session.session import Session
 from echomq.engine.session.waits import SyncWaits
 from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError, ServerError
-from echomq.history.retention_sync import SyncRetention
 from echomq.protocol import Duplicate, Finished, Gone
 from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import ENQUEUE_UNIQUE, jobs_in, mark_resent, select_jobs, verdict_for
@@ -29,8 +29,6 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import register_queues
 from echomq.protocol.queries.calls import get_job
 from echomq.protocol.queries.records import StoredJob
-from echomq.protocol.queues.calls import shard_count
-from echomq.protocol.queues.records import ShardCount
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.sizes import MAX_BATCH_SIZE, select_batch_error
 
@@ -44,10 +42,23 @@ _ROOM_INTERVAL_S: Final = 5.0
 _log: Final = logging.getLogger("echomq.connector")
 
 
+class SyncWriteHooks(NamedTuple):
+    """What the features add to a write.
+
+    Attributes:
+        list_checks: Returns the checks of the queues that are about to be registered.
+        make_room: Frees memory on the full server that has a queue, and returns whether it could.
+    """
+
+    list_checks: Callable[[Session, Sequence[QueueKeys]], Sequence[QueueCheck]]
+    make_room: Callable[[SyncConnectionManager, QueueKeys], bool]
+
+
 class SyncRetrier:
     """Runs one operation on one session. No retry starts later than the retry timeout after the monotonic `started`."""
 
-    def __init__(self, session: Session, started: float) -> None:
+    def __init__(self, session: Session, hooks: SyncWriteHooks, started: float) -> None:
+        self._hooks = hooks
         self._session = session
         self._address = session.address
         self._connections = session.sync
@@ -119,35 +130,22 @@ class SyncRetrier:
         if transition.registry != "adds" or not (queues := registrar.take_due(calls)):
             return _run_all(connections, calls)
         if not (registrar.is_single_node or self._connections.is_single_node):
-            results = self._send_with_counts(connections, calls, queues)
+            results = self._send_with_checks(connections, calls, queues)
             registrar.register_in_background(queues)
             return results
         registrar.is_single_node = True  # Other event loops need not find that out again.
         pipeline: list[Call[Any]] = [*calls, register_queues(queues)]
-        results = self._send_with_counts(connections, pipeline, queues)
+        results = self._send_with_checks(connections, pipeline, queues)
         registrar.record_result(queues, results.pop())
         return results
 
-    def _send_with_counts(
+    def _send_with_checks(
         self, connections: SyncConnectionManager, calls: Sequence[Call[T]], queues: Sequence[QueueKeys]
     ) -> list[T | EchoMQError]:
-        """Pipeline calls, and restore and compare the counts of those queues that are sharded."""
-        session = self._session
-        counts: dict[QueueKeys, int] = {}
-        for keys in queues:
-            layout = session.shard_layouts.get(keys.queue)
-            if layout is not None and layout.only is None:
-                # Shard 0 decides, but in a cluster a write must not depend on its node.
-                counts[layout.shards[0] if session.registrar.is_single_node else keys] = len(layout.shards)
-        if not counts:
-            return _run_all(connections, calls)
-        # The counts go first, because a queue with jobs on shard 0 and no count looks unsharded.
-        checks: list[Call[Any]] = [shard_count(keys, count=count) for keys, count in counts.items()]
-        results = _run_all(connections, [*checks, *calls])
-        for (keys, count), found in zip(counts.items(), results, strict=False):
-            if isinstance(found, ShardCount) and found.count is not None and found.count != count:
-                session.conflicting_counts[keys.queue] = found.count
-                session.shard_layouts.pop(keys.queue, None)  # The next operation reads the count again.
+        checks = self._hooks.list_checks(self._session, queues)
+        results = _run_all(connections, [*(check.call for check in checks), *calls])
+        for check, result in zip(checks, results, strict=False):
+            check.receive(result)
         return results[len(checks) :]
 
     def resend_missing(self, calls: Sequence[Call[T]], results: Sequence[T | EchoMQError]) -> list[T | EchoMQError]:
@@ -228,8 +226,7 @@ class SyncRetrier:
         if (call := next(refused, None)) is None or SYSTEM_CLOCK.monotonic() < self._session.make_room_at:
             return False
         with suppress(EchoMQError):  # The caller gets the first error.
-            keys = QueueKeys.from_key(call.keys[0])
-            if SyncRetention(self._connections, keys.namespace).make_room(keys.base):
+            if self._hooks.make_room(self._connections, QueueKeys.from_key(call.keys[0])):
                 _log.warning(
                     "The server is full, so history, charts, output or results were dropped to make room for jobs"
                 )

@@ -7,7 +7,7 @@ from typing import Any, Protocol, TypeVar, Unpack
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq.engine.session.connections import CommandOptions
 from echomq.engine.session.encryption import with_encryption
-from echomq.engine.session.retry_aio import AsyncRetrier
+from echomq.engine.session.retry_aio import AsyncRetrier, AsyncWriteHooks
 from echomq.engine.session.session import SessionManager
 from echomq.engine.session.waits import AsyncWaits
 from echomq.errors import EchoMQError
@@ -52,14 +52,10 @@ class AsyncSessionRunner:
     Clients outlive sessions, so it looks up the current one for every call.
     """
 
-    def __init__(self, sessions: SessionManager) -> None:
+    def __init__(self, sessions: SessionManager, hooks: AsyncWriteHooks) -> None:
+        self._hooks = hooks
         self._sessions = sessions
         self._keyring = sessions.keyring
-
-    @property
-    def conflicting_counts(self) -> dict[str, int]:
-        """By queue, the shard count on the current server that differed from the application's."""
-        return self._sessions.current.conflicting_counts
 
     async def run(self, call: Call[T]) -> T:
         """Run a call and return its verdict."""
@@ -78,11 +74,12 @@ class AsyncSessionRunner:
             else:
                 session.address.was_reached = True
                 return verdict
-            return verdicts_or_raise(await AsyncRetrier(session, started).resend_missing([call], [first_error]))[0]
+            retrier = AsyncRetrier(session, self._hooks, started)
+            return verdicts_or_raise(await retrier.resend_missing([call], [first_error]))[0]
         if transition.registry == "adds" or transition.confirm != "never":
             return verdicts_or_raise(await self._run_all([call]))[0]
         if transition.retry == "outside_cluster":
-            return await AsyncRetrier(session, SYSTEM_CLOCK.monotonic()).lease_node_id(call)
+            return await AsyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic()).lease_node_id(call)
         if transition.registry is not None:  # Let this process's own registrations reach the registry first.
             await AsyncWaits.for_registrations(session.registrar)
             if transition.registry == "changes":
@@ -97,7 +94,7 @@ class AsyncSessionRunner:
     async def _run_all(self, calls: Sequence[Call[T]]) -> list[T | EchoMQError]:
         session = self._sessions.current
         if calls and (calls[0].transition.registry == "adds" or calls[0].transition.confirm == "always"):
-            return await AsyncRetrier(session, SYSTEM_CLOCK.monotonic()).write(calls)
+            return await AsyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic()).write(calls)
         if calls and calls[0].transition.confirm == "instructions" and session.aio_writer is not session.aio:
             return await self._run_pumps(calls)
         return await session.aio.run_all(calls)
@@ -108,7 +105,7 @@ class AsyncSessionRunner:
 
     async def retry(self, operation: Callable[[], Awaitable[T]]) -> T:
         """Run an idempotent operation that an enqueue depends on, and retry it like the enqueue."""
-        return await AsyncRetrier(self._sessions.current, SYSTEM_CLOCK.monotonic()).retry(operation)
+        return await AsyncRetrier(self._sessions.current, self._hooks, SYSTEM_CLOCK.monotonic()).retry(operation)
 
     async def enqueue_time_ms(self) -> int:
         """Return the server's time in Unix milliseconds. Reading it is retried as a part of an enqueue."""
@@ -124,15 +121,16 @@ class AsyncSessionRunner:
         await AsyncWaits.for_lease(future)
 
     async def _run_pumps(self, calls: Sequence[Call[Any]]) -> list[Any]:
-        """Pipeline pumps, and repeat at the durability level those that have instructions for other shards.
+        """Pipeline pumps, and repeat at the durability level those that have instructions for other queues.
 
-        If a failover undid an instruction that had been delivered, its shard would enqueue the job again, or give the
+        If a failover undid an instruction that had been delivered, its queue would enqueue the job again, or give the
         number to another instruction, which the target would ignore. Other pumps need not wait for a confirmation.
         """
         session = self._sessions.current
         results = await session.aio.run_all(calls)
         sending = {i: result for i, result in enumerate(results) if isinstance(result, Pumped) and result.batches}
-        confirmed = await AsyncRetrier(session, SYSTEM_CLOCK.monotonic()).send([calls[index] for index in sending])
+        retrier = AsyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic())
+        confirmed = await retrier.send([calls[index] for index in sending])
         for (index, first), second in zip(sending.items(), confirmed, strict=True):
             results[index] = second
             if isinstance(second, Pumped):

@@ -44,13 +44,11 @@ from echomq.engine.session.server_clock import ServerClock
 from echomq.engine.tasks.status import TEST_SERVER
 from echomq.errors import DisconnectedError, EchoMQError
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.shards import ShardLayout
 from echomq.serialization.encryption import NO_KEYS, Keyring
 
 # Limits the wait for a close in progress, which never finishes if this thread interrupted it or the process forked.
 _CLOSE_WAIT_S: Final = 10.0
 _QUICK_RECONNECT_DELAY_S: Final = 0.25
-_STORED_LAYOUT_TTL_S: Final = 5.0
 
 _log: Final = logging.getLogger("echomq.connector")
 _keep_open = False
@@ -109,9 +107,8 @@ class Session:
         self.breaker = CircuitBreaker(self._probe)
         self.retry_log = LogThrottle(initial=5, maximum=60)
         self.server_clock = ServerClock(self.aio, self.sync, clock=clock)
-        self.shard_layouts: dict[str, ShardLayout] = {}
-        # By queue, the stored shard count that differed from the application's when it was last read.
-        self.conflicting_counts: dict[str, int] = {}
+        # The queues that producers write to without asking their router, which fills this in.
+        self.queue_keys: dict[str, QueueKeys] = {}
         # By queue, the monotonic time at which a producer next stores the declared limits. Infinite once it has.
         self.limits_due_at: dict[str, float] = {}
         # By queue, the monotonic time at which a producer next subscribes to notices of discarded jobs.
@@ -270,8 +267,6 @@ class SessionManager:
         self._policy = policy
         self._is_overridden = False
         self._lock = ForkSafeLock()
-        self._recent_layouts: dict[str, ShardLayout] = {}
-        self._recent_period: tuple[Session, int] | None = None
         self._scopes = 0
         self._close_done: threading.Event | None = None  # Present while the last scope is closing the session.
 
@@ -394,24 +389,11 @@ class SessionManager:
             self.current, self._is_overridden = previous
             session.disconnect()
 
-    def layouts(self) -> dict[str, ShardLayout]:
-        """Return the shard layouts that the current session has read, by queue."""
-        return self.current.shard_layouts
-
-    def recent_layouts(self) -> dict[str, ShardLayout]:
-        """Like `layouts`, for clients that follow changes on the server. Entries are dropped every few seconds."""
-        period = self.current, int(SYSTEM_CLOCK.monotonic() / _STORED_LAYOUT_TTL_S)
-        if period != self._recent_period:
-            self._recent_layouts, self._recent_period = {}, period
-        return self._recent_layouts
-
     def _ensure_session(self) -> Session:
         with self._lock:
             if self.current.is_closed:
                 # The lease object remembers the last id it minted, which keeps later ones in order.
-                session = Session(self._address_factory(), self._options, self.current.node_lease, self._policy)
-                session.conflicting_counts = self.current.conflicting_counts
-                self.current = session
+                self.current = Session(self._address_factory(), self._options, self.current.node_lease, self._policy)
             return self.current
 
     def _add_scope(self) -> threading.Event | None:

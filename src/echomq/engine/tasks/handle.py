@@ -16,6 +16,7 @@ from echomq.errors import JobFailedError, ResultNotFoundError
 from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Deferred, Failed, Finished, Gone, Locked
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.records import Removed
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.output.calls import check_cursor
 
 if TYPE_CHECKING:
@@ -43,14 +44,13 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         job_id: The id of the job.
         is_new: True if the call that returned this handle created the job, or found it after losing a reply. False
             for the duplicate of a unique job.
-        shard: The job's shard, if its queue is sharded and the job was just enqueued. Otherwise it is looked up.
     """
 
     job_id: JobId
     definition: TaskDefinition
     is_new: bool = True
     backend: "HandleBackend | None" = None
-    shard: int | None = None
+    keys: QueueKeys | None = None  # Where a router has sent the job, which saves looking for it.
 
     if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
         get = AttributeHint("`job.result()` or `await job.aresult()`")
@@ -223,7 +223,7 @@ class DeferredHandle(JobHandle[R], frozen=True, eq=False):
     if not TYPE_CHECKING:  # To type checkers, these remain the read-only fields of the base class.
         job_id = property(lambda self: self.targets[-1].job_id)
         is_new = property(lambda self: self.targets[-1].is_new)
-        shard = property(lambda self: self.targets[-1].shard)
+        keys = property(lambda self: self.targets[-1].keys)
 
     @classmethod
     def expecting(cls, handle: JobHandle[R]) -> "DeferredHandle[R]":
@@ -235,8 +235,8 @@ class DeferredHandle(JobHandle[R], frozen=True, eq=False):
         self.targets.append(sent)
 
     def resolve_duplicate(self, job_id: JobId) -> None:
-        """Follow the existing job that the send has found on this one's shard."""
-        self.resolve(JobHandle(job_id, self.definition, is_new=False, backend=self.backend, shard=self.shard))
+        """Follow the existing job that the send has found in this one's queue."""
+        self.resolve(JobHandle(job_id, self.definition, is_new=False, backend=self.backend, keys=self.keys))
 
 
 class _HandleClient(Protocol[_Status_co, _Cancel_co]):

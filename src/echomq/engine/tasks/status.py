@@ -62,7 +62,7 @@ class JobStatus:
         higher_priority: How many of those have a higher priority.
         queue_paused: Whether the queue of a waiting job is paused.
         lane_paused: Whether the lane of a waiting job is paused.
-        queue_limit: The concurrency limit of the queue, or of the job's shard, if it keeps the job from running.
+        queue_limit: The concurrency limit that the server applies to the job's queue, if it keeps the job from running.
         lane_limit: The concurrency limit of the lane, if it keeps the job from running.
         lane_miscounted: Whether the lane only seems to be at that limit, because its count of active jobs is wrong.
         queue_paused_until_ms: When the timed pause of the queue ends, if it keeps the job from running.

@@ -10,6 +10,8 @@ import pytest
 
 from echomq import BatchItem, Context, DiscardedJob, EchoMQ, EnqueueRequest, Fail, Middleware, Task
 from echomq.app import state_of
+from echomq.engine.producer.aio import AsyncProducer
+from echomq.engine.producer.minter_aio import AsyncMinter
 from echomq.engine.worker.maintenance.notices import NoticeReader
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import (
@@ -20,7 +22,6 @@ from echomq.errors import (
     QueueFullError,
 )
 from echomq.protocol.notices.calls import take_notices
-from echomq.queues.enqueue_aio import AsyncEnqueuer
 from echomq.schedules.scheduler import Scheduler
 from echomq.testing import MemoryApp, memory_app
 from echomq.workflows import chain
@@ -222,7 +223,7 @@ def test_full_lane_discards_only_the_rejected_jobs(test: MemoryApp, rows: Tracki
 def test_failed_send(
     test: MemoryApp, rows: Tracking, echo: Echo, monkeypatch: pytest.MonkeyPatch, error: Exception, outcome: str
 ) -> None:
-    monkeypatch.setattr(AsyncEnqueuer, "send", AsyncMock(side_effect=error))  # As after its last retry.
+    monkeypatch.setattr(AsyncProducer, "write", AsyncMock(side_effect=error))  # As after its last retry.
     with pytest.raises(type(error)):
         asyncio.run(echo.aenqueue("a"))
     assert rows.outcomes == [outcome]
@@ -233,7 +234,7 @@ def test_server_is_down_before_there_is_an_id(
     test: MemoryApp, rows: Tracking, echo: Echo, monkeypatch: pytest.MonkeyPatch, is_node: bool
 ) -> None:
     sends = defer_sends(test)
-    monkeypatch.setattr(AsyncEnqueuer, "mint_many", AsyncMock(side_effect=DisconnectedError("down")))
+    monkeypatch.setattr(AsyncMinter, "mint_many", AsyncMock(side_effect=DisconnectedError("down")))
     call = chain(echo.node("a"), echo.node()).aenqueue() if is_node else echo.aenqueue_many([("a",), ("b",)])
     with pytest.raises(DisconnectedError):
         asyncio.run(call)

@@ -163,7 +163,7 @@ class AsyncResultWaiter:
             while self._unchecked:
                 if self._use_polling or all(base in self._queues for base, _ in self._unchecked):
                     await self._check_jobs()
-                else:  # A caller has added a job of another queue or shard during the last request.
+                else:  # A caller has added a job of another queue during the last request.
                     await self._subscribe()
         except EchoMQError as error:
             if not error.is_transient:

@@ -1,0 +1,80 @@
+"""Mint job ids, and lease the node id that makes them unique."""
+
+from collections.abc import Callable
+from operator import methodcaller
+from typing import Final, TypeVar
+
+from echomq._utils.errors import NodeLeaseExpiredError, OutOfMemoryError
+from echomq._utils.validation import check_number
+from echomq.engine.session.node_lease import LeaseRequest, LeaseUnreachableError, NodeIdLease
+from echomq.engine.session.runner_aio import AsyncCallRunner
+from echomq.errors import DisconnectedError, OutcomeUnknownError
+from echomq.protocol.ids import JobId
+from echomq.protocol.sizes import (
+    MAX_BATCH_SIZE,
+)
+
+T = TypeVar("T")
+
+MAX_COLLISION_RETRIES: Final = 8
+"""Retries for a newly minted id that already exists. Each uses another node id, so one is nearly always enough."""
+
+_MAX_LEASE_ATTEMPTS: Final = 8
+
+
+class AsyncMinter:
+    """Mints ascending job ids. `node_lease` returns the node id lease of the current session."""
+
+    def __init__(self, runner: AsyncCallRunner, node_lease: Callable[[], NodeIdLease]) -> None:
+        self._runner = runner
+        self._node_lease = node_lease
+
+    async def mint(self) -> JobId:
+        """Return a new job id, leasing a node id from the server first if necessary."""
+        return self.try_mint() or await self._mint_with_lease(lambda lease: lease.mint())
+
+    def try_mint(self) -> JobId | None:
+        """Like `mint`, but return None if that would need the server."""
+        return self._node_lease().try_mint()
+
+    async def mint_many(self, count: int) -> list[JobId]:
+        """Return `count` ascending job ids. Faster than calling `mint` repeatedly."""
+        check_number("count", count)
+        ids: list[JobId] = []
+        for start in range(0, count, MAX_BATCH_SIZE):
+            ids += await self._mint_with_lease(methodcaller("mint_many", min(count - start, MAX_BATCH_SIZE)))
+        return ids
+
+    async def mint_after_collision(self, job_id: JobId) -> JobId:
+        """Return an id from another node id, because this new one belongs to another process's job."""
+        parsed = JobId.parse(job_id)
+        self._node_lease().report_collision(parsed)
+        return await self.mint()
+
+    async def _mint_with_lease(self, mint: Callable[[NodeIdLease], T]) -> T:
+        lease = self._node_lease()
+        for _ in range(_MAX_LEASE_ATTEMPTS):
+            request = lease.prepare()
+            if isinstance(request, LeaseRequest):
+                await self._request_lease(lease, request)
+            elif request is not None:
+                await self._runner.wait(request)
+            try:
+                return mint(lease)
+            except NodeLeaseExpiredError:  # The clock jumped, or another thread released the node id.
+                continue
+        raise NodeLeaseExpiredError
+
+    async def _request_lease(self, lease: NodeIdLease, request: LeaseRequest) -> None:
+        try:
+            lease.accept(request, await self._runner.run(request.call))
+        except (LeaseUnreachableError, OutOfMemoryError):  # The enqueue itself tries to make room.
+            lease.proceed_unleased(request)
+        except OutcomeUnknownError as error:
+            # An orphaned lease just expires. The caller's job was certainly not sent.
+            not_sent = DisconnectedError(f"Could not lease a node id, so the job was not sent: {error.reason}")
+            lease.fail(request, not_sent)
+            raise not_sent from error
+        except BaseException as error:
+            lease.fail(request, error)
+            raise

@@ -1,0 +1,11 @@
+"""Look inside job handles."""
+
+from typing import Any
+
+from echomq import JobHandle
+
+
+def shard_of(handle: JobHandle[Any]) -> int:
+    """Return the shard that a job was just sent to."""
+    assert handle.keys is not None
+    return handle.keys.shard
