@@ -14,7 +14,6 @@ from echomq.protocol import Completion, NewJob, UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token
-from echomq.protocol.steps.records import NewRecord, RecordKind
 from echomq.queues.jobs_sync import Jobs
 from tests.support.fakes import OfflineLease
 
@@ -39,12 +38,9 @@ VALID_ARGUMENTS: dict[str, object] = {
     "error": "e",
     "progress": b"p",
     "line": b"l",
-    "record": NewRecord("a", RecordKind.RESULT),
     "name": "go",
     "key": UniqueKey("k"),
     "lane": "acme",
-    "duration_ms": 1000,
-    "held_ms": 1000,
 }
 
 
@@ -67,7 +63,7 @@ def methods_with_a_job() -> list[str]:
         name
         for client in (Jobs, ConsumerClient)
         for name, method in inspect.getmembers(client, inspect.isfunction)
-        if not name.startswith(("_", "run_for_job")) and "job_id" in inspect.signature(method).parameters
+        if not name.startswith("_") and "job_id" in inspect.signature(method).parameters
     ]
 
 

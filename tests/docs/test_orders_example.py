@@ -27,7 +27,8 @@ import os, signal
 from pathlib import Path
 
 import services
-from echomq.queues.consumer_sync import ConsumerClient
+from echomq.engine.session.runner_sync import SyncSessionRunner
+from echomq.steps import sync as steps
 
 def log(event):
     with open("events", "a") as file:
@@ -44,17 +45,25 @@ def call(action, *arguments, call=services.call):
     log(f"called {action}")
     return call(action, *arguments)
 
-def save_step(self, job_id, token, record, save=ConsumerClient.save_step):
-    if record.kind in ("stage", "declared"):
-        return save(self, job_id, token, record)
+records = {}
+
+def save_step(keys, job_id, token, record, max_bytes, build=steps.save_step):
+    request = build(keys, job_id, token, record, max_bytes)
+    records[id(request)] = job_id, record
+    return request
+
+def run(self, request, save=SyncSessionRunner.run):
+    job_id, record = records.pop(id(request), (None, None))
+    if record is None or record.kind in ("stage", "declared"):
+        return save(self, request)
     reach("storing", record)
-    verdict = save(self, job_id, token, record)
+    verdict = save(self, request)
     if record.kind == "wait":
         app.jobs("default").signal(job_id, "approved", b'{"by": "ada"}')
     reach("stored", record)
     return verdict
 
-services.call, ConsumerClient.save_step = call, save_step
+services.call, steps.save_step, SyncSessionRunner.run = call, save_step, run
 from tasks import app
 """
 WORKER = "echomq worker harness:app --single-process --burst --max-crashes 100 --lease 600"

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from echomq import EchoMQ, JobFilter
 from echomq.client import AsyncJobs, AsyncLanes
 from echomq.errors import ConnectionFailedError, OutcomeUnknownError
+from echomq.protocol.maintenance.calls import purge
 from tests.simulator.plan import DELAYED, MAIN, OTHER, RAISED_CONCURRENCY, SIGNAL, Event, mark
 
 
@@ -47,7 +48,7 @@ class Request(NamedTuple):
 
 async def _trim_dead(request: Request) -> None:
     for shard in await request.jobs.shards():
-        await shard.trim_dead(age_ms=request.ms)
+        await shard._run_on_only_shard(purge, age_ms=request.ms, limit=100)
 
 
 async def _move(request: Request) -> object:

@@ -79,7 +79,7 @@ OPTIONS: dict[type, tuple[Callable[[], list[Options]], Exclusions]] = {
 CLIENTS: dict[type, Exclusions] = {
     AsyncJobs: {
         READS: "browse counts is_paused locate logs metrics read_history",
-        WORKERS: "promote reap register sweep_unique",
+        WORKERS: "promote reap",
         LOW_LEVEL: "update_data",
         "Ends every promise about the queue, so it can only end a plan": "obliterate",
     },

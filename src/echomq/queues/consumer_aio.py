@@ -3,36 +3,16 @@
 from collections.abc import Sequence
 
 from echomq.engine.session.runner_aio import AsyncCallRunner
-from echomq.errors import EchoMQError
 from echomq.protocol import Claimed, Completed, Completion, Corrupt, Dead, Empty, Gone, Paused, Scheduled, Stale, Taken
-from echomq.protocol.ack.calls import (
-    bury,
-    complete,
-    complete_many,
-    complete_recorded,
-    delay,
-    release,
-    retry,
-)
-from echomq.protocol.ack.records import Delayed, Released, Retention
-from echomq.protocol.attempt.calls import (
-    add_log,
-    extend,
-    extend_many,
-    mark_started,
-    update_progress,
-)
+from echomq.protocol.ack.calls import bury, complete, complete_many, delay, release, retry
+from echomq.protocol.ack.records import Delayed, Released
+from echomq.protocol.attempt.calls import add_log, extend, extend_many, update_progress
 from echomq.protocol.attempt.records import Extended, Logged, NotExtended
-from echomq.protocol.claim.calls import claim, take, wake
+from echomq.protocol.claim.calls import claim, take
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import is_lane_name
-from echomq.protocol.limits.calls import pause_for, reserve_start
 from echomq.protocol.queues.calls import is_paused
 from echomq.protocol.records import Token, Updated
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, split_batches
-from echomq.protocol.steps.calls import save_step
-from echomq.protocol.steps.records import MIN_STEP_BYTES, Journal, JournalFull, NewRecord
-from echomq.protocol.workflows.calls import start_child
 from echomq.sharding.directory_aio import AsyncShardDirectory
 from echomq.sharding.router_aio import AsyncQueueBase
 
@@ -57,12 +37,6 @@ class AsyncConsumerClient(AsyncQueueBase):
     ) -> None:
         super().__init__(queue, runner, namespace=namespace, directory=directory)
         self._max_payload_bytes = max_payload_bytes
-
-    # For the transitions that only workers use.
-    run_for_job = AsyncQueueBase._run_for_job  # noqa: SLF001 - the base class
-    """Run a transition on the shard that has a job. Internal."""
-    run_on_only_shard = AsyncQueueBase._run_on_only_shard  # noqa: SLF001
-    """Run a transition on the one shard that this client addresses. Internal."""
 
     # Claiming
 
@@ -97,11 +71,10 @@ class AsyncConsumerClient(AsyncQueueBase):
             lease_ms: The lease duration.
             size: The maximum number of jobs, from 1 to 1000.
             wakeups: The wake-up token that the caller received, or `b"beat"` if its wait timed out.
-            watcher: The caller's name, if it offers to watch for due jobs and expired leases. A watcher must call
-                `wake` before it leaves.
+            watcher: The caller's name, if it offers to watch for due jobs and expired leases.
             park_ms: The longest time the caller will wait before calling again.
             prefetch: Whether the jobs may wait in the caller before they start. An expired lease then counts neither as
-                an attempt nor as a crash, unless the caller has called `mark_started`.
+                an attempt nor as a crash.
 
         Returns:
             `Taken` or `Paused`. If `more` is set, call again. If `due` is set, call `promote` and `reap` on the jobs
@@ -110,18 +83,6 @@ class AsyncConsumerClient(AsyncQueueBase):
         return await self._run_on_only_shard(
             take, lease_ms=lease_ms, size=size, wakeups=wakeups, watcher=watcher, park_ms=park_ms, prefetch=prefetch
         )
-
-    async def wake(self, *, wakeups: int, watcher: str | None = None) -> bool:
-        """Pass a wake-up on to another consumer before the caller stops waiting. Idempotent. Internal.
-
-        Args:
-            wakeups: The number of jobs that the wake-up token stands for, from 1 to 1000.
-            watcher: The name passed to `take`, to give up the watcher role.
-
-        Returns:
-            Whether a token was added. None is added if there is no work or a token already exists.
-        """
-        return await self._run_on_only_shard(wake, wakeups=wakeups, watcher=watcher)
 
     # Acknowledging
 
@@ -148,21 +109,6 @@ class AsyncConsumerClient(AsyncQueueBase):
         keys = await self._only_shard()
         calls = [complete_many(keys, batch) for batch in split_batches(items, _result_bytes)]
         return [verdict for batch in await self._run_all(calls) for verdict in batch]
-
-    async def complete_recorded(
-        self, items: Sequence[Completion], records: bytes, retention: Retention
-    ) -> list[Completed | Gone | Stale | Corrupt]:
-        """Like `complete_many` for up to 1000 jobs, and record them in the history, as workers do.
-
-        Args:
-            items: The jobs to complete.
-            records: The encoded details of the jobs. If empty, only receipts are written.
-            retention: The limits of the history.
-        """
-        for item in items:
-            if item.result is not None:
-                check_size("result", item.result, self._max_payload_bytes)
-        return list(await self._run_on_only_shard(complete_recorded, items, records, retention))
 
     async def retry(
         self, job_id: JobId | str, token: Token, *, delay_ms: int, max_attempts: int, error: str, crashed: bool = False
@@ -206,33 +152,6 @@ class AsyncConsumerClient(AsyncQueueBase):
             held_ms: The time since the claim. If given, an unstarted job returns its rate limit tokens.
         """
         return await self._run_for_job(release, job_id, token, unstarted=unstarted, held_ms=held_ms)
-
-    async def reserve_start(self, job_id: JobId | str, token: Token, *, held_ms: int) -> int | None:
-        """Apply the rate limits again to a job that starts `held_ms` after its claim. Internal.
-
-        Returns:
-            How many milliseconds the job must wait, or None if neither the queue nor any lane has a rate limit.
-        """
-        return await self._run_for_job(reserve_start, job_id, token, held_ms=held_ms)
-
-    async def pause_and_release(
-        self, job_id: JobId | str, token: Token, *, lane: str | None, duration_ms: int
-    ) -> Released | Stale | Gone:
-        """Pause an active job's lane for a time, and then `release` the job, which keeps its place. Internal.
-
-        Without a lane, the whole queue is paused, including the other shards that can be reached.
-        """
-        parsed = JobId.parse(job_id)
-        own = await self._locate_job(parsed)
-        release_call = release(own, parsed, token)  # Built first, so that invalid arguments pause nothing.
-        known = None if self._directory is None else self._directory.checked().get(self.queue)
-        lane = lane if lane is not None and is_lane_name(lane) else None
-        others = known.shards if known is not None and lane is None else ()
-        shards = [own, *(keys for keys in others if keys.shard != own.shard)]
-        paused = await self._runner.run_all([pause_for(keys, duration_ms=duration_ms, lane=lane) for keys in shards])
-        if isinstance(paused[0], EchoMQError):
-            raise paused[0]
-        return await self._runner.run(release_call)
 
     async def delay(
         self,
@@ -294,20 +213,6 @@ class AsyncConsumerClient(AsyncQueueBase):
             for start in range(0, len(jobs), MAX_BATCH_SIZE)
         ]
         return NotExtended(tuple(job_id for batch in await self._run_all(calls) for job_id in batch.job_ids))
-
-    async def save_step(
-        self, job_id: JobId | str, token: Token, record: NewRecord
-    ) -> Journal | Updated | JournalFull | Gone | Stale:
-        """Store a step for later attempts, and return a journal with only that step, or `Updated` for a checkpoint."""
-        if record.submission is not None:
-            return await self._run_for_job(start_child, job_id, token, record)
-        return await self._run_for_job(save_step, job_id, token, record, max(self._max_payload_bytes, MIN_STEP_BYTES))
-
-    async def mark_started(self, jobs: Sequence[tuple[JobId, Token]]) -> list[JobId]:
-        """Record that attempts claimed with `prefetch` have started, and return the jobs that were lost. Internal."""
-        keys = await self._only_shard()
-        calls = [mark_started(keys, jobs[at : at + MAX_BATCH_SIZE]) for at in range(0, len(jobs), MAX_BATCH_SIZE)]
-        return [job_id for rejected in await self._run_all(calls) for job_id in rejected]
 
     async def update_progress(
         self, job_id: JobId | str, progress: bytes, *, token: Token | None = None

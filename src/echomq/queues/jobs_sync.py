@@ -36,12 +36,7 @@ from echomq.protocol import (
     Stale,
     Waiting,
 )
-from echomq.protocol.attempt.calls import (
-    get_attempt_info,
-)
-from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.call import Call
-from echomq.protocol.enqueue.calls import sweep_unique
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule, update_data
@@ -49,9 +44,9 @@ from echomq.protocol.jobs.records import Promoted, Removed, Reprocessed, Resched
 from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.limits.calls import pause_for
 from echomq.protocol.limits.records import PausedUntil
-from echomq.protocol.maintenance.calls import promote, purge, reap, repair
-from echomq.protocol.maintenance.records import PromotedMany, Purged, Reaped, Repaired
-from echomq.protocol.monitoring.calls import register_queues, unregister_queue
+from echomq.protocol.maintenance.calls import promote, reap, repair
+from echomq.protocol.maintenance.records import PromotedMany, Reaped, Repaired
+from echomq.protocol.monitoring.calls import unregister_queue
 from echomq.protocol.queries.calls import browse, counts, get_job, get_state, logs, metrics
 from echomq.protocol.queries.records import BrowsedJob, Counts, Logs, Metrics, Page, StoredJob
 from echomq.protocol.queues.calls import is_paused, obliterate, pause, resume
@@ -114,12 +109,6 @@ class Jobs(SyncFlowEnqueuer):
         return self if (self._layout()).only else self.with_layout(ShardLayout([keys]))
 
     # Reading and changing a job
-
-    def get_attempt_info(self, job_ids: Sequence[JobId | str]) -> list[AttemptInfo | Gone | Corrupt]:
-        """Return each job's uncounted attempts, checkpoint and cancellation request, in order."""
-        return self._search(
-            job_ids, lambda keys, ids: self._run_per_job(ids, lambda batch: get_attempt_info(keys, batch))
-        )
 
     def update_data(self, job_id: JobId | str, payload: bytes, *, token: Token | None = None) -> Updated | Gone | Stale:
         """Replace a job's payload. If `token` is given, it must belong to the current attempt."""
@@ -231,16 +220,6 @@ class Jobs(SyncFlowEnqueuer):
         """
         return self._run_for_job(reprocess, job_id, reset_attempts=reset_attempts, force=force)
 
-    def trim_dead(self, *, age_ms: int, limit: int = 100, after: JobId | None = None) -> Purged:
-        """Delete a batch of old dead jobs. Internal.
-
-        Args:
-            age_ms: The minimum time since a job was dead-lettered.
-            limit: The number of dead jobs to examine, from 1 to 1000.
-            after: The `after` value of the previous batch.
-        """
-        return self._run_on_only_shard(purge, age_ms=age_ms, limit=limit, after=after)
-
     @audited("free_memory")
     def free_memory(self, kind: RetainedKind) -> None:
         """Delete all records of one kind that `Inspector.memory` counts, apart from those that a guarantee needs.
@@ -253,18 +232,6 @@ class Jobs(SyncFlowEnqueuer):
         """
         for shard in self.shards():
             shrink(self._runner.run, shard.keys, kind, 0)
-
-    def sweep_unique(self, *, recheck_ms: int = 600_000, limit: int = 100) -> int:
-        """Free the unique keys of finished jobs, as workers do. Idempotent. Internal.
-
-        Args:
-            recheck_ms: When to check a key again that is still held.
-            limit: The number of keys to check, from 1 to 1000.
-
-        Returns:
-            The number of keys checked. Call again if it equals `limit`.
-        """
-        return self._run_on_only_shard(sweep_unique, recheck_ms=recheck_ms, limit=limit)
 
     def repair(self, *, cursor: str | None = None, budget: int = 1000) -> Repaired:
         """Requeue orphaned jobs, such as those left by deleting keys manually, and correct the lanes' counts.
@@ -449,18 +416,6 @@ class Jobs(SyncFlowEnqueuer):
         shards = (self._layout()).shards
         return sum([purge_queue(self._runner, keys, schedule=scheduled) for keys in shards])
 
-    @audited("register_queue", routine=True)
-    def register(self) -> bool:
-        """Add the queue to the registry, from which the inspector, the CLI and the dashboard list it. Internal.
-
-        Jobs, schedules, settings and workers register a queue by themselves. Call this for a queue that only other
-        implementations of the protocol use.
-
-        Returns:
-            Whether the queue was not registered before.
-        """
-        return bool(self._runner.run(register_queues([self._keys])))
-
     @audited("obliterate_queue")
     def obliterate(
         self, *, force: bool = False, budget: int = MAX_BATCH_SIZE, cursor: str | None = None
@@ -528,16 +483,4 @@ class Jobs(SyncFlowEnqueuer):
                 raise result
             else:
                 verdicts.append(result)
-        return verdicts
-
-    def _run_per_job(
-        self, job_ids: Sequence[JobId | str], build_call: Callable[[list[JobId]], Call[tuple[T, ...]]]
-    ) -> list[T]:
-        """Query jobs in batches. A reply may cover only the start of its batch, and the rest is sent again."""
-        remaining = [JobId.parse(job_id) for job_id in job_ids]
-        verdicts: list[T] = []
-        while remaining:
-            batch = self._runner.run(build_call(remaining[:MAX_BATCH_SIZE]))
-            verdicts += batch
-            remaining = remaining[len(batch) :]
         return verdicts

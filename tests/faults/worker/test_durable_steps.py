@@ -15,6 +15,7 @@ import pytest
 from echomq import Context, Durability, EchoMQ, Worker
 from echomq.errors import DurabilityError
 from echomq.protocol import Claimed, Finished
+from echomq.protocol.steps.calls import save_step
 from echomq.protocol.steps.records import NewRecord, RecordKind
 from tests.integration.worker.helpers import enqueue, poll_until, wait_for_result
 from tests.support.durable import as_sync
@@ -305,6 +306,8 @@ async def test_steps_and_signals_need_the_durability_level(scenario: Scenario) -
     durability = Durability("replicated", timeout=0.01)
     async with EchoMQ(scenario.server.url, durability=durability, enqueue_retry_timeout=0) as app:
         with raises(DurabilityError, is_transient=True):
-            await app.ajobs("q").consumer.save_step(job.job_id, job.token, NewRecord("a", RecordKind.RESULT))
+            await app.ajobs("q")._run_for_job(
+                save_step, job.job_id, job.token, NewRecord("a", RecordKind.RESULT), 1 << 20
+            )
         with raises(DurabilityError, is_transient=True):
             await app.ajobs("q").signal(job.job_id, "go")

@@ -136,7 +136,7 @@ def test_export_leaves_active_and_revoked_jobs(brokers: Brokers) -> None:
     jobs.subscribe_to_notices(subscription)
     assert cli("celery export proj:app --yes --json").data["queues"][0]["left"] == 2
     assert [
-        notice.detail for notice in jobs.consumer.run_on_only_shard(take_notices, subscription, limit=9).discards
+        notice.detail for notice in jobs.consumer._run_on_only_shard(take_notices, subscription, limit=9).discards
     ] == [EXPORTED]
     assert [message.headers["id"] for message in brokers.receive()] == ["waiting"]
 

@@ -2,6 +2,7 @@
 
 from echomq import EchoMQ
 from echomq.protocol import Claimed, Completion, Taken
+from echomq.protocol.ack.calls import complete_recorded
 from echomq.protocol.ack.records import Retention
 from echomq.tasks import Task
 
@@ -41,6 +42,6 @@ def run_ready_jobs(app: EchoMQ, queue: str) -> int:
             value = request.definition.function(*args, **kwargs)
             result = request.definition.schema.results.encode(value)
             completion = Completion(job.job_id, job.token, result, request.definition.result_ttl_ms)
-            jobs.consumer.complete_recorded([completion], b"", RETENTION)
+            jobs._run_on_only_shard(complete_recorded, [completion], b"", RETENTION)
         done += len(taken.jobs)
     return done

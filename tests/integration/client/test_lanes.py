@@ -23,6 +23,7 @@ from echomq.protocol import (
     Taken,
     UniqueKey,
 )
+from echomq.protocol.claim.calls import wake
 from echomq.protocol.lanes.calls import lanes as list_lanes
 from echomq.protocol.lanes.records import LaneInfo, LaneUpdated, Reassigned
 from echomq.protocol.queries.records import StoredJob
@@ -314,12 +315,12 @@ async def test_get_and_browse(server: RealServer, app: EchoMQ) -> None:
 
 def test_wake_adds_token_only_if_needed(app: EchoMQ) -> None:
     mail = app.jobs("mail")
-    assert mail.consumer.wake(wakeups=3) is False, "no pending jobs"
+    assert mail._run_on_only_shard(wake, wakeups=3) is False, "no pending jobs"
     mail.enqueue_many([b"x"] * 3, lane="acme")
     with state_of(app).session.create_sync_connector() as client:
         client.command("DEL", mail.keys.wake)
-        assert mail.consumer.wake(wakeups=3, watcher="w") is True
-        assert mail.consumer.wake(wakeups=3) is False, "a token already exists"
+        assert mail._run_on_only_shard(wake, wakeups=3, watcher="w") is True
+        assert mail._run_on_only_shard(wake, wakeups=3) is False, "a token already exists"
         assert client.command("LRANGE", mail.keys.wake, 0, -1) == [b"3"]
 
 
@@ -363,7 +364,7 @@ def test_invalid_numbers_are_rejected_before_sending() -> None:
         lambda: list(lanes.list_all(limit=0)),
         lambda: mail.set_limits(concurrency=0),
         lambda: mail.consumer.take(lease_ms=1000, size=0),
-        lambda: mail.consumer.wake(wakeups=0),
+        lambda: mail._run_on_only_shard(wake, wakeups=0),
     ):
         with pytest.raises(InvalidOptionError):
             call()

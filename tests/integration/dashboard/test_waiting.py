@@ -6,6 +6,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from echomq import EchoMQ, Worker
+from echomq.app import state_of
+from echomq.protocol.monitoring.calls import register_queues
 from tests.integration.dashboard.test_job_pages import dashboard_client, visit
 from tests.support.cli import cli
 from tests.support.servers import RealServer
@@ -20,7 +22,7 @@ async def app(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
     monkeypatch.setenv("ECHOMQ_NAMESPACE", namespace)
     async with EchoMQ(server.url, namespace=namespace, shards={"mail": 2}) as opened:
         await opened.ajobs("mail").enqueue_many([b"x"] * 15, lane="acme")
-        await opened.ajobs("mail").register()
+        await state_of(opened).backend.aio.runner.run(register_queues([opened.ajobs("mail").keys]))
         yield opened
 
 

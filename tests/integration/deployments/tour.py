@@ -13,17 +13,23 @@ from echomq import Context, EchoMQ, Worker
 from echomq.app import state_of
 from echomq.errors import QueueFullError
 from echomq.protocol import Completion, FlowJob, NewSchedule, UniqueKey
-from echomq.protocol.ack.calls import complete
+from echomq.protocol.ack.calls import complete, complete_recorded
 from echomq.protocol.ack.records import Retention
+from echomq.protocol.attempt.calls import get_attempt_info, mark_started
+from echomq.protocol.claim.calls import wake
+from echomq.protocol.enqueue.calls import sweep_unique
 from echomq.protocol.gates.calls import admit, advance_gates, block, sweep_gates
+from echomq.protocol.limits.calls import reserve_start
+from echomq.protocol.maintenance.calls import purge
 from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
 from echomq.protocol.queries.records import Counts
 from echomq.protocol.records import Token
 from echomq.protocol.results.calls import save_failures, watch_job, watch_many
-from echomq.protocol.steps.calls import load_journal, suspend
+from echomq.protocol.steps.calls import load_journal, save_step, suspend
 from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
 from echomq.protocol.timing import Every
+from echomq.protocol.workflows.calls import start_child
 from echomq.protocol.workflows.records import NewNode, NodeJob
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
 from tests.support.workflows import child_step
@@ -131,50 +137,49 @@ class Tour:
         await jobs.enqueue(b"x", job_id=await jobs.mint())
         await jobs.mint_many(2)
         await jobs.enqueue_many([b"x"] * 7)
-        await jobs.consumer.wake(wakeups=1)
+        await jobs.consumer._run_on_only_shard(wake, wakeups=1)
         first = await jobs.consumer.claim(lease_ms=LEASE_MS)
         job_id, token = first.job_id, first.token
-        await jobs.consumer.reserve_start(job_id, token, held_ms=1)
+        await jobs.consumer._run_for_job(reserve_start, job_id, token, held_ms=1)
         await jobs.pause_task("report")
         await jobs.set_task_limits("report", concurrency=2)
-        await jobs.consumer.run_for_job(admit, job_id, token, declared=None, task="report")
-        await jobs.consumer.run_for_job(block, job_id, Token(token + 1), "report")
+        await jobs.consumer._run_for_job(admit, job_id, token, declared=None, task="report")
+        await jobs.consumer._run_for_job(block, job_id, Token(token + 1), "report")
         await jobs.get_task_limits()
         await jobs.resume_task("report")
         await jobs.set_task_limits("report", concurrency=None)
-        await jobs.consumer.run_on_only_shard(advance_gates, [("report", job_id)])
-        await jobs.consumer.run_on_only_shard(sweep_gates, {})
-        await jobs.consumer.mark_started([(job_id, token)])
+        await jobs.consumer._run_on_only_shard(advance_gates, [("report", job_id)])
+        await jobs.consumer._run_on_only_shard(sweep_gates, {})
+        await jobs.consumer._run_on_only_shard(mark_started, [(job_id, token)])
         await jobs.consumer.extend(job_id, token, lease_ms=LEASE_MS)
         await jobs.consumer.extend_many([(job_id, token)], lease_ms=LEASE_MS)
         await jobs.consumer.update_progress(job_id, b"1", token=token)
         await jobs.update_data(job_id, b"y", token=token)
         await jobs.consumer.add_log(job_id, b"line", token=token)
-        await jobs.consumer.save_step(job_id, token, NewRecord("a", RecordKind.RESULT))
-        await jobs.consumer.run_for_job(load_journal, job_id)
+        await jobs.consumer._run_for_job(save_step, job_id, token, NewRecord("a", RecordKind.RESULT), 1 << 20)
+        await jobs.consumer._run_for_job(load_journal, job_id)
         await jobs.signal(job_id, "go")
-        await jobs.consumer.run_for_job(save_failures, job_id, token, b"")
-        await jobs.consumer.run_on_only_shard(watch_job, "tour", job_id)
-        await jobs.consumer.run_on_only_shard(watch_many, "tour", [job_id])
+        await jobs.consumer._run_for_job(save_failures, job_id, token, b"")
+        await jobs.consumer._run_on_only_shard(watch_job, "tour", job_id)
+        await jobs.consumer._run_on_only_shard(watch_many, "tour", [job_id])
         for read in (jobs.logs, jobs.get_job, jobs.get_state):
             await read(job_id)
-        for read in (jobs.get_jobs, jobs.get_attempt_info):
-            await read([job_id])
+        await jobs.get_jobs([job_id])
+        await jobs._run_on_only_shard(get_attempt_info, [job_id])
         assert (await self.inspector.job(job_id)).lease_expires_at
         await jobs.consumer.complete(job_id, token, result=b"1", result_ttl_ms=HOUR_MS)
-        await jobs.consumer.run_for_job(complete, job_id, token, superseded=True)
+        await jobs.consumer._run_for_job(complete, job_id, token, superseded=True)
         await jobs.get_result(job_id)
         await jobs.get_results([job_id])
 
         a, b = (await jobs.consumer.take(lease_ms=LEASE_MS, size=2)).jobs
         await jobs.consumer.complete_many([Completion(a.job_id, a.token)])
-        await jobs.consumer.complete_recorded([Completion(b.job_id, b.token)], b"", RETENTION)
+        await jobs.consumer._run_on_only_shard(complete_recorded, [Completion(b.job_id, b.token)], b"", RETENTION)
         a, b, c, d = (await jobs.consumer.take(lease_ms=LEASE_MS, size=4)).jobs
         await jobs.consumer.release(a.job_id, a.token)
         await jobs.consumer.delay(b.job_id, b.token, delay_ms=HOUR_MS)
         await jobs.consumer.retry(c.job_id, c.token, delay_ms=HOUR_MS, max_attempts=3, error="failed")
         await jobs.consumer.bury(d.job_id, d.token, error="failed")
-        await jobs.consumer.pause_and_release(a.job_id, a.token, lane=None, duration_ms=1)
         await jobs.reap()
         await jobs.metrics("completed")
 
@@ -209,9 +214,9 @@ class Tour:
         await self._repeat(target.obliterate)
         for act in (self.bulk.run_now, self.bulk.cancel, self.bulk.remove):
             await act(f"queue:{queue} tag:order:7")
-        await jobs.trim_dead(age_ms=HOUR_MS)
+        await jobs._run_on_only_shard(purge, limit=100, age_ms=HOUR_MS)
         await jobs.enqueue_unique(b"x", UniqueKey("k"), delay_ms=HOUR_MS)
-        await jobs.sweep_unique()
+        await jobs._run_on_only_shard(sweep_unique, recheck_ms=HOUR_MS, limit=100)
         await self._repeat(jobs.repair)
         self._app.limits(queue, lane_concurrency=100)
         await state_of(self._app).backend.aio.limits.store(queue)
@@ -231,7 +236,6 @@ class Tour:
         await jobs.resume()
         assert await inspector.queues() == [queue]
         assert await state_of(self._app).backend.aio.namespaces() == ["tour"]
-        assert not await jobs.register()
         assert await inspector.workers() == []
         assert sum(minute.completed for minute in await inspector.series()) == 0
         assert await inspector.task_stats() == []
@@ -331,9 +335,9 @@ class Tour:
         await workflows.draft(draft_id, nodes, name="draft", retention_ms=HOUR_MS)
         await self.jobs.enqueue(b"parent")
         parent = await self.jobs.consumer.claim(lease_ms=LEASE_MS)
-        await self.jobs.consumer.run_for_job(suspend, parent.job_id, parent.token, Suspension("nap"))
+        await self.jobs.consumer._run_for_job(suspend, parent.job_id, parent.token, Suspension("nap"))
         parent = await self.jobs.consumer.claim(lease_ms=LEASE_MS)
-        await self.jobs.consumer.save_step(parent.job_id, parent.token, child_step(draft_id))
+        await self.jobs.consumer._run_for_job(start_child, parent.job_id, parent.token, child_step(draft_id))
         await self.jobs.remove(parent.job_id)
         await workflows.submit(workflow_id, nodes, name="chain", retention_ms=HOUR_MS)
         claimed = await self.jobs.consumer.claim(lease_ms=LEASE_MS)
@@ -361,7 +365,7 @@ class Tour:
         await self.jobs.keys_for(job_id)
         await self.jobs.locate(job_id)
         await self.jobs.subscribe_to_notices(Subscription(discards=True))
-        await self.jobs.consumer.run_on_only_shard(take_notices, Subscription(discards=True), limit=1)
+        await self.jobs.consumer._run_on_only_shard(take_notices, Subscription(discards=True), limit=1)
 
         @self._app.task(name="negate", queue=SHARDED_QUEUE)
         async def negate(number: int) -> int:

@@ -15,7 +15,7 @@ from echomq.engine.session import registrar
 from echomq.errors import InvalidOptionError
 from echomq.protocol import Every, MoreToObliterate
 from echomq.protocol.keys import QUEUES_KEY, QueueKeys
-from echomq.protocol.monitoring.calls import record_series
+from echomq.protocol.monitoring.calls import record_series, register_queues
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer, valkey_server
 from tests.support.subprocesses import WAIT_TIMEOUT_S
@@ -71,7 +71,8 @@ async def test_every_kind_of_write_registers_its_queue(server: RealServer) -> No
         await app.alanes("weighted").set_weight("acme", 2)
         await app.aschedules("periodic").register("daily", Every(86_400), b"x")
         await asyncio.to_thread(app.jobs("sync").enqueue, b"x")
-        assert [await app.ajobs("foreign").register() for _ in range(2)] == [True, False]
+        register = register_queues([app.ajobs("foreign").keys])
+        assert [await state_of(app).backend.aio.runner.run(register) for _ in range(2)] == [1, 0]
         await app.ajobs("only-read").counts()
         execute(server, "ZADD", QUEUES_KEY, "0", "shop..bad name")
 

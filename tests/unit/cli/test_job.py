@@ -7,6 +7,7 @@ import pytest
 from echomq.cli.exit_codes import ExitCode
 from echomq.engine.session.node_lease import NodeIdLease
 from echomq.protocol import StoredState, UniqueKey
+from echomq.protocol.attempt.calls import get_attempt_info
 from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.ids import JobId
 from echomq.protocol.moves.calls import begin_move
@@ -186,7 +187,9 @@ def test_cancel_passes_reason_to_active_job(jobs: Jobs) -> None:
     result = cli(f"job cancel mail {job_id} --reason 'sold out'")
     assert result.words[-1] == ["status", "requested"]
     assert "once it has stopped" in result.stderr
-    assert jobs.get_attempt_info([job_id]) == [AttemptInfo(JobId.parse(job_id), 0, cancel_reason="sold out")]
+    assert [*jobs._run_on_only_shard(get_attempt_info, [JobId.parse(job_id)])] == [
+        AttemptInfo(JobId.parse(job_id), 0, cancel_reason="sold out")
+    ]
 
 
 def test_cancel_rejects_finished_jobs(jobs: Jobs) -> None:

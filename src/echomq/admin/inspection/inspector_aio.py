@@ -257,10 +257,8 @@ class AsyncInspector(AsyncActivityReader):
             ValidationError: The id is malformed.
         """
         job_id = JobId.parse(job_id)
-        if queue is None:
-            record = await self._history.get(job_id)
-        else:
-            record = await find_job(job_id, [await self._get_jobs(queue)])
+        searched = None if queue is None else [await self._get_jobs(queue)]
+        record = await self._history.get(job_id) if searched is None else await find_job(job_id, searched)
         if record is None:
             return None
         jobs = await self._get_jobs(record.queue)

@@ -257,10 +257,8 @@ class Inspector(SyncActivityReader):
             ValidationError: The id is malformed.
         """
         job_id = JobId.parse(job_id)
-        if queue is None:
-            record = self._history.get(job_id)
-        else:
-            record = find_job(job_id, [self._get_jobs(queue)])
+        searched = None if queue is None else [self._get_jobs(queue)]
+        record = self._history.get(job_id) if searched is None else find_job(job_id, searched)
         if record is None:
             return None
         jobs = self._get_jobs(record.queue)

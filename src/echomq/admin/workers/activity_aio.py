@@ -51,7 +51,7 @@ class AsyncActivityReader:
         """Return the sorted names of the registered queues in the application's namespace.
 
         A queue is registered by the first job, schedule, setting or worker, and stays registered until it is
-        obliterated. Register a queue that only other implementations use with `app.jobs(queue).register()`.
+        obliterated. Register a queue that only other implementations use with `echomq queue list --register NAME`.
         """
         return sorted({keys.queue for keys in await _registered(self._runner) if keys.namespace == self._namespace})
 

@@ -37,6 +37,7 @@ from echomq.engine.tasks.states import SUSPENDED_STATES
 from echomq.errors import InvalidOptionError, ValidationError
 from echomq.limits.options import check_queue_limits
 from echomq.protocol import HasActiveJobs, MoreToObliterate, NotPaused
+from echomq.protocol.monitoring.calls import register_queues
 from echomq.protocol.retention.records import RETAINED_KINDS
 from echomq.protocol.states import CountName
 
@@ -65,7 +66,9 @@ def list_queues(
     """
     with open_app(url, namespace) as app:
         if register is not None:
-            app.jobs(register).register()
+            with app.audit_log().action("register_queue", queue=register) as action:
+                added = state_of(app).backend.sync.runner.run(register_queues([app.jobs(register).keys]))
+                set_outcome(action, bool(added))
         names = app.inspector().queues()
         rows = [_queue_row(*_read_queue(app, name)) for name in names]
         hidden = [state for state in SUSPENDED_STATES if not json and not any(row[state] for row in rows)]

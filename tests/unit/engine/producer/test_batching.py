@@ -4,14 +4,17 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 from functools import cache
 from typing import TypeVar
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from echomq._utils.errors import InvalidIdError, WrongTypeError
+from echomq.engine.worker.job import QueueResources
 from echomq.errors import EchoMQError
 from echomq.protocol import Completed, Completion, Gone
 from echomq.protocol.call import Call, Reply
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token
 from echomq.queues.jobs_sync import Jobs
 from echomq.queues.lanes_sync import Lanes
@@ -62,24 +65,25 @@ def make_jobs(executor: FakeExecutor) -> Jobs:
     ("max_replies", "batch_sizes"),
     [(1_000, [1_000, 1_000, 500]), (900, [1_000, 1_000, 700]), (999, [1_000, 1_000, 502])],
 )
-def test_jobs_missing_from_a_reply_are_queried_again(max_replies: int, batch_sizes: list[int]) -> None:
+async def test_jobs_missing_from_a_reply_are_queried_again(max_replies: int, batch_sizes: list[int]) -> None:
     executor = FakeExecutor(max_replies=max_replies)
-    assert make_jobs(executor).get_attempt_info(IDS) == [Gone(job) for job in IDS]
+    queue = Mock(run=AsyncMock(side_effect=lambda build, ids: executor.run(build(QueueKeys("mail"), ids))))
+    assert await QueueResources.get_attempt_info(queue, IDS) == [Gone(job) for job in IDS]
     assert executor.batch_sizes == batch_sizes
 
 
 def test_empty_input_sends_nothing() -> None:
     executor = FakeExecutor()
     jobs = make_jobs(executor)
-    assert jobs.get_attempt_info([]) == jobs.get_results([]) == jobs.consumer.complete_many([]) == []
+    assert jobs.get_results([]) == jobs.consumer.complete_many([]) == []
     assert (executor.batch_sizes, executor.pipeline_sizes) == ([], [])
 
 
 def test_invalid_id_is_rejected_before_sending() -> None:
     executor = FakeExecutor()
     with pytest.raises(InvalidIdError):
-        make_jobs(executor).get_attempt_info([*IDS, "nobody"])
-    assert executor.batch_sizes == []
+        make_jobs(executor).get_results([*IDS, "nobody"])
+    assert executor.batch_sizes == executor.pipeline_sizes == []
 
 
 def test_get_results_pipelines_1000_calls() -> None:
