@@ -29,7 +29,7 @@ from tests.support.callgrind import read_count, write_launcher
 from tests.support.connection import RawConnection
 from tests.support.servers import valkey_server
 
-SCENARIOS = ("plain", "result", "lanes", "failure", "removal")
+SCENARIOS = ("plain", "result", "lanes", "failure", "removal", "backlog")
 JOB_INTERVAL_S = 0.01
 ACK_DELAY_S = 0.1  # At least the time for which a worker delays acknowledgements.
 JOBS_PER_SAMPLE = 10
@@ -38,6 +38,9 @@ LANES = 10
 WARM_UP_JOBS = 110  # A worker only delays acknowledgements after a second.
 JOBS_PER_REMOVAL = 50
 REMOVALS = 4
+JOBS_PER_BACKLOG = 500
+BACKLOGS = 4
+BACKLOG_STEP_S = 0.001
 STALL_S = 5  # After this long, the worker may be waiting for a timer, such as a backoff.
 TIMEOUT_S = 600  # At the lowest priority, a process can get as little as 1% of a core.
 INLINED_SINCE_PYTHON_3_12 = ("<listcomp>", "<dictcomp>", "<setcomp>")
@@ -83,9 +86,16 @@ class Meter:
             counts["instructions", "server"] = read_count(self._client, self._dumps)
         return counts + (self._read_commands() - before)
 
+    def wait_for_server(self) -> None:
+        """Wait until the server has replied to all commands of the worker that do not block."""
+        for _ in range(2):  # The first reply may be written before the others of its round.
+            self._client.execute("PING")
+
     def _read_commands(self) -> Counter[tuple[str, str]]:
         calls = re.findall(r"cmdstat_(\S+?):calls=(\d+)", read_info(self._client, "commandstats"))
-        return Counter({("commands", name): int(count) for name, count in calls if name not in ("info", "echo")})
+        return Counter(
+            {("commands", name): int(count) for name, count in calls if name not in ("info", "echo", "ping")}
+        )
 
 
 class SteppedLoop(selectors.DefaultSelector):
@@ -108,6 +118,12 @@ class SteppedLoop(selectors.DefaultSelector):
         self.now_s += seconds
         self.run_until(lambda: True)
 
+    def step(self, seconds: float) -> None:
+        """Move the clock, and run a single iteration of the loop."""
+        self.now_s += seconds
+        self.loop.stop()
+        self.loop.run_forever()
+
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         """Return the ready sockets, or stop the loop if it has nothing more to wait for."""
         if (ready := super().select(0)) or timeout == 0:
@@ -125,7 +141,7 @@ class SteppedLoop(selectors.DefaultSelector):
 
 
 class Workload:
-    """The tasks of the scenarios, and a worker that runs them one at a time."""
+    """The tasks of the scenarios, and a worker that runs them."""
 
     def __init__(self, app: EchoMQ, meter: Meter, stepper: SteppedLoop, scenario: str) -> None:
         self._app, self._meter, self._stepper, self._scenario = app, meter, stepper, scenario
@@ -143,7 +159,11 @@ class Workload:
                 raise ValueError(f"Order {order_id} has no address")
             return order_id if scenario == "result" else None
 
-        self._task = send_receipt
+        @app.task(name="count_visit")
+        async def count_visit(page_id: int) -> None:
+            """It is async, because the batches of threads would depend on the system's scheduler."""
+
+        self._task, self._backlog_task = send_receipt, count_visit
         self.worker = Worker(app)
 
     def measure(self) -> Breakdown:
@@ -154,6 +174,9 @@ class Workload:
                 self._run_jobs(JOBS_PER_REMOVAL)
                 samples.append(self._meter.sample(self._remove_dead_jobs))
             return summarize(samples, JOBS_PER_REMOVAL)
+        if self._scenario == "backlog":
+            self._drain_backlog()
+            return summarize([self._meter.sample(self._drain_backlog) for _ in range(BACKLOGS)], JOBS_PER_BACKLOG)
         self._run_jobs(WARM_UP_JOBS if self._delays_acks else JOBS_PER_SAMPLE)
         return summarize([self._meter.sample(self._run_jobs) for _ in range(SAMPLES)], JOBS_PER_SAMPLE)
 
@@ -176,6 +199,19 @@ class Workload:
         if self._delays_acks:
             self._stepper.advance(ACK_DELAY_S)
             self._stepper.run_until(self._is_acknowledged)
+
+    def _drain_backlog(self) -> None:
+        """Let the server and the loop take turns, so that every run fetches and acknowledges the same batches."""
+        with self._meter.producing():
+            self._backlog_task.enqueue_many([(123456,)] * JOBS_PER_BACKLOG)
+        self._enqueued += JOBS_PER_BACKLOG
+        for _ in range(10 * JOBS_PER_BACKLOG):
+            with profiled(None):
+                self._meter.wait_for_server()
+                if self._is_acknowledged():
+                    return
+            self._stepper.step(BACKLOG_STEP_S)
+        raise TimeoutError("The worker did not drain the backlog.")
 
     def _is_acknowledged(self) -> bool:
         stats = self.worker.stats
