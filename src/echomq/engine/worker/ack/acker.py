@@ -298,10 +298,10 @@ class Acker(Service):
         if completions:
             if self._delay is not None and self._delay.start_check():
                 calls.append(self._delay.check([ack.job.job_id for ack in completions]))
-            elif len(completions) == len(batch):
-                return await self._send_completions(batch)
             calls.append(self._send_completions(completions))
         calls += [self._send_one(ack) for ack in batch if not isinstance(ack.action, Completion) or ack.rejections]
+        if len(calls) == 1:
+            return await calls[0] or []
         return [ack for failed in await asyncio.gather(*calls) for ack in failed or ()]
 
     async def _send_completions(self, batch: list[PendingAck]) -> list[PendingAck]:

@@ -252,7 +252,7 @@ class Fetcher(Service):
             not (wait.park_only or self._slots.is_shared)
             and await self._waiter.prepare_long_poll(wait.timeout_ms)
             # No token marks the time when a rate limit admits a job, and a BLPOP would end too late.
-            and self._due_timer.remaining_ms is None
+            and not self._due_timer.fires_within(self._poll_interval_ms + SERVER_TIMER_RESOLUTION_MS)
         ):
             return await self._long_poll(min(free, self._capacity.max_batch), deadline_ms)
         await self._park(deadline_ms)

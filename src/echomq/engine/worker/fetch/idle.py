@@ -243,6 +243,10 @@ class DueTimer:
         """The time until the timer fires, or None if it is not set."""
         return None if self._handle is None else max(0.0, (self._due_s - self._loop.time()) * 1000)
 
+    def fires_within(self, duration_ms: float) -> bool:
+        """Return whether the timer is set to fire within a duration from now."""
+        return self._due_s <= self._loop.time() + duration_ms / 1000
+
     def add(self, delay_ms: float) -> None:
         """Record that this worker has scheduled a job to run after `delay_ms`."""
         self._added_since_fetch_s = min(self._added_since_fetch_s, self._loop.time() + delay_ms / 1000)
