@@ -7,10 +7,10 @@ from msgspec import MsgspecError
 from echomq.errors import DecodeError, PayloadTooLargeError
 from echomq.protocol.output.records import MAX_CHUNK_BYTES
 from echomq.serialization.codecs import InvalidValueError
+from echomq.serialization.durable import codec_for, encode_signal
 from echomq.serialization.encryption import check_decrypted
 from echomq.serialization.tags import TypeRegistry
 from echomq.serialization.values import decode_stored_value
-from echomq.steps.values import codec_for, encode_signal
 
 
 def encode_chunk_value(value: object, types: TypeRegistry) -> bytes:

@@ -10,7 +10,7 @@ from echomq.engine.tasks.chunk import Chunk
 from echomq.engine.tasks.handle import JobHandle
 from echomq.engine.tasks.status import JobStatus
 from echomq.errors import EchoMQError
-from echomq.output.owners import OutputPosition
+from echomq.output.position import OutputPosition
 from echomq.output.snapshot import StoredOutput
 from echomq.protocol import Gone, Waiting
 from echomq.protocol.call import Call, Reply

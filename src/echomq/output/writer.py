@@ -12,7 +12,7 @@ import hashlib
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Final, Protocol
+from typing import Any, Final, Literal, Protocol
 
 import msgspec
 
@@ -22,7 +22,6 @@ from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.engine.worker.attempt.lease import Lease
 from echomq.errors import EchoMQError
-from echomq.output.owners import OutputChange
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -40,6 +39,25 @@ _MAX_OPEN_PARTS: Final = 5_000
 """More than a job can have steps. Beyond that, the oldest parts become final."""
 _STREAM_BYTES: Final = 5_000
 _RESET_PREFIX: Final = f"{RESET} ".encode()
+
+
+class OutputChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What a task does to its output, in a form that a task process can send.
+
+    Attributes:
+        action: `emit` adds a chunk. `restart` supersedes the owner's chunks, and `keep` makes them final. `checkpoint`
+            announces one that makes them final if it is stored.
+        owner: The name of the step or item, or empty for the task.
+        data: The value of the chunk, or the checkpoint.
+        type: The type of the chunk.
+        position: The number of steps that the owner has passed.
+    """
+
+    action: Literal["emit", "restart", "keep", "checkpoint"]
+    owner: str = ""
+    data: bytes = b""
+    type: str = ""
+    position: int = 0
 
 
 class _Attempt(Protocol):

@@ -23,7 +23,7 @@ from echomq._utils.remote_errors import ExceptionInfo
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.worker.attempt.outcome import BuryAction, DeferAction, RetryAction, RetryDefaults
 from echomq.engine.worker.job import ActiveJob, EarlierAttempts
-from echomq.output.owners import OutputChange
+from echomq.output.writer import OutputChange
 from echomq.protocol.steps.records import NewRecord
 from echomq.steps.replay import JournalReply
 

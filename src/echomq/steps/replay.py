@@ -34,7 +34,7 @@ from echomq.errors import (
     JobTimeoutError,
     StepFailedError,
 )
-from echomq.output.owners import OutputChange, OutputOwners
+from echomq.output.writer import OutputChange
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 from echomq.protocol.steps.records import (
@@ -49,14 +49,15 @@ from echomq.protocol.steps.records import (
 )
 from echomq.protocol.validation import check_step_name
 from echomq.serialization.codecs import InvalidValueError
+from echomq.serialization.durable import LostResultError, codec_for, self_describing_codec
 from echomq.serialization.encryption import check_decrypted
 from echomq.serialization.hints import UnregisteredTypeError
 from echomq.serialization.tags import TypeRegistry
 from echomq.serialization.values import ValueCodec
 from echomq.steps.branches import Branches, Handler
 from echomq.steps.exceptions import FailedCalls
+from echomq.steps.output import OutputOwners
 from echomq.steps.undo import StepCall, Undos
-from echomq.steps.values import LostResultError, codec_for, self_describing_codec
 from echomq.transactions.selection import Transaction, Transactions
 
 JournalReply = Journal | Literal["full", "lost"]

@@ -38,13 +38,13 @@ from echomq.protocol.steps.records import (
 from echomq.protocol.validation import check_checkpoint
 from echomq.protocol.workflows.calls import start_child
 from echomq.protocol.workflows.records import WorkflowState
+from echomq.serialization.durable import OVERSIZED_RESULT, describe_shape, return_hint
 from echomq.serialization.encryption import escape_marker
 from echomq.serialization.values import ValueCodec
 from echomq.steps.exceptions import FailedCalls
 from echomq.steps.iteration import create_iteration, identify_item
 from echomq.steps.replay import JournalReply, Replay, RunningAttempt, may_finish_steps
 from echomq.steps.undo import StepCall
-from echomq.steps.values import OVERSIZED_RESULT, describe_shape, return_hint
 from echomq.workflows.submission_sync import SyncChildWorkflows
 
 _RETRY_DELAY_S: Final = 0.1

@@ -61,10 +61,10 @@ from echomq.protocol.steps.calls import SignalResult, check_signal
 from echomq.queues.jobs_aio import AsyncJobs
 from echomq.queues.lanes_aio import AsyncLanes
 from echomq.schedules.aio import AsyncSchedules
+from echomq.serialization.durable import encode_signal
 from echomq.serialization.envelope import check_task
 from echomq.sharding.counts import ShardCounts
 from echomq.sharding.directory_aio import AsyncShardDirectory
-from echomq.steps.values import encode_signal
 from echomq.transactions.aio import AsyncChangeDeferrer, follow_duplicate
 from echomq.transactions.deferral_aio import AsyncJobDeferrer
 from echomq.transactions.deferred import DeferredSends, Outbox, RowOutcome

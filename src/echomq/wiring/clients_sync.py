@@ -62,10 +62,10 @@ from echomq.protocol.steps.calls import SignalResult, check_signal
 from echomq.queues.jobs_sync import Jobs
 from echomq.queues.lanes_sync import Lanes
 from echomq.schedules.sync import Schedules
+from echomq.serialization.durable import encode_signal
 from echomq.serialization.envelope import check_task
 from echomq.sharding.counts import ShardCounts
 from echomq.sharding.directory_sync import SyncShardDirectory
-from echomq.steps.values import encode_signal
 from echomq.transactions.deferral_sync import SyncJobDeferrer
 from echomq.transactions.deferred import DeferredSends, Outbox, RowOutcome
 from echomq.transactions.rows import Action, Change, decode_schedule, encode_schedule

@@ -17,8 +17,8 @@ from echomq import Context, EchoMQ, Fail, JobHandle, JobId, Middleware, Retry
 from echomq.app import state_of
 from echomq.engine.tasks.chunk import Chunk
 from echomq.errors import InvalidOptionError, PayloadTooLargeError, ValidationError
-from echomq.output.owners import OutputOwners
 from echomq.protocol.output.calls import sweep_output
+from echomq.steps.output import OutputOwners
 from echomq.steps.sync import SyncStepRunner
 from echomq.testing import FakeJob, MemoryApp, memory_app
 from echomq.workflows import chain, group

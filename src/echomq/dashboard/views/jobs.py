@@ -40,9 +40,9 @@ from echomq.protocol.jobs.calls import remove_in_state
 from echomq.protocol.jobs.records import Promoted, Removed, Reprocessed, StateChanged
 from echomq.protocol.states import StoredState
 from echomq.protocol.steps.records import SignalSent
+from echomq.serialization.durable import signal_from_json
 from echomq.serialization.secrets import redactor_for
 from echomq.steps.timeline import describe_journal
-from echomq.steps.values import signal_from_json
 
 _LOG_PAGE_SIZE: Final = 100
 _MAX_LOG_START: Final = 10**9

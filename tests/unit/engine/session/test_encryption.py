@@ -13,9 +13,10 @@ from echomq._utils.errors import MissingKeyError
 from echomq.app import state_of
 from echomq.engine.session.encryption import ENCRYPTED_ARGS
 from echomq.errors import InvalidOptionError
-from echomq.output.owners import OutputPosition
+from echomq.output.position import OutputPosition
 from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.output.calls import read_output
+from echomq.serialization.durable import signal_from_json
 from echomq.serialization.encryption import Keyring
 from echomq.serialization.envelope import (
     EnvelopeWriter,
@@ -25,7 +26,6 @@ from echomq.serialization.envelope import (
     encrypt_payload,
     find_undecrypted,
 )
-from echomq.steps.values import signal_from_json
 from echomq.testing import memory_app
 
 KEY, OTHER, HASH = "k" * 32, "o" * 32, "hash:" + "h" * 32

@@ -16,9 +16,9 @@ import pytest
 from echomq import Backoff, Context, Fail, JobHandle, JobState, Middleware, Retry
 from echomq.errors import StepFailedError
 from echomq.protocol import Compensated
+from echomq.serialization.durable import codec_for
 from echomq.serialization.tags import TypeRegistry
 from echomq.steps.exceptions import FailedCalls
-from echomq.steps.values import codec_for
 from echomq.testing import MemoryApp
 from tests.support.durable import DAY, Service, Start, enqueue
 from tests.unit.engine.worker.execution.hostile_tasks import NamelessError

@@ -17,9 +17,9 @@ import pytest
 
 from echomq import Context, JobHandle, JobState, Secret
 from echomq.serialization.codecs import InvalidValueError
+from echomq.serialization.durable import codec_for, return_hint
 from echomq.serialization.tags import TypeRegistry
 from echomq.steps.exceptions import FailedCalls
-from echomq.steps.values import codec_for, return_hint
 from echomq.testing import MemoryApp
 from tests.support.durable import enqueue
 

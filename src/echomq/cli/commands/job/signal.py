@@ -13,7 +13,7 @@ from echomq.cli.output import Record, notice, print_record
 from echomq.errors import ValidationError
 from echomq.protocol import Duplicate, Gone, JournalFull, Locked
 from echomq.protocol.steps.records import SignalSent
-from echomq.steps.values import signal_from_json
+from echomq.serialization.durable import signal_from_json
 
 _REFUSALS: Final = {
     Gone: "has completed or was removed",

@@ -25,8 +25,7 @@ from echomq.engine.worker.log import log_job_event
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ServerError
 from echomq.output.chunks import encode_chunk_value
-from echomq.output.owners import OutputChange
-from echomq.output.writer import OutputWriter
+from echomq.output.writer import OutputChange, OutputWriter
 from echomq.processes.ipc import SharedFlag, UpdateReply, UpdateRequest
 from echomq.protocol import Gone, Stale
 from echomq.protocol.attempt.calls import update_progress

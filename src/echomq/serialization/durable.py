@@ -1,6 +1,6 @@
-"""Serialize the results of durable steps and the values of signals.
+"""Serialize the results of durable steps, and the values of signals and chunks.
 
-Both are JSON with type tags, because the code that reads them can be days younger than the code that wrote them.
+All are JSON with type tags, because the code that reads them can be days younger than the code that wrote them.
 """
 
 import json

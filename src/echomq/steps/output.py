@@ -1,4 +1,4 @@
-"""Which code a chunk belongs to, and where a reader of the output stands. No I/O.
+"""Decides which code a chunk of output belongs to. No I/O.
 
 The *owner* of a chunk is the code that runs again as a whole: a step, an item of an iteration, or else the task itself.
 The steps that an owner calls divide its chunks into *parts*, so that each keeps its place among theirs when it is
@@ -9,41 +9,16 @@ import threading
 from collections import Counter
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Final, Literal, NamedTuple
+from typing import Final, NamedTuple
 from weakref import WeakSet
 
-from msgspec import Struct
-
-from echomq._utils.errors import MissingKeyError
 from echomq._utils.event_loop import running_task
-from echomq.engine.tasks.chunk import Chunk
-from echomq.errors import DecodeError, ValidationError
-from echomq.output.chunks import decode_chunk_value
-from echomq.protocol.output.records import GAP, IDLE, LOG, RESET, START, OutputPage, StoredChunk
-from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.serialization.tags import TypeRegistry
+from echomq.errors import ValidationError
+from echomq.output.writer import OutputChange
+from echomq.protocol.output.records import LOG
 from echomq.steps.branches import Branches
 
 _OWNER: Final[ContextVar[tuple[object, str]]] = ContextVar("echomq_output_owner", default=(None, ""))
-
-
-class OutputChange(Struct, frozen=True, array_like=True, gc=False):
-    """What a task does to its output, in a form that a task process can send.
-
-    Attributes:
-        action: `emit` adds a chunk. `restart` supersedes the owner's chunks, and `keep` makes them final. `checkpoint`
-            announces one that makes them final if it is stored.
-        owner: The name of the step or item, or empty for the task.
-        data: The value of the chunk, or the checkpoint.
-        type: The type of the chunk.
-        position: The number of steps that the owner has passed.
-    """
-
-    action: Literal["emit", "restart", "keep", "checkpoint"]
-    owner: str = ""
-    data: bytes = b""
-    type: str = ""
-    position: int = 0
 
 
 class _Running(NamedTuple):
@@ -152,45 +127,3 @@ class OutputOwners:
 
 def _caller() -> object:
     return running_task() or threading.current_thread()
-
-
-class OutputPosition:
-    """Turns the pages of a job's output into chunks.
-
-    Attributes:
-        cursor: Where the next page starts.
-        has_more: Whether the last page was full.
-    """
-
-    def __init__(self, cursor: str, types: TypeRegistry) -> None:
-        self.cursor = cursor
-        self.has_more = False
-        self._types = types
-        self._is_in_gap = False
-
-    def advance(self, page: OutputPage) -> list[Chunk]:
-        """Return the chunks of a page that was read from `cursor`."""
-        chunks = []
-        if page.is_restarted:
-            self.cursor, self._is_in_gap = START, False
-            chunks.append(Chunk(RESET, None, None, START))
-        if page.is_missing and not self._is_in_gap:
-            self._is_in_gap = True
-            chunks.append(Chunk(GAP, None, 0, self.cursor))
-        if page.chunks:
-            self.cursor, self._is_in_gap = page.chunks[-1].cursor, False
-        self.has_more = len(page.chunks) == MAX_BATCH_SIZE
-        return [*chunks, *map(self._decode, page.chunks)]
-
-    def idle(self) -> Chunk:
-        """Return the chunk that stands for a quiet time."""
-        return Chunk(IDLE, None, 0, self.cursor)
-
-    def _decode(self, stored: StoredChunk) -> Chunk:
-        try:
-            value = None if stored.type in (RESET, GAP) else decode_chunk_value(stored.data, self._types)
-        except MissingKeyError:
-            raise
-        except DecodeError:
-            return Chunk(GAP, None, 0, stored.cursor)
-        return Chunk(stored.type, value, stored.part, stored.cursor)
