@@ -26,6 +26,7 @@ from echomq._utils.validation import Duration, check_number, read_flag, to_ms
 from echomq.connector.address import select_url
 from echomq.connector.credentials import CredentialsCallback, select_callback
 from echomq.connector.options import ConnectionOptions, Durability, DurabilityLevel, select_version
+from echomq.engine.tasks.context import Lifespan
 from echomq.engine.tasks.definition import TaskDefaults
 from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.middleware import Middleware
@@ -83,8 +84,6 @@ if TYPE_CHECKING:
 
 _Manager = AbstractAsyncContextManager[object] | AbstractContextManager[object]
 
-Lifespan = Callable[[], _Manager]
-"""A factory for a context manager that wraps a worker's lifetime. See `EchoMQ.lifespan`."""
 
 T = TypeVar("T")
 L = TypeVar("L", bound=Callable[[], _Manager | AsyncIterator[object] | Iterator[object]])

@@ -14,6 +14,7 @@ from typing import Any
 
 from echomq import Context, Fail, Snooze, Task
 from echomq.engine.tasks.retry import DeadLetter
+from echomq.engine.worker.job import ActiveJob
 from tests.simulator.history import Effect, History, Run, Stay, Step
 from tests.simulator.output import Emitter
 from tests.simulator.plan import (
@@ -166,7 +167,8 @@ class Interpreter:
     """What the steps and waits of all branches have raised, apart from their own failures."""
 
     async def start(self, program: list[Statement]) -> None:
-        self.attempt.is_undoing = getattr(self.ctx._job, "ending", None) is not None
+        job = self.ctx._job
+        self.attempt.is_undoing = isinstance(job, ActiveJob) and job.earlier.ending is not None
         await self.run(program)
 
     def revise_end(self) -> None:

@@ -7,13 +7,14 @@ from functools import partial
 
 from echomq.connector.aio.connector import AsyncConnector
 from echomq.engine.session.session import Session
-from echomq.engine.worker.attempt.outcome import AckAction
+from echomq.engine.worker.attempt.outcome import AckAction, BuryAction
 from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.service import BatchResult, ServiceContext
 from echomq.errors import EchoMQError
 from echomq.limits.admission import GateKeeper
+from echomq.limits.attempt import record_burial
 
 
 class GateServices(Feature):
@@ -46,8 +47,9 @@ class GateServices(Feature):
             self._sweeper.trigger()
 
     def ack_sent(self, job: ActiveJob, action: AckAction) -> None:
-        """Unblock the jobs that follow."""
-        self._gates.record_ack(job.job_id, job.gates, action)
+        """Unblock the job that follows a dead one."""
+        if type(action) is BuryAction:
+            record_burial(self._gates, job)
 
     def job_reaped(self, job: ActiveJob) -> None:
         """Unblock the job that follows."""

@@ -1,8 +1,9 @@
 """Where a reader of a job's output stands. No I/O."""
 
 from echomq._utils.errors import MissingKeyError
+from echomq.engine.tasks.chunk import Chunk
 from echomq.errors import DecodeError
-from echomq.output.chunks import Chunk, decode_chunk_value
+from echomq.output.chunks import decode_chunk_value
 from echomq.protocol.output.records import GAP, IDLE, RESET, START, OutputPage, StoredChunk
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.serialization.tags import TypeRegistry

@@ -11,23 +11,20 @@ import contextvars
 import hashlib
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import Any, Final, Literal, Protocol
+from typing import Final, Literal, Protocol
 
 import msgspec
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import OutOfMemoryError
-from echomq.engine.session.runner_aio import AsyncCallRunner
-from echomq.engine.session.runner_sync import SyncCallRunner
-from echomq.engine.worker.attempt.lease import Lease
+from echomq.engine.tasks.definition import DEFAULT_RESULT_TTL_MS
+from echomq.engine.worker.execution.progress import ProgressSender
+from echomq.engine.worker.job import ActiveJob, Attachment, QueueResources
 from echomq.errors import EchoMQError
 from echomq.protocol.call import Call
-from echomq.protocol.ids import JobId
-from echomq.protocol.keys import QueueKeys
 from echomq.protocol.output.calls import append_output
 from echomq.protocol.output.records import LOG, RESET, pack_chunk
-from echomq.protocol.records import Token, Updated
+from echomq.protocol.records import Updated
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
 _MAX_BUFFERED_BYTES: Final = 128 * 1024
@@ -60,20 +57,6 @@ class OutputChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     position: int = 0
 
 
-class _Attempt(Protocol):
-    """The parts of `ActiveJob` that its writer uses."""
-
-    job_id: JobId
-    token: Token
-    lease: Lease
-
-
-class _Backend(Protocol):
-    """The part of `LocalContextBackend` that writers use."""
-
-    def record_dropped(self, job: Any, count: int, error: EchoMQError) -> None: ...
-
-
 class _Retention(Protocol):
     """The parts of `RetentionKeeper` that writers use."""
 
@@ -82,22 +65,43 @@ class _Retention(Protocol):
     def record_output(self, size: int) -> None: ...
 
 
-@dataclass(slots=True)
 class OutputChannel:
-    """What the writers of one queue or shard share.
+    """Creates the writers of one queue, and holds what they share. Create it on the worker's event loop.
 
     Attributes:
-        get_runner: Returns the runner for the event loop.
-        get_sync_runner: Returns the one for threads.
+        progress: Counts and logs the chunks that are given up.
         retention: Keeps the output within the retention budget, unless this is a test's drain.
         senders: The background tasks.
     """
 
-    keys: QueueKeys
-    get_runner: Callable[[], AsyncCallRunner]
-    get_sync_runner: Callable[[], SyncCallRunner]
-    retention: _Retention | None = None
-    senders: set[asyncio.Task[None]] = field(default_factory=set)
+    def __init__(self, queue: QueueResources, progress: ProgressSender) -> None:
+        self.queue = queue
+        self.progress = progress
+        self.retention: _Retention | None = None
+        self.senders: set[asyncio.Task[None]] = set()
+        self._loop = asyncio.get_running_loop()
+        self._lock = threading.Lock()
+
+    def resume(self, job: ActiveJob, parts: bytes) -> None:
+        """Supersede what earlier attempts have emitted outside of steps, even if this one emits nothing."""
+        self._attach(job).resume(parts, job.checkpoint_data)
+
+    def apply(self, job: ActiveJob, change: OutputChange) -> list["OutputWriter"]:
+        """Buffer a change for a job, or for each job of a batch, and return their writers. Thread-safe."""
+        writers = []
+        for member in job.members:
+            if (writer := member.find(OutputWriter)) is not None or change.action == "emit":
+                writer = writer or self._attach(member)
+                writers.append(writer)
+                # The hook of an attempt that this process has not run does not know its parts.
+                writer.apply(change, is_final=member.started_at is None)
+        return writers
+
+    def _attach(self, job: ActiveJob) -> "OutputWriter":
+        with self._lock:
+            if (writer := job.find(OutputWriter)) is None:
+                job.attachments.append(writer := OutputWriter(job, self, self._loop))
+            return writer
 
     async def close(self, timeout_s: float) -> None:
         """Wait for the chunks that no acknowledgement has waited for, such as those of hooks."""
@@ -121,31 +125,19 @@ class _Parts(msgspec.Struct, array_like=True):
     checkpoint: tuple[str, str] | None = None
 
 
-class OutputWriter:
-    """The output of one attempt. Thread-safe.
+class OutputWriter(Attachment):
+    """The output of one attempt, which is sent from the worker's event loop. Thread-safe."""
 
-    Args:
-        job: The attempt.
-        channel: Reaches the server.
-        loop: The worker's event loop.
-        keep_ms: How long the output outlives the job.
-        backend: Counts and logs the chunks that are given up.
-    """
+    delays_ack = True
 
-    def __init__(
-        self,
-        job: _Attempt,
-        channel: OutputChannel,
-        loop: asyncio.AbstractEventLoop,
-        *,
-        keep_ms: int,
-        backend: _Backend,
-    ) -> None:
+    def __init__(self, job: ActiveJob, channel: OutputChannel, loop: asyncio.AbstractEventLoop) -> None:
         self._job_id, self._token, self._lease = job.job_id, job.token, job.lease
         self._channel = channel
         self._loop = loop
-        self._keep_ms = keep_ms
-        self._job, self._backend = job, backend
+        self._keep_ms = (job.request and job.request.definition.result_ttl_ms) or DEFAULT_RESULT_TTL_MS
+        # A copy, because a reference cycle would leave every job that logs to the garbage collector.
+        self._job = ActiveJob(job.job_id, job.token, None, job.lane, job.queue, job.lease)
+        self._job.task_name, self._job.earlier = job.task_name, job.earlier
         self._name = SYSTEM_RANDOM.token_hex(6)  # A failover can give two attempts the same token.
         self._lock = threading.Lock()
         self._chunks: list[bytes] = []
@@ -230,8 +222,8 @@ class OutputWriter:
                     raise error
                 await asyncio.sleep(_RETRY_DELAY_S)
 
-    async def finish(self) -> bool:
-        """Flush before the acknowledgement, and return whether that may follow: not if an outage outlasts the lease.
+    async def before_ack(self) -> bool:
+        """Flush, because readers stop at the end of a job. Return False if an outage outlasts the lease.
 
         This always sends a request, which reveals what a failover has lost.
         """
@@ -300,7 +292,7 @@ class OutputWriter:
         try:
             call, end = self._next_call()
             if call is not None:
-                self._confirm(end, self._channel.get_sync_runner().run(call))
+                self._confirm(end, self._channel.queue.sync_runner.run(call))
         except EchoMQError as error:
             return self._handle_error(end, error)
         return None
@@ -310,7 +302,7 @@ class OutputWriter:
         try:
             call, end = self._next_call()
             if call is not None:
-                self._confirm(end, await self._channel.get_runner().run(call))
+                self._confirm(end, await self._channel.queue.runner.run(call))
         except EchoMQError as error:
             return self._handle_error(end, error)
         return None
@@ -322,7 +314,7 @@ class OutputWriter:
         if not chunks:
             return None, first
         call = append_output(
-            self._channel.keys,
+            self._channel.queue.keys,
             self._job_id,
             self._token,
             chunks,
@@ -369,7 +361,7 @@ class OutputWriter:
             if self._parts.count:
                 self._parts_changed_at = self._first
         if count:
-            self._backend.record_dropped(self._job, count, error)
+            self._channel.progress.record_dropped(self._job, count, error)
         return None
 
 

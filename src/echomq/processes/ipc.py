@@ -22,7 +22,7 @@ import msgspec
 from echomq._utils.remote_errors import ExceptionInfo
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.worker.attempt.outcome import BuryAction, DeferAction, RetryAction, RetryDefaults
-from echomq.engine.worker.job import ActiveJob, EarlierAttempts
+from echomq.engine.worker.job import EarlierAttempts
 from echomq.output.writer import OutputChange
 from echomq.protocol.steps.records import NewRecord
 from echomq.steps.replay import JournalReply
@@ -66,33 +66,6 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True, tag
     """Whether a hook receives the return value, even if it is not stored."""
     run_id: int = 0
     """Assigned when the request is sent, counting from 1 for each process."""
-
-    @classmethod
-    def for_job(
-        cls,
-        job: ActiveJob,
-        shard: int,
-        retry_defaults: RetryDefaults,
-        middleware: dict[str, str],
-        *,
-        needs_result: bool = False,
-    ) -> Self:
-        """Build the request for a prepared job. `middleware` comes from `MiddlewareStack.origins`."""
-        assert job.request is not None
-        return cls(
-            load=LoadRequest.for_task(job.request.definition, retry_defaults, middleware),
-            task_name=job.task_name,
-            queue=job.queue,
-            job_id=str(job.job_id),
-            lane=job.lane,
-            token=job.token,
-            payload=job.payload,
-            checkpoint=job.checkpoint_data,
-            earlier=job.earlier,
-            max_attempts=job.max_attempts,
-            shard=shard,
-            needs_result=needs_result,
-        )
 
 
 class UpdateRequest(msgspec.Struct, frozen=True, tag=True):

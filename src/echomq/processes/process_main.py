@@ -34,7 +34,6 @@ from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.tasks.retry import Backoff, unwrap_step_error
 from echomq.engine.worker.attempt.outcome import BuryAction, RetryDefaults, action_for_error
-from echomq.engine.worker.execution.context import IpcContextBackend
 from echomq.engine.worker.execution.hooks import ProcessHooks
 from echomq.engine.worker.execution.invoke import MiddlewareChain, TaskResolver
 from echomq.engine.worker.execution.programs import has_zombie, reaped_usage
@@ -42,6 +41,7 @@ from echomq.engine.worker.job import CURRENT_JOB, ActiveJob
 from echomq.engine.worker.log import finish_logging_setup, log_stack
 from echomq.engine.worker.tracebacks import format_thread_stack, user_traceback
 from echomq.errors import InvalidResultError, InvalidTaskError, JobTimeoutError, UnknownTaskError
+from echomq.processes.context import IpcContextBackend
 from echomq.processes.ipc import (
     SHARED_STACK,
     TASK_PROCESS_HOOKS,
@@ -254,7 +254,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
     )
     CURRENT_JOB.set(job)
     job.set_request(resolver.decode(job.payload))
-    invoker = resolver.resolve(job.request)
+    invoker = resolver.invokers[job.task_name]
     flags, result = channel.flags, RunResult(request.run_id)
     backend = IpcContextBackend(
         request.run_id, channel.send_update, backend_of(task).workflow_backend, request.shard, backoff, flags
@@ -269,7 +269,7 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
                 return task.definition.schema.results.encode(value)
         return encoded
 
-    with job.allow_timeout(), _SignalStateGuard():
+    with contextlib.nullcontext() if job.timeout_ms is None else job.allow_timeout(), _SignalStateGuard():
         if job.timeout_ms is not None:
             signal.signal(TIMEOUT_SIGNAL, lambda *_: _receive_timeout(job, flags))
             _receive_timeout(job, flags)

@@ -16,6 +16,7 @@ from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.context import CURRENT_STEP, RunningStep, Signal
 from echomq.engine.tasks.retry import ControlFlow, Snooze
+from echomq.engine.worker.job import ActiveJob
 from echomq.errors import EchoMQError, WorkflowFailedError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -42,7 +43,7 @@ from echomq.serialization.encryption import escape_marker
 from echomq.serialization.values import ValueCodec
 from echomq.steps.exceptions import FailedCalls
 from echomq.steps.iteration import create_iteration, identify_item
-from echomq.steps.replay import JournalReply, Replay, RunningAttempt, may_finish_steps
+from echomq.steps.replay import JournalReply, Replay, may_finish_steps
 from echomq.steps.undo import StepCall
 from echomq.workflows.submission_aio import AsyncChildWorkflows
 
@@ -62,7 +63,7 @@ _log: Final = logging.getLogger("echomq.worker")
 
 
 async def request_journal(
-    runner: AsyncCallRunner, keys: QueueKeys, attempt: RunningAttempt, record: NewRecord | None, *, max_bytes: int
+    runner: AsyncCallRunner, keys: QueueKeys, attempt: ActiveJob, record: NewRecord | None, *, max_bytes: int
 ) -> JournalReply:
     """Store a step or load the journal. The step's work is done, so wait out an outage while the attempt lasts."""
     while True:
@@ -80,7 +81,7 @@ async def request_journal(
             return verdict if isinstance(verdict, Journal) else _REPLIES.get(type(verdict), "lost")
 
 
-async def _wait_to_repeat(attempt: RunningAttempt, error: EchoMQError, *, outlasts_cancellation: bool = False) -> None:
+async def _wait_to_repeat(attempt: ActiveJob, error: EchoMQError, *, outlasts_cancellation: bool = False) -> None:
     """Pause before a request is sent again, or raise its error if that is permanent or the attempt is over."""
     is_stopped = attempt.stop_message is not None and not outlasts_cancellation
     if is_stopped or not (error.is_transient and may_finish_steps(attempt)):
@@ -382,7 +383,7 @@ class AsyncStepRunner:
         if replay.is_undoing and not replay.enclosing_step:
             replay.undos.refused = replay.undos.refused or name
             await self._run_undos_once_reached(before=math.inf)
-            raise asyncio.CancelledError(replay.attempt.ending)
+            raise asyncio.CancelledError(replay.attempt.earlier.ending)
         replay.check_room(name)
 
     async def _park(self, wait: Suspension) -> None:
@@ -423,7 +424,7 @@ class AsyncStepRunner:
                 break
             await AsyncWaits.sleep(_MIN_POLL_S)
         if not replay.missing_undos:
-            raise asyncio.CancelledError(replay.attempt.ending)
+            raise asyncio.CancelledError(replay.attempt.earlier.ending)
 
     async def _run_undos_after_task(self, error: BaseException) -> NoReturn:
         """Run the undos that the replay has reached, if the task has ended before a step could run them."""

@@ -8,17 +8,11 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
-from typing import Any, Protocol
+from typing import Any
 
 from echomq._utils.event_loop import running_task
+from echomq.engine.worker.job import ActiveJob
 from echomq.protocol.steps.records import Suspension
-
-
-class Handler(Protocol):
-    """Where the task's own function runs."""
-
-    asyncio_task: asyncio.Task[None] | None
-    thread_id: int
 
 
 class Branches:
@@ -31,17 +25,17 @@ class Branches:
         parked: What each parked step waits for.
     """
 
-    def __init__(self, handler: Handler) -> None:
+    def __init__(self, job: ActiveJob) -> None:
         self.running: set[str] = set()
         self.calling: dict[str, asyncio.Task[Any] | None] = {}
         self.parked: dict[str, Suspension] = {}
-        self._handler = handler
+        self._job = job
         self._is_main_cancelled = False
 
     @property
     def is_main(self) -> bool:
         """Whether the caller is the task's own function."""
-        return (running_task() or threading.get_ident()) in (self._handler.asyncio_task, self._handler.thread_id)
+        return (running_task() or threading.get_ident()) in (self._job.asyncio_task, self._job.thread_id)
 
     @property
     def is_coroutine(self) -> bool:
@@ -51,7 +45,7 @@ class Branches:
     @property
     def has_context(self) -> bool:
         """Whether the caller has inherited the context variables of the attempt."""
-        return any(value is self._handler for value in copy_context().values())
+        return any(value is self._job for value in copy_context().values())
 
     def begin_call(self, name: str) -> None:
         """Add the caller's step to `calling`."""
@@ -66,7 +60,7 @@ class Branches:
 
     def pass_on_cancellation(self, message: str | None) -> None:
         """Cancel an async task's own function along with the caller's branch, which a `TaskGroup` would ignore."""
-        main, was_cancelled = self._handler.asyncio_task, self._is_main_cancelled
+        main, was_cancelled = self._job.asyncio_task, self._is_main_cancelled
         self._is_main_cancelled = True
         if main is not None and not (was_cancelled or self.is_main or main.cancelling()):
             main.get_loop().call_soon_threadsafe(main.cancel, message)

@@ -9,7 +9,7 @@ import inspect
 import itertools
 import logging
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Literal, Protocol
+from typing import Any, Final, Literal
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import MissingKeyError
@@ -25,6 +25,7 @@ from echomq.engine.tasks.retry import (
     defer_for_key,
     find_control_flow,
 )
+from echomq.engine.worker.job import ActiveBatch, ActiveJob
 from echomq.errors import (
     CANCELLED,
     COMPENSATED,
@@ -35,8 +36,6 @@ from echomq.errors import (
     StepFailedError,
 )
 from echomq.output.writer import OutputChange
-from echomq.protocol.ids import JobId
-from echomq.protocol.records import Token
 from echomq.protocol.steps.records import (
     MAX_RECORDS,
     SMALL_VALUE_BYTES,
@@ -54,7 +53,7 @@ from echomq.serialization.encryption import check_decrypted
 from echomq.serialization.hints import UnregisteredTypeError
 from echomq.serialization.tags import TypeRegistry
 from echomq.serialization.values import ValueCodec
-from echomq.steps.branches import Branches, Handler
+from echomq.steps.branches import Branches
 from echomq.steps.exceptions import FailedCalls
 from echomq.steps.output import OutputOwners
 from echomq.steps.undo import StepCall, Undos
@@ -93,41 +92,7 @@ _WAITS: Final = (RecordKind.SLEEP, RecordKind.WAIT, RecordKind.WORKFLOW)
 _log: Final = logging.getLogger("echomq.worker")
 
 
-class RunningAttempt(Handler, Protocol):
-    """The parts of the worker's `ActiveJob` that steps use. That class documents them."""
-
-    job_id: JobId
-    token: Token
-    task_name: str
-    checkpoint_data: bytes | None
-
-    @property
-    def ending(self) -> str | None:
-        """The error to end with, if this attempt only runs undos."""
-        ...
-
-    @property
-    def is_leased(self) -> bool:
-        """Whether the worker is still renewing the job's lease."""
-        ...
-
-    @property
-    def has_journal(self) -> bool:
-        """Whether the code that is running may use steps."""
-        ...
-
-    @property
-    def is_last_attempt(self) -> bool:
-        """Whether the job has no attempts left after this one."""
-        ...
-
-    @property
-    def stop_message(self) -> str | None:
-        """Why the task should stop, if it should."""
-        ...
-
-
-def may_finish_steps(attempt: RunningAttempt) -> bool:
+def may_finish_steps(attempt: ActiveJob) -> bool:
     """Return whether the steps in progress are given the time to finish and be stored. A cancellation allows that."""
     message = attempt.stop_message
     return attempt.is_leased and (message is None or message.startswith(CANCELLED))
@@ -150,7 +115,7 @@ class Replay:
 
     def __init__(
         self,
-        attempt: RunningAttempt,
+        attempt: ActiveJob,
         types: TypeRegistry,
         policy: RetryPolicy,
         transactions: Transactions,
@@ -193,7 +158,7 @@ class Replay:
     @property
     def is_undoing(self) -> bool:
         """Whether the job has failed for good or was cancelled, so that this attempt only runs its undos."""
-        return self.attempt.ending is not None
+        return self.attempt.earlier.ending is not None
 
     @property
     def missing_undos(self) -> list[str]:
@@ -227,7 +192,7 @@ class Replay:
         """Reserve a name, or raise if its step cannot start."""
         check_step_name(name)
         self.check_stop()
-        if not self.attempt.has_journal:
+        if isinstance(self.attempt, ActiveBatch) or self.attempt.batch is not None or not self.attempt.is_leased:
             raise InvalidTaskError(self.attempt.task_name, "steps and waits cannot be used in a batch task or a hook")
         if self.enclosing_step and kind in _WAITS:
             raise self.fail(name, "waits inside another step. Call it from the task's own function")
@@ -354,7 +319,7 @@ class Replay:
     def fail(self, name: str, problem: str) -> BaseException:
         """Dead-letter the job because of a mistake in its code, which a retry would repeat."""
         error = Fail(f"Step {name!r} {problem}.")
-        if self.attempt.ending is not None and not self.undos.lock.locked():
+        if self.attempt.earlier.ending is not None and not self.undos.lock.locked():
             return error  # The job has failed already, and the attempt must last until its undos have run.
         return self.interrupt(error)
 
@@ -436,7 +401,7 @@ class Replay:
                 advice = f"{refused!r} came first and cannot run now. If it is new, move it later. Otherwise, {advice}"
             problems.append(f"the task did not reach {names} with `undo` or `irreversible`; {advice}")
         error = self._originals.get(failed[0].name) if failed else None
-        return self.interrupt(DeadLetter("; ".join(problems) or self.attempt.ending or "", error))
+        return self.interrupt(DeadLetter("; ".join(problems) or self.attempt.earlier.ending or "", error))
 
     def _find_failed(self, error: BaseException, *, follows_context: bool) -> list[Record]:
         """Return the steps whose final errors have led to `error`."""

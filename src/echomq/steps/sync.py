@@ -17,6 +17,7 @@ from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.engine.session.waits import SyncWaits
 from echomq.engine.tasks.context import CURRENT_STEP, RunningStep, Signal
 from echomq.engine.tasks.retry import ControlFlow, Snooze
+from echomq.engine.worker.job import ActiveJob
 from echomq.errors import EchoMQError, WorkflowFailedError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -43,7 +44,7 @@ from echomq.serialization.encryption import escape_marker
 from echomq.serialization.values import ValueCodec
 from echomq.steps.exceptions import FailedCalls
 from echomq.steps.iteration import create_iteration, identify_item
-from echomq.steps.replay import JournalReply, Replay, RunningAttempt, may_finish_steps
+from echomq.steps.replay import JournalReply, Replay, may_finish_steps
 from echomq.steps.undo import StepCall
 from echomq.workflows.submission_sync import SyncChildWorkflows
 
@@ -63,7 +64,7 @@ _log: Final = logging.getLogger("echomq.worker")
 
 
 def request_journal(
-    runner: SyncCallRunner, keys: QueueKeys, attempt: RunningAttempt, record: NewRecord | None, *, max_bytes: int
+    runner: SyncCallRunner, keys: QueueKeys, attempt: ActiveJob, record: NewRecord | None, *, max_bytes: int
 ) -> JournalReply:
     """Store a step or load the journal. The step's work is done, so wait out an outage while the attempt lasts."""
     while True:
@@ -81,7 +82,7 @@ def request_journal(
             return verdict if isinstance(verdict, Journal) else _REPLIES.get(type(verdict), "lost")
 
 
-def _wait_to_repeat(attempt: RunningAttempt, error: EchoMQError, *, outlasts_cancellation: bool = False) -> None:
+def _wait_to_repeat(attempt: ActiveJob, error: EchoMQError, *, outlasts_cancellation: bool = False) -> None:
     """Pause before a request is sent again, or raise its error if that is permanent or the attempt is over."""
     is_stopped = attempt.stop_message is not None and not outlasts_cancellation
     if is_stopped or not (error.is_transient and may_finish_steps(attempt)):
@@ -383,7 +384,7 @@ class SyncStepRunner:
         if replay.is_undoing and not replay.enclosing_step:
             replay.undos.refused = replay.undos.refused or name
             self._run_undos_once_reached(before=math.inf)
-            raise asyncio.CancelledError(replay.attempt.ending)
+            raise asyncio.CancelledError(replay.attempt.earlier.ending)
         replay.check_room(name)
 
     def _park(self, wait: Suspension) -> None:
@@ -424,7 +425,7 @@ class SyncStepRunner:
                 break
             SyncWaits.sleep(_MIN_POLL_S)
         if not replay.missing_undos:
-            raise asyncio.CancelledError(replay.attempt.ending)
+            raise asyncio.CancelledError(replay.attempt.earlier.ending)
 
     def _run_undos_after_task(self, error: BaseException) -> NoReturn:
         """Run the undos that the replay has reached, if the task has ended before a step could run them."""

@@ -14,7 +14,8 @@ from typing import Final
 
 from echomq._utils import event_loop
 from echomq._utils.errors import InvalidAppError
-from echomq.app import EchoMQ, Lifespan
+from echomq.app import EchoMQ
+from echomq.engine.tasks.context import Lifespan
 from echomq.engine.worker.execution import dependencies
 from echomq.errors import EchoMQError, ValidationError
 from echomq.supervisor.log_config import LOG

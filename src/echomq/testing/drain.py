@@ -37,6 +37,7 @@ from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import EchoMQError
 from echomq.events.worker import EventPublisher
 from echomq.history.worker import create_history_writer
+from echomq.limits.attempt import record_burial
 from echomq.protocol import Claimed, Completed, Completion, Dead, Paused, Scheduled
 from echomq.protocol.ack.records import Delayed, Released
 from echomq.protocol.ids import JobId
@@ -46,6 +47,7 @@ from echomq.queues.jobs_aio import AsyncJobs
 from echomq.schedules.scheduler import ScheduleFilter, Scheduler
 from echomq.serialization.envelope import peek_task_name
 from echomq.tasks import Task
+from echomq.wiring.attempt import QueueFeatures
 from echomq.wiring.queue_resources import create_queue_resources
 
 A = TypeVar("A")
@@ -253,7 +255,7 @@ class Drain:
             finally:
                 for queue in self._queues:
                     queue.executor.close()
-                    await queue.resources.output.close(_PUBLISH_TIMEOUT_MS / 1000)
+                    await queue.features.output.close(_PUBLISH_TIMEOUT_MS / 1000)
                     if queue.events is not None:
                         await queue.events.close(timeout_ms=_PUBLISH_TIMEOUT_MS)
         return DrainReport(tuple(self._attempts))
@@ -264,7 +266,6 @@ class Drain:
         return WorkerResources(
             resolver=TaskResolver(app.registry, lifespan_resources),
             threads=InlinePool(),
-            processes=None,
             server_clock=state_of(app).session.server_clock,
             stats=WorkerStats(),
             options=self._options,
@@ -350,18 +351,20 @@ class Drain:
     async def _ack(self, queue: "_DrainedQueue", job: ActiveJob, action: AckAction) -> None:
         queue.resources.active.discard([job])
         verdict = None
-        if job.output is not None:
-            await job.output.finish()
+        await job.before_ack()
         if job.lease.lost_reason is None:
             verdict = await send_ack(queue.resources, PendingAck(job, action), self._history)
             if queue.events is not None:
                 queue.events.job_acknowledged(job, action, verdict)
-            queue.resources.gates.record_ack(job.job_id, job.gates, action)
-            await queue.resources.gates.flush()
+            for attachment in job.attachments:
+                attachment.after_ack(job, action)
+            if isinstance(action, BuryAction):
+                record_burial(queue.features.gates, job)
+            await queue.features.gates.flush()
             if isinstance(action, BlockAction):  # This was not an attempt.
                 self._started -= 1
                 return
-            await queue.workflows.pump()  # Even if the drain stops here, workflows reflect the outcome.
+            await queue.features.workflows.pump()  # Even if the drain stops here, workflows reflect the outcome.
             if isinstance(verdict, Completed):
                 queue.executor.hooks.dispatch_success([job])
             elif isinstance(verdict, Scheduled | Dead):
@@ -410,9 +413,9 @@ class _DrainedQueue:
         self.resources = queue = create_queue_resources(
             app, jobs.keys, ActiveJobSet(), shard_count=jobs.declared_shards or 1
         )
-        self.workflows = queue.workflows(name, jobs.keys.shard)
+        self.features = QueueFeatures(app, queue, resources, None, shard_count=jobs.declared_shards or 1)
         self.events = EventPublisher(queue.runner, queue.keys) if state_of(app).publishes_events else None
-        self.executor = Executor(resources, queue, self, [self.events] if self.events else [])
+        self.executor = Executor(resources, queue, self.features.attempts, self, [self.events] if self.events else [])
         self.batcher = Batcher(resources, self.executor, self.executor.start, uses_timers=False)
         self._options = resources.options
         self._notices = NoticeReader(queue, self.executor.hooks)
@@ -465,15 +468,15 @@ class _DrainedQueue:
                 self.events.jobs_requeued(reaped.recovered)
                 for job_id in reaped.dead:
                     self.events.job_reaped(ActiveJob(job_id, Token(0), None, None, self.name))
-            has_due_gates = await self.resources.gates.sweep()
+            has_due_gates = await self.features.gates.sweep()
             for job_id in reaped.dead:
-                self.resources.gates.record_dead(job_id)
-            await self.resources.gates.flush()
+                self.features.gates.record_dead(job_id)
+            await self.features.gates.flush()
             promoted = await self.jobs.promote(limit=options.maintenance_batch_size)
             fired = await self._scheduler.step()
             has_more = reaped.more or has_due_gates or promoted.more or (fired.more and fired.moved)
-        await self.workflows.sweep()
-        await self.workflows.pump()
+        await self.features.workflows.sweep()
+        await self.features.workflows.pump()
         await self.read_notices()
 
     async def read_notices(self) -> None:

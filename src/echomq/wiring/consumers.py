@@ -9,7 +9,6 @@ from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.worker.consumer import QueueConsumer, SharedServices
 from echomq.engine.worker.consumer_set import ConsumedQueue
-from echomq.engine.worker.execution.deadlock import DeadlockDetector
 from echomq.engine.worker.execution.executor import WorkerResources
 from echomq.engine.worker.fetch.slots import QueueSlots, SlotPool
 from echomq.engine.worker.job import ActiveJobSet
@@ -21,12 +20,15 @@ from echomq.events.worker import EventPublisher
 from echomq.history.worker import RetentionKeeper
 from echomq.limits.reports import rule_of
 from echomq.limits.worker import GateServices, StoredLimits
+from echomq.processes.process_pool import ProcessPool
 from echomq.protocol.declarations.calls import digest
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.schedules.calls import register_schedule
 from echomq.queues.cleanup import Cleanup
 from echomq.schedules.scheduler import Scheduler
 from echomq.sharding.worker import ShardedQueue, list_shards
+from echomq.wiring.attempt import QueueFeatures
+from echomq.wiring.deadlock import DeadlockDetector
 from echomq.wiring.declarations import Declarations
 from echomq.wiring.queue_resources import create_queue_resources
 from echomq.workflows.worker import WorkflowPump
@@ -75,6 +77,7 @@ class ConsumerFactory:
     declarations: Declarations
     retention: RetentionKeeper
     deadlocks: DeadlockDetector
+    processes: ProcessPool | None
     table: JobTable | None
     is_raw: bool
 
@@ -91,12 +94,13 @@ class ConsumerFactory:
         active = ActiveJobSet(self.table, self.all_keys.index(keys))
         self.deadlocks.add_queue(app.ajobs(name), active)
         queue = create_queue_resources(app, keys, active, shard_count=state.shard_count(name))
-        queue.output.retention = self.retention
+        attached = QueueFeatures(app, queue, resources, self.processes, shard_count=state.shard_count(name))
+        attached.output.retention = self.retention
         context = ServiceContext(queue=keys.label, stats=resources.stats, rng=resources.rng, outage=shared.outage)
 
-        gates = GateServices(queue.gates, context, leadership, 2 * options.maintenance_interval_ms)
+        gates = GateServices(attached.gates, context, leadership, 2 * options.maintenance_interval_ms)
         features = [
-            WorkflowPump(queue.workflows(name, keys.shard), queue.fetch, context, leadership, options.poll_interval_ms),
+            WorkflowPump(attached.workflows, queue.fetch, context, leadership, options.poll_interval_ms),
             gates,
             Cleanup(queue, options, context=context, leadership=leadership),
             Scheduler(
@@ -112,8 +116,17 @@ class ConsumerFactory:
             features.append(EventPublisher(queue.runner, keys))
 
         tasks = [] if self.is_raw else _expected_tasks(app, name)
-        consumer = QueueConsumer(queue, resources, shared, context=context, features=features, slots=slots, tasks=tasks)
-        queue.gates.watch(gates.opener.trigger, consumer.fetcher.job_scheduled)
+        consumer = QueueConsumer(
+            queue,
+            resources,
+            shared,
+            context=context,
+            features=features,
+            attempts=attached.attempts,
+            slots=slots,
+            tasks=tasks,
+        )
+        attached.gates.watch(gates.opener.trigger, consumer.fetcher.job_scheduled)
         return consumer
 
 

@@ -22,15 +22,15 @@ from echomq.admin.reporting.listener import RemoteControl
 from echomq.admin.reporting.reporter import MarkWriter, SeriesWriter, StatusReporter, run_reporters
 from echomq.admin.reporting.stacks import StackReader
 from echomq.admin.workers.control import DesiredState, ReportedControl
-from echomq.app import EchoMQ, Lifespan, state_of
+from echomq.app import EchoMQ, state_of
 from echomq.engine.session.results.diagnostics import DEADLOCK_CHECK
+from echomq.engine.tasks.context import Lifespan
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.worker.attempt.outcome import RetryDefaults
 from echomq.engine.worker.cancellation import CancellationListener
 from echomq.engine.worker.consumer import SharedServices
 from echomq.engine.worker.consumer_set import ConsumerSet
-from echomq.engine.worker.execution.deadlock import DeadlockDetector
 from echomq.engine.worker.execution.dependencies import enter_lifespans
 from echomq.engine.worker.execution.executor import WorkerResources
 from echomq.engine.worker.execution.hooks import ProcessHooks
@@ -64,6 +64,7 @@ from echomq.protocol.keys import check_queue
 from echomq.protocol.records import Token
 from echomq.transactions.worker import OutboxRelays
 from echomq.wiring.consumers import ConsumerFactory, consumed_keys, group_name, log_start, scale_poll_interval
+from echomq.wiring.deadlock import DeadlockDetector
 from echomq.wiring.declarations import Declarations
 
 _DEFAULT_OPTIONS: Final = WorkerOptions()
@@ -176,6 +177,7 @@ class Worker:
         self._declarations: Declarations | None = None
         self._leadership: Leadership | None = None
         self._stacks: StackReader | None = None
+        self._pool: ProcessPool | None = None
         self._starting_pool: ProcessPool | None = None
         self._background: _BackgroundRun | None = None
         self._thread: _BackgroundThread | None = None
@@ -457,6 +459,7 @@ class Worker:
         )
         stack.callback(processes.close)
         stack.push_async_callback(processes.stop_idle)
+        self._pool = processes if self._use_subprocesses else None
         is_main_thread = threading.current_thread() is threading.main_thread()  # No other thread receives Ctrl-C.
         return WorkerResources(
             resolver=self._raw_invoker
@@ -465,7 +468,6 @@ class Worker:
             ),
             options=options,
             threads=threads,
-            processes=processes if self._use_subprocesses else None,
             server_clock=state_of(app).session.server_clock,
             stats=self._stats,
             rng=self._rng,
@@ -479,7 +481,7 @@ class Worker:
 
     async def _start_task_processes(self, resources: WorkerResources, weights: Mapping[str, int]) -> None:
         """Under `echomq worker`, have them import the application, so that a ready worker can run every job at once."""
-        if self._supervision is None or resources.processes is None or self.is_stopping:
+        if self._supervision is None or self._pool is None or self.is_stopping:
             return
         options, middleware = self._options, resources.middleware.origins(*TASK_PROCESS_HOOKS)
         defaults = RetryDefaults(options.max_attempts, options.backoff)
@@ -487,9 +489,9 @@ class Worker:
         if loads := [
             LoadRequest.for_task(task, defaults, middleware) for task in tasks if task.kind is TaskKind.PROCESS
         ]:
-            self._starting_pool = resources.processes
+            self._starting_pool = self._pool
             try:
-                await resources.processes.start(options.concurrency, loads)
+                await self._pool.start(options.concurrency, loads)
             finally:
                 self._starting_pool = None
 
@@ -525,7 +527,7 @@ class Worker:
         options = scale_poll_interval(app, weights, self._options)
         resources = replace(resources, options=options)
         heartbeat = Heartbeat(options, self._stats, clock=self._clock, session=state_of(app).session)
-        pool_size = options.concurrency if resources.processes is None else resources.processes.size
+        pool_size = options.concurrency if self._pool is None else self._pool.size
         deadlocks = DeadlockDetector(concurrency=options.concurrency, pool_size=pool_size)
         stack.callback(DEADLOCK_CHECK.reset, DEADLOCK_CHECK.set(deadlocks))  # The jobs inherit this context.
         retention = RetentionKeeper(
@@ -533,7 +535,7 @@ class Worker:
         )
         await stack.enter_async_context(retention.run())
         consumers = self._create_consumers(resources, weights, outage, heartbeat, deadlocks, retention=retention)
-        self._stacks = StackReader(consumers.running_jobs, resources.processes)
+        self._stacks = StackReader(consumers.running_jobs, self._pool)
 
         def set_capacity(concurrency: int, is_paused: bool) -> None:  # noqa: FBT001 - called by the event loop
             state = "paused" if is_paused else "fetching"
@@ -599,7 +601,9 @@ class Worker:
             job_limit=self._job_limit,
         )
         table = None if self._supervision is None else self._supervision.table
-        factory = ConsumerFactory(app, keys, resources, shared, self._declarations, retention, deadlocks, table, is_raw)
+        factory = ConsumerFactory(
+            app, keys, resources, shared, self._declarations, retention, deadlocks, self._pool, table, is_raw
+        )
         can_prefetch = not is_raw and self._job_limit is None  # `max_jobs` counts claims, not starts.
         prefetch = PrefetchLimit(options.max_prefetch if can_prefetch else 0, concurrency=options.concurrency)
         return ConsumerSet(

@@ -21,6 +21,7 @@ from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.service import BatchResult, ServiceContext
 from echomq.engine.worker.stats import FetchStatus
 from echomq.errors import EchoMQError
+from echomq.workflows.attempt import NodeAttempt
 from echomq.workflows.queue_aio import AsyncWorkflows
 
 _BUSY_INTERVAL_MS: Final = 1_000
@@ -94,7 +95,9 @@ class WorkflowPump(Feature):
 
     def ack_sent(self, job: ActiveJob, action: AckAction) -> None:
         """Pump soon if the job reports to a workflow or starts one."""
-        if job.node_link is not None or (isinstance(action, _MAY_WAIT) and action.wait and action.wait.workflows):
+        if job.find(NodeAttempt) is not None or (
+            isinstance(action, _MAY_WAIT) and action.wait and action.wait.workflows
+        ):
             self._pump_soon()
 
     def job_reaped(self, job: ActiveJob) -> None:

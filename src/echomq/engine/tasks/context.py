@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -36,6 +36,9 @@ else:
 _KEY_NAMESPACE: Final = UUID("6f1c3a52-0d7e-4b8a-9c35-e2a4b7d91f60")
 _NO_OPTIONS: Final[Mapping[str, Any]] = {}
 _MAX_AWAITED_SIGNALS: Final = 100
+
+Lifespan = Callable[[], AbstractAsyncContextManager[object] | AbstractContextManager[object]]
+"""A factory for a context manager that wraps a worker's lifetime. See `EchoMQ.lifespan`."""
 
 DependencyOverrides = dict[Callable[..., object], Callable[..., object]]
 """Maps providers that were passed to `Depends` to those that a test uses instead."""

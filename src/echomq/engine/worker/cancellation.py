@@ -137,7 +137,7 @@ class CancellationTracker:
         return [job for job in self._active.snapshot() if not job.is_resolved]
 
     def _cancel(self, job: ActiveJob, reason: str) -> None:
-        if not job.is_resolved and job.stopped_by is not Event.CANCEL and job.ending is None:
+        if not job.is_resolved and job.stopped_by is not Event.CANCEL and job.earlier.ending is None:
             LOG.debug("Queue %s: cancelling %r: %s", self._queue.keys.queue, job, reason)
             self._executor.stop(job, Event.CANCEL, action_for_cancellation(reason).error)
 

@@ -35,6 +35,7 @@ from echomq.engine.worker.attempt.outcome import AckAction
 from echomq.engine.worker.attempt.state import Event, Phase
 from echomq.engine.worker.cancellation import CancellationTracker
 from echomq.engine.worker.execution.executor import WorkerResources
+from echomq.engine.worker.execution.features import AttemptFeatures
 from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.fetch.fetcher import Fetcher
 from echomq.engine.worker.fetch.run_queue import RunQueue
@@ -102,6 +103,7 @@ class QueueConsumer:
         context: Creates the periodic services.
         features: What attaches to this consumer.
         slots: This queue's share of the worker's slots.
+        attempts: What the jobs may use.
         tasks: The tasks that are expected in the queue.
 
     Attributes:
@@ -123,6 +125,7 @@ class QueueConsumer:
         context: ServiceContext,
         features: Sequence[Feature],
         slots: QueueSlots,
+        attempts: AttemptFeatures,
         tasks: Collection[TaskDefinition],
     ) -> None:
         keys, options, stats, rng, clock = queue.keys, resources.options, resources.stats, resources.rng, shared.clock
@@ -159,6 +162,7 @@ class QueueConsumer:
             self._acker,
             slots,
             clock=clock,
+            attempts=attempts,
             tasks=tasks,
             job_limit=shared.job_limit,
             observers=observers,
@@ -278,7 +282,7 @@ class QueueConsumer:
         """Notify the features, and resume fetching if it was waiting for the acknowledgements."""
         self.queue.fetch.ack_batches += 1
         for ack in acks:
-            if type(ack.action) is not Completion or ack.job.gates is not None or ack.job.node_link is not None:
+            if type(ack.action) is not Completion or ack.job.attachments:
                 for feature in self._features:
                     feature.ack_sent(ack.job, ack.action)
         self.run_queue.wake_fetcher()
@@ -356,7 +360,7 @@ class QueueConsumer:
             self._report.record("abandoned", job.job_id)
             self.queue.active.discard([job])  # stop renewing its lease while other queues are still shutting down
         await self._wait_for_hooks(deadline_ms)
-        await self.queue.output.close(SERVICE_STOP_TIMEOUT_MS / 1000)
+        await executor.features.close(SERVICE_STOP_TIMEOUT_MS / 1000)
         self.run_queue.close()
         self.final_report = self._report.snapshot(_job_ids(still_running))
 

@@ -26,8 +26,6 @@ from echomq.engine.worker.attempt.state import AttemptState, Effect, Event
 from echomq.engine.worker.job_table import JobTable, RecordState
 from echomq.engine.worker.stats import FetchStatus
 from echomq.errors import DecodeError, JobTimeoutError
-from echomq.limits.admission import GateKeeper, JobGates
-from echomq.output.writer import OutputChannel, OutputWriter
 from echomq.protocol import Claimed, Corrupt, Gone
 from echomq.protocol.attempt.calls import get_attempt_info
 from echomq.protocol.attempt.records import AttemptInfo
@@ -36,19 +34,15 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token
 from echomq.protocol.sizes import MAX_BATCH_SIZE, MAX_PAYLOAD_BYTES
-from echomq.protocol.steps.records import Journal, NewRecord, Record, RecordKind
 from echomq.serialization.encryption import NO_KEYS, Keyring
-from echomq.serialization.envelope import NodeLink, decode_envelope
+from echomq.serialization.envelope import decode_envelope
 from echomq.serialization.secrets import list_parts, read_secrets
-from echomq.steps.replay import JournalReply, Replay
-from echomq.workflows.handle import WorkflowBackend
-from echomq.workflows.queue_aio import AsyncWorkflows
 
+A = TypeVar("A", bound="Attachment")
 P = ParamSpec("P")
 T = TypeVar("T")
 
 _MAX_RECENTLY_SCHEDULED: Final = 1_000
-_NO_TIMEOUT: Final = contextlib.nullcontext()
 _START, _INACTIVE = Event.START, RecordState.INACTIVE  # Looking up an enum member is slow in Python 3.11.
 
 
@@ -57,6 +51,60 @@ class JobProcess(Protocol):
 
     def raise_timeout(self) -> None:
         """Raise `JobTimeoutError` in the task, which must have a timeout."""
+
+
+class Attachment:
+    """What a feature keeps for one attempt, and the points at which it takes part in it. All are optional.
+
+    A feature adds one to `ActiveJob.attachments` once the job uses it, so other jobs never call it. The engine asks the
+    attachments in the order in which they were added.
+
+    Attributes:
+        delays_start: Whether it has work to do before the start. If no attachment has, those methods may be skipped.
+        delays_ack: The same for `before_ack`.
+        has_dependents: Whether other jobs may be waiting for the acknowledgement, which `AckDelay` then leaves alone.
+    """
+
+    delays_start = False
+    delays_ack = False
+    has_dependents = False
+
+    # Before the start. They raise `EndAttempt` if the handler must not run.
+
+    async def before_decode(self, job: "ActiveJob") -> None:
+        """Complete the payload, or raise `DecodeError`."""
+
+    async def after_decode(self, job: "ActiveJob") -> None:
+        """Inspect the job. Its expiry is checked afterwards."""
+
+    async def before_start(self, job: "ActiveJob", *, may_have_run: bool) -> None:
+        """Admit a decoded job that has not expired. `may_have_run` tells whether an earlier attempt may have begun."""
+
+    # Interruptions. Any thread may ask.
+
+    def resists_cancellation(self) -> bool:
+        """Return whether a cancellation has to wait. A timeout or a shutdown still interrupts the handler."""
+        return False
+
+    def needs_cleanup(self) -> bool:
+        """Return whether a cancelled job needs another attempt before it is dead."""
+        return False
+
+    def is_resumable(self) -> bool:
+        """Return whether a stuck handler may still postpone its job, because the next attempt continues its work."""
+        return False
+
+    def check_return(self, job: "ActiveJob") -> None:
+        """Raise if the feature has ended the attempt, and the handler has returned regardless."""
+
+    # The acknowledgement. Both are repeated if it has to be sent again.
+
+    async def before_ack(self) -> bool:
+        """Store what has to come first, and return whether the acknowledgement may follow."""
+        return True
+
+    def after_ack(self, job: "ActiveJob", action: AckAction) -> None:
+        """React to an acknowledgement that was sent, whatever its verdict."""
 
 
 class EarlierAttempts(NamedTuple):
@@ -111,23 +159,16 @@ class ActiveJob(AttemptState):
     """The decoded payload. None for raw handlers."""
     earlier: EarlierAttempts = _FIRST_ATTEMPT
     max_attempts: int | None = None
+    timeout_ms: int | None = None
     checkpoint_data: bytes | None = None
     start_deadline: float | None = None
     """The event loop time at which the job expires unless it has started."""
-    node_link: NodeLink | None = None
-    """Set if the job is a node of a workflow."""
-    replay: Replay | None = None
-    """Set once the handler has used a durable step or a checkpoint."""
-    records: dict[tuple[bool, str], Record] | None = None
-    """The steps and signals that the handler has read or written, even in a task process. None without steps."""
-    output: OutputWriter | None = None
-    """Set in the worker process once the job has output to send or to supersede."""
+    attachments: list[Attachment] = field(default_factory=list)
+    """The features that this attempt uses. It only grows, so any thread may append to it or iterate over it."""
     is_suspect: bool = False
     """Whether the job runs alone, because it may have crashed a worker."""
-    gates: JobGates | None = None
-    """Set if the task is limited."""
     take_from_limit: Callable[[int], int] | None = None
-    """Counts jobs toward the worker's `max_jobs`. Set if this one only counts once its gates have admitted it."""
+    """Counts jobs toward the worker's `max_jobs`. Set if this one only counts once its attachments have admitted it."""
     batch: "ActiveBatch | None" = None
     """Set from when the job joins a batch until it has finished. The batch takes a slot and runs in its place."""
 
@@ -140,7 +181,7 @@ class ActiveJob(AttemptState):
     process: JobProcess | None = None
     """Set once the handler is running in a subprocess."""
     is_spared: bool = False
-    """Whether a stop has let `asyncio_task` run on, to finish its step or to outlive its lease."""
+    """Whether a stop has let `asyncio_task` run on, because it resists cancellation or outlives its lease."""
 
     # What its code has done.
     started_at: float | None = None
@@ -176,7 +217,7 @@ class ActiveJob(AttemptState):
     def set_request(self, request: TaskRequest | None) -> None:
         """Take over the decoded payload. An attempt limit that the server has stored takes precedence."""
         if request is not None:
-            self.request, self.task_name, self.node_link = request, request.definition.name, request.envelope.workflow
+            self.request, self.task_name, self.timeout_ms = request, request.definition.name, request.timeout_ms
             self.max_attempts = self.max_attempts or request.max_attempts
 
     @property
@@ -250,16 +291,6 @@ class ActiveJob(AttemptState):
         return None if self.started_at is None else (self.finished_at or SYSTEM_CLOCK.monotonic()) - self.started_at
 
     @property
-    def ending(self) -> str | None:
-        """See `EarlierAttempts`."""
-        return self.earlier.ending
-
-    @property
-    def timeout_ms(self) -> int | None:
-        """The time limit in milliseconds."""
-        return None if self.request is None else self.request.timeout_ms
-
-    @property
     def timeout(self) -> float | None:
         """The time limit in seconds."""
         return None if self.timeout_ms is None else self.timeout_ms / 1000
@@ -289,44 +320,39 @@ class ActiveJob(AttemptState):
         """Whether the worker is still renewing the job's lease. That has ended by the time its hooks run."""
         return not self.is_resolved and self.lease.lost_reason is None
 
-    @property
-    def has_journal(self) -> bool:
-        """Whether the code that is running may use steps: the handler of a job that is not in a batch."""
-        return self.is_leased and self.batch is None
+    def find(self, kind: type[A]) -> A | None:
+        """Return the attachment of a class, if the job has one."""
+        for attachment in self.attachments:
+            if isinstance(attachment, kind):
+                return attachment
+        return None
 
     @property
-    def may_have_steps(self) -> bool:
-        """Whether this attempt or an earlier one has begun durable steps, or the earlier ones have not been loaded."""
-        return self.records is not None or self.earlier.has_steps or (self.token > 1 and self.earlier is _FIRST_ATTEMPT)
+    def may_need_cleanup(self) -> bool:
+        """Whether this attempt or an earlier one may have left work to undo, or the earlier ones were not loaded."""
+        is_unknown = self.token > 1 and self.earlier is _FIRST_ATTEMPT
+        return is_unknown or self.earlier.has_steps or any(each.needs_cleanup() for each in self.attachments)
 
     @property
-    def may_be_in_step(self) -> bool:
-        """Whether a durable step is in progress. Of a task process, the worker only knows that it uses steps."""
-        return self.records is not None if self.replay is None else bool(self.replay.branches.running)
+    def resists_cancellation(self) -> bool:
+        """Whether an attachment makes a cancellation wait."""
+        return any(each.resists_cancellation() for each in self.attachments)
+
+    async def before_ack(self) -> bool:
+        """Let the attachments store what has to come first, and return whether the acknowledgement may follow."""
+        return all([await attachment.before_ack() for attachment in self.attachments])
 
     def completes_with(self, value: object) -> bool:
         """Return whether the handler's return value completes the job.
 
-        No value does after a timeout, and neither does `if ctx.cancelled: return`. Raises if a step has ended the
-        attempt, or if its undos have yet to run.
+        No value does after a timeout, and neither does `if ctx.cancelled: return`. Raises if an attachment has ended
+        the attempt, or if it was only meant to clean up.
         """
-        if self.replay is not None and self.replay.interruption is not None and self.is_leased:
-            raise self.replay.interruption
+        for attachment in self.attachments:
+            attachment.check_return(self)
         if self.earlier.ending is not None:
             raise asyncio.CancelledError(self.earlier.ending)
         return not (self.has_timed_out or (value is None and self.has_seen_stop))
-
-    def record_journal(self, written: NewRecord | None, reply: JournalReply) -> None:
-        """Take in the reply to a read or write of the journal."""
-        if not isinstance(reply, Journal):
-            return
-        if written is not None and written.is_progress and self.retries:
-            self.earlier = self.earlier._replace(uncounted=self.token - 1)
-        if written is None or written.kind is not RecordKind.CHECKPOINT:
-            if self.records is None:
-                self.records = {}
-            for record in (*reply.steps, *reply.signals):
-                self.records[record.kind is RecordKind.SIGNAL, record.name] = record
 
     @property
     def members(self) -> "Collection[ActiveJob]":
@@ -361,10 +387,10 @@ class ActiveJob(AttemptState):
         if (table := self.lease.table) is not None:
             table.set_hard_deadline(self.lease.position, deadline_ms, needs_loop=needs_loop)
 
-    def allow_timeout(self) -> contextlib.AbstractContextManager[object]:
-        """Return the block in which the calling thread runs a sync handler, so that `interrupt` can reach it."""
-        if self.timeout is None or self.started_at is None:
-            return _NO_TIMEOUT
+    def allow_timeout(self) -> Interrupt:
+        """Return the block in which the calling thread runs a sync handler that has a timeout. See `interrupt`."""
+        assert self.timeout is not None
+        assert self.started_at is not None
         self.interrupt = Interrupt(self.started_at + self.timeout)
         return self.interrupt
 
@@ -408,6 +434,7 @@ class ActiveBatch(ActiveJob):
     def of(cls, job: ActiveJob) -> Self:
         """Create a batch of one prepared job."""
         batch = cls(job.job_id, job.token, None, job.lane, job.queue, task_name=job.task_name, request=job.request)
+        batch.timeout_ms = job.timeout_ms
         batch.add(job)
         return batch
 
@@ -453,11 +480,6 @@ class ActiveBatch(ActiveJob):
     def members(self) -> Collection[ActiveJob]:
         """A snapshot of the jobs. Thread-safe."""
         return list(self.jobs)
-
-    @property
-    def has_journal(self) -> bool:
-        """False, since steps belong to a single job."""
-        return False
 
     @property
     def is_last_attempt(self) -> bool:
@@ -532,11 +554,6 @@ class QueueResources:
     keys: QueueKeys
     runner: AsyncCallRunner
     sync_runner: SyncCallRunner
-    workflows: Callable[[str, int], AsyncWorkflows]
-    """Returns the client for a queue and a shard."""
-    workflow_backend: WorkflowBackend
-    gates: GateKeeper
-    output: OutputChannel
     active: ActiveJobSet = field(default_factory=ActiveJobSet)
     fetch: FetchStatus = field(default_factory=FetchStatus)
     keyring: Keyring = NO_KEYS

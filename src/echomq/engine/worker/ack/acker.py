@@ -242,7 +242,8 @@ class Acker(Service):
         self._in_flight = len(batch)
         self._flush_started.set()
         try:
-            failed = await self._finish_outputs(batch)
+            attached = [ack for ack in batch if ack.job.attachments]
+            failed = await self._run_before_ack(attached) if attached else []
             failed += await self._send_batch([ack for ack in batch if ack not in failed] if failed else batch)
         except BaseException:
             # Cancelled during shutdown. Requeue the unconfirmed acks so that they show up in `unacknowledged`.
@@ -256,6 +257,9 @@ class Acker(Service):
         self._queued.extendleft(reversed(failed))
         if failed:
             self._flush_due.set()
+        for ack in attached:
+            for attachment in ack.job.attachments:
+                attachment.after_ack(ack.job, ack.action)
         self._listener.acks_flushed(batch)
         if failed:
             await asyncio.sleep(self._backoff.next_delay_ms() / 1000)
@@ -285,11 +289,10 @@ class Acker(Service):
 
     # The following coroutines return the acks that have to be sent again with the next batch.
 
-    async def _finish_outputs(self, batch: list[PendingAck]) -> list[PendingAck]:
-        """Readers stop at the end of a job, so its output has to be stored first."""
-        calls = {ack: ack.job.output.finish() for ack in batch if ack.job.output is not None}
-        results = await asyncio.gather(*calls.values())
-        return [ack for ack, is_stored in zip(calls, results, strict=True) if not is_stored]
+    async def _run_before_ack(self, acks: list[PendingAck]) -> list[PendingAck]:
+        acks = [ack for ack in acks if any(attachment.delays_ack for attachment in ack.job.attachments)]
+        results = await asyncio.gather(*(ack.job.before_ack() for ack in acks))
+        return [ack for ack, may_follow in zip(acks, results, strict=True) if not may_follow]
 
     async def _send_batch(self, batch: list[PendingAck]) -> list[PendingAck]:
         completions = [ack for ack in batch if type(ack.action) is Completion and not ack.rejections]
@@ -450,7 +453,7 @@ async def _pause(queue: QueueResources, lane: str | None, duration_ms: int) -> N
 
 async def _has_begun_undos(queue: QueueResources, ack: PendingAck) -> bool:
     """Return whether a final failure whose reply was lost has started undos, so that the job is not dead yet."""
-    if not (ack.is_final and ack.job.may_have_steps):
+    if not (ack.is_final and ack.job.may_need_cleanup):
         return False
     (info,) = await queue.run(get_attempt_info, [ack.job.job_id])
     # Starting the undos makes this attempt uncounted, unlike ending them.

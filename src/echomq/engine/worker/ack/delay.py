@@ -46,7 +46,9 @@ class AckDelay:
         """Count an acknowledgement, and return whether it may be delayed."""
         if not (self._fetch.is_idle and type(action) is Completion and job.lease.is_provisional):
             return False
-        if (action.result is not None and job.result is not None) or job.node_link is not None or job.gates is not None:
+        if action.result is not None and job.result is not None:
+            return False
+        if job.attachments and any(attachment.has_dependents for attachment in job.attachments):
             return False
         # The check is too late for an occasional unique job, which would absorb duplicates after it has finished.
         if job.request is not None and job.request.definition.unique is not None:

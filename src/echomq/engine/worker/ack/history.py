@@ -11,12 +11,13 @@ from typing import Final, Protocol, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq.engine.tasks.definition import DEFAULT_RESULT_TTL_MS
-from echomq.engine.worker.job import ActiveJob
+from echomq.engine.worker.job import ActiveJob, Attachment
 from echomq.protocol import Completion
 from echomq.protocol.ack.records import Retention
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.retention.calls import index_results
+from echomq.protocol.steps.records import Record
 from echomq.serialization.encryption import Keyring
 from echomq.serialization.envelope import encrypt_payload, replace_secrets
 from echomq.serialization.history import StoredAttempt, StoredCompletion, add_failure, encode_batch, encode_journal
@@ -45,6 +46,12 @@ class _Ack(Protocol):
 
 
 A = TypeVar("A", bound=_Ack)
+
+
+class RecordedSteps(Attachment):
+    """The steps and signals that a handler has read or written, even in a task process. They are kept in its record."""
+
+    records: dict[tuple[bool, str], Record] | None = None
 
 
 class HistoryWriter:
@@ -94,9 +101,9 @@ class HistoryWriter:
             if result is not None and (mode is not True or len(result) > max_bytes or not _stores_result(job)):
                 result = None
             steps = None
-            if job.records:
+            if job.attachments and (journal := job.find(RecordedSteps)) and journal.records:
                 has_values = mode is True and _stores_result(job)  # The result is often that of a step.
-                steps = encode_journal(list(job.records.values()), max_bytes=max_bytes, has_values=has_values)
+                steps = encode_journal(list(journal.records.values()), max_bytes=max_bytes, has_values=has_values)
             failures = job.earlier.failures
             if (keyring := self._keyring).encrypts:
                 plain, stored = job.ciphertext or (None, None)

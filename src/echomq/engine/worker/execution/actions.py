@@ -48,7 +48,7 @@ class _Ending(Enum):
 class _Outcome(Enum):
     OWN = auto()  # Complete the job or apply its retry policy, as without a stop.
     RELEASE = auto()  # Requeue it without using an attempt.
-    CANCEL = auto()  # Dead-letter it. A job that has steps is released instead, and its next claim ends it.
+    CANCEL = auto()  # Dead-letter it. A job that needs a cleanup is released instead, and its next claim ends it.
 
 
 _OUTCOMES: Final[Mapping[_Ending, Mapping[Event, _Outcome]]] = {
@@ -64,7 +64,7 @@ def _overrule(job: ActiveJob, ending: _Ending) -> AckAction | None:
         return None
     outcomes = _OUTCOMES[ending]
     outcome = outcomes.get(reason.event, outcomes[Event.RELEASE])  # A lost lease counts as a release.
-    if outcome is _Outcome.CANCEL and not job.may_have_steps:
+    if outcome is _Outcome.CANCEL and not job.may_need_cleanup:
         return BuryAction(reason.message)
     return None if outcome is _Outcome.OWN else ReleaseAction()
 
@@ -73,11 +73,6 @@ def _ending_of(action: AckAction) -> _Ending:
     if type(action) is Completion:
         return _Ending.RETURNED
     return _Ending.FAILED if type(action) is RetryAction and action.wait is None else _Ending.DECIDED
-
-
-def _complete(job: ActiveJob, invoker: Invoker, value: object) -> Completion:
-    job.result = value
-    return Completion(job.job_id, job.token, invoker.encode_result(job, value), invoker.result_ttl_ms)
 
 
 def _hide_secrets(job: ActiveJob, action: AckAction) -> AckAction:
@@ -91,24 +86,24 @@ class ActionChooser:
     """Applies a worker's retry settings. Does no I/O, and may be called from a job's thread.
 
     The methods also store the result or the exception on the job, for the log and the hooks.
-
-    Attributes:
-        retry_defaults: The settings for tasks that have none of their own.
     """
 
     def __init__(self, options: WorkerOptions, rng: RandomSource) -> None:
-        self.retry_defaults = RetryDefaults(options.max_attempts, options.backoff)
+        self._retry_defaults = RetryDefaults(options.max_attempts, options.backoff)
         self._max_crashes = options.max_crashes
         self._rng = rng
 
-    def for_result(self, job: ActiveJob, invoker: Invoker, value: object) -> AckAction:
-        """Return the action for a return value, or raise `InvalidResultError`."""
+    def for_result(self, job: ActiveJob, invoker: Invoker, value: object, *, is_final: bool = False) -> AckAction:
+        """Return the action for a return value, or raise `InvalidResultError`. No stop discards one that `is_final`."""
         if type(job) is ActiveBatch:  # Only marks the call as successful. Its jobs get their own actions.
             return Completion(job.job_id, job.token, None, None)
-        return _complete(job, invoker, value) if job.completes_with(value) else self.for_stop(job)
+        if not (is_final or job.completes_with(value)):
+            return self.for_stop(job)
+        job.result = value
+        return Completion(job.job_id, job.token, invoker.encode_result(job, value), invoker.result_ttl_ms)
 
     def for_stop(self, job: ActiveJob) -> AckAction:
-        """Dead-letter a cancelled job without steps, fail one that timed out, and release any other."""
+        """Dead-letter a cancelled job that needs no cleanup, fail one that timed out, and release any other."""
         if (reason := job.stop_reason) is None:
             return ReleaseAction()
         overruled = _overrule(job, _Ending.FAILED)
@@ -117,9 +112,9 @@ class ActionChooser:
         return self.for_error(job, JobTimeoutError(f"{reason.message}{_REPLACED if job.forced_replacement else ''}"))
 
     def for_stuck(self, job: ActiveJob, action: AckAction) -> AckAction:
-        """Discard the action of a handler that has exited too late, unless it leaves its steps to a later attempt."""
+        """Discard the action of a handler that has exited too late, unless it leaves its work to a later attempt."""
         is_postponed = type(action) is DeferAction or (type(action) is RetryAction and action.wait is not None)
-        return action if is_postponed and job.replay is not None else self.for_stop(job)
+        return action if is_postponed and any(each.is_resumable() for each in job.attachments) else self.for_stop(job)
 
     def apply_stop(self, job: ActiveJob, action: AckAction) -> AckAction:
         """Revise an action that a thread or task process chose without knowing of the job's stop reason."""
@@ -160,7 +155,7 @@ class ActionChooser:
         request = None if job.phase in (Phase.WAITING, Phase.STARTING) else job.request
         policy = _DEFAULT_POLICY if request is None else request.definition.policy
         action: AckAction = action_for_error(
-            error, policy, self.retry_defaults, attempt=job.counted_attempts, rng=self._rng
+            error, policy, self._retry_defaults, attempt=job.counted_attempts, rng=self._rng
         )
         action = _hide_secrets(job, action)
         if job.forced_replacement or issubclass(type(error), TaskProcessExitedError):
@@ -196,6 +191,6 @@ class ActionChooser:
             if invoker.needs_results and not (job.has_seen_stop or job.has_timed_out):
                 return self.for_error(job, Retry(reason="the batch task reported no outcome for this job"))
         try:
-            return _complete(job, invoker, item.result) if is_completed else self.for_result(job, invoker, item.result)
+            return self.for_result(job, invoker, item.result, is_final=is_completed)
         except BaseException as error:
             return self.for_error(job, error)

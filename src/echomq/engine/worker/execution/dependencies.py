@@ -15,8 +15,7 @@ from typing import Any, Final
 
 from echomq._utils.event_loop import enter_in_thread
 from echomq._utils.introspection import get_signature
-from echomq.app import Lifespan
-from echomq.engine.tasks.context import Context, Dependency, DependencyOverrides, find_resource
+from echomq.engine.tasks.context import Context, Dependency, DependencyOverrides, Lifespan, find_resource
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.errors import InvalidOptionError, InvalidTaskError
 

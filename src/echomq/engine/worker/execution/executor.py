@@ -10,7 +10,7 @@ and interrupts the handler: a coroutine gets `CancelledError`, a task process is
 checks `Context.cancelled`. Only a timeout differs, which raises `JobTimeoutError` in a thread or a task process
 (`_utils/interrupts.py`). When the handler exits, `ActionChooser` decides from how it ended and from the stop reason
 with the highest precedence, by the table in `actions.py`. A handler obeys a stop by raising `CancelledError`, or by
-returning None after it has seen the stop. A cancelled job that has durable steps finishes the one that it is in.
+returning None after it has seen the stop. A cancellation waits while an `Attachment` resists it.
 
 An `ActiveBatch` is started and timed like a job. Its jobs are stopped individually, and the batch is interrupted once
 all of them have been.
@@ -20,6 +20,7 @@ import asyncio
 import logging
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
@@ -28,7 +29,6 @@ from typing import Final, Protocol, cast
 
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq._utils.event_loop import create_lazy_task
-from echomq._utils.remote_errors import rebuild_exception
 from echomq.engine.session.server_clock import ServerClock
 from echomq.engine.tasks.batch import ITEM_PARAMETER, BatchItem
 from echomq.engine.tasks.context import Context
@@ -37,7 +37,7 @@ from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, EndAttempt, ReleaseAction, describe_timeout
 from echomq.engine.worker.attempt.state import Effect, Event, Phase
 from echomq.engine.worker.execution.actions import ActionChooser
-from echomq.engine.worker.execution.context import LocalContextBackend
+from echomq.engine.worker.execution.features import AttemptFeatures
 from echomq.engine.worker.execution.hooks import EncodedResult, OutcomeHooks
 from echomq.engine.worker.execution.invoke import Invoker, MiddlewareChain, Resolver
 from echomq.engine.worker.execution.isolation import Isolation
@@ -46,24 +46,23 @@ from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.execution.timeouts import TimeoutTracker
 from echomq.engine.worker.feature import Feature
-from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, QueueResources
+from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, JobProcess, QueueResources
 from echomq.engine.worker.job_table import RecordState
 from echomq.engine.worker.log import log_job_event
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.stats import WorkerStats
 from echomq.engine.worker.tracebacks import format_thread_stack
 from echomq.errors import EXPIRED, JobTimeoutError
-from echomq.processes.ipc import TASK_PROCESS_HOOKS, RunRequest
-from echomq.processes.process_pool import ProcessPool, TaskProcess
 from echomq.protocol import Completion
 
 _ASSIGN_SLOT, _EXIT = Event.ASSIGN_SLOT, Event.EXIT  # Looking up an enum member is slow in Python 3.11.
 _THREAD = TaskKind.THREAD
+_NO_TIMEOUT: Final = nullcontext()
 _TASK_NAME: Final = "echomq-job"  # Cheaper than the numbered default.
 _TIME_SLICE_S: Final = 0.05
 _JOBS_PER_EXTRA_CLAIM: Final = 10
 _LATE_REPORT_INTERVAL_S: Final = 2.0
-_STEP_RECHECK_MS: Final = 1_000
+_CANCEL_RECHECK_MS: Final = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,8 +72,6 @@ class WorkerResources:
     resolver: Resolver
     options: WorkerOptions
     threads: ThreadPool
-    processes: ProcessPool | None
-    """If None, process tasks run in threads."""
     server_clock: ServerClock
     stats: WorkerStats
     rng: RandomSource
@@ -114,26 +111,36 @@ class Executor:
         running: The jobs and batches that occupy a slot, as an ordered set.
         stuck: Those among them whose handler did not stop in time.
         awaiting_process: Those that are waiting because all task processes are in use.
+        features: What the jobs may use.
         preparer: Decodes the jobs.
         actions: Chooses their actions.
         hooks: The hooks for outcomes, which are dispatched after a job has been acknowledged.
     """
 
     def __init__(
-        self, resources: WorkerResources, queue: QueueResources, owner: JobOwner, observers: Sequence[Feature] = ()
+        self,
+        resources: WorkerResources,
+        queue: QueueResources,
+        features: AttemptFeatures,
+        owner: JobOwner,
+        observers: Sequence[Feature] = (),
     ) -> None:
         self.running: dict[ActiveJob, None] = {}
         self.stuck: set[ActiveJob] = set()
         self.awaiting_process: set[ActiveJob] = set()
         self.preparer = JobPreparer(
-            resources.resolver, queue, resources.server_clock, resources.options, resources.isolation, resources.rng
+            resources.resolver,
+            queue,
+            features,
+            resources.server_clock,
+            resources.options,
+            resources.isolation,
+            resources.rng,
         )
         self.actions = ActionChooser(resources.options, resources.rng)
-        self._backend = LocalContextBackend(
-            queue, resources.lifespan_resources, resources.stats, resources.options.backoff
-        )
-        # Tests run process tasks in threads, where they must not see more than they would in a subprocess.
-        self._process_backend = LocalContextBackend(queue, {}, resources.stats, resources.options.backoff)
+        self.features = features
+        self._backend = features.backend
+        self._processes = features.processes
         self.hooks = OutcomeHooks(resources.middleware, self._backend, resources.hook_threads or resources.threads)
         self._resources = resources
         self._queue = queue
@@ -150,8 +157,7 @@ class Executor:
         self._time_slice_end: float | None = None
         self._late_report_timer: asyncio.TimerHandle | None = None
         self._middleware = MiddlewareChain(resources.middleware)
-        self._process_middleware = resources.middleware.origins(*TASK_PROCESS_HOOKS)
-        self._thread_kinds = {TaskKind.THREAD} if resources.processes else {TaskKind.THREAD, TaskKind.PROCESS}
+        self._thread_kinds = {TaskKind.THREAD} if features.processes else {TaskKind.THREAD, TaskKind.PROCESS}
         self._timeouts = TimeoutTracker(self._handle_timeout)
         self._cancel_timeouts = TimeoutTracker(self._handle_cancel_timeout)
         self._hard_timeouts = TimeoutTracker(lambda job, _: self._apply(job, Event.HARD_TIMEOUT))
@@ -182,8 +188,8 @@ class Executor:
         """Stop a job, or each job of a batch, in whatever phase it is. `message` becomes `Context.cancelled`."""
         for member in job.members or (job,):
             self._apply(member, event, message)
-        if job.stopped_by is Event.CANCEL and event is not Event.CANCEL and job.may_be_in_step:
-            self._apply(job, Event.CANCEL_TIMEOUT)  # A timeout or a shutdown ends the wait for its step.
+        if job.stopped_by is Event.CANCEL and event is not Event.CANCEL and job.resists_cancellation:
+            self._apply(job, Event.CANCEL_TIMEOUT)  # A timeout or a shutdown ends its resistance.
 
     def fail(self, job: ActiveJob, error: BaseException) -> None:
         """End a job whose preparation or handler has raised. Does nothing if it has already finished."""
@@ -193,22 +199,22 @@ class Executor:
     def announce_shutdown(self) -> None:
         """Set `Context.stopping`."""
         self._queue.is_stopping = True
-        if self._resources.processes is not None:
-            self._resources.processes.announce_shutdown()
+        if self._processes is not None:
+            self._processes.pool.announce_shutdown()
 
     def watch_processes(self, callback: Callable[[], None]) -> None:
         """Register a function to call whenever `process_fetch_limit` may have increased."""
-        assert self._resources.processes is not None
+        assert self._processes is not None
         self._on_prepared = callback
-        self._resources.processes.add_listener(callback)
+        self._processes.pool.add_listener(callback)
 
     def process_fetch_limit(self, *, only_processes: bool, has_backlog: bool, is_prefetching: bool) -> int:
         """Return how many jobs may be claimed without hoarding process jobs that other workers could start."""
-        assert self._resources.processes is not None
-        if is_prefetching and self._resources.processes.has_short_jobs:
+        assert self._processes is not None
+        if is_prefetching and self._processes.pool.has_short_jobs:
             return sys.maxsize  # The prefetch limit applies, and jobs that have to wait after all are released.
         # The task of a job is not known until it has been prepared, so assume that it needs a process.
-        limit = self._resources.processes.fetch_limit(len(self._preparing), only_processes=only_processes)
+        limit = self._processes.pool.fetch_limit(len(self._preparing), only_processes=only_processes)
         # A long run of other jobs makes that unlikely, and small batches would slow them down.
         return limit + self._jobs_since_process_job // _JOBS_PER_EXTRA_CLAIM if has_backlog else limit
 
@@ -374,7 +380,9 @@ class Executor:
             deadline_ms = int(job.started_at * 1000) + job.timeout_ms + self._grace_ms(job)
             job.set_hard_deadline(deadline_ms, needs_loop=needs_loop)
         if job.token > 1 or type(job) is ActiveBatch:
-            self._backend.resume_output(job)
+            for member in job.members:
+                if (parts := member.earlier.output_parts) is not None:
+                    self.features.resume_output(member, parts)
         for observer in self._observers:
             for member in job.members:
                 observer.job_started(member)
@@ -388,10 +396,10 @@ class Executor:
         """Call a sync handler and encode its result or error."""
         job.thread_id = get_ident()
         try:
-            with job.allow_timeout():
+            with _NO_TIMEOUT if job.timeout_ms is None else job.allow_timeout():
                 with self._start_lock:
                     job.start()
-                context = Context(job, self._backend if invoker.kind is _THREAD else self._process_backend)
+                context = Context(job, self._backend if invoker.kind is _THREAD else self.features.process_backend)
                 if self._middleware.has_sync_hooks:
                     encode = partial(self.actions.for_result, job, invoker)
                     action = self._middleware.call_sync(invoker, job, context, encode)
@@ -413,11 +421,13 @@ class Executor:
     def _on_thread_done(self, job: ActiveJob, result: AckAction | BaseException) -> None:
         if isinstance(result, BaseException):
             self.fail(job, result)
+        elif job.error is None:
+            self._exit(job, result)
         else:
             self._exit_or_hold(job, result)
 
     async def _run_in_subprocess(self, job: ActiveJob) -> bytes | None:
-        async def on_started(process: TaskProcess) -> None:
+        async def on_started(process: JobProcess) -> None:
             if self.preparer.must_report_start(job):
                 await self.preparer.report_start(job)
             job.start(RecordState.INACTIVE)
@@ -425,30 +435,15 @@ class Executor:
             self._start_timer(job)  # Waiting for a subprocess does not count toward the timeout.
 
         self._end_preparation(job)
-        assert self._resources.processes is not None
+        assert self._processes is not None
         self._jobs_since_process_job = 0
         self.awaiting_process.add(job)
         self._owner.limit_wait()
         try:
-            result = await self._resources.processes.run(
-                RunRequest.for_job(
-                    job,
-                    self._queue.keys.shard,
-                    self.actions.retry_defaults,
-                    self._process_middleware,
-                    needs_result=self.hooks.needs_results,
-                ),
-                on_acquired=partial(self.awaiting_process.discard, job),
-                on_started=on_started,
-                on_update=partial(self._backend.forward_update, job),
-                start_deadline=job.start_deadline,
-            )
+            on_acquired = partial(self.awaiting_process.discard, job)
+            return await self._processes.run(job, on_acquired=on_acquired, on_started=on_started)
         finally:
             self.awaiting_process.discard(job)
-        if result.recorded_retry is not None:
-            cause, delay_ms = result.recorded_retry
-            job.recorded_retry = (rebuild_exception(cause), delay_ms)
-        return result.value
 
     # From the handler to the acknowledgement
 
@@ -515,8 +510,8 @@ class Executor:
                 self._interrupt_task(job, Event.TIME_OUT)
 
     def _handle_cancel_timeout(self, job: ActiveJob, _timeout_ms: int) -> None:
-        if job in self.running and job.may_be_in_step:
-            self._cancel_timeouts.add(job, _STEP_RECHECK_MS)
+        if job in self.running and job.resists_cancellation:
+            self._cancel_timeouts.add(job, _CANCEL_RECHECK_MS)
         else:
             self._apply(job, Event.CANCEL_TIMEOUT)
 
@@ -540,10 +535,10 @@ class Executor:
                 self._apply(batch, event, message)
         elif job.asyncio_task is None:
             return  # A thread is only interrupted by its timeout.
-        elif event is Event.LOSE_LEASE and job.has_started and outlives_lease:
+        elif (event is Event.LOSE_LEASE and job.has_started and outlives_lease) or (
+            event is Event.CANCEL and job.resists_cancellation
+        ):
             job.is_spared = True
-        elif event is Event.CANCEL and job.may_be_in_step:
-            job.is_spared = True  # The step's outcome has to be stored.
         else:
             self._interrupt_task(job, event)
 

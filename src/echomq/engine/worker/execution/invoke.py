@@ -10,16 +10,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Protocol, Self, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from echomq._utils.event_loop import run_coroutine, run_in_thread
 from echomq._utils.interrupts import interruptible
 from echomq._utils.introspection import is_async_callable, wraps_async_callable
-from echomq.engine.tasks.context import Context, Dependency, encode_progress
+from echomq.engine.tasks.context import Context, ContextBackend, Dependency, encode_progress
 from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.tasks.registry import TaskRegistry, TaskRequest
-from echomq.engine.worker.execution.context import LocalContextBackend
 from echomq.engine.worker.execution.dependencies import Injector
 from echomq.engine.worker.job import ActiveBatch, ActiveJob
 from echomq.engine.worker.log import LOG
@@ -27,6 +26,9 @@ from echomq.errors import InvalidResultError, InvalidTaskError
 from echomq.serialization.codecs import describe_codec_error, encode
 
 T = TypeVar("T")
+
+_NEVER_AWAITABLE: Final = frozenset({type(None), bool, int, float, str, bytes, list, tuple, dict})
+"""The usual results, which are spared the slow check against an abstract class."""
 
 RawHandler = Callable[[Context], Awaitable[bytes | None]] | Callable[[Context], bytes | None]
 """The function passed to `Worker.raw`. It reads `ctx.payload` and returns the result as bytes or None."""
@@ -39,7 +41,7 @@ class Invoker(Protocol):
     is_async: bool
     result_ttl_ms: int | None
 
-    def call_async(self, job: ActiveJob, context: Context, backend: LocalContextBackend) -> Awaitable[object]:
+    def call_async(self, job: ActiveJob, context: Context, backend: ContextBackend) -> Awaitable[object]:
         """Call an async handler. Values that it yields are published through `backend`."""
         ...
 
@@ -59,16 +61,12 @@ class Invoker(Protocol):
 class Resolver(Protocol):
     """Finds the handler for a job."""
 
+    invokers: Mapping[str, Invoker]
+    """The invokers by `ActiveJob.task_name`."""
     batch_invokers: Mapping[str, "BatchInvoker"]
     """The invokers of the batch tasks, by name and alias."""
-
-    def decode(self, payload: bytes | None) -> TaskRequest | None:
-        """Decode a payload unless the handler takes it as it is, or raise `DecodeError` or `UnknownTaskError`."""
-        ...
-
-    def resolve(self, request: TaskRequest | None) -> Invoker:
-        """Return the invoker for what `decode` has returned."""
-        ...
+    decode: Callable[[bytes | None], TaskRequest | None]
+    """Decodes a payload unless the handler takes it as it is. Raises `DecodeError` or `UnknownTaskError`."""
 
 
 class TaskResolver:
@@ -87,8 +85,8 @@ class TaskResolver:
         *,
         late_middleware: Sequence[str] = (),
     ) -> None:
-        self._registry = registry
-        self._invokers = {
+        self.decode: Callable[[bytes | None], TaskRequest | None] = registry.decode
+        self.invokers: Mapping[str, Invoker] = {
             task.name: (TaskInvoker if task.definition.batch is None else BatchInvoker)(
                 task.definition, Injector(task.definition, lifespan_resources, registry.dependency_overrides)
             )
@@ -97,22 +95,13 @@ class TaskResolver:
         self.batch_invokers: Mapping[str, BatchInvoker] = {
             name: invoker
             for task in registry
-            if isinstance(invoker := self._invokers[task.name], BatchInvoker)
+            if isinstance(invoker := self.invokers[task.name], BatchInvoker)
             for name in task.definition.names
         }
-        for name, invoker in self._invokers.items():
+        for name, invoker in self.invokers.items():
             if late_middleware and invoker.kind is TaskKind.PROCESS:
                 problem = f"its subprocess would lack the middleware {', '.join(late_middleware)}"
                 raise InvalidTaskError(name, f'{problem}. Add that at import time, or set `executor="thread"`.')
-
-    def decode(self, payload: bytes | None) -> TaskRequest:
-        """Find the task of a payload and validate its arguments."""
-        return self._registry.decode(payload)
-
-    def resolve(self, request: TaskRequest | None) -> Invoker:
-        """Return the task's invoker."""
-        assert request is not None
-        return self._invokers[request.definition.name]
 
 
 class TaskInvoker:
@@ -129,32 +118,36 @@ class TaskInvoker:
         if not self.is_async:
             self._function = interruptible(self._function)
         self._injector = injector
+        self._is_injected = bool(definition.schema.signature.injected)
         self._can_call_directly = not self._injector.has_providers and definition.kind is not TaskKind.GENERATOR
 
-    def call_async(self, job: ActiveJob, context: Context, backend: LocalContextBackend) -> Awaitable[object]:
+    def call_async(self, job: ActiveJob, context: Context, backend: ContextBackend) -> Awaitable[object]:
         """Call a coroutine function, or run an async generator to its end."""
         if self._can_call_directly:
-            coroutine: Awaitable[object] = self._call(job, self._injector.static_values(context))
+            injected = self._injector.static_values(context) if self._is_injected else {}
+            coroutine: Awaitable[object] = self._call(job, injected)
             return coroutine
         return self._call_async_with_providers(job, context, backend)
 
     def call_sync(self, job: ActiveJob, context: Context) -> object:
         """Call a sync function."""
         if self._can_call_directly:
-            return _reject_awaitable(job.task_name, self._call(job, self._injector.static_values(context)))
+            value = self._call(job, self._injector.static_values(context) if self._is_injected else {})
+            return value if type(value) in _NEVER_AWAITABLE else _reject_awaitable(job.task_name, value)
         with ExitStack() as stack:
             return _reject_awaitable(job.task_name, self._call(job, self._injector.resolve(context, stack)))
         return None  # type: ignore[unreachable]  # A provider suppressed the task's exception.
 
     def encode_result(self, job: ActiveJob, value: object) -> bytes | None:
         """Validate and encode the return value. Returns None if nothing stores it, not even a workflow."""
-        if self.result_ttl_ms is None and (job.node_link is None or not self.stores_result(job)):
+        is_node = job.request is not None and job.request.envelope.workflow is not None
+        if self.result_ttl_ms is None and not (is_node and self.stores_result(job)):
             if value is not None:
                 self._discard_result(value)
             return None
         codec = self._definition.schema.results
         try:
-            return codec.encode(value, is_node=job.node_link is not None)
+            return codec.encode(value, is_node=is_node)
         except InvalidResultError as error:
             if not (codec.is_untyped or self._definition.schema.is_lenient) or inspect.isawaitable(value):
                 raise
@@ -164,7 +157,7 @@ class TaskInvoker:
 
     def stores_result(self, job: ActiveJob) -> bool:
         """Return whether the server or a workflow keeps the job's result."""
-        if self.result_ttl_ms is not None or job.node_link is None:
+        if self.result_ttl_ms is not None or job.request is None or job.request.envelope.workflow is None:
             return self.result_ttl_ms is not None
         return not (self.kind is TaskKind.GENERATOR or self._definition.schema.results.returns_none)
 
@@ -173,9 +166,7 @@ class TaskInvoker:
         args, kwargs = job.request.to_call_args(injected)
         return self._function(*args, **kwargs)
 
-    async def _call_async_with_providers(
-        self, job: ActiveJob, context: Context, backend: LocalContextBackend
-    ) -> object:
+    async def _call_async_with_providers(self, job: ActiveJob, context: Context, backend: ContextBackend) -> object:
         async with AsyncExitStack() as stack:
             result = self._call(job, await self._injector.aresolve(context, stack))
             if self.kind is TaskKind.COROUTINE:
@@ -239,18 +230,13 @@ class RawInvoker:
         self.is_async = is_async_callable(handler)
         self.kind = TaskKind.COROUTINE if self.is_async else TaskKind.THREAD
         self.result_ttl_ms = result_ttl_ms
+        self.decode: Callable[[bytes | None], TaskRequest | None] = lambda _payload: None
+        self.invokers: Mapping[str, Invoker] = {"": self}
         self.batch_invokers: Mapping[str, BatchInvoker] = {}
         self._handler: Callable[[Context], Any] = handler
         self._name: str = getattr(handler, "__name__", type(handler).__name__)
 
-    def decode(self, _payload: bytes | None) -> None:
-        """Leave the payload to the handler."""
-
-    def resolve(self, _request: TaskRequest | None) -> Self:
-        """Return this invoker."""
-        return self
-
-    def call_async(self, _job: ActiveJob, context: Context, _backend: LocalContextBackend) -> Awaitable[object]:
+    def call_async(self, _job: ActiveJob, context: Context, _backend: ContextBackend) -> Awaitable[object]:
         """Call an async handler."""
         coroutine: Awaitable[object] = self._handler(context)
         return coroutine
@@ -302,7 +288,7 @@ class MiddlewareChain:
         invoker: Invoker,
         job: ActiveJob,
         context: Context,
-        backend: LocalContextBackend,
+        backend: ContextBackend,
         encode: Callable[[object], T],
     ) -> T:
         """Call an async handler."""
@@ -352,7 +338,7 @@ def _reject_awaitable(name: str, value: object) -> object:
     raise InvalidResultError(name, f"returned an awaitable ({type(value).__name__}). Declare it with `async def`.")
 
 
-async def _stream_progress(job: ActiveJob, values: AsyncIterator[object], backend: LocalContextBackend) -> None:
+async def _stream_progress(job: ActiveJob, values: AsyncIterator[object], backend: ContextBackend) -> None:
     try:
         async for value in values:
             await backend.aupdate(job, _encode_yielded(job.task_name, value))

@@ -20,7 +20,6 @@ from echomq.engine.session.server_clock import ServerClock
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.retry import Backoff
 from echomq.engine.worker.attempt.outcome import (
-    BlockAction,
     BuryAction,
     DeferAction,
     EndAttempt,
@@ -28,35 +27,28 @@ from echomq.engine.worker.attempt.outcome import (
     action_for_cancellation,
     action_for_unknown_task,
 )
+from echomq.engine.worker.execution.features import AttemptFeatures
 from echomq.engine.worker.execution.invoke import Invoker, Resolver
 from echomq.engine.worker.execution.isolation import Isolation
 from echomq.engine.worker.job import ActiveJob, EarlierAttempts, QueueResources
 from echomq.engine.worker.job_table import RecordState
 from echomq.engine.worker.log import LOG, log_job_event
 from echomq.engine.worker.options import WorkerOptions
-from echomq.errors import EXPIRED, DecodeError, EchoMQError, UnknownTaskError, ValidationError
-from echomq.limits.options import BY_NAME_ERROR, BY_NAME_HINT, accepts_by_name
+from echomq.errors import EXPIRED, DecodeError, EchoMQError, UnknownTaskError
 from echomq.protocol.attempt.calls import mark_started
 from echomq.protocol.attempt.records import AttemptInfo
-from echomq.protocol.gates.records import Admitted, Refused
 from echomq.protocol.ids import JobId
 from echomq.protocol.limits.calls import reserve_start
 from echomq.protocol.queries.calls import get_job
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.steps.calls import load_journal, save_step
-from echomq.protocol.steps.records import MIN_STEP_BYTES, NewRecord, RecordKind, Suspension
-from echomq.protocol.workflows.records import WorkflowState
 from echomq.serialization.encryption import check_decrypted
 from echomq.serialization.envelope import (
-    NodeLink,
     decrypt_payload,
     find_undecrypted,
     peek_node_link,
     peek_task_name,
 )
-from echomq.steps.aio import MAX_WORKFLOW_WAIT_MS
-from echomq.workflows.submission_aio import load_inputs
 
 T = TypeVar("T")
 
@@ -66,7 +58,6 @@ _MAX_START_DELAY_S: Final = 0.05
 """How long the rate limit token of a claim is valid. Prefetched jobs normally start well within this time."""
 _UNLIMITED_TTL_S: Final = 10
 """How long to rely on a reply that the queue has no rate limit. Asking for each late job would delay the next ones."""
-_HASH_CHECK_INTERVAL_S: Final = 10
 _SUSPECT_BACKOFF: Final = Backoff(initial=0.5, maximum=120)
 _MAX_DRAIN_DOUBLINGS: Final = 12
 """A suspect waits for the running jobs twice as long with each claim, up to about an hour."""
@@ -81,6 +72,7 @@ class JobPreparer:
         self,
         resolver: Resolver,
         queue: QueueResources,
+        features: AttemptFeatures,
         server_clock: ServerClock,
         options: WorkerOptions,
         isolation: Isolation,
@@ -88,8 +80,8 @@ class JobPreparer:
     ) -> None:
         self._resolver = resolver
         self._queue = queue
-        self._workflows = queue.workflows
-        self._gates = queue.gates
+        self._features = features
+        self._fetch = queue.fetch
         self._keyring = queue.keyring
         self._server_clock = server_clock
         self._options = options
@@ -98,7 +90,6 @@ class JobPreparer:
         self._info_loader = _AttemptInfoLoader(queue)
         self._start_reporter = _StartReporter(queue)
         self._unlimited_until = 0.0
-        self._next_hash_check = 0.0
 
     def try_prepare(self, job: ActiveJob) -> Invoker | None:
         """Like `prepare`, but return None if the job needs a request to the server. Most first attempts need none."""
@@ -106,17 +97,15 @@ class JobPreparer:
             job.payload = decrypt_payload(self._keyring, stored)
             if job.payload is not stored and self._keyring.has_one_key:
                 job.ciphertext = job.payload, stored
-        job.node_link = link = job.node_link or peek_node_link(job.payload)
-        if job.token != 1 or (link is not None and link.inputs):
+        if not job.attachments and (link := peek_node_link(job.payload)) is not None:
+            self._features.attach_node(job, link)
+        if job.token != 1 or (job.attachments and _delays_start(job)):
             return None
         invoker = self._decode(job, None)
         if job.request is None:
             return invoker
-        if job.request.definition.unique is not None and self._is_hash_check_due():
-            return None
         envelope = job.request.envelope
-        is_refused = envelope.by_name and job.request.definition.unique is not None
-        if envelope.expires_in_ms is not None or job.gates is not None or is_refused:
+        if envelope.expires_in_ms is not None or (job.attachments and _delays_start(job)):
             return None
         if envelope.expires_at is not None:
             if (now_ms := self._server_clock.cached_ms()) is None:
@@ -138,55 +127,26 @@ class JobPreparer:
         if info is not None and self._may_crash_while_decoding(job, info):
             await self._isolate(job, info)
             await self._mark_started(job)
-        if job.node_link is not None:
+        for attachment in job.attachments:
             try:
-                await self._bind_inputs(job, job.node_link)
+                await attachment.before_decode(job)
             except DecodeError as error:
                 raise self._reject(job, error, info) from None
         invoker = self._decode(job, info)
-        await self._check_unique_key(job)
+        for attachment in job.attachments:
+            await attachment.after_decode(job)
         if not _may_have_run(job, info) and (expires_at_ms := await self._load_expiry(job)) is not None:
-            if (now_ms := self._server_clock.cached_ms()) is None:
-                now_ms = await _retry(job, "read the server clock", self._server_clock.anow_ms)
+            now_ms = self._server_clock.cached_ms() or await retry_request(
+                job, "read the server clock", self._server_clock.anow_ms
+            )
             _check_expiry(job, expires_at_ms - now_ms)
-        if not _may_have_run(job, info):
-            self._check_producer_knew_limit(job)
-        await self._pass_gates(job)
+        for attachment in job.attachments:
+            await attachment.before_start(job, may_have_run=_may_have_run(job, info))
+        if job.take_from_limit is not None and not job.take_from_limit(1):
+            raise EndAttempt(ReleaseAction())
         if info is not None and invoker.kind is not TaskKind.PROCESS and self._is_suspect(job, info):
             await self._isolate(job, info)
         return invoker
-
-    def _is_hash_check_due(self) -> bool:
-        return self._keyring.encrypts and SYSTEM_CLOCK.monotonic() >= self._next_hash_check
-
-    async def _check_unique_key(self, job: ActiveJob) -> None:
-        """Notice a skipped deploy or a changed hash secret. A claim does not return the key, so take samples."""
-        if job.request is None or job.request.definition.unique is None or not self._is_hash_check_due():
-            return
-        self._next_hash_check = SYSTEM_CLOCK.monotonic() + _HASH_CHECK_INTERVAL_S
-        row = await _retry(job, "load the unique key", lambda: self._queue.run(get_job, job.job_id))
-        if isinstance(row, StoredJob) and self._keyring.is_foreign(row.dedup_id or ""):
-            self._gates.warn_of_other_hash(job.job_id, job.request.definition)
-
-    def _check_producer_knew_limit(self, job: ActiveJob) -> None:
-        request = job.request
-        if request is None or not request.envelope.by_name:
-            return
-        if not accepts_by_name(request.definition, job.queue, self._queue.gates.shard_count):
-            raise EndAttempt(BuryAction(f"{BY_NAME_ERROR} {BY_NAME_HINT} Retry this job to run it regardless."))
-
-    async def _pass_gates(self, job: ActiveJob) -> None:
-        if job.gates is not None and job.request is not None:
-            admit = partial(self._gates.admit, job.job_id, job.token, job.request.definition, job.gates)
-            verdict = await _retry(job, "check the task's limits", admit)
-            if not isinstance(verdict, Admitted):
-                raise EndAttempt(BlockAction(verdict.gate) if isinstance(verdict, Refused) else ReleaseAction())
-        if job.take_from_limit is not None and not job.take_from_limit(1):
-            raise EndAttempt(ReleaseAction())
-
-    def may_block(self, job: ActiveJob) -> bool:
-        """Return whether a limit may refuse a job that has not been prepared yet."""
-        return self._gates.may_block(job.payload)
 
     def must_report_start(self, job: ActiveJob) -> bool:
         """Return whether the server has to know of the start before the handler of a prepared job is called."""
@@ -206,7 +166,7 @@ class JobPreparer:
             EndAttempt: The worker no longer holds one of the jobs.
         """
         if self._is_late(job):
-            wait_ms = await _retry(
+            wait_ms = await retry_request(
                 job,
                 "check the rate limits",
                 lambda: self._queue.run(reserve_start, job.job_id, job.token, held_ms=job.lease.held_ms() or 0),
@@ -233,7 +193,9 @@ class JobPreparer:
 
     async def _mark_started(self, job: ActiveJob) -> None:
         jobs = [member for member in job.members if member.lease.is_provisional]
-        if not all(await _retry(job, "record the start", lambda: asyncio.gather(*map(self._start_reporter.add, jobs)))):
+        if not all(
+            await retry_request(job, "record the start", lambda: asyncio.gather(*map(self._start_reporter.add, jobs)))
+        ):
             raise EndAttempt(ReleaseAction())  # The server rejects this too, and the acker logs why.
 
     def report_late_starts(self, jobs: Collection[ActiveJob]) -> None:
@@ -247,14 +209,15 @@ class JobPreparer:
         Raises:
             EndAttempt: The job was cancelled, or has no undos left to run.
         """
-        row = await _retry(job, "load the job", lambda: self._queue.run(get_job, job.job_id))
+        row = await retry_request(job, "load the job", lambda: self._queue.run(get_job, job.job_id))
         if isinstance(row, StoredJob):
             job.payload, job.lane = row.payload, row.lane
         await self._load_attempt_info(job)
         with contextlib.suppress(DecodeError, UnknownTaskError):  # The code has changed since it was claimed.
             if (link := peek_node_link(job.payload)) is not None:
-                job.node_link = link
-                await self._bind_inputs(job, link)
+                self._features.attach_node(job, link)
+            for attachment in job.attachments:
+                await attachment.before_decode(job)
             job.set_request(self._resolver.decode(job.payload))
 
     def close(self) -> None:
@@ -270,10 +233,13 @@ class JobPreparer:
             job.set_request(job.request or self._resolver.decode(job.payload))
             if job.request is None and (undecrypted := find_undecrypted(job.payload)):
                 raise undecrypted
-            check_decrypted(job.task_name or None, job.checkpoint_data or b"", "checkpoint")
-            check_decrypted(job.task_name or None, job.earlier.output_parts or b"", "output")
-            invoker = self._resolver.resolve(job.request)
-            job.gates = None if job.request is None else self._gates.find_gates(job.request, job.lane)
+            if info is not None:
+                check_decrypted(job.task_name or None, job.checkpoint_data or b"", "checkpoint")
+                check_decrypted(job.task_name or None, job.earlier.output_parts or b"", "output")
+            invoker = self._resolver.invokers[job.task_name]
+            task = None if job.request is None else job.request.definition
+            if task is not None and (task.limit is not None or task.unique is not None or self._fetch.ruled_tasks):
+                self._features.attach_limits(job)
         except (UnknownTaskError, DecodeError) as error:
             raise self._reject(job, error, info) from None
         finally:
@@ -283,7 +249,7 @@ class JobPreparer:
         return invoker
 
     async def _load_attempt_info(self, job: ActiveJob) -> AttemptInfo | None:
-        info = await _retry(job, "load earlier attempts", lambda: self._info_loader.add(job))
+        info = await retry_request(job, "load earlier attempts", lambda: self._info_loader.add(job))
         if info is not None:
             ending = info.ending
             if ending is None and info.cancel_reason is not None:
@@ -301,33 +267,11 @@ class JobPreparer:
             job.max_attempts = info.max_attempts
             job.checkpoint_data = info.checkpoint
             if ending is not None:
-                has_undos = info.has_steps and await _retry(job, "end its steps", partial(self._end_steps, job))
+                end_steps = partial(self._features.end_steps, job)
+                has_undos = info.has_steps and await retry_request(job, "end its steps", end_steps)
                 if not has_undos or info.ending is None:  # With undos, this stores the cancellation as the ending.
                     raise EndAttempt(BuryAction(ending))
         return info
-
-    async def _end_steps(self, job: ActiveJob) -> bool:
-        """Cancel the workflows of a job that is ending, and return whether it has undos to run.
-
-        Raises:
-            EndAttempt: The job has to wait until a workflow has stopped.
-        """
-        journal = await self._queue.run(load_journal, job.job_id)
-        for step in journal.steps:
-            if step.kind is not RecordKind.WORKFLOW:
-                continue
-            workflows, workflow_id = self._workflows(job.queue, self._queue.keys.shard), JobId.from_server(step.value)
-            if (info := await workflows.get(workflow_id)) is not None and info.state is WorkflowState.RUNNING:
-                mark = NewRecord(step.name, step.kind, step.value, revival=journal.revivals + 1, is_progress=False)
-                max_bytes = max(self._queue.max_payload_bytes, MIN_STEP_BYTES)
-                await self._queue.run(
-                    save_step, job.job_id, job.token, mark, max_bytes
-                )  # A retry continues the workflow.
-                await workflows.cancel(workflow_id)
-                due_ms = journal.now_ms + MAX_WORKFLOW_WAIT_MS
-                wait = Suspension(step.name, due_ms, workflows=(str(workflow_id),), is_cleanup=True)
-                raise EndAttempt(DeferAction(MAX_WORKFLOW_WAIT_MS, wait=wait))
-        return bool(journal.outstanding or journal.unsettled)
 
     async def _load_expiry(self, job: ActiveJob) -> int | None:
         """Return the job's start deadline. The jobs of a schedule share a payload, so theirs depends on the row."""
@@ -335,20 +279,10 @@ class JobPreparer:
             return None
         envelope = job.request.envelope
         if envelope.expires_in_ms is not None:
-            row = await _retry(job, "load the tick", lambda: self._queue.run(get_job, job.job_id))
+            row = await retry_request(job, "load the tick", lambda: self._queue.run(get_job, job.job_id))
             if isinstance(row, StoredJob) and row.tick_ms is not None:
                 return row.tick_ms + envelope.expires_in_ms
         return envelope.expires_at
-
-    async def _bind_inputs(self, job: ActiveJob, link: NodeLink) -> None:
-        """Put the results of earlier workflow nodes into the payload, so that it decodes like any other."""
-        if not link.inputs or (payload := job.payload) is None:
-            return
-        try:
-            workflows = self._workflows(link.queue, link.shard)
-        except ValidationError as error:
-            raise DecodeError(None, f"its workflow has an invalid queue: {error}") from None
-        job.payload = await _retry(job, "load the inputs", lambda: load_inputs(workflows, payload, link))
 
     def _reject(self, job: ActiveJob, error: UnknownTaskError | DecodeError, info: AttemptInfo | None) -> EndAttempt:
         """Defer a job that another worker may be able to decode, and dead-letter any other."""
@@ -442,7 +376,7 @@ class _StartReporter(_CoalescedRequest[bool]):
         return [job.job_id not in rejected for job in jobs]
 
 
-async def _retry(job: ActiveJob, description: str, request: Callable[[], Awaitable[T]]) -> T:
+async def retry_request(job: ActiveJob, description: str, request: Callable[[], Awaitable[T]]) -> T:
     """Repeat a request until it succeeds or the job is interrupted, so that an outage does not fail the job."""
     while True:
         try:
@@ -452,6 +386,10 @@ async def _retry(job: ActiveJob, description: str, request: Callable[[], Awaitab
         except EchoMQError as error:
             LOG.debug("Queue %s: failed to %s for %r, retrying: %s", job.queue, description, job, error)
         await asyncio.sleep(_RETRY_DELAY_S)
+
+
+def _delays_start(job: ActiveJob) -> bool:
+    return any(attachment.delays_start for attachment in job.attachments)
 
 
 def _check_expiry(job: ActiveJob, remaining_ms: int) -> None:

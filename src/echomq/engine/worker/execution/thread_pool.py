@@ -137,12 +137,9 @@ class ThreadPool:
                 on_done, argument, result = results.popleft()
                 on_done(argument, result)
         except BaseException:
-            self._schedule_delivery()  # The remaining results must not wait for the next one.
+            self._is_delivery_scheduled = True
+            self._call_on_loop(self._deliver_results)  # The remaining results must not wait for the next one.
             raise
-
-    def _schedule_delivery(self) -> None:
-        self._is_delivery_scheduled = True
-        self._call_on_loop(self._deliver_results)
 
     def _call_on_loop(self, callback: Callable[..., object], *args: object) -> None:
         try:
@@ -159,26 +156,27 @@ class ThreadPool:
     def _serve(self) -> None:
         wakeup = threading.Lock()
         wakeup.acquire()
-        self._finish_waking()
-        while self._run_queued_calls():
+        has_woken = True
+        while True:
+            if has_woken:
+                self._is_waking = False
+                if (handover := self._handover) is not None:
+                    handover.put(None)
+            if not self._run_queued_calls():
+                break
             with self._lock:
                 if self._is_closed:
                     return
                 if self._calls:
+                    has_woken = False
                     continue
                 self._idle.append(wakeup)
-            wakeup.acquire()
-            self._finish_waking()
+            has_woken = wakeup.acquire()
         with self._lock:
             self._retiring.remove(threading.get_ident())
             self._thread_count -= 1
         if self._calls:
             self._wake_thread()
-
-    def _finish_waking(self) -> None:
-        self._is_waking = False
-        if (handover := self._handover) is not None:
-            handover.put(None)
 
     def _run_queued_calls(self) -> bool:
         """Empty the queue, or return False as soon as the thread is to be replaced."""
@@ -195,7 +193,8 @@ class ThreadPool:
             except BaseException as error:
                 results.append((on_done, argument, error))
             if not self._is_delivery_scheduled:
-                self._schedule_delivery()
+                self._is_delivery_scheduled = True
+                self._call_on_loop(self._deliver_results)
             if self._retiring and threading.get_ident() in self._retiring:
                 return False
         return True

@@ -21,6 +21,7 @@ from echomq.engine.worker.ack.acker import Acker
 from echomq.engine.worker.attempt.outcome import AckAction, DeferAction
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.execution.executor import Executor, WorkerResources
+from echomq.engine.worker.execution.features import AttemptFeatures
 from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.fetch.batch_tasks import Batcher
 from echomq.engine.worker.fetch.slots import Capacity, JobLimit, QueueSlots
@@ -44,6 +45,7 @@ class RunQueue:
         acker: Sends the acknowledgements.
         slots: This queue's share of the worker's slots.
         clock: Source of monotonic time.
+        attempts: What the jobs may use.
         tasks: The tasks that are expected in the queue.
         job_limit: The worker's `max_jobs` limit, if any.
         observers: The features to tell of each start.
@@ -65,6 +67,7 @@ class RunQueue:
         slots: QueueSlots,
         *,
         clock: Clock,
+        attempts: AttemptFeatures,
         tasks: Collection[TaskDefinition],
         job_limit: JobLimit | None,
         observers: Sequence[Feature],
@@ -80,14 +83,14 @@ class RunQueue:
         self._check_timer: asyncio.TimerHandle | None = None
         self._is_wake_scheduled = False
         self._kinds = {task.kind for task in tasks}
-        self._uses_processes = TaskKind.PROCESS in self._kinds and resources.processes is not None
+        self._uses_processes = TaskKind.PROCESS in self._kinds and attempts.processes is not None
         self._is_short_of_processes = False
         self._only_batches = {task.batch is not None for task in tasks} == {True}
         self._is_paused = False
         self.concurrency = options.concurrency
         self.slots = slots
         self.waiting: OrderedDict[ActiveJob, None] = OrderedDict()  # A dict is slow to drain from the front.
-        self.executor = Executor(resources, queue, self, observers)
+        self.executor = Executor(resources, queue, attempts, self, observers)
         self.capacity = Capacity(
             self.free,
             concurrency=options.concurrency,
@@ -151,7 +154,7 @@ class RunQueue:
 
     def _count(self, job: ActiveJob, limit: JobLimit) -> bool:
         """Return whether `max_jobs` allows a job. One that may be blocked is only counted when it is admitted."""
-        if limit.remaining and self.executor.preparer.may_block(job):
+        if limit.remaining and self.executor.features.may_block(job.payload):
             job.take_from_limit = limit.take
             return True
         return limit.take(1) > 0

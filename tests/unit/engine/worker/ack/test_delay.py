@@ -13,6 +13,7 @@ from echomq.engine.worker.stats import FetchStatus
 from echomq.errors import DisconnectedError
 from echomq.protocol import Completion
 from echomq.protocol.keys import QueueKeys
+from echomq.workflows.attempt import NodeAttempt
 from tests.unit.engine.worker.ack.test_acker import AckerHarness
 from tests.unit.engine.worker.helpers import ManualLoopTime, make_active_job
 
@@ -84,7 +85,7 @@ async def test_dependents_suspend_the_delay(stream: Stream, reply: object) -> No
 async def test_other_acks_are_sent_at_once_and_take_the_delayed_ones_along(stream: Stream, reason: str) -> None:
     await stream.start_delaying()
     ack = stream.new_ack(result=1 if reason == "result" else None)
-    ack.job.node_link = Mock() if reason == "node" else None
+    ack.job.attachments = [NodeAttempt(Mock(), Mock())] if reason == "node" else []
     ack.job.request = Mock(definition=Mock(unique=Unique() if reason == "unique" else None))
     ack.job.lease.is_provisional = reason != "counted"
     ack.action = ReleaseAction() if reason == "release" else ack.action

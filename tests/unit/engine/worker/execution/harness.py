@@ -25,6 +25,7 @@ from echomq.processes.process_pool import ProcessPool
 from echomq.protocol import Completion
 from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.records import Token
+from echomq.wiring.attempt import QueueFeatures
 from tests.support.fakes import FixedRandom
 from tests.unit.engine.worker.helpers import make_job_id, make_resources
 
@@ -55,7 +56,6 @@ class ExecutorHarness:
             resolver=raw_invoker or TaskResolver(self.app.registry, self.lifespan_resources),
             options=WorkerOptions(backoff=Backoff.fixed(7), cancel_timeout=self.cancel_timeout),
             threads=self.threads,
-            processes=self.processes,
             server_clock=state_of(self.app).session.server_clock,
             stats=self.stats,
             rng=FixedRandom(0.5),
@@ -65,7 +65,8 @@ class ExecutorHarness:
             on_interrupt=self.interrupts.append,
         )
         queue = make_resources(self.app, self.app.ajobs("mail").keys)
-        return Executor(resources, queue, self)
+        features = QueueFeatures(self.app, queue, resources, self.processes, shard_count=1)
+        return Executor(resources, queue, features.attempts, self)
 
     def close(self) -> None:
         self.processes.close()

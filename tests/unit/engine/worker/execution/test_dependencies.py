@@ -23,7 +23,6 @@ from tests.unit.engine.worker.execution import cpu_tasks
 from tests.unit.engine.worker.execution.harness import (
     ExecutorHarness,
     completion,
-    payload_for,
 )
 
 EVENTS: list[str] = []
@@ -315,7 +314,7 @@ async def test_timeout_leaves_a_sync_task_in_a_thread_beside_a_lifespan_and_late
     untimed = harness.app.task(name="untimed")(do_nothing)
     resolver = TaskResolver(harness.app.registry, {}, late_middleware=["Late"])
     for task in (timed, untimed.options(timeout=60)):
-        assert resolver.resolve(resolver.decode(payload_for(task))).kind is TaskKind.THREAD
+        assert resolver.invokers[task.name].kind is TaskKind.THREAD
 
 
 async def test_late_middleware_is_rejected_for_a_process_task(harness: ExecutorHarness) -> None:

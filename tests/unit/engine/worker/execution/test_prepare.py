@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from echomq.client import AsyncJobs
 from echomq.engine.session.server_clock import ServerClock
 from echomq.engine.worker.attempt.outcome import (
     MAX_UNKNOWN_TASK_ATTEMPTS,
@@ -19,6 +18,7 @@ from echomq.engine.worker.attempt.outcome import (
 )
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.execution import prepare
+from echomq.engine.worker.job import QueueResources
 from echomq.errors import DisconnectedError
 from echomq.protocol import Completion
 from tests.unit.engine.worker.execution.harness import (
@@ -219,7 +219,7 @@ async def test_checkpoint_is_loaded_from_attempt_info(
 
 
 @pytest.mark.parametrize(
-    ("target", "method", "attempt"), [(AsyncJobs, "get_attempt_info", 2), (ServerClock, "anow_ms", 1)]
+    ("target", "method", "attempt"), [(QueueResources, "get_attempt_info", 2), (ServerClock, "anow_ms", 1)]
 )
 async def test_bug_during_preparation_fails_jobs_and_frees_slots(
     harness: ExecutorHarness, monkeypatch: pytest.MonkeyPatch, target: type, method: str, attempt: int

@@ -20,9 +20,9 @@ from echomq.engine.worker.attempt.outcome import (
     ReleaseAction,
     RetryAction,
 )
-from echomq.engine.worker.execution.context import LocalContextBackend
 from echomq.engine.worker.stats import TASK_PROCESS_BYTES
 from echomq.errors import EchoMQError, JobTimeoutError, ServerError, TaskProcessExitedError
+from echomq.output.writer import OutputChannel
 from echomq.processes import process_pool
 from echomq.processes.ipc import UpdateReply, UpdateRequest
 from echomq.processes.process_pool import ProcessPool, TaskProcess
@@ -196,7 +196,7 @@ class TestUpdates:
             raise ServerError("ERR rejected", operation="save_step")
 
         monkeypatch.setattr(AsyncSessionRunner, "run", save_step)
-        monkeypatch.setattr(LocalContextBackend, "_change_output", lambda *_: None)  # It would wait for a server.
+        monkeypatch.setattr(OutputChannel, "apply", lambda *_: [])  # It would wait for a server.
         action = await harness.run(harness.register(cpu_tasks.report))
         assert isinstance(action, RetryAction)
         assert "ERR rejected" in action.error
@@ -404,7 +404,7 @@ class TestKilling:
 SCRIPT = """
 import asyncio, pickle, sys
 from echomq import EchoMQ, Worker
-from tests.unit.worker.execution import cpu_tasks
+from tests.unit.engine.worker.execution import cpu_tasks
 from tests.unit.engine.worker.execution.pool_helpers import open_pool, request_for, run
 
 app = EchoMQ("valkey://nowhere.invalid:1")

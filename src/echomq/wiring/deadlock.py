@@ -5,31 +5,17 @@ lets the awaited jobs run.
 """
 
 import asyncio
-from typing import Protocol
 
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import DeadlockError
 from echomq.engine.session.results import diagnostics
 from echomq.engine.worker.job import CURRENT_JOB, ActiveJob, ActiveJobSet
-from echomq.protocol import Absent
+from echomq.limits.attempt import LimitedAttempt
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import split_pair
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.states import StoredState
-
-
-class JobReader(Protocol):
-    """Looks up the jobs of a queue."""
-
-    @property
-    def queue(self) -> str:
-        """The queue name."""
-
-    async def get_job(self, job_id: JobId) -> StoredJob | Absent:
-        """Return all stored fields of a job."""
-
-    async def get_state(self, job_id: JobId) -> StoredState:
-        """Return a job's state."""
+from echomq.queues.jobs_aio import AsyncJobs
 
 
 class DeadlockDetector:
@@ -44,9 +30,9 @@ class DeadlockDetector:
         self.concurrency = concurrency
         self.pool_size = pool_size
         self._loop = asyncio.get_running_loop()
-        self._queues: dict[str, tuple[JobReader, list[ActiveJobSet]]] = {}
+        self._queues: dict[str, tuple[AsyncJobs, list[ActiveJobSet]]] = {}
 
-    def add_queue(self, jobs: JobReader, active: ActiveJobSet) -> None:
+    def add_queue(self, jobs: AsyncJobs, active: ActiveJobSet) -> None:
         """Register the claimed jobs of a consumer."""
         self._queues.setdefault(jobs.queue, (jobs, []))[1].append(active)
 
@@ -91,13 +77,14 @@ class DeadlockDetector:
     async def _is_blocked_by(self, job: ActiveJob, queue: str, job_id: JobId) -> bool:
         """Return whether `job` has the only slot of a limit that the awaited job shares."""
         limit = job.request and job.request.definition.limit
-        if not limit or job.gates is None or not (limit.ordered or limit.concurrency == 1):
+        gates = None if (attempt := job.find(LimitedAttempt)) is None else attempt.gates
+        if not limit or gates is None or not (limit.ordered or limit.concurrency == 1):
             return False
         try:
             awaited = await self._queues[queue][0].get_job(job_id)
         except diagnostics.LOOKUP_ERRORS:
             return False
-        return isinstance(awaited, StoredJob) and awaited.gate in split_pair(job.gates.declared or "")
+        return isinstance(awaited, StoredJob) and awaited.gate in split_pair(gates.declared or "")
 
     async def _is_unstarted(self, queue: str, job_id: JobId) -> bool:
         jobs, job_sets = self._queues[queue]

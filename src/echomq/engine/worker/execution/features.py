@@ -1,0 +1,77 @@
+"""What an executor needs from the features, which `wiring/attempt.py` supplies.
+
+These are the ways in. From then on, a feature takes part in an attempt through its `Attachment`.
+"""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Protocol
+
+from echomq.engine.tasks.context import ContextBackend
+from echomq.engine.worker.job import ActiveJob, JobProcess
+from echomq.serialization.envelope import NodeLink
+
+
+class JobBackend(ContextBackend, Protocol):
+    """A `Context` backend that can finish what a failed handler has begun through it."""
+
+    def conclude(self, job: ActiveJob, error: BaseException) -> BaseException:
+        """Return the exception that decides the outcome of an attempt whose handler has raised `error`."""
+
+    async def aconclude(self, job: ActiveJob, error: BaseException) -> BaseException:
+        """Asynchronous version of `conclude`."""
+
+
+class TaskProcesses(Protocol):
+    """The worker's pool of task processes."""
+
+    has_short_jobs: bool
+
+    def fetch_limit(self, unidentified: int, *, only_processes: bool) -> int:
+        """Return how many jobs to claim from a queue that has process tasks."""
+
+    def add_listener(self, callback: Callable[[], None]) -> None:
+        """Register a function to call whenever `fetch_limit` may have increased."""
+
+    def announce_shutdown(self) -> None:
+        """Set `Context.stopping` in the task processes."""
+
+
+class ProcessRunner(Protocol):
+    """Runs the process jobs of one queue."""
+
+    @property
+    def pool(self) -> TaskProcesses:
+        """The processes, which all queues share."""
+
+    async def run(
+        self, job: ActiveJob, *, on_acquired: Callable[[], None], on_started: Callable[[JobProcess], Awaitable[None]]
+    ) -> bytes | None:
+        """Return the encoded result of a prepared job. Cancelling this call kills its process."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AttemptFeatures:
+    """The features of one queue. Each is only called for a job that uses it.
+
+    Attributes:
+        backend: Serves a job's `Context`.
+        process_backend: Serves a process task that runs in a thread. It must not see more than in a subprocess.
+        processes: If None, process tasks run in threads.
+        attach_node: Called, before it is decoded, for a job that is part of a workflow.
+        attach_limits: Called for a decoded job whose task is unique or may be limited. Idempotent.
+        may_block: Returns whether a limit may refuse the job that has this payload.
+        end_steps: Called for a job with steps that has failed for good or was cancelled. Returns whether it has undos.
+        resume_output: Called at the start of a job whose earlier attempts have left these parts of its output.
+        close: Waits up to this many seconds for what the hooks of finished jobs have left to send.
+    """
+
+    backend: JobBackend
+    process_backend: JobBackend
+    processes: ProcessRunner | None
+    attach_node: Callable[[ActiveJob, NodeLink], None]
+    attach_limits: Callable[[ActiveJob], None]
+    may_block: Callable[[bytes | None], bool]
+    end_steps: Callable[[ActiveJob], Awaitable[bool]]
+    resume_output: Callable[[ActiveJob, bytes], None]
+    close: Callable[[float], Awaitable[None]]

@@ -1,0 +1,104 @@
+"""Sends the progress reports of jobs, and drops them during an outage."""
+
+import asyncio
+import logging
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import msgspec
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.log_throttle import LogThrottle
+from echomq._utils.redaction import REDACTED
+from echomq.engine.tasks.context import encode_progress
+from echomq.engine.worker.job import ActiveJob, QueueResources
+from echomq.engine.worker.log import log_job_event
+from echomq.engine.worker.stats import WorkerStats
+from echomq.errors import ConnectionFailedError, EchoMQError, OutcomeUnknownError, ServerError
+from echomq.protocol import Gone, Stale
+from echomq.protocol.attempt.calls import update_progress
+from echomq.protocol.sizes import check_size
+from echomq.protocol.validation import MAX_PROGRESS_BYTES
+
+_SLOW_FAILURE_S: Final = 1.0
+
+
+class ProgressSender:
+    """Sends the progress of the jobs of one queue. Thread-safe."""
+
+    def __init__(self, queue: QueueResources, stats: WorkerStats) -> None:
+        self._queue = queue
+        self._stats = stats
+        self._lock = threading.Lock()
+        self._log_throttle = LogThrottle(initial=10, maximum=60)
+        self._retry_at = 0.0
+
+    def update(self, job: ActiveJob, data: bytes) -> None:
+        """Send progress for a job, or for each job of a batch. A rejected fencing token marks a job as lost."""
+        data = _hide_secrets(job, data)
+        for member in job.members:
+            if not self._is_backing_off():
+                check_size("progress", data, self._queue.max_payload_bytes)
+                with self._drop_on_outage(member):
+                    _check_lease(member, self._queue.run_sync(update_progress, member.job_id, data, token=member.token))
+
+    async def aupdate(self, job: ActiveJob, data: bytes) -> None:
+        """Asynchronous version of `update`."""
+        data = _hide_secrets(job, data)
+        await asyncio.gather(*(self._aupdate_one(member, data) for member in job.members))
+
+    async def _aupdate_one(self, job: ActiveJob, data: bytes) -> None:
+        if not self._is_backing_off():
+            check_size("progress", data, self._queue.max_payload_bytes)
+            with self._drop_on_outage(job):
+                _check_lease(job, await self._queue.run(update_progress, job.job_id, data, token=job.token))
+
+    def _is_backing_off(self) -> bool:
+        """Count an update as dropped if the last one has only just failed."""
+        if SYSTEM_CLOCK.monotonic() >= self._retry_at:
+            return False
+        with self._lock:
+            self._stats.dropped_updates += 1
+        return True
+
+    @contextmanager
+    def _drop_on_outage(self, job: ActiveJob) -> Iterator[None]:
+        """Progress is not worth failing a job for."""
+        started_at = SYSTEM_CLOCK.monotonic()
+        try:
+            yield
+        except (ConnectionFailedError, ServerError, OutcomeUnknownError) as error:
+            now = SYSTEM_CLOCK.monotonic()
+            if now - started_at > _SLOW_FAILURE_S:  # Otherwise a task would wait out a timeout for every line.
+                self._retry_at = now + (now - started_at)
+            self.record_dropped(job, 1, error)
+
+    def record_dropped(self, job: ActiveJob, count: int, error: EchoMQError) -> None:
+        """Count and log progress reports or chunks that did not reach the server."""
+        with self._lock:
+            self._stats.errors += 1
+            self._stats.dropped_updates += count
+            should_log = self._log_throttle.should_log(now=int(SYSTEM_CLOCK.monotonic()))
+        if should_log:
+            message = "Dropping job progress and output (%d so far): %s"
+            log_job_event(logging.WARNING, "update_dropped", job, message, self._stats.dropped_updates, error)
+
+
+def _hide_secrets(job: ActiveJob, data: bytes) -> bytes:
+    """Hide declared secrets before progress is sent, because its event is shown without the job's arguments."""
+    if not (secrets := job.secrets):
+        return data
+    report = msgspec.json.decode(data)
+    hidden = msgspec.json.encode(report | {name: secrets.hide(report[name]) for name in report.keys() - {"fraction"}})
+    return (
+        hidden
+        if len(hidden) <= max(len(data), MAX_PROGRESS_BYTES)
+        else encode_progress(report.get("fraction"), REDACTED)
+    )
+
+
+def _check_lease(job: ActiveJob, verdict: object) -> None:
+    if isinstance(verdict, Gone | Stale):
+        job.lease.reject_update()

@@ -1,0 +1,84 @@
+"""Enforces `limit` and `unique` on a claimed job."""
+
+from functools import partial
+from typing import Final
+
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.engine.tasks.registry import TaskRequest
+from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction, EndAttempt, ReleaseAction
+from echomq.engine.worker.execution.prepare import retry_request
+from echomq.engine.worker.job import ActiveJob, Attachment, QueueResources
+from echomq.limits.admission import GateKeeper, JobGates
+from echomq.limits.options import BY_NAME_ERROR, BY_NAME_HINT, accepts_by_name
+from echomq.protocol.gates.records import Admitted, Refused
+from echomq.protocol.queries.calls import get_job
+from echomq.protocol.queries.records import StoredJob
+
+_HASH_CHECK_INTERVAL_S: Final = 10
+
+
+class LimitChecker:
+    """Finds the jobs of one queue that need a check before they start."""
+
+    def __init__(self, queue: QueueResources, keeper: GateKeeper) -> None:
+        self.keeper = keeper
+        self._queue = queue
+        self._next_hash_check = 0.0
+
+    def attach(self, job: ActiveJob) -> None:
+        """Give a decoded job a `LimitedAttempt` if it needs one. Idempotent."""
+        if (request := job.request) is None:
+            return
+        gates, is_unique = self.keeper.find_gates(request, job.lane), request.definition.unique is not None
+        if (attempt := job.find(LimitedAttempt)) is not None:
+            attempt.gates = gates  # An operator may have changed the rules.
+        elif gates is not None or (is_unique and (request.envelope.by_name or self._is_hash_check_due())):
+            job.attachments.append(LimitedAttempt(self, request, gates))
+
+    def _is_hash_check_due(self) -> bool:
+        return self._queue.keyring.encrypts and SYSTEM_CLOCK.monotonic() >= self._next_hash_check
+
+    async def check_unique_key(self, job: ActiveJob, request: TaskRequest) -> None:
+        """Notice a skipped deploy or a changed hash secret. A claim does not return the key, so take samples."""
+        if request.definition.unique is None or not self._is_hash_check_due():
+            return
+        self._next_hash_check = SYSTEM_CLOCK.monotonic() + _HASH_CHECK_INTERVAL_S
+        row = await retry_request(job, "load the unique key", lambda: self._queue.run(get_job, job.job_id))
+        if isinstance(row, StoredJob) and self._queue.keyring.is_foreign(row.dedup_id or ""):
+            self.keeper.warn_of_other_hash(job.job_id, request.definition)
+
+
+class LimitedAttempt(Attachment):
+    """An attempt of a limited or unique task. It has no `gates` if the task is only unique."""
+
+    delays_start = has_dependents = True
+
+    def __init__(self, checker: LimitChecker, request: TaskRequest, gates: JobGates | None) -> None:
+        self.gates = gates
+        self._checker = checker
+        self._request = request
+
+    async def after_decode(self, job: ActiveJob) -> None:
+        """Sample the unique key."""
+        await self._checker.check_unique_key(job, self._request)
+
+    async def before_start(self, job: ActiveJob, *, may_have_run: bool) -> None:
+        """Refuse a job whose producer had to know the limit and did not, and block one that a gate has no room for."""
+        task, is_by_name = self._request.definition, self._request.envelope.by_name
+        if is_by_name and not may_have_run and not accepts_by_name(task, job.queue, self._checker.keeper.shard_count):
+            raise EndAttempt(BuryAction(f"{BY_NAME_ERROR} {BY_NAME_HINT} Retry this job to run it regardless."))
+        if self.gates is not None:
+            admit = partial(self._checker.keeper.admit, job.job_id, job.token, task, self.gates)
+            verdict = await retry_request(job, "check the task's limits", admit)
+            if not isinstance(verdict, Admitted):
+                raise EndAttempt(BlockAction(verdict.gate) if isinstance(verdict, Refused) else ReleaseAction())
+
+    def after_ack(self, job: ActiveJob, action: AckAction) -> None:
+        """Unblock the jobs that follow."""
+        self._checker.keeper.record_ack(job.job_id, self.gates, action)
+
+
+def record_burial(keeper: GateKeeper, job: ActiveJob) -> None:
+    """Unblock the job that follows one which was dead-lettered, in case that was before its gates were known."""
+    if job.find(LimitedAttempt) is None:
+        keeper.record_dead(job.job_id)

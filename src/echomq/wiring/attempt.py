@@ -1,0 +1,75 @@
+"""Attaches the features to the attempts of one queue, for a worker and for a test's drain."""
+
+from collections.abc import Mapping
+from functools import lru_cache, partial
+
+from echomq.app import EchoMQ, state_of
+from echomq.engine.tasks.retry import Backoff
+from echomq.engine.worker.execution.executor import WorkerResources
+from echomq.engine.worker.execution.features import AttemptFeatures
+from echomq.engine.worker.execution.progress import ProgressSender
+from echomq.engine.worker.job import ActiveJob, QueueResources
+from echomq.limits.admission import GateKeeper
+from echomq.limits.attempt import LimitChecker
+from echomq.output.writer import OutputChannel
+from echomq.processes.process_pool import ProcessPool
+from echomq.processes.runner import PoolRunner
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.shards import ShardLayout
+from echomq.serialization.envelope import NodeLink
+from echomq.steps.attempt import LocalStepBackend, end_steps
+from echomq.workflows.attempt import NodeAttempt
+from echomq.workflows.queue_aio import AsyncWorkflows
+
+
+class LocalContextBackend(LocalStepBackend):
+    """The `Context` backend for jobs in the worker process."""
+
+    def __init__(
+        self, app: EchoMQ, output: OutputChannel, backoff: Backoff, lifespan_resources: Mapping[type, object]
+    ) -> None:
+        super().__init__(output.queue, output, state_of(app).backend.workflow_backend, backoff)
+        self.lifespan_resources = lifespan_resources
+        self.update, self.aupdate = output.progress.update, output.progress.aupdate
+
+
+class QueueFeatures:
+    """The features' objects for one queue. Without a `pool`, process tasks run in threads.
+
+    Attributes:
+        attempts: What the executor gets. The other attributes are shared with the background services.
+    """
+
+    def __init__(
+        self,
+        app: EchoMQ,
+        queue: QueueResources,
+        resources: WorkerResources,
+        pool: ProcessPool | None,
+        *,
+        shard_count: int,
+    ) -> None:
+        @lru_cache(maxsize=1024)
+        def workflows(name: str, index: int) -> AsyncWorkflows:
+            # A workflow's home may be a queue whose shards this application does not declare.
+            return app.aworkflows(name).with_layout(ShardLayout([QueueKeys(name, queue.keys.namespace, index)]))
+
+        def attach_node(job: ActiveJob, link: NodeLink) -> None:
+            job.attachments.append(NodeAttempt(link, partial(workflows, link.queue, link.shard)))
+
+        progress, backoff = ProgressSender(queue, resources.stats), resources.options.backoff
+        self.workflows = workflows(queue.keys.queue, queue.keys.shard)
+        self.gates = GateKeeper(queue.keys, queue.runner, queue.fetch, app.registry, shard_count=shard_count)
+        self.output = OutputChannel(queue, progress)
+        backend = LocalContextBackend(app, self.output, backoff, resources.lifespan_resources)
+        self.attempts = AttemptFeatures(
+            backend=backend,
+            process_backend=LocalContextBackend(app, self.output, backoff, {}),
+            processes=None if pool is None else PoolRunner(pool, resources, backend, progress),
+            attach_node=attach_node,
+            attach_limits=LimitChecker(queue, self.gates).attach,
+            may_block=self.gates.may_block,
+            end_steps=partial(end_steps, queue, self.workflows),
+            resume_output=self.output.resume,
+            close=self.output.close,
+        )
