@@ -7,6 +7,7 @@ looks at its caller's next instruction. An `await` elsewhere, of a stored value,
 
 import functools
 import inspect
+import logging
 import sys
 from collections.abc import Callable
 from dis import opmap
@@ -20,6 +21,27 @@ F = TypeVar("F", bound=Callable[..., Any])
 _ASYNC_FLAGS: Final = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 _CACHE: Final = opmap.get("CACHE")
 _GET_AWAITABLE: Final = opmap.get("GET_AWAITABLE")
+
+_log: Final = logging.getLogger("echomq")
+
+
+class BlockingCallGuard:
+    """Warns once when a synchronous API is called from a running event loop."""
+
+    __slots__ = ("_get_running_loop", "_has_warned")
+
+    def __init__(self) -> None:
+        import asyncio  # noqa: PLC0415 - defining a task imports this module, but creates no guard
+
+        self._get_running_loop = asyncio._get_running_loop  # noqa: SLF001 - returns None instead of raising
+        self._has_warned = False
+
+    def check(self, sync_name: str, async_name: str) -> None:
+        """Log the warning if this thread is running an event loop."""
+        if self._get_running_loop() is None or self._has_warned:
+            return
+        self._has_warned = True
+        _log.warning("%s() blocks the running event loop. Await %s() instead.", sync_name, async_name)
 
 
 def blocking(method: F) -> F:

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import importlib
-import logging
 import threading
 from asyncio import _get_running_loop  # Returns None instead of raising, which is much faster.
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
@@ -11,13 +10,11 @@ from concurrent.futures import Future
 from contextvars import copy_context
 from importlib.util import find_spec
 from types import FrameType
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from echomq.errors import UsageError
 
 T = TypeVar("T")
-
-_log: Final = logging.getLogger("echomq")
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
@@ -126,22 +123,6 @@ async def enter_in_thread(manager: contextlib.AbstractContextManager[T], name: s
         block_error.set_result(None)
     if (raised := await _wait_deferring_cancel(exited)) is not None:
         raise raised
-
-
-class BlockingCallGuard:
-    """Warns once when a synchronous API is called from a running event loop."""
-
-    __slots__ = ("_has_warned",)
-
-    def __init__(self) -> None:
-        self._has_warned = False
-
-    def check(self, sync_name: str, async_name: str) -> None:
-        """Log the warning if this thread is running an event loop."""
-        if _get_running_loop() is None or self._has_warned:
-            return
-        self._has_warned = True
-        _log.warning("%s() blocks the running event loop. Await %s() instead.", sync_name, async_name)
 
 
 def allow_abandoning(task: asyncio.Task[Any]) -> None:

@@ -1,4 +1,4 @@
-"""Deferred imports, for modules that a process does not need in order to define tasks.
+"""Deferred imports and attributes, for what a process does not need in order to define tasks.
 
 A child that is forked while another thread is importing a module waits forever for that module's import lock. So a
 process completes its deferred imports before it forks, which also lets the children of a preforking server share them.
@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from types import ModuleType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 _deferred: list[str] = []
 
@@ -47,6 +47,22 @@ class LazyModule:
         if self._module is None:
             self._module = import_module(self._name)
         return getattr(self._module, name)
+
+
+class _CachedAttribute:
+    """Like `cached_property`, without the lock that it holds in Python 3.11, which a forked child could inherit."""
+
+    def __init__(self, compute: Callable[[Any], object]) -> None:
+        self._compute = compute
+
+    def __get__(self, instance: object, _owner: type) -> object:
+        return self if instance is None else vars(instance).setdefault(self._compute.__name__, self._compute(instance))
+
+
+if TYPE_CHECKING:
+    cached_attribute = property
+else:
+    cached_attribute = _CachedAttribute
 
 
 def lazy_exports(

@@ -124,7 +124,7 @@ class PeriodicTask(Struct, frozen=True):
         job_options: dict[str, Any] = {name: value for name, value in options.items() if name in _JOB_OPTIONS}
         task = self.task.options(**job_options)
         message = task.message(*options.get("args", ()), **options.get("kwargs", {}))
-        codec = task.definition.schema.arguments(task.definition.encoding)
+        codec = task.definition.schema.codec
         remedy = "Workers would disagree about the schedule, so pass an id."
         codec.check_repeatable(message.arguments, codec.names, bytes, remedy)
         return build_schedule(

@@ -5,11 +5,10 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from inspect import Parameter
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, Protocol, TypeVar, Unpack, cast
 
-from echomq._utils.blocking import blocking
+from echomq._utils.blocking import BlockingCallGuard, blocking
 from echomq._utils.introspection import get_signature
 from echomq._utils.lazy import LazyModule
 from echomq._utils.text import AttributeHint
-from echomq.engine.tasks.arguments import ArgumentCodec
 from echomq.engine.tasks.context import Dependency
 from echomq.engine.tasks.definition import TaskDefinition, Upgrade
 from echomq.engine.tasks.handle import JobHandle
@@ -26,7 +25,6 @@ from echomq.protocol.ids import JobId
 from echomq.transactions.selection import TransactionalStack
 
 if TYPE_CHECKING:
-    from echomq._utils.event_loop import BlockingCallGuard
     from echomq.workflows import builder
     from echomq.workflows.builder import Node
     from echomq.workflows.handle import WorkflowBackend
@@ -59,7 +57,7 @@ class _Producer(Protocol[_One_co, _Many_co]):
 class TaskBackend(Protocol):
     """The parts of its application that a `Task` uses. Internal."""
 
-    guard: "BlockingCallGuard"
+    guard: BlockingCallGuard
     middleware: TransactionalStack
 
     @property
@@ -116,7 +114,6 @@ class Task(Generic[P, R]):
             tag_templates=definition.tags,
         )
         self._backend = backend
-        self._codec: ArgumentCodec | None = None
 
     def __repr__(self) -> str:
         return f"Task({self.name!r}, queue={self.definition.queue!r})"
@@ -206,7 +203,7 @@ class Task(Generic[P, R]):
         for name in self.overrides.keys() - _NODE_OPTIONS - conditions.keys():
             hint = f"Nodes accept these options: {', '.join(sorted(_NODE_OPTIONS))}."
             raise InvalidOptionError(name, self.overrides[name], "unset for a workflow node", hint=hint)
-        codec = self._codec or self._load_codec()
+        codec = self.definition.schema.codec
         if kwargs and (unknown := codec.unknown_names(kwargs)):
             raise unexpected_keyword_error(self.name, min(unknown), codec.names)
         backend = self._backend.workflow_backend
@@ -285,13 +282,8 @@ class Task(Generic[P, R]):
 
         return register
 
-    def _load_codec(self) -> ArgumentCodec:
-        # Loaded on first use because annotations may contain forward references.
-        self._codec = self.definition.schema.arguments(self.definition.encoding)
-        return self._codec
-
     def _build_message(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> Message[R]:
-        codec = self._codec or self._load_codec()
+        codec = self.definition.schema.codec
         if kwargs and (unknown := codec.unknown_names(kwargs)):
             raise unexpected_keyword_error(self.name, min(unknown), codec.names)
         return Message(self.definition, codec.encode(args, kwargs), self.resolved_options)

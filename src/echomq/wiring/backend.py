@@ -7,9 +7,8 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any
 
-from echomq._utils.blocking import blocking_client
+from echomq._utils.blocking import BlockingCallGuard, blocking_client
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.event_loop import BlockingCallGuard
 from echomq._utils.interrupts import limit_wait
 from echomq.admin.bulk.aio import AsyncBulk
 from echomq.admin.bulk.sync import Bulk

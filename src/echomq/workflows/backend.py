@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from echomq._utils.event_loop import BlockingCallGuard
+from echomq._utils.blocking import BlockingCallGuard
 from echomq.engine.tasks.chunk import Chunk
 from echomq.engine.tasks.handle import DeferredHandle, JobHandle
 from echomq.engine.tasks.registry import TaskRegistry

@@ -252,7 +252,7 @@ class Node(Workflow[R_co]):
         self.args: tuple[Any, ...] = tuple(map(_as_argument, args))
         self.kwargs: dict[str, Any] = {name: _as_argument(value) for name, value in kwargs.items()}
         self.options: dict[str, Any] = dict(options)
-        codec = definition.schema.arguments(definition.encoding)
+        codec = definition.schema.codec
         args, kwargs = codec.fill_missing(self.args, self.kwargs, _PREVIOUS)
         if any(map(_is_open, (*args, *kwargs.values()))):
             encoded, open_arguments = codec.encode_partial(args, kwargs, _is_open)
@@ -293,7 +293,7 @@ class Node(Workflow[R_co]):
     def _describe_call(self) -> object:
         """Return a value that does not depend on whether arguments were passed by position or by keyword."""
         definition = self._message.definition
-        arguments = definition.schema.arguments(definition.encoding).decode_untyped(self._message.arguments)
+        arguments = definition.schema.codec.decode_untyped(self._message.arguments)
         inputs = [(argument.key, argument.value is _PREVIOUS) for argument in self._open_arguments]
         return self.task, definition.queue, self._message.options, arguments, inputs
 

@@ -11,6 +11,7 @@ from typing import Any, Final, Literal, TypedDict, cast
 
 from echomq._utils.errors import unknown_option_error
 from echomq._utils.introspection import get_signature, is_async_callable, wraps_async_callable
+from echomq._utils.lazy import cached_attribute
 from echomq._utils.redaction import ALL_ARGUMENTS
 from echomq._utils.text import did_you_mean
 from echomq._utils.validation import Duration, check_number, check_parameter_names, to_ms
@@ -123,19 +124,6 @@ class TaskSchema:
         is_lenient: Whether a value that does not match its annotation only causes a warning.
     """
 
-    __slots__ = (
-        "_arguments",
-        "_encoding",
-        "_inspect",
-        "_public_names",
-        "_results",
-        "_signature",
-        "_task",
-        "_warned",
-        "is_lenient",
-        "types",
-    )
-
     def __init__(
         self,
         task: str,
@@ -158,27 +146,26 @@ class TaskSchema:
         )
         self._encoding: Encoding = encoding
         self.types = types
-        self._signature: TaskSignature | None = None
         self._arguments: dict[Encoding, ArgumentCodec] = {}
-        self._results: ResultCodec | None = None
 
-    @property
+    @cached_attribute
     def signature(self) -> TaskSignature:
         """The function's parameters and return type."""
-        if self._signature is None:
-            try:
-                self._signature = self._check_secrets(self._inspect())
-            except (UnresolvedHintError, UnsupportedHintError) as error:
-                raise self._invalid_task(error) from error
-        return self._signature
+        try:
+            return self._check_secrets(self._inspect())
+        except (UnresolvedHintError, UnsupportedHintError) as error:
+            raise self._invalid_task(error) from error
 
-    @property
+    @cached_attribute
     def results(self) -> ResultCodec:
         """The codec for return values."""
-        if self._results is None:
-            warn = self.warn if self.is_lenient else None
-            self._results = ResultCodec(self._task, self.signature.returns, self._encoding, self.types, warn)
-        return self._results
+        warn = self.warn if self.is_lenient else None
+        return ResultCodec(self._task, self.signature.returns, self._encoding, self.types, warn)
+
+    @cached_attribute
+    def codec(self) -> ArgumentCodec:
+        """The argument codec for the task's own encoding."""
+        return self.arguments(self._encoding)
 
     def arguments(self, encoding: Encoding) -> ArgumentCodec:
         """Return the argument codec for `encoding`. Queued jobs may predate a change of the task's encoding."""
@@ -287,7 +274,7 @@ class Upgrades:
         return upgraded
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class TaskDefinition:
     """A task's function and validated options, with durations in milliseconds. Internal.
 
@@ -322,8 +309,6 @@ class TaskDefinition:
     tags: tuple[str, ...] = ()
     limit: Limit | None = None
     is_reference: bool = False
-    find_secret_paths: Callable[[str], tuple[str, ...]] | None = field(default=None, compare=False)
-    """For a reference, asks the registry, which may have the task itself."""
     keyring: Keyring = field(default=NO_KEYS, compare=False)
     by_queue: dict[str, "TaskDefinition"] = field(default_factory=dict, compare=False)
 
@@ -343,18 +328,17 @@ class TaskDefinition:
         """Return whether the definitions differ at most in their queue."""
         return self.by_queue is other.by_queue
 
-    @property
+    @cached_attribute
     def secret_paths(self) -> tuple[str, ...]:
         """Where the values of the parameters that are declared secret can be in the stored arguments."""
-        find = self.find_secret_paths
-        return self.schema.signature.secret_paths if find is None else find(self.name)
+        return self.schema.signature.secret_paths
 
     @property
     def names(self) -> tuple[str, ...]:
         """The name, followed by the aliases."""
         return (self.name, *self.aliases)
 
-    @property
+    @cached_attribute
     def version(self) -> int:
         """The current payload version."""
         return self.upgrades.version
@@ -367,6 +351,18 @@ class TaskDefinition:
 
     def __repr__(self) -> str:
         return f"TaskDefinition({self.name!r}, queue={self.queue!r}, {self.kind})"
+
+
+@dataclass(frozen=True, kw_only=True, repr=False)
+class TaskReference(TaskDefinition):
+    """The definition of a task that is only known by name. Internal."""
+
+    find_secret_paths: Callable[[str], tuple[str, ...]] = field(default=lambda _: (), compare=False)
+
+    @property
+    def secret_paths(self) -> tuple[str, ...]:
+        """Those of the task itself, which the application may register at any time."""
+        return self.find_secret_paths(self.name)
 
 
 def define_task(
@@ -451,13 +447,13 @@ def define_task(
 
 def define_reference(
     name: str, *, queue: str, version: int, types: TypeRegistry, defaults: TaskDefaults | None = None
-) -> TaskDefinition:
+) -> TaskReference:
     """Build the definition of a task that is defined elsewhere. It accepts any arguments and any result."""
     # A limit that is stored with the job would replace the task's own. Without one, the worker applies the right one.
     options: TaskOptions = {"name": check_task_name(name), "queue": queue, "version": version, "max_attempts": None}
     definition = define_task(_remote_function, options, types, defaults=defaults)
     writer = type(definition.writer)(name, version, definition.encoding, by_name=True)
-    return replace(definition, writer=writer, is_reference=True)
+    return TaskReference(**vars(replace(definition, writer=writer, is_reference=True)))
 
 
 def check_defaults(defaults: TaskDefaults) -> TaskDefaults:

@@ -120,7 +120,7 @@ class Message(msgspec.Struct, Generic[R], frozen=True, gc=False):
             return None
         if options.unique_key is not None:
             return build_unique_key(unique, definition.name, options.lane, options.unique_key, definition.keyring)
-        codec = definition.schema.arguments(definition.encoding)
+        codec = definition.schema.codec
         check_parameter_names("by", unique.by or (), definition.name, codec.names)
         identity = codec.canonicalize(self.arguments, unique.by)
         return build_unique_key(unique, definition.name, options.lane, identity, definition.keyring)
@@ -204,7 +204,7 @@ def ordered_gate(message: Message[Any]) -> str | None:
 
 def _gate(message: Message[Any], limit: Limit) -> str:
     definition = message.definition
-    codec = definition.schema.arguments(definition.encoding)
+    codec = definition.schema.codec
     return definition.gate(codec, codec.decode_some(message.arguments, key_parameters(limit)), message.options.lane)
 
 

@@ -487,7 +487,7 @@ def _request_for(message: Message[Any]) -> EnqueueRequest:
         lane=options.lane,
         headers=options.headers,
         on_commit=options.on_commit,
-        decode_arguments=lambda: definition.schema.arguments(definition.encoding).decode_untyped(message.arguments),
+        decode_arguments=lambda: definition.schema.codec.decode_untyped(message.arguments),
     )
 
 

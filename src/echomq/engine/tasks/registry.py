@@ -37,16 +37,13 @@ class TaskRequest(msgspec.Struct, frozen=True):
     arguments: Arguments
     timeout_ms: int | None
     """The job's timeout, falling back to the task's. None means no limit."""
+    max_attempts: int | None
+    """The job's attempt limit, falling back to the task's. None means the worker's."""
 
     @property
     def grace_ms(self) -> int | None:
         """The time from the timeout to the hard timeout, or None if neither the job nor the task sets it."""
         return self.definition.grace_ms if self.envelope.grace_ms is None else self.envelope.grace_ms
-
-    @property
-    def max_attempts(self) -> int | None:
-        """The job's attempt limit, falling back to the task's. None means the worker's."""
-        return self.envelope.max_attempts or self.definition.policy.max_attempts
 
     @property
     def injected(self) -> tuple[InjectedParameter, ...]:
@@ -220,15 +217,15 @@ class TaskRegistry(Generic[Task_co]):
         """
         envelope, encoding = decode_envelope(payload)
         definition = self.get(envelope.task).definition
-        codec = definition.schema.arguments(encoding)
+        codec = definition.schema.codec if encoding == definition.encoding else definition.schema.arguments(encoding)
         arguments = envelope.arguments(encoding)
         if envelope.v != definition.version:
             # The arguments of a newer version may not decode here, but that must not dead-letter the job.
             untyped = {} if envelope.v > definition.version else codec.decode_untyped(arguments)
             arguments = codec.encode_untyped(definition.upgrades.apply(untyped, envelope.v))
-        return TaskRequest(
-            definition, envelope, codec, codec.decode(arguments), envelope.timeout_ms or definition.timeout_ms
-        )
+        timeout_ms = envelope.timeout_ms or definition.timeout_ms
+        max_attempts = envelope.max_attempts or definition.policy.max_attempts
+        return TaskRequest(definition, envelope, codec, codec.decode(arguments), timeout_ms, max_attempts)
 
 
 def check_import_path(option: str, value: str) -> str:

@@ -15,7 +15,6 @@ from echomq._utils.validation import check_number
 from echomq.errors import InvalidOptionError, QueueFullError
 from echomq.protocol.call import Arg, Call, Reply, Transition, encode_args
 from echomq.protocol.decoding import MalformedReplyError, decode_count_reply, decode_job_id
-from echomq.protocol.enqueue.options import encode_options, has_named_options
 from echomq.protocol.enqueue.records import (
     Children,
     Duplicate,
@@ -27,15 +26,17 @@ from echomq.protocol.enqueue.records import (
     UniqueKey,
 )
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import LaneName, QueueKeys, check_lane
+from echomq.protocol.keys import LaneName, QueueKeys, check_gate, check_lane
 from echomq.protocol.records import Gone
 from echomq.protocol.states import StoredState
+from echomq.protocol.tags import has_tags, read_tags
 from echomq.protocol.validation import (
     check_batch,
     check_bytes,
     check_due,
     check_limit,
     check_max_attempts,
+    check_priority,
 )
 
 T = TypeVar("T")
@@ -151,7 +152,20 @@ def enqueue_job(keys: QueueKeys, job: NewJob) -> Call[Enqueued | Scheduled | Dup
     while omitted < transition.optional_args and args[-1] == b"":
         args, omitted = args[:-1], omitted + 1
     decode = partial(_decode_enqueue, transition, keys.queue, job.job_id, Enqueued if is_ready else Scheduled)
-    return Call(transition, call_keys, args, decode, job.job_id, has_named_options(options))
+    return Call(transition, call_keys, args, decode, job.job_id, needs_script=b"\n" in options)
+
+
+def encode_options(payload: bytes, priority: int = 0, gate: str | None = None, *, is_ordered: bool = False) -> bytes:
+    """Return a job's priority, followed by a line `<name> <value>` for each other option. The defaults are empty.
+
+    Every transition that creates a job takes this argument. The native commands only implement the priority.
+    """
+    options = b"%d" % priority if check_priority(priority) else b""
+    if has_tags(payload) and (tags := read_tags(payload)):
+        options += b"\ntags " + b" ".join(tags)
+    if gate is not None:
+        options += b"\ngate " + check_gate(gate) + (b"\nordered 1" if is_ordered else b"")
+    return options
 
 
 def _encode_job(job: NewJob) -> tuple[JobId, bytes, Arg, bytes, bytes]:
@@ -251,7 +265,7 @@ def enqueue_many(keys: QueueKeys, jobs: Sequence[NewJob]) -> Call[tuple[Enqueued
     width = len(ENQUEUE_MANY.more_args)
     args[::width] = map(str.encode, job_ids)
     decode = partial(decode_enqueue_many, keys.queue, job_ids)
-    needs_script = has_named_options(b"".join(cast("list[bytes]", args[width - 1 :: width])))
+    needs_script = b"\n" in b"".join(cast("list[bytes]", args[width - 1 :: width]))
     return Call(ENQUEUE_MANY, (keys.pending, keys.base), args, decode, keys.queue, needs_script)
 
 

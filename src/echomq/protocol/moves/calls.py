@@ -13,7 +13,7 @@ from echomq.protocol.decoding import (
     decode_list,
     decode_text,
 )
-from echomq.protocol.enqueue.options import encode_options
+from echomq.protocol.enqueue.calls import encode_options
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.states import StoredState

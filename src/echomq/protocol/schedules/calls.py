@@ -22,8 +22,7 @@ from echomq.protocol.decoding import (
     decode_text,
     fixed_decoder,
 )
-from echomq.protocol.enqueue.calls import MAX_HOLD_MS
-from echomq.protocol.enqueue.options import encode_options
+from echomq.protocol.enqueue.calls import MAX_HOLD_MS, encode_options
 from echomq.protocol.enqueue.records import Duplicate, UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_dedup_id, check_lane, check_schedule

@@ -16,7 +16,7 @@ from echomq.protocol.decoding import (
     decode_job_ids,
     decode_text,
 )
-from echomq.protocol.enqueue.options import encode_options
+from echomq.protocol.enqueue.calls import encode_options
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_lane
 from echomq.protocol.records import Gone, Stale, Token, Updated

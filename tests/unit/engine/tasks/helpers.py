@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 from unittest.mock import AsyncMock, Mock
 
-from echomq._utils.event_loop import BlockingCallGuard
+from echomq._utils.blocking import BlockingCallGuard
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.protocol.ids import JobId
 from echomq.task_api.decorator import TaskDecorator
