@@ -7,7 +7,7 @@ from typing import cast
 
 from echomq._utils.errors import CredentialsError, unexpected_hello_error
 from echomq.connector.credentials import fetch_credentials
-from echomq.connector.options import ConnectionOptions
+from echomq.connector.options import ConnectionOptions, accepts_version
 from echomq.errors import ConnectionFailedError, DisconnectedError, HandshakeError, ProtocolVersionError
 from echomq.protocol.call import CLUSTER_CODES, ErrorReply, Reply
 from echomq.protocol.keys import DATA_VERSION, DATA_VERSION_KEY, VERSION_KEY
@@ -248,7 +248,7 @@ def _check_version(options: ConnectionOptions, stored: Reply) -> Generator[Comma
     if isinstance(stored, ErrorReply) and stored.text.startswith("ERR unknown command"):
         raise _sentinel_error()
     _raise_if_error("fence", stored)
-    if not isinstance(stored, bytes) or not options.accepts(stored):
+    if not isinstance(stored, bytes) or not accepts_version(options, stored):
         raise ProtocolVersionError(stored if isinstance(stored, bytes) else b"", options.accepted_versions)
     return stored
 

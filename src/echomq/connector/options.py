@@ -112,9 +112,10 @@ class ConnectionOptions:
         initial_ms, max_ms = round(self.reconnect_delay_s * 1000), round(self.max_reconnect_delay_s * 1000)
         return ExponentialBackoff(rng, initial_ms=initial_ms, max_ms=max_ms)
 
-    def accepts(self, version: bytes) -> bool:
-        """Return whether a stored protocol version is this client's or matches `accepted_versions`. Internal."""
-        return any(_matches(pattern, version) for pattern in (self.version, *self.accepted_versions))
+
+def accepts_version(options: ConnectionOptions, version: bytes) -> bool:
+    """Return whether a stored protocol version is this client's or matches `accepted_versions`."""
+    return any(_matches(pattern, version) for pattern in (options.version, *options.accepted_versions))
 
 
 def _matches(pattern: str, version: bytes) -> bool:

@@ -22,7 +22,7 @@ from echomq.cli.doctor.snapshot import (
 )
 from echomq.cli.permissions import DEPLOYMENT_PATTERN, SAMPLE_INVOCATIONS, Role
 from echomq.connector.dispatch import NATIVE_COMMANDS
-from echomq.connector.options import ConnectionOptions
+from echomq.connector.options import ConnectionOptions, accepts_version
 from echomq.embedded.binaries import missing_module_reason, module_path
 from echomq.errors import ServerError
 from echomq.protocol.call import Reply
@@ -104,7 +104,7 @@ def collect_snapshot(
         resp=3 if hello.get("proto") == 3 else 2,
         version=version if isinstance(version, bytes) else None,
         accepted_versions=ConnectionOptions().accepted_versions,
-        is_accepted=isinstance(version, bytes) and ConnectionOptions().accepts(version),
+        is_accepted=isinstance(version, bytes) and accepts_version(ConnectionOptions(), version),
         round_trip_ms=_round_trip_ms(prober),
         clock_ahead_ms=_clock_ahead_ms(prober, now_s),
         hello=_scalar_values(hello),
