@@ -178,7 +178,6 @@ class QueueConsumer:
             stats,
             self._maintenance,
             self.run_queue,
-            status=queue.fetch,
             session=shared.session,
             clock=clock,
             rng=rng,

@@ -101,16 +101,39 @@ class QueueMetrics:
         self._sample_count = 0
         self._lock = threading.Lock()
 
-    def record_completed(self, jobs: Sequence[ActiveJob]) -> None:
-        """Record attempts that the server has accepted as completed."""
-        self._record(jobs, completed=1)
+    def record(self, jobs: Sequence[ActiveJob], *, completed: bool) -> None:
+        """Record the times of attempts, and whether the server has accepted them as completed."""
+        now = SYSTEM_CLOCK.monotonic()
+        origin = SYSTEM_CLOCK.time() - now
+        for job in jobs:
+            counters = self._tasks.get(job.task_name) or self._counters(job.task_name)
+            counters.completed += completed
+            if (started_at := job.started_at) is None:
+                continue
+            counters.run.samples.append((job.finished_at or now) - started_at)
+
+            # The server does not keep the due time of a retry, and a raw payload does not tell whether it was delayed.
+            if job.attempt != 1 or (request := job.request) is None:
+                continue
+            if (due_at := approximate_mint_time(job.job_id)) is None:
+                continue
+            envelope = request.envelope
+            if envelope.delay_ms:
+                due_at += envelope.delay_ms / 1000
+            elif envelope.due_at:
+                due_at = max(due_at, envelope.due_at / 1000)
+            wait = origin + started_at - due_at  # Negative if promoted early, or if the producer's clock is ahead.
+            counters.wait.samples.append(wait if wait > 0 else 0.0)
+        self._sample_count += len(jobs)
+        if self._sample_count >= _MAX_SAMPLES:
+            self._aggregate()
 
     def record_failed(self, job: ActiveJob, *, is_dead: bool) -> None:
         """Record an attempt after which the job was retried or dead-lettered."""
         counters = self._counters(job.task_name)
         counters.failed += 1
         counters.dead += is_dead
-        self._record((job,), completed=0)
+        self.record((job,), completed=False)
 
     def snapshot(self) -> list[TaskMetrics]:
         """Return the totals of each task."""
@@ -146,32 +169,6 @@ class QueueMetrics:
             for counters in self._tasks.copy().values():
                 counters.wait.aggregate()
                 counters.run.aggregate()
-
-    def _record(self, jobs: Sequence[ActiveJob], *, completed: int) -> None:
-        now = SYSTEM_CLOCK.monotonic()
-        origin = SYSTEM_CLOCK.time() - now
-        for job in jobs:
-            counters = self._tasks.get(job.task_name) or self._counters(job.task_name)
-            counters.completed += completed
-            if (started_at := job.started_at) is None:
-                continue
-            counters.run.samples.append((job.finished_at or now) - started_at)
-
-            # The server does not keep the due time of a retry, and a raw payload does not tell whether it was delayed.
-            if job.attempt != 1 or (request := job.request) is None:
-                continue
-            if (due_at := approximate_mint_time(job.job_id)) is None:
-                continue
-            envelope = request.envelope
-            if envelope.delay_ms:
-                due_at += envelope.delay_ms / 1000
-            elif envelope.due_at:
-                due_at = max(due_at, envelope.due_at / 1000)
-            wait = origin + started_at - due_at  # Negative if promoted early, or if the producer's clock is ahead.
-            counters.wait.samples.append(wait if wait > 0 else 0.0)
-        self._sample_count += len(jobs)
-        if self._sample_count >= _MAX_SAMPLES:
-            self._aggregate()
 
 
 class MetricsRecorder:

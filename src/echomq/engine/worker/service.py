@@ -29,21 +29,20 @@ class Service(ABC):
     A service handles transient server and connection errors itself. If it exits for any reason other than `stop`, it
     has crashed. It is not restarted, because its in-memory state can no longer be trusted: the worker shuts down and
     raises the error.
+
+    Attributes:
+        is_stopping: Whether `stop` has been called.
     """
 
     def __init__(self, name: str) -> None:
         self.name = name
+        self.is_stopping = False
         self._stopping = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     @abstractmethod
     async def _serve(self) -> None:
         """Run until `is_stopping` is true, then clean up and return."""
-
-    @property
-    def is_stopping(self) -> bool:
-        """Whether `stop` has been called."""
-        return self._stopping.is_set()
 
     def start(self) -> None:
         """Start the service. Does nothing if it has already been started or stopped."""
@@ -52,6 +51,7 @@ class Service(ABC):
 
     def stop(self) -> None:
         """Request a stop without waiting for it. Idempotent."""
+        self.is_stopping = True
         self._stopping.set()
 
     async def join(self, *, timeout_ms: int) -> bool:
@@ -106,13 +106,13 @@ class OutageLogger:
     """Logs a server outage once per worker rather than once per queue and service.
 
     The warning is repeated at intervals that grow from 10 seconds to 10 minutes. In a cluster, some queues may work
-    throughout, so the outage lasts until every queue that failed has recovered.
+    throughout, so the outage lasts until every queue in `failing` has recovered.
     """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._started_ms = 0
-        self._failing: set[str] = set()
+        self.failing: set[str] = set()
         self._log_throttle = LogThrottle(initial=10_000, maximum=600_000)
 
     def report(self, queue: str, operation: str, error: EchoMQError) -> bool:
@@ -120,9 +120,9 @@ class OutageLogger:
         if not error.is_unreachable:
             return False
         now_ms = self._clock.monotonic_ms()
-        if not self._failing:
+        if not self.failing:
             self._started_ms = now_ms
-        self._failing.add(queue)
+        self.failing.add(queue)
         elapsed_s = (now_ms - self._started_ms) // 1000
         LOG.log(
             logging.WARNING if self._log_throttle.should_log(now=now_ms) else logging.DEBUG,
@@ -136,10 +136,10 @@ class OutageLogger:
 
     def recovered(self, queue: str) -> None:
         """Record a successful call for a queue."""
-        if queue not in self._failing:
+        if queue not in self.failing:
             return
-        self._failing.remove(queue)
-        if not self._failing:
+        self.failing.remove(queue)
+        if not self.failing:
             LOG.info("Server connection restored after %d ms", self._clock.monotonic_ms() - self._started_ms)
             self._log_throttle.reset()
 

@@ -171,11 +171,11 @@ def _decode_take(reply: Reply) -> Taken | Paused:
     match reply:
         case [b"taken" | b"empty" | b"full" as status, 0 | 1 as more, 0 | 1 as due, wait, corrupt, list(jobs)]:
             return Taken(
-                _decode_claims(jobs),
+                tuple(map(_decode_claimed, jobs)),
                 more=more == 1,
                 full=status == b"full",
                 due=due == 1,
-                wait_ms=decode_int(wait),
+                wait_ms=wait if type(wait) is int else decode_int(wait),
                 corrupt=() if corrupt == [] else decode_job_ids(corrupt),
             )
         case [b"paused"]:
@@ -212,13 +212,10 @@ def _decode_claimed(reply: Reply) -> Claimed:
     match reply:
         case [job_id, payload, token, group] if type(job_id) is bytes and (type(payload) is bytes or payload is None):
             lane = None if group == b"" else decode_text(group)
-            return Claimed(JobId.from_server(job_id), payload, Token(decode_int(token)), lane)
+            number = token if type(token) is int else decode_int(token)
+            return Claimed(JobId.from_server(job_id), payload, Token(number), lane)
         case _:
             raise MalformedReplyError
-
-
-def _decode_claims(reply: list[Reply]) -> tuple[Claimed, ...]:
-    return tuple(map(_decode_claimed, reply))
 
 
 def _decode_claims_or_paused(reply: Reply) -> tuple[Claimed, ...] | Paused:
@@ -227,4 +224,4 @@ def _decode_claims_or_paused(reply: Reply) -> tuple[Claimed, ...] | Paused:
         return Paused()
     if not isinstance(reply, list):
         raise MalformedReplyError
-    return _decode_claims(reply)
+    return tuple(map(_decode_claimed, reply))

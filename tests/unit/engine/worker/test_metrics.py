@@ -34,7 +34,7 @@ def finished_job(*, age: float = 1000, run: float = 2, token: int = 1, **options
 
 def record(*jobs: ActiveJob) -> TaskMetrics:
     metrics = QueueMetrics("mail")
-    metrics.record_completed(jobs)
+    metrics.record(jobs, completed=True)
     (task,) = metrics.snapshot()
     return task
 

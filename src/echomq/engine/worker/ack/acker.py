@@ -45,7 +45,13 @@ from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.service import MAX_OUTAGE_BACKOFF_MS, Service
 from echomq.engine.worker.shutdown import ShutdownReportBuilder
 from echomq.engine.worker.stats import WorkerStats
-from echomq.errors import ConnectionFailedError, EchoMQError, ServerError, ValidationError, parse_dead_reason
+from echomq.errors import (
+    ConnectionFailedError,
+    EchoMQError,
+    PayloadTooLargeError,
+    ServerError,
+    parse_dead_reason,
+)
 from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Scheduled, Stale
 from echomq.protocol.ack.calls import bury, complete, complete_recorded, delay, release, retry
 from echomq.protocol.ack.records import Delayed, Released
@@ -124,6 +130,9 @@ class Acker(Service):
         clock: Source of monotonic time.
         rng: Source of jitter.
         delay: Selects the completions that may wait longer than `batch_window`. By default, none may.
+
+    Attributes:
+        unsent_pauses: The acks of jobs that raised `RateLimited`, until the first try to pause their lane has finished.
     """
 
     def __init__(
@@ -151,7 +160,7 @@ class Acker(Service):
         self._queued: deque[PendingAck] = deque()
         self._retry_timers: dict[PendingAck, asyncio.TimerHandle] = {}
         self._in_flight = 0
-        self._unsent_pauses: set[PendingAck] = set()
+        self.unsent_pauses: set[PendingAck] = set()
         self._flush_due = asyncio.Event()
         self._flush_started = asyncio.Event()
         self._flush_timer: asyncio.TimerHandle | None = None
@@ -163,14 +172,9 @@ class Acker(Service):
         """The number of acks that are queued, in flight or waiting for a retry."""
         return len(self._queued) + len(self._retry_timers) + self._in_flight
 
-    @property
-    def is_pausing(self) -> bool:
-        """Whether a job has raised `RateLimited` and the first try to pause its lane has not finished."""
-        return bool(self._unsent_pauses)
-
     def pauses(self, lane: str | None) -> bool:
-        """Return whether such a pause applies to a lane."""
-        return any(ack.job.lane in (None, lane) for ack in self._unsent_pauses)
+        """Return whether one of `unsent_pauses` applies to a lane."""
+        return any(ack.job.lane in (None, lane) for ack in self.unsent_pauses)
 
     @property
     def unacknowledged(self) -> list[ActiveJob]:
@@ -188,8 +192,8 @@ class Acker(Service):
         """Queue an ack. `is_last` means that no job is running, so waiting would not make the batch larger."""
         self._queued.append(ack)
         if type(ack.action) is DeferAction and ack.action.pauses_lane and not ack.rejections:
-            self._unsent_pauses.add(ack)
-        if len(self._queued) >= MAX_BATCH_SIZE or self._unsent_pauses:
+            self.unsent_pauses.add(ack)
+        if len(self._queued) >= MAX_BATCH_SIZE or self.unsent_pauses:
             self._flush_within(0)
         elif is_last or self._window_s > self._batch_window_s:
             may_wait = self._delay is not None and not ack.rejections and self._delay.admit(ack.job, ack.action)
@@ -210,29 +214,26 @@ class Acker(Service):
     def _flush_within(self, window_s: float) -> None:
         """Shorten the window of the current batch."""
         if window_s < self._window_s:
-            self._cancel_flush_timer()
+            if self._flush_timer is not None:
+                self._flush_timer.cancel()
             self._window_s = window_s
             if window_s and not self.is_stopping:
                 self._flush_timer = self._loop.call_later(window_s, self._flush_due.set)
             else:
                 self._flush_due.set()
 
-    def _cancel_flush_timer(self) -> None:
-        if self._flush_timer is not None:
-            self._flush_timer.cancel()
-        self._window_s, self._flush_timer = inf, None
-
     async def _serve(self) -> None:
         try:
             while self._queued or self._retry_timers or not self.is_stopping:
                 await self._flush_due.wait()
                 self._flush_due.clear()
-                self._cancel_flush_timer()
+                if self._flush_timer is not None:
+                    self._flush_timer.cancel()
+                self._window_s, self._flush_timer = inf, None
                 if self._queued:
                     await self._flush()
         finally:
-            self._cancel_flush_timer()
-            for timer in self._retry_timers.values():
+            for timer in filter(None, (self._flush_timer, *self._retry_timers.values())):
                 timer.cancel()
 
     async def _flush(self) -> None:
@@ -252,8 +253,8 @@ class Acker(Service):
             raise
         finally:
             self._in_flight = 0
-        if self._unsent_pauses:
-            self._unsent_pauses.intersection_update(self._queued)
+        if self.unsent_pauses:
+            self.unsent_pauses.intersection_update(self._queued)
         self._queued.extendleft(reversed(failed))
         if failed:
             self._flush_due.set()
@@ -268,7 +269,7 @@ class Acker(Service):
             self.recorder.record_send_success()
 
     def _take_batch(self) -> list[PendingAck]:
-        """Dequeue acks up to the batch limits, abandoning those whose lease has expired."""
+        """Dequeue acks up to the batch limits, abandoning expired leases and failing oversized results."""
         batch: list[PendingAck] = []
         size_bytes = 0
         now_ms = self._clock.monotonic_ms()
@@ -281,6 +282,9 @@ class Acker(Service):
                 if batch and size_bytes > MAX_ACK_BATCH_BYTES:
                     queued.appendleft(ack)
                     break
+                if len(action.result) > self._queue.max_payload_bytes:
+                    ack.job.error = PayloadTooLargeError("result", len(action.result), self._queue.max_payload_bytes)
+                    ack.action = BuryAction(f"The job ran, but its result cannot be stored: {ack.job.error}")
             if ack.job.lease.is_valid(now_ms):
                 batch.append(ack)
             else:
@@ -301,28 +305,18 @@ class Acker(Service):
         if completions:
             if self._delay is not None and self._delay.start_check():
                 calls.append(self._delay.check([ack.job.job_id for ack in completions]))
-            calls.append(self._send_completions(completions))
-        calls += [self._send_one(ack) for ack in batch if not isinstance(ack.action, Completion) or ack.rejections]
-        if len(calls) == 1:
+            for acks, records in self._history.pack(completions):
+                calls.append(self._complete(acks, records))
+        if len(completions) < len(batch):
+            calls += [self._send_one(ack) for ack in batch if type(ack.action) is not Completion or ack.rejections]
+        if len(calls) == 1:  # `gather` would create a task.
             return await calls[0] or []
         return [ack for failed in await asyncio.gather(*calls) for ack in failed or ()]
-
-    async def _send_completions(self, batch: list[PendingAck]) -> list[PendingAck]:
-        calls = [self._complete(acks, records) for acks, records in self._history.pack(batch)]
-        if len(calls) == 1:
-            return await calls[0]
-        return [ack for failed in await asyncio.gather(*calls) for ack in failed]
 
     async def _complete(self, batch: list[PendingAck], records: bytes) -> list[PendingAck]:
         completions = [ack.action for ack in batch if type(ack.action) is Completion]
         try:
-            verdicts = await _complete(self._queue, completions, records, self._history)
-        except ValidationError as error:  # one of the results is too large
-            if len(batch) > 1:
-                return await self._bisect(batch)
-            batch[0].job.error = error
-            batch[0].action = BuryAction(f"The job ran, but its result cannot be stored: {error}")
-            return await self._send_one(batch[0])
+            verdicts = await self._queue.run(complete_recorded, completions, records, self._history.retention)
         except EchoMQError as error:
             return await self._handle_error(batch, error)
         if set(map(type, verdicts)) == {Completed}:
@@ -344,7 +338,7 @@ class Acker(Service):
 
     async def _bisect(self, batch: list[PendingAck]) -> list[PendingAck]:
         middle = len(batch) // 2
-        halves = await asyncio.gather(self._send_completions(batch[:middle]), self._send_completions(batch[middle:]))
+        halves = await asyncio.gather(self._send_batch(batch[:middle]), self._send_batch(batch[middle:]))
         return halves[0] + halves[1]
 
     async def _handle_error(self, batch: list[PendingAck], error: EchoMQError) -> list[PendingAck]:
@@ -400,7 +394,8 @@ async def _send_action(queue: QueueResources, ack: PendingAck, history: HistoryW
     match action:
         case Completion():
             [(_, records)] = history.pack([ack])
-            (verdict,) = await _complete(queue, [action], records, history)
+            check_size("result", action.result or b"", queue.max_payload_bytes)
+            (verdict,) = await queue.run(complete_recorded, [action], records, history.retention)
             return verdict
         case RetryAction():
             return await _send_retry(queue, ack.job, action)
@@ -431,15 +426,6 @@ async def _send_action(queue: QueueResources, ack: PendingAck, history: HistoryW
             return _verdict_before_undos(ack) if isinstance(buried, Scheduled) else buried
         case _:
             assert_never(action)
-
-
-def _complete(
-    queue: QueueResources, completions: Sequence[Completion], records: bytes, history: HistoryWriter
-) -> Awaitable[Sequence[AckVerdict]]:
-    for completion in completions:
-        if completion.result is not None:
-            check_size("result", completion.result, queue.max_payload_bytes)
-    return queue.run(complete_recorded, completions, records, history.retention)
 
 
 async def _pause(queue: QueueResources, lane: str | None, duration_ms: int) -> None:
@@ -539,7 +525,7 @@ class AckRecorder:
         jobs = [ack.job for ack in acks]
         self._active.discard(jobs)
         if self._metrics is not None:
-            self._metrics.record_completed(jobs)
+            self._metrics.record(jobs, completed=True)
         log_completed_jobs(jobs)
         self._listener.jobs_completed(jobs)
         for ack in acks:
@@ -609,7 +595,7 @@ class AckRecorder:
             case Completed():
                 self._stats.completed += 1
                 if self._metrics is not None:
-                    self._metrics.record_completed([ack.job])
+                    self._metrics.record([ack.job], completed=True)
             case Scheduled():
                 self._stats.retried += 1
             case Dead():

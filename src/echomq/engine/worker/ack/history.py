@@ -87,7 +87,8 @@ class HistoryWriter:
         max_bytes, now = self._max_value_bytes, SYSTEM_CLOCK.monotonic()
         for ack in acks:
             job = ack.job
-            mode = _history_mode(job)
+            definition = None if job.request is None else job.request.definition
+            mode = definition is None or definition.history
             if not mode:
                 unrecorded.append(ack)
                 continue
@@ -98,11 +99,12 @@ class HistoryWriter:
                 listed = request.envelope.secrets or ()
                 if listed != paths:  # The producer did not know them.
                     payload = replace_secrets(payload, sorted({*paths, *listed}))
-            if result is not None and (mode is not True or len(result) > max_bytes or not _stores_result(job)):
+            has_values = mode is True and definition is not None and definition.result_ttl_ms is not None
+            if result is not None and (not has_values or len(result) > max_bytes):
                 result = None
             steps = None
             if job.attachments and (journal := job.find(RecordedSteps)) and journal.records:
-                has_values = mode is True and _stores_result(job)  # The result is often that of a step.
+                # The result is often that of a step, so their values are left out along with it.
                 steps = encode_journal(list(journal.records.values()), max_bytes=max_bytes, has_values=has_values)
             failures = job.earlier.failures
             if (keyring := self._keyring).encrypts:
@@ -131,7 +133,7 @@ class HistoryWriter:
     def failures(self, job: ActiveJob, error: str) -> bytes | None:
         """Return the job's failed attempts including this one, or None if they are not to be recorded."""
         is_loaded = job.token == 1 or job.earlier.failures is not None
-        if not (self._is_enabled and is_loaded and _history_mode(job)):
+        if not (self._is_enabled and is_loaded and (job.request is None or job.request.definition.history)):
             return None
         origin_s, finished = self._origin_s(), job.finished_at or SYSTEM_CLOCK.monotonic()
         started_s, finished_s = origin_s + (job.started_at or finished), origin_s + finished
@@ -148,14 +150,6 @@ class HistoryWriter:
     def _origin_s(self) -> float:
         """Return the Unix time at which the monotonic clock was zero."""
         return self._clock.unix_ms() / 1000 - SYSTEM_CLOCK.monotonic()
-
-
-def _history_mode(job: ActiveJob) -> bool | str:
-    return True if job.request is None else job.request.definition.history
-
-
-def _stores_result(job: ActiveJob) -> bool:
-    return job.request is not None and job.request.definition.result_ttl_ms is not None
 
 
 @dataclass(slots=True)

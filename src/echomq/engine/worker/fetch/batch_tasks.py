@@ -48,6 +48,7 @@ class Batcher:
         uses_timers: If False, a batch that is not full stays open until it is flushed.
 
     Attributes:
+        task_names: The names of the worker's batch tasks.
         preparing: The jobs that have yet to join a batch.
     """
 
@@ -61,7 +62,7 @@ class Batcher:
         uses_timers: bool = True,
     ) -> None:
         self.preparing: dict[ActiveJob, asyncio.Task[None]] = {}
-        self._task_names = frozenset(resources.resolver.batch_invokers)
+        self.task_names = frozenset(resources.resolver.batch_invokers)
         self._options = resources.options
         self._executor = executor
         self._on_ready = on_ready
@@ -95,10 +96,8 @@ class Batcher:
 
     def collect(self, jobs: Sequence[ActiveJob]) -> Sequence[ActiveJob]:
         """Take the claimed jobs that belong to batch tasks, and return the others."""
-        if not self._task_names:
-            return jobs
         for job in jobs:
-            if peek_task_name(job.payload) in self._task_names:
+            if peek_task_name(job.payload) in self.task_names:
                 self.preparing[job] = create_lazy_task(self._loop, self._prepare(job))
         if others := [job for job in jobs if job not in self.preparing]:
             for key in list(self._overdue):  # Otherwise newer jobs could take the slots from it every time.

@@ -16,9 +16,11 @@ import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from enum import Enum, auto
+from functools import lru_cache, partial
 from typing import Final
+
+from msgspec import Struct
 
 from echomq._utils.backoff import ExponentialBackoff
 from echomq._utils.clock import SYSTEM_CLOCK, Clock, RandomSource
@@ -35,7 +37,7 @@ from echomq.engine.worker.log import LOG
 from echomq.engine.worker.maintenance.maintenance import Maintenance
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.service import MAX_OUTAGE_BACKOFF_MS, OutageLogger, Service
-from echomq.engine.worker.stats import FetchStatus, WorkerStats
+from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.protocol import Paused, Taken
 from echomq.protocol.attempt.calls import extend_many
@@ -61,8 +63,7 @@ class _State(Enum):
     BACKING_OFF = auto()
 
 
-@dataclass(slots=True)
-class _FetchRequest:
+class _FetchRequest(Struct, gc=False):
     size: int
     wakeups: bytes
     park_ms: int  # how long the worker intends to wait if the queue is empty
@@ -70,8 +71,7 @@ class _FetchRequest:
     is_prefetch: bool
 
 
-@dataclass(frozen=True, slots=True)
-class _IdleWait:
+class _IdleWait(Struct, frozen=True, gc=False):
     timeout_ms: float
     park_only: bool = False  # set if a long poll would return immediately and make the loop spin
 
@@ -94,7 +94,6 @@ class Fetcher(Service):
         maintenance: Maintenance,
         run_queue: RunQueue,
         *,
-        status: FetchStatus,
         session: Session,
         clock: Clock,
         rng: RandomSource,
@@ -113,12 +112,16 @@ class Fetcher(Service):
         self._capacity = run_queue.capacity
         self._options = options
         self._session = session
-        self.status = status
+        self.status = queue.fetch
         self._outage = outage
         self._conditions = conditions
         self._poll_interval_ms = min(options.poll_interval_ms, MAX_PARK_MS)
 
         self._wakeups = HeldWakeups(queue, clock)
+        # A worker that keeps up sends the same few calls over and over.
+        self._build_long_poll = lru_cache(maxsize=32)(
+            partial(take, queue.keys, lease_ms=options.lease_ms, watcher=self._wakeups.watcher_id, prefetch=True)
+        )
         self._waiter = IdleWaiter(queue.keys, wakeups or session, stats, self._capacity)
         self._due_timer = DueTimer(self._on_due)
         self._handovers: list[asyncio.Task[None]] = []
@@ -295,7 +298,7 @@ class Fetcher(Service):
             if not is_prefetch:
                 await self._run_queue.send_acks()
             # This comes last, because the connection can be lost during any wait.
-            while condition := self._unmet_condition():
+            while self._conditions and (condition := self._unmet_condition()):
                 self.status.last_fetch_ms = self._clock.monotonic_ms()
                 await condition.establish()
             request = self._new_request(size, self._poll_interval_ms, is_prefetch=is_prefetch)
@@ -327,15 +330,7 @@ class Fetcher(Service):
         park_ms = min(self._poll_interval_ms + SERVER_TIMER_RESOLUTION_MS, MAX_PARK_MS)
         block_ms = park_ms - SERVER_TIMER_RESOLUTION_MS
         request = self._new_request(size, park_ms)
-        call = take(
-            self._queue.keys,
-            lease_ms=self._options.lease_ms,
-            size=size,
-            wakeups=request.wakeups,
-            watcher=self._wakeups.watcher_id,
-            park_ms=park_ms,
-            prefetch=True,
-        )
+        call = self._build_long_poll(size=size, wakeups=request.wakeups, park_ms=park_ms)
         verdict = await self._waiter.long_poll(call, block_ms)
         if verdict is None:
             await self._park(deadline_ms)
@@ -409,7 +404,8 @@ class Fetcher(Service):
         self.status.has_backlog = isinstance(verdict, Taken) and verdict.more
         self.status.is_queue_empty = isinstance(verdict, Paused)
         self._wakeups.fetch_succeeded(has_backlog=self.status.has_backlog)
-        self._outage.recovered(self._name)
+        if self._outage.failing:
+            self._outage.recovered(self._name)
         self.status.fetches += 1
         self._maintenance.recovery_window.record_contact()
         if self._error_backoff.failures:

@@ -14,6 +14,7 @@ The server sends no wake-up when a delayed job becomes due or a lease expires. `
 
 import asyncio
 from collections.abc import Callable
+from functools import lru_cache
 from math import inf
 from typing import Final, TypeVar
 
@@ -45,6 +46,7 @@ _FORWARD_TIMEOUT_S: Final = 1.0
 _BACKLOG_WAKEUP_INTERVAL_MS: Final = 100
 
 
+@lru_cache(maxsize=64)
 def parse_wakeup_count(token: bytes) -> int:
     """Return a token's wake-up count. A non-numeric token counts as 1, as it does in other client implementations."""
     is_number = token.isdigit() and len(token) <= len(str(MAX_BATCH_SIZE))
@@ -75,8 +77,9 @@ class HeldWakeups:
 
     def for_fetch(self) -> bytes:
         """Return the count to send. It is kept until `fetch_succeeded`, so that a retry sends it again."""
-        now_ms, since_ms = self._clock.monotonic_ms(), self._backlog_since_ms
-        if not self.count and since_ms is not None and now_ms - since_ms >= _BACKLOG_WAKEUP_INTERVAL_MS:
+        if self.count or self._backlog_since_ms is None:
+            return self.count
+        if (now_ms := self._clock.monotonic_ms()) - self._backlog_since_ms >= _BACKLOG_WAKEUP_INTERVAL_MS:
             # If a worker finds a backlog without having been woken, the server wakes the parked workers.
             self.count, self._backlog_since_ms = NOT_WOKEN, now_ms
         return self.count
@@ -146,7 +149,7 @@ class IdleWaiter:
     async def prepare_long_poll(self, timeout_ms: float) -> bool:
         """Wait for a connection and return whether `long_poll` may be called. If not, the caller must `park`."""
         try:
-            connection = await self._open()
+            connection = self._connection or await self._open()
             assert not isinstance(connection, QueueWakeups)
             if self._interrupted.is_set() or not await connection.wait_until_ready(timeout_ms):
                 return False
@@ -167,7 +170,8 @@ class IdleWaiter:
             ServerError: The server rejected the fetch.
         """
         connection = self._connection
-        assert not isinstance(connection, QueueWakeups | None)
+        assert connection is not None
+        assert not isinstance(connection, QueueWakeups)
         self.has_waited = True
         try:
             result = await connection.run_blocking(call, block_ms)
@@ -180,7 +184,7 @@ class IdleWaiter:
         """Wait for a token and return its wake-up count, or `NOT_WOKEN` after a timeout, interrupt or error."""
         deadline_s = asyncio.get_running_loop().time() + timeout_ms / 1000
         try:
-            connection = await self._open()
+            connection = self._connection or await self._open()
             self.has_waited = True
             token = None if self._interrupted.is_set() else await connection.park(timeout_ms)
         except EchoMQError as error:
@@ -197,9 +201,8 @@ class IdleWaiter:
         return b"" if connection is None else self._consume(await connection.close())
 
     async def _open(self) -> LongPollConnection | QueueWakeups:
-        if self._connection is None:
-            self._connection = await self._connections.create_long_poll(self._keys)
-            self._connection.set_token_callback(self._capacity.notify)
+        self._connection = await self._connections.create_long_poll(self._keys)
+        self._connection.set_token_callback(self._capacity.notify)
         return self._connection
 
     async def _sleep_after_error(self, error: EchoMQError, deadline_s: float) -> None:
@@ -261,7 +264,9 @@ class DueTimer:
         now = self._loop.time()
         if delay_ms is not None:
             self._assigned_s = now + delay_ms / 1000
-        self._set(min(self._assigned_s if self._assigned_s >= now else inf, self._added_since_fetch_s))
+        due_s = min(self._assigned_s if self._assigned_s >= now else inf, self._added_since_fetch_s)
+        if due_s != self._due_s:
+            self._set(due_s)
 
     def cancel(self) -> None:
         """Forget all due times."""

@@ -120,7 +120,7 @@ class RunQueue:
                 job.lease.deadline_ms = now_ms + self._options.lease_ms
         self._queue.active.add(jobs)
         allowed = () if is_expired or not may_start or self._is_paused or self._queue.is_stopping else jobs
-        if self._acker.is_pausing:  # The fetch was under way when a job raised `RateLimited`.
+        if self._acker.unsent_pauses:  # The fetch was under way when a job raised `RateLimited`.
             allowed = [job for job in allowed if not self._acker.pauses(job.lane)]
         if self._job_limit is not None:
             allowed = [job for job in allowed if self._count(job, self._job_limit)]
@@ -128,7 +128,7 @@ class RunQueue:
             kept = set(allowed)
             self.release(job for job in jobs if job not in kept)
         try:
-            for job in self.batcher.collect(allowed):
+            for job in self.batcher.collect(allowed) if self.batcher.task_names else allowed:
                 self._start_or_wait(job)
         except BaseException:
             self.release(jobs)  # The worker is about to crash, which must not cost them an attempt.
@@ -250,11 +250,13 @@ class RunQueue:
 
     def wake_fetcher(self) -> None:
         """Notify the fetcher that `free` may have increased."""
-        self.capacity.slot_freed(is_last=not (self.executor.running or self.waiting or self.slots.is_used_by_others()))
+        if self.capacity.is_collecting:
+            is_busy = self.executor.running or self.waiting or self.slots.is_used_by_others()
+            self.capacity.slot_freed(is_last=not is_busy)
 
     def _ack_capacity(self) -> int:
         # A fetch could overtake a pause and start more jobs of that lane.
-        if self._acker.is_pausing or self._isolation.suspect is not None or self._is_paused:
+        if self._acker.unsent_pauses or self._isolation.suspect is not None or self._is_paused:
             return 0
         pending = self._acker.pending_count + len(self.executor.hooks.pending)
         return MAX_PENDING_ACKS + self.concurrency - pending

@@ -233,8 +233,9 @@ class QueueSlots:
 
     def fetch_finished(self, *, is_backlogged: bool) -> None:
         """Release the unused reservation after a fetch has returned or failed, and record whether jobs remain."""
-        self._set_backlogged(is_backlogged=is_backlogged)
-        self._pool.offer_slots()
+        if self.is_shared or is_backlogged or self._state.is_backlogged or self._state.reserved:
+            self._set_backlogged(is_backlogged=is_backlogged)
+            self._pool.offer_slots()
 
     def yield_share(self) -> None:
         """Let other queues use this queue's share until it fetches again."""
@@ -264,7 +265,8 @@ class QueueSlots:
     def release(self) -> None:
         """Return a slot to the pool."""
         self._pool.running -= 1
-        self._pool.offer_slots()
+        if self.is_shared or self._state.is_backlogged or self._state.waiting:
+            self._pool.offer_slots()
 
     def discard_waiting(self) -> None:
         """Record that a job is no longer waiting for a slot."""
@@ -291,6 +293,7 @@ class Capacity:
 
     Attributes:
         free: Returns how many more jobs the consumer can accept.
+        notify: Makes `wait_for_change` return.
         min_batch: The number of free slots at which to fetch without delay.
         max_batch: The maximum size of a fetch. A large worker requests half of its slots at a time, so that the server
             processes the second fetch while the worker runs the jobs of the first.
@@ -305,6 +308,7 @@ class Capacity:
         self.resize(concurrency)
         self._batch_window_s = batch_window_ms / 1000
         self._changed = asyncio.Event()
+        self.notify = self._changed.set
         self._batch_ready = asyncio.Event()
         self.is_collecting = False
 
@@ -322,10 +326,6 @@ class Capacity:
         self._changed.set()
         if is_last or self.free() >= self.min_batch:
             self._batch_ready.set()
-
-    def notify(self) -> None:
-        """Make `wait_for_change` return."""
-        self._changed.set()
 
     def interrupt(self) -> None:
         """Make both `wait_for_change` and `wait_for_batch` return."""

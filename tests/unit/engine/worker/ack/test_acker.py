@@ -16,7 +16,7 @@ from echomq.engine.worker.attempt.outcome import BuryAction, ReleaseAction, Retr
 from echomq.engine.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.stats import WorkerStats
-from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError, PayloadTooLargeError, ServerError
+from echomq.errors import DisconnectedError, EchoMQError, OutcomeUnknownError, ServerError
 from echomq.history.worker import create_history_writer
 from echomq.protocol import Completed, Completion, Corrupt, Dead, Gone, Scheduled, Stale
 from echomq.protocol.ack.records import Released
@@ -46,8 +46,6 @@ class FakeQueue(FakeResources):
     async def complete_recorded(self, items: Sequence[Completion], records: bytes, retention: object) -> Batch:
         self.batches.append([item.job_id for item in items])
         await self.gate.wait()
-        if any(item.result == b"too large" for item in items):
-            raise PayloadTooLargeError("result", 9, 1)
         self._maybe_raise(*(item.job_id for item in items))
         return [self.verdict(item.job_id) for item in items]
 
@@ -293,6 +291,7 @@ async def test_ack_is_abandoned_after_lease_deadline(caplog: pytest.LogCaptureFi
 
 async def test_oversized_result_dead_letters_only_its_job() -> None:
     harness = AckerHarness()
+    harness.queue.max_payload_bytes = 8
     harness.acker.start()
     harness.add(1)
     harness.add(2, result=b"too large")

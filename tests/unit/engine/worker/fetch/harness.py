@@ -32,6 +32,7 @@ class FakeQueue(FakeResources):
 
     def __init__(self, ready: int) -> None:
         self.ready = ready
+        self.fetch = FetchStatus()
         self.sizes: list[int] = []
         self.wakeups: list[bytes] = []
         self.watchers: set[str] = set()
@@ -126,7 +127,6 @@ class FetchHarness:
                 add=self._on_claimed,
                 send_acks=AsyncMock(),
             ),
-            status=FetchStatus(),
             session=Mock(create_long_poll=self._new_long_poll, can_fail_over=False),
             clock=self.clock,
             rng=FixedRandom(0.0),
