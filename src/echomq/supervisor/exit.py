@@ -20,6 +20,7 @@ from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import ValidationError
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.log_config import LOG
+from echomq.supervisor.worker import CommandLineWorker
 from echomq.wiring.worker import Worker
 
 REASON_SIGNAL: Final = "signal received"
@@ -48,7 +49,7 @@ class WorkerExitCode(IntEnum):
 class ExitReason:
     """Records the first reason for stopping a worker, and the matching exit code."""
 
-    def __init__(self, worker: Worker) -> None:
+    def __init__(self, worker: CommandLineWorker) -> None:
         self._worker = worker
         self.message = REASON_SIGNAL
         self.code = WorkerExitCode.OK

@@ -22,8 +22,9 @@ from echomq.supervisor.loader import load_app, select_queues
 from echomq.supervisor.log_config import LOG, LogFormat, configure_logging
 from echomq.supervisor.metrics import MetricsRenderer
 from echomq.supervisor.monitors import run_monitors, stop_when_idle
-from echomq.supervisor.process import create_worker, run_event_loop
+from echomq.supervisor.process import run_event_loop
 from echomq.supervisor.supervisor import Supervisor
+from echomq.supervisor.worker import CommandLineWorker
 from echomq.wiring.worker import Worker
 
 # These end a process by default. Not every system has all of them.
@@ -63,7 +64,7 @@ def run_single_process(config: RuntimeConfig) -> int:
     unblock_signals()
     app = load_app(config.app)
     _survive_stray_signals()
-    worker = create_worker(app, select_queues(app, config.queues), config, None)
+    worker = CommandLineWorker(app, select_queues(app, config.queues), config, None)
     reason = ExitReason(worker)
     _stop_on_signals(worker)
 

@@ -6,7 +6,7 @@ import gc
 import os
 import signal
 import threading
-from collections.abc import Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
@@ -38,7 +38,7 @@ from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.engine.worker.stats import rss_bytes
 from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.processes.fork_server import ForkServer, TaskProcessExit
-from echomq.processes.subprocesses import available_cpus, exit_with_parent, kill_on_hangup
+from echomq.processes.subprocesses import exit_with_parent, kill_on_hangup
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 from echomq.supervisor.config import RuntimeConfig
@@ -54,15 +54,15 @@ from echomq.supervisor.control import (
 )
 from echomq.supervisor.exit import REASON_STUCK, ExitReason, ForceExitTimer, WorkerExitCode, report_fatal_error
 from echomq.supervisor.health import HealthMonitor
-from echomq.supervisor.loader import load_app, select_queues, wrap_lifespan
+from echomq.supervisor.loader import load_app, select_queues
 from echomq.supervisor.log_config import LOG, configure_logging
 from echomq.supervisor.metrics_report import MetricsReport
 from echomq.supervisor.monitors import Monitor, enforce_memory_limit, run_monitors, stop_when_idle
 from echomq.supervisor.watchdog import is_suspended
+from echomq.supervisor.worker import CommandLineWorker
 from echomq.wiring.consumers import consumed_keys, poll_scale
-from echomq.wiring.worker import Supervision, Worker
+from echomq.wiring.worker import Supervision
 
-_BURST_POLL_INTERVAL_S: Final = 0.2  # Short, because a burst only ends after one more empty fetch.
 _TASK_CANCEL_TIMEOUT_S: Final = 1.0
 _TICK_S: Final = 0.25
 _METRICS_INTERVAL_S: Final = 1.0
@@ -181,7 +181,7 @@ class _WorkerProcess:
             on_control=channel.send,
             replacement=replacement,
         )
-        self._worker = create_worker(self._app, self._queues, config, supervision)
+        self._worker = CommandLineWorker(self._app, self._queues, config, supervision)
         self._health = HealthMonitor(
             self._app, self._worker, stall_ms=config.stall_ms(poll_scale(self._app, self._queues))
         )
@@ -349,27 +349,6 @@ class _WorkerProcess:
             if self._config.metrics_port is not None:
                 self._send_metrics()
             self._channel.send(self._reason.build_report())
-
-
-def create_worker(
-    app: EchoMQ, queues: Mapping[str, int], config: RuntimeConfig, supervision: Supervision | None
-) -> Worker:
-    """Create the worker that the command line describes."""
-    options = config.options
-    if options.process_pool_size is None:
-        options = replace(options, process_pool_size=max(1, available_cpus() // config.processes))
-    if config.burst:
-        options = replace(options, poll_interval=_BURST_POLL_INTERVAL_S / poll_scale(app, queues))
-    return Worker(
-        app,
-        queues,
-        strict_priority=config.strict_priority,
-        max_jobs=config.max_jobs,
-        options=options,
-        lifespans=[wrap_lifespan(lifespan) for lifespan in state_of(app).lifespans],
-        use_subprocesses=not config.single_process,
-        supervision=supervision,
-    )
 
 
 @contextlib.contextmanager

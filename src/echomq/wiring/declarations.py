@@ -9,18 +9,14 @@ A schedule that no live worker declares stays on the server, and `ScheduleFilter
 """
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from math import inf
 from typing import Final
 
-from msgspec.structs import replace
-
 from echomq._utils.clock import SYSTEM_RANDOM, RandomSource
-from echomq._utils.errors import NoPermissionError, ShardCountError, WrongTypeError
+from echomq._utils.errors import ShardCountError
 from echomq._utils.event_loop import wait_event
 from echomq.app import EchoMQ, state_of
 from echomq.engine.session.encryption import encrypt_call
@@ -30,14 +26,13 @@ from echomq.engine.worker.service import BatchResult, OutageLogger, PeriodicServ
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import EchoMQError
 from echomq.limits.options import DeclaredLimits, accepts_by_name, declare_limited_task
-from echomq.protocol import NewSchedule
 from echomq.protocol.declarations.calls import declare, digest
 from echomq.protocol.declarations.records import Declared, InEffect
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queues.calls import declared_limits
-from echomq.protocol.schedules.calls import confirm_schedules, hand_over_schedule, register_schedule
-from echomq.protocol.schedules.records import ScheduleChange, ScheduleVersion
+from echomq.protocol.schedules.calls import confirm_schedules, register_schedule
 from echomq.protocol.sizes import MAX_BATCH_SIZE
+from echomq.schedules.declarations import DeclaredSchedule
 from echomq.schedules.decorators import PeriodicTask
 from echomq.schedules.scheduler import ScheduleFilter
 
@@ -56,39 +51,6 @@ _STARTUP_TIMEOUT_S: Final = 1.0
 _STOP_TIMEOUT_MS: Final = 1_000
 
 _IDLE: Final = BatchResult(moved=False, more=False)
-
-
-@dataclass(slots=True)
-class _Schedule:
-    """A schedule from this worker's code.
-
-    Attributes:
-        new: Its settings.
-        keys: The shard that stores it.
-        subjects: What it has to hold in order to be in effect.
-        in_effect: The declarations of those subjects while they are all its own, otherwise empty.
-        rival: The declaration that is in effect instead, if any.
-        registered_epoch: The epoch in which this worker last registered it, or 0.
-    """
-
-    new: NewSchedule
-    keys: QueueKeys
-    subjects: Sequence[Declared]
-    in_effect: Sequence[InEffect] = ()
-    rival: InEffect | None = None
-    registered_epoch: int = 0
-
-    @property
-    def epoch(self) -> int:
-        return max(found.epoch for found in self.in_effect)
-
-    @property
-    def is_elsewhere(self) -> bool:
-        return self.rival is not None and self.rival.location != self.subjects[0].location
-
-    @property
-    def version(self) -> str:
-        return self.subjects[0].version
 
 
 class Declarations:
@@ -236,25 +198,10 @@ class Declarations:
             self._in_effect = in_effect
             by_subject = {item.subject: found for item, found in zip(self._declared, in_effect, strict=True) if found}
             for schedule in self._schedules:
-                self._update_schedule(schedule, [by_subject[item.subject] for item in schedule.subjects])
+                schedule_filter = self.filters[schedule.keys.queue, schedule.keys.shard]
+                schedule.update([by_subject[item.subject] for item in schedule.subjects], schedule_filter)
         is_on_standby = any(schedule.is_elsewhere for schedule in self._schedules)
         return BatchResult(moved=False, more=False, next_ms=_STANDBY_INTERVAL_MS if is_on_standby else inf)
-
-    def _update_schedule(self, schedule: _Schedule, found: Sequence[InEffect]) -> None:
-        queue, name, previous = schedule.keys.queue, schedule.new.name, schedule.rival
-        schedule.rival = next((item for item in found if item.version != schedule.version), None)
-        schedule.in_effect = () if schedule.rival else found
-        # Either release may fire a schedule that has stayed in place, so that a rollback leaves no gap.
-        names = self.filters[queue, schedule.keys.shard].declared
-        (names.discard if schedule.is_elsewhere else names.add)(name)
-        if schedule.rival is not None and previous is None:
-            other_queue, _, other_name = schedule.rival.location.split("/")
-            LOG.log(
-                logging.WARNING if schedule.is_elsewhere else logging.INFO,
-                "Queue %s: schedule %s is superseded by workers with other code, which declare it as %s in queue %s;"
-                " unless this is a deployment, give each its own name or namespace",
-                *(queue, name, other_name, other_queue),
-            )
 
     async def _withdraw(self) -> None:
         if self._declared:
@@ -287,7 +234,7 @@ class Declarations:
                 message = "Queue %s: limits that are no longer declared still apply; app.limits(%r) removes them"
                 LOG.warning(message, queue, queue)
 
-    async def _reconcile(self, keys: QueueKeys, schedules: Sequence[_Schedule]) -> BatchResult:
+    async def _reconcile(self, keys: QueueKeys, schedules: Sequence[DeclaredSchedule]) -> BatchResult:
         await self._first_renewal.wait()
         await state_of(self._app).backend.aio.limits.store(keys.queue, keys.shard)
         versions = [(schedule.new.name, schedule.version) for schedule in schedules if schedule.in_effect]
@@ -303,45 +250,11 @@ class Declarations:
                 raise error
         return _IDLE
 
-    async def _register(self, schedule: _Schedule, *, is_outdated: bool) -> None:
-        """Register a schedule if necessary, and once at startup in case the rules of its time zone have changed."""
-        if not schedule.in_effect or (schedule.epoch == schedule.registered_epoch and not is_outdated):
-            return
-        queue, name, epoch, state = schedule.keys.queue, schedule.new.name, schedule.epoch, b""
-        client = self._app.aschedules(queue).shard(schedule.keys.shard)
-        await client.check_shards()
-        # A new worker that finds its version in place has nothing to take over.
-        if epoch != schedule.registered_epoch and (is_outdated or schedule.registered_epoch):
-            for found in sorted(schedule.in_effect, key=lambda found: found.epoch):
-                if found.previous_location not in ("", found.location):
-                    state = await self._hand_over(found.previous_location, found.epoch) or state
-        new = replace(schedule.new, version=ScheduleVersion(schedule.version, epoch, state))
-        (verdict,) = await client.register_many([new])
-        if verdict.change is ScheduleChange.SUPERSEDED:
+    async def _register(self, schedule: DeclaredSchedule, *, is_outdated: bool) -> None:
+        queue, shard = schedule.keys.queue, schedule.keys.shard
+        client, session = self._app.aschedules(queue).shard(shard), state_of(self._app).session
+        if await schedule.register(client, session, self.filters[queue, shard], is_outdated=is_outdated):
             self._renewal.trigger()
-            return
-        if verdict.change is not ScheduleChange.KEPT:
-            is_lost = schedule.registered_epoch and verdict.change is ScheduleChange.CREATED
-            LOG.log(
-                logging.WARNING if is_lost else logging.INFO,
-                "Queue %s: schedule %s %s (declared in %s%s)",
-                queue,
-                name,
-                "was missing on the server and has been restored" if is_lost else verdict.change,
-                new.source,
-                ", paused" if verdict.next_at_ms is None else "",
-            )
-        schedule.registered_epoch = epoch
-        self.filters[queue, schedule.keys.shard].reset()
-
-    async def _hand_over(self, location: str, epoch: int) -> bytes:
-        queue, shard, name = location.split("/")
-        keys = QueueKeys(queue, self._app.namespace, int(shard))
-        try:
-            return await state_of(self._app).session.aio.run(hand_over_schedule(keys, name, epoch=epoch))
-        except (NoPermissionError, WrongTypeError) as error:  # Its workers stop firing it when they next renew.
-            LOG.warning("Queue %s: cannot take over the next run and pause of schedule %s: %s", queue, name, error)
-            return b""
 
 
 def _declare_limited_tasks(app: EchoMQ, queues: Collection[str]) -> Iterator[Declared]:
@@ -353,7 +266,7 @@ def _declare_limited_tasks(app: EchoMQ, queues: Collection[str]) -> Iterator[Dec
             yield from (declare_limited_task(name, by_name_queue) for name in definition.names)
 
 
-def _declare_schedule(app: EchoMQ, periodic: PeriodicTask) -> _Schedule:
+def _declare_schedule(app: EchoMQ, periodic: PeriodicTask) -> DeclaredSchedule:
     """Name what a schedule has to hold: its place in its queue, and its identity, which it keeps in another queue."""
     new, queue = periodic.to_schedule(), periodic.queue
     layout = state_of(app).backend.aio.directory.layout_of(queue, state_of(app).shard_count(queue))
@@ -363,4 +276,4 @@ def _declare_schedule(app: EchoMQ, periodic: PeriodicTask) -> _Schedule:
     version = digest([location, *encrypt_call(app.registry.keyring, register_schedule(keys, new)).args])
     identities = [periodic.identity, *periodic.former_identities]
     subjects = [f"schedule {queue} {new.name}", *(f"task {task} {name}" for task, name in identities)]
-    return _Schedule(new, keys, [Declared(subject, version, location) for subject in subjects])
+    return DeclaredSchedule(new, keys, [Declared(subject, version, location) for subject in subjects])

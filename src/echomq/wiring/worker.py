@@ -5,11 +5,11 @@ import contextlib
 import signal
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Final, Self
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
 from echomq._utils.errors import ShardCountError, already_running_error
@@ -28,6 +28,7 @@ from echomq.engine.tasks.context import Lifespan
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.worker.attempt.outcome import RetryDefaults
+from echomq.engine.worker.background import BackgroundRun, BackgroundThread
 from echomq.engine.worker.cancellation import CancellationListener
 from echomq.engine.worker.consumer import SharedServices
 from echomq.engine.worker.consumer_set import ConsumerSet
@@ -39,9 +40,8 @@ from echomq.engine.worker.execution.isolation import Isolation, Replacement
 from echomq.engine.worker.execution.programs import PROGRAMS
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.fetch.prefetch import PrefetchLimit
-from echomq.engine.worker.fetch.slots import JobLimit, check_weights
+from echomq.engine.worker.fetch.slots import JobLimit, queue_weights
 from echomq.engine.worker.fetch.wakeups import SharedWakeups
-from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.job_table import JobTable
 from echomq.engine.worker.leases.heartbeat import Heartbeat
 from echomq.engine.worker.log import LOG, enable_loggers, finish_logging_setup
@@ -59,9 +59,7 @@ from echomq.processes.ipc import TASK_PROCESS_HOOKS, LoadRequest
 from echomq.processes.process_main import is_task_process
 from echomq.processes.process_pool import ProcessPool, check_process_tasks, locate_app
 from echomq.processes.subprocesses import available_cpus, default_signals_in_forks
-from echomq.protocol.ids import JobId
 from echomq.protocol.keys import check_queue
-from echomq.protocol.records import Token
 from echomq.transactions.worker import OutboxRelays
 from echomq.wiring.consumers import ConsumerFactory, consumed_keys, group_name, log_start, scale_poll_interval
 from echomq.wiring.deadlock import DeadlockDetector
@@ -72,7 +70,7 @@ _DEFAULT_OPTIONS: Final = WorkerOptions()
 
 @dataclass(frozen=True, slots=True)
 class Supervision:
-    """Connects a worker to the supervisor of `echomq worker`. Internal.
+    """Connects a worker to the supervisor of `echomq worker`.
 
     Attributes:
         table: Shows the worker's jobs to the supervisor.
@@ -124,7 +122,6 @@ class Worker:
         use_subprocesses: If False, process tasks run in threads, where debuggers and coverage tools can see them.
         clock: The time source, replaceable in tests.
         rng: The source of jitter, replaceable in tests.
-        supervision: Internal: used by `echomq worker`.
 
     Raises:
         InvalidNameError: A queue name is invalid.
@@ -143,7 +140,6 @@ class Worker:
         use_subprocesses: bool = True,
         clock: Clock = SYSTEM_CLOCK,
         rng: RandomSource = SYSTEM_RANDOM,
-        supervision: Supervision | None = None,
     ) -> None:
         if not isinstance(options, WorkerOptions):
             raise InvalidOptionError("options", options, "a WorkerOptions instance")
@@ -151,7 +147,7 @@ class Worker:
             check_number("max_jobs", max_jobs, minimum=1)
         Redactor()  # Reject an invalid ECHOMQ_REDACT now, instead of when a job fails.
         self._app = app
-        self._weights = None if queues is None else _queue_weights(queues)
+        self._weights = None if queues is None else queue_weights(queues)
         self._name = "all queues" if self._weights is None else ", ".join(self._weights)
         self._strict_priority = strict_priority
         self._job_limit = (
@@ -162,7 +158,7 @@ class Worker:
         self._use_subprocesses = use_subprocesses
         self._clock = clock
         self._rng = rng
-        self._supervision = supervision
+        self._supervision: Supervision | None = None  # Set by the subclass that `echomq worker` runs.
         self._raw_invoker: RawInvoker | None = None
         self._shutdown_callbacks: list[Callable[[ShutdownPhase], None]] = []
         self._stats = WorkerStats()
@@ -179,8 +175,8 @@ class Worker:
         self._stacks: StackReader | None = None
         self._pool: ProcessPool | None = None
         self._starting_pool: ProcessPool | None = None
-        self._background: _BackgroundRun | None = None
-        self._thread: _BackgroundThread | None = None
+        self._background: BackgroundRun | None = None
+        self._thread: BackgroundThread | None = None
         self._error: KeyboardInterrupt | ShardCountError | None = None
 
     @classmethod
@@ -256,11 +252,6 @@ class Worker:
         """Whether a shutdown has been requested and is not yet complete."""
         return self._phase is not None
 
-    @property
-    def reached_max_jobs(self) -> bool:
-        """Whether the worker has started `max_jobs` jobs. Internal."""
-        return self._job_limit is not None and not self._job_limit.remaining
-
     def health(self) -> Sequence[ConsumerHealth]:
         """Return the state of each queue's consumer, or an empty sequence if the worker is not running."""
         return () if self._consumers is None else self._consumers.health()
@@ -272,19 +263,6 @@ class Worker:
         """
         consumers = self._consumers
         return self._report if consumers is None else consumers.current_report()
-
-    def find_job(self, task: "asyncio.Task[Any] | None") -> ActiveJob | None:
-        """Return the job that occupies the event loop, whose current task is `task`. Thread-safe. Internal."""
-        consumers = self._consumers
-        jobs = () if consumers is None else consumers.running_jobs()
-        found = next((job for job in jobs if job.is_decoding or (task is not None and job.asyncio_task is task)), None)
-        # Of a batch, prefer a job that still has a record in the supervisor's table.
-        return None if found is None else min(found.members, key=lambda job: job.lease.table is None, default=None)
-
-    def fail_timed_out(self, key_prefix: bytes, job_id: JobId, token: Token, *, reason: str | None) -> None:
-        """Fail an attempt whose process was replaced. Internal: used by `echomq worker`."""
-        if self._consumers is not None:
-            self._consumers.fail_timed_out(key_prefix, job_id, token, reason=reason)
 
     def inherit_pause(self, previous: "Worker") -> None:
         """Start paused if an operator has paused the worker that this one replaces. Internal: used for Celery."""
@@ -332,7 +310,7 @@ class Worker:
         try:
             if self._raw_invoker is None:
                 _check_tasks(self._app, checks_imports=self._use_subprocesses and self._supervision is None)
-            weights = self._weights or _queue_weights(sorted(self._app.registry.queues))
+            weights = self._weights or queue_weights(sorted(self._app.registry.queues))
             async with contextlib.AsyncExitStack() as stack:
                 resources = await self._open_resources(stack, ctrl_c_raises=ctrl_c_raises)
                 await self._start_task_processes(resources, weights)
@@ -396,7 +374,7 @@ class Worker:
         """
         if self._thread is not None:
             raise already_running_error(self._name)
-        self._thread = _BackgroundThread(self)
+        self._thread = BackgroundThread(partial(self.run, ctrl_c_raises=False))  # Only the main thread gets it.
         return self
 
     def __exit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
@@ -415,7 +393,7 @@ class Worker:
         """
         if self._background is not None:
             raise already_running_error(self._name)
-        self._background = _BackgroundRun(self.arun())
+        self._background = BackgroundRun(self.arun())
         return self
 
     async def __aexit__(
@@ -714,50 +692,6 @@ async def arun_until_signal(worker: Worker, *, signals: Sequence[signal.Signals]
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-class _BackgroundThread(threading.Thread):
-    """The thread behind `with worker`. It starts when it is created."""
-
-    def __init__(self, worker: Worker) -> None:
-        super().__init__(name="echomq worker", daemon=True)
-        self.error: BaseException | None = None
-        self._worker = worker
-        self.start()
-
-    def run(self) -> None:
-        try:
-            self._worker.run(ctrl_c_raises=False)  # Only the main thread receives Ctrl-C.
-        except BaseException as error:
-            self.error = error
-            LOG.error("The worker has crashed: %s", error)
-
-
-class _BackgroundRun:
-    """The task behind `async with worker`. A crash cancels the block, which might otherwise wait forever."""
-
-    def __init__(self, run: Coroutine[Any, Any, ShutdownReport]) -> None:
-        parent = asyncio.current_task()
-        assert parent is not None
-        self._parent = parent
-        self._cancelled_parent = False
-        self.task = asyncio.create_task(run, name="echomq worker")
-        self.task.add_done_callback(self._cancel_parent_on_crash)
-
-    async def join(self, *, block_raised: bool) -> None:
-        """Wait for the worker, and raise its exception unless the block has one of its own."""
-        self.task.remove_done_callback(self._cancel_parent_on_crash)
-        if self._cancelled_parent and self._parent.uncancel() > 0:
-            return  # The block was also cancelled from outside, and that cancellation must propagate.
-        if self._cancelled_parent or not block_raised:
-            await self.task
-        else:
-            await asyncio.wait([self.task])
-
-    def _cancel_parent_on_crash(self, task: asyncio.Task[ShutdownReport]) -> None:
-        if task.cancelled() or task.exception() is not None:
-            self._cancelled_parent = True
-            self._parent.cancel()
-
-
 def _check_tasks(app: EchoMQ, *, checks_imports: bool) -> None:
     if is_task_process():
         raise RuntimeError(
@@ -768,13 +702,3 @@ def _check_tasks(app: EchoMQ, *, checks_imports: bool) -> None:
     state_of(app).periodic_registry.check()
     if checks_imports:
         check_process_tasks(app.registry)
-
-
-def _queue_weights(queues: str | Sequence[str] | Mapping[str, int]) -> dict[str, int]:
-    if isinstance(queues, str):
-        return check_weights({queues: 1})
-    if isinstance(queues, Mapping):
-        return check_weights(queues)
-    if len(set(queues)) < len(queues):
-        raise InvalidOptionError("queues", list(queues), "unique")
-    return check_weights(dict.fromkeys(queues, 1))

@@ -13,7 +13,7 @@ While jobs are short, the backlogged queues also divide the `PrefetchLimit` amon
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import heapify, heapreplace
 from typing import ClassVar, Final
@@ -32,6 +32,17 @@ MAX_CONSUMERS: Final = 512
 
 # With fewer slots than this, fetching half of them at a time would make the batches too small.
 _MIN_SLOTS_TO_SPLIT: Final = 64
+
+
+def queue_weights(queues: str | Sequence[str] | Mapping[str, int]) -> dict[str, int]:
+    """Validate the `queues` argument of a worker, and return the weight of each."""
+    if isinstance(queues, str):
+        return check_weights({queues: 1})
+    if isinstance(queues, Mapping):
+        return check_weights(queues)
+    if len(set(queues)) < len(queues):
+        raise InvalidOptionError("queues", list(queues), "unique")
+    return check_weights(dict.fromkeys(queues, 1))
 
 
 def check_weights(weights: Mapping[str, int]) -> dict[str, int]:

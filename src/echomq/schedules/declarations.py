@@ -1,0 +1,115 @@
+"""Registers a schedule from a worker's code while that worker's declaration of it is in effect."""
+
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from echomq._utils.errors import NoPermissionError, WrongTypeError
+from echomq.engine.session.session import Session
+from echomq.engine.worker.log import LOG
+from echomq.protocol import NewSchedule
+from echomq.protocol.declarations.records import Declared, InEffect
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.schedules.calls import hand_over_schedule
+from echomq.protocol.schedules.records import ScheduleChange, ScheduleVersion
+from echomq.schedules.aio import AsyncSchedules
+from echomq.schedules.scheduler import ScheduleFilter
+
+
+@dataclass(slots=True)
+class DeclaredSchedule:
+    """A schedule from this worker's code.
+
+    Attributes:
+        new: Its settings.
+        keys: The queue that stores it.
+        subjects: What it has to hold in order to be in effect.
+        in_effect: The declarations of those subjects while they are all its own, otherwise empty.
+        rival: The declaration that is in effect instead, if any.
+        registered_epoch: The epoch in which this worker last registered it, or 0.
+    """
+
+    new: NewSchedule
+    keys: QueueKeys
+    subjects: Sequence[Declared]
+    in_effect: Sequence[InEffect] = ()
+    rival: InEffect | None = None
+    registered_epoch: int = 0
+
+    @property
+    def _epoch(self) -> int:
+        return max(found.epoch for found in self.in_effect)
+
+    @property
+    def is_elsewhere(self) -> bool:
+        """Whether the declaration in effect has it in another place."""
+        return self.rival is not None and self.rival.location != self.subjects[0].location
+
+    @property
+    def version(self) -> str:
+        """A digest of its settings and its place."""
+        return self.subjects[0].version
+
+    def update(self, found: Sequence[InEffect], schedule_filter: ScheduleFilter) -> None:
+        """Take in the declarations that are in effect for its subjects."""
+        queue, name, previous = self.keys.queue, self.new.name, self.rival
+        self.rival = next((item for item in found if item.version != self.version), None)
+        self.in_effect = () if self.rival else found
+        # Either release may fire a schedule that has stayed in place, so that a rollback leaves no gap.
+        names = schedule_filter.declared
+        (names.discard if self.is_elsewhere else names.add)(name)
+        if self.rival is not None and previous is None:
+            other_queue, _, other_name = self.rival.location.split("/")
+            LOG.log(
+                logging.WARNING if self.is_elsewhere else logging.INFO,
+                "Queue %s: schedule %s is superseded by workers with other code, which declare it as %s in queue %s;"
+                " unless this is a deployment, give each its own name or namespace",
+                *(queue, name, other_name, other_queue),
+            )
+
+    async def register(
+        self, client: AsyncSchedules, session: Session, schedule_filter: ScheduleFilter, *, is_outdated: bool
+    ) -> bool:
+        """Register it if necessary, and once at startup in case the rules of its time zone have changed.
+
+        Returns:
+            Whether the server has refused it, because a later declaration is in effect.
+        """
+        if not self.in_effect or (self._epoch == self.registered_epoch and not is_outdated):
+            return False
+        queue, name, epoch, state = self.keys.queue, self.new.name, self._epoch, b""
+        await client.check_shards()
+        # A new worker that finds its version in place has nothing to take over.
+        if epoch != self.registered_epoch and (is_outdated or self.registered_epoch):
+            for found in sorted(self.in_effect, key=lambda found: found.epoch):
+                if found.previous_location not in ("", found.location):
+                    state = await self._hand_over(session, found.previous_location, found.epoch) or state
+        new = replace(self.new, version=ScheduleVersion(self.version, epoch, state))
+        (verdict,) = await client.register_many([new])
+        if verdict.change is ScheduleChange.SUPERSEDED:
+            return True
+        if verdict.change is not ScheduleChange.KEPT:
+            is_lost = self.registered_epoch and verdict.change is ScheduleChange.CREATED
+            LOG.log(
+                logging.WARNING if is_lost else logging.INFO,
+                "Queue %s: schedule %s %s (declared in %s%s)",
+                queue,
+                name,
+                "was missing on the server and has been restored" if is_lost else verdict.change,
+                new.source,
+                ", paused" if verdict.next_at_ms is None else "",
+            )
+        self.registered_epoch = epoch
+        schedule_filter.reset()
+        return False
+
+    async def _hand_over(self, session: Session, location: str, epoch: int) -> bytes:
+        queue, index, name = location.split("/")
+        keys = QueueKeys(queue, self.keys.namespace, int(index))
+        try:
+            return await session.aio.run(hand_over_schedule(keys, name, epoch=epoch))
+        except (NoPermissionError, WrongTypeError) as error:  # Its workers stop firing it when they next renew.
+            LOG.warning("Queue %s: cannot take over the next run and pause of schedule %s: %s", queue, name, error)
+            return b""

@@ -1,0 +1,59 @@
+"""The worker that `echomq worker` runs."""
+
+import asyncio
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, Final
+
+from echomq.app import EchoMQ, state_of
+from echomq.engine.worker.job import ActiveJob
+from echomq.processes.subprocesses import available_cpus
+from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
+from echomq.supervisor.config import RuntimeConfig
+from echomq.supervisor.loader import wrap_lifespan
+from echomq.wiring.consumers import poll_scale
+from echomq.wiring.worker import Supervision, Worker
+
+_BURST_POLL_INTERVAL_S: Final = 0.2  # Short, because a burst only ends after one more empty fetch.
+
+
+class CommandLineWorker(Worker):
+    """The worker that the command line describes, with what its process and its supervisor need to know."""
+
+    def __init__(
+        self, app: EchoMQ, queues: Mapping[str, int], config: RuntimeConfig, supervision: Supervision | None
+    ) -> None:
+        options = config.options
+        if options.process_pool_size is None:
+            options = replace(options, process_pool_size=max(1, available_cpus() // config.processes))
+        if config.burst:
+            options = replace(options, poll_interval=_BURST_POLL_INTERVAL_S / poll_scale(app, queues))
+        super().__init__(
+            app,
+            queues,
+            strict_priority=config.strict_priority,
+            max_jobs=config.max_jobs,
+            options=options,
+            lifespans=[wrap_lifespan(lifespan) for lifespan in state_of(app).lifespans],
+            use_subprocesses=not config.single_process,
+        )
+        self._supervision = supervision
+
+    @property
+    def reached_max_jobs(self) -> bool:
+        """Whether the worker has started `max_jobs` jobs."""
+        return self._job_limit is not None and not self._job_limit.remaining
+
+    def find_job(self, task: "asyncio.Task[Any] | None") -> ActiveJob | None:
+        """Return the job that occupies the event loop, whose current task is `task`. Thread-safe."""
+        consumers = self._consumers
+        jobs = () if consumers is None else consumers.running_jobs()
+        found = next((job for job in jobs if job.is_decoding or (task is not None and job.asyncio_task is task)), None)
+        # Of a batch, prefer a job that still has a record in the supervisor's table.
+        return None if found is None else min(found.members, key=lambda job: job.lease.table is None, default=None)
+
+    def fail_timed_out(self, key_prefix: bytes, job_id: JobId, token: Token, *, reason: str | None) -> None:
+        """Fail an attempt whose process was replaced."""
+        if self._consumers is not None:
+            self._consumers.fail_timed_out(key_prefix, job_id, token, reason=reason)
