@@ -25,8 +25,7 @@ SLOTS, PREFETCHED, SHORT, LONG = 2, 40, 20, 100
 VICTIM = f"""
 import asyncio, sys
 from echomq import EchoMQ, Worker, WorkerOptions
-from echomq.worker import run_queue
-from echomq.engine.worker.fetch import prefetch
+from echomq.engine.worker.fetch import prefetch, run_queue
 
 prefetch._BUFFER_S, prefetch._SAMPLE_S, run_queue._CHECK_INTERVAL_S = 3600, 1e-9, 3600
 app = EchoMQ(sys.argv[1])
