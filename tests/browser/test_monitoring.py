@@ -161,7 +161,7 @@ def test_schedules_can_be_paused_resumed_and_run(page: Page, deployment: Deploym
 
 
 def test_undeclared_schedule_is_flagged(page: Page, server: RealServer, app: EchoMQ, dashboard: Serve) -> None:
-    app.schedules("mail").register_many(
+    app.schedules("mail")._register_many(
         NewSchedule(name=name, trigger=Every(3600), payload=b"", source=source)
         for name, source in {"shop.tasks.send_digest": "shop.tasks", "tenant-report": None}.items()
     )
@@ -192,7 +192,7 @@ def test_schedules_are_paginated_and_can_disappear(
     new_page: Callable[..., Page], app: EchoMQ, dashboard: Serve
 ) -> None:
     schedules = app.schedules("mail")
-    schedules.register_many(
+    schedules._register_many(
         NewSchedule(name=f"tenant-{number:03}", trigger=Every(3600 + number), payload=HOSTILE.encode())
         for number in range(101)
     )

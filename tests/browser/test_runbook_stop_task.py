@@ -47,9 +47,11 @@ def test_counts_the_jobs_that_a_shared_limit_blocks(page: Page, app: EchoMQ, das
         app.task_by_name("shop.export", queue="reports").enqueue()
         job = consumer.claim(lease_ms=60_000)
         assert isinstance(job, Claimed)
-        verdict = consumer._run_for_job(admit, job.job_id, job.token, declared=("exports:key", GateRule(1)), task=None)
+        verdict = consumer._router.run_for_job(
+            admit, job.job_id, job.token, declared=("exports:key", GateRule(1)), task=None
+        )
         if isinstance(verdict, Refused):
-            consumer._run_for_job(block, job.job_id, job.token, verdict.gate)
+            consumer._router.run_for_job(block, job.job_id, job.token, verdict.gate)
     page.goto(f"{dashboard(app)}/tasks")
     page.get_by_role("region", name="Paused and limited tasks").get_by_role("link", name="2", exact=True).click()
     expect(page.get_by_role("row").filter(has_text="shop.export")).to_have_count(2)

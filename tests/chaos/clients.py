@@ -18,9 +18,9 @@ import psutil
 from echomq.cli.main import run
 from echomq.errors import EchoMQError
 from echomq.protocol import sizes
+from echomq.sharding.router_sync import SyncQueueRouter
 from echomq.supervisor import main as runtime
 from echomq.workflows import Workflow
-from echomq.workflows.queue_sync import Workflows
 from tests.chaos.application import Application, Settings
 from tests.chaos.history import Accepted, Rejected, Submitted, Submitting
 
@@ -116,9 +116,9 @@ class KilledProducer:
 def _submit_and_die(settings: Settings, numbers: Sequence[int]) -> None:
     application, local = Application(settings), threading.local()
     end = threading.Barrier(len(_CUTS), action=lambda: os.kill(os.getpid(), signal.SIGKILL))
-    send = Workflows._run_until_failure
+    send = SyncQueueRouter.run_until_failure
 
-    def send_part(self: Workflows, calls: Sequence[Any]) -> None:
+    def send_part(self: SyncQueueRouter, calls: Sequence[Any]) -> None:
         assert len(calls) > 3, "each node must be drafted by a call of its own"
         send(self, calls[: local.cut])
         end.wait()
@@ -136,7 +136,7 @@ def _submit_and_die(settings: Settings, numbers: Sequence[int]) -> None:
 
     logging.disable()
     vars(sizes)["MAX_BATCH_SIZE"] = 1
-    Workflows._run_until_failure = send_part  # type: ignore[assignment, method-assign]
+    SyncQueueRouter.run_until_failure = send_part  # type: ignore[assignment, method-assign]
     threads = [threading.Thread(target=submit, args=pair) for pair in zip(numbers, _CUTS, strict=True)]
     for thread in threads:
         thread.start()

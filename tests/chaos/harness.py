@@ -13,6 +13,7 @@ from typing import Any, TypeVar, cast
 import msgspec
 
 from echomq import JobFilter
+from echomq.queues.pump_sync import SyncPump
 from tests.chaos.application import FAILS_EVERY, SETTINGS_VARIABLE, Application, Settings, hold_marker
 from tests.chaos.checker import RECOVERY_MARGIN_S, resumed_at
 from tests.chaos.clients import KilledProducer, Producer, Worker
@@ -39,6 +40,7 @@ from tests.support.topologies import (
     sentinel_deployment,
     wait_until,
 )
+from tests.support.workflows import pump_all
 
 LEASE_S = 2.0
 _T = TypeVar("_T")
@@ -211,8 +213,9 @@ class Run:
             # A dead job keeps its child workflow for a retry. It is in the history by now, where it is judged.
             app.bulk().remove(JobFilter(queues=list(self._cleanup_settings.workflow_queues), states=["dead"]))
             for queue in self._cleanup_settings.workflow_queues:
-                app.workflows(queue).sweep()
-                app.workflows(queue).pump()
+                for shard in app.workflows(queue).shards():
+                    SyncPump(shard._runner, shard.keys).sweep()
+                pump_all(app.workflows(queue))
         for primary in primaries:
             for key in _call(primary, "KEYS", "*"):
                 if _WORKFLOW_KEY.search(key) or ids & set(key.split(b":")):

@@ -48,7 +48,7 @@ class Request(NamedTuple):
 
 async def _trim_dead(request: Request) -> None:
     for shard in await request.jobs.shards():
-        await shard._run_on_only_shard(purge, age_ms=request.ms, limit=100)
+        await shard._router.run_on_only_shard(purge, age_ms=request.ms, limit=100)
 
 
 async def _move(request: Request) -> object:

@@ -78,16 +78,16 @@ OPTIONS: dict[type, tuple[Callable[[], list[Options]], Exclusions]] = {
 }
 CLIENTS: dict[type, Exclusions] = {
     AsyncJobs: {
-        READS: "browse counts is_paused locate logs metrics read_history",
+        READS: "browse counts is_paused logs metrics",
         WORKERS: "promote reap",
         LOW_LEVEL: "update_data",
         "Ends every promise about the queue, so it can only end a plan": "obliterate",
     },
     AsyncLanes: {READS: "depth", LOW_LEVEL: "claim claim_lane claim_weighted reap"},
     AsyncBulk: {},
-    AsyncSchedules: {WORKERS: "due fire_due fire_repeats register_many", LOW_LEVEL: "register"},
+    AsyncSchedules: {WORKERS: "due fire_due fire_repeats", LOW_LEVEL: "register"},
     AsyncWorkers: {READS: "request_stacks"},
-    AsyncWorkflows: {READS: "nodes", WORKERS: "draft pump submit sweep"},
+    AsyncWorkflows: {READS: "nodes", WORKERS: "submit"},
 }
 
 
@@ -101,7 +101,7 @@ def test_every_option_is_generated(cls: type) -> None:
 @pytest.mark.parametrize("cls", CLIENTS)
 def test_every_action_is_generated(cls: type) -> None:
     prefix = cls.__name__.removeprefix("Async").lower() + "."
-    public = [name for name in methods(cls) if not name.startswith(("get", "list", "with_layout"))]
+    public = [name for name in methods(cls) if not name.startswith(("get", "list"))]
     generated = [event.do.removeprefix(prefix) for event in events() if event.do.startswith(prefix)]
     assert_covered(public, generated, CLIENTS[cls])
 

@@ -9,6 +9,8 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.steps.records import NewRecord, RecordKind
 from echomq.protocol.workflows.calls import draft_workflow
 from echomq.protocol.workflows.records import NewNode, NodeJob, Submission, Trigger
+from echomq.queues.pump_sync import pump_queues
+from echomq.workflows.queue_sync import Workflows
 from tests.support.memory_body import MemoryBody
 from tests.support.state import HOUR, Seed, make_job_id
 
@@ -69,3 +71,8 @@ def seed_of(keys: QueueKeys, calls: Sequence[Call[object]]) -> Seed:
 def child_step(workflow_id: JobId = WORKFLOW, submission: bytes = b"t") -> NewRecord:
     """Return the step with which a job starts a draft workflow."""
     return NewRecord("a", RecordKind.WORKFLOW, workflow_id.encode(), submission=submission)
+
+
+def pump_all(workflows: Workflows) -> int:
+    """Pump every shard that a client addresses."""
+    return pump_queues(workflows._runner, workflows._router.list_keys())

@@ -125,10 +125,10 @@ def audited(name: str, *, routine: bool = False) -> Callable[[F], F]:
         def wrapper(client: Any, /, *args: Any, **kwargs: Any) -> Any:
             if IS_IN_ACTION.get() or (routine and ACTOR.get() is None):
                 return method(client, *args, **kwargs)
-            keys = client._keys  # noqa: SLF001 - this is one of its methods
+            keys = client.keys
             given = dict(zip(list(inspect.signature(method).parameters)[1:], args, strict=False)) | kwargs
             target = {key: str(value) for key, value in given.items() if not isinstance(value, bytes)}
-            log = AuditLog(client._runner, keys.namespace)  # noqa: SLF001
+            log = AuditLog(client._runner, keys.namespace)  # noqa: SLF001 - this is one of its methods
             with log.action(name, **{"queue": keys.queue, **target}) as action:
                 verdict = method(client, *args, **kwargs)
                 set_outcome(action, verdict)

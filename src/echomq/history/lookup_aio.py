@@ -3,12 +3,15 @@
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 
+from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.errors import InvalidOptionError
 from echomq.history.record import JobRecord, record_from_completion, record_from_result, record_from_row
 from echomq.protocol import Finished
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queries.records import StoredJob
-from echomq.protocol.results.records import HistoryBatches
+from echomq.protocol.results.calls import read_history
+from echomq.queues.base_aio import pin, router_of
 from echomq.queues.jobs_aio import AsyncJobs
 from echomq.serialization.history import decode_completions
 from echomq.transactions.aio import find_or_send
@@ -69,7 +72,7 @@ async def find_job(job_id: JobId, queues: list[AsyncJobs]) -> JobRecord | None:
     """Return a job in any state from the first of these queues that has it."""
     # Reading a row or a result is cheap, so try those in every queue before searching whole histories.
     for queue in queues:
-        jobs = await queue.locate(job_id)
+        jobs = pin(queue, [await router_of(queue).locate_job(job_id)])
         if isinstance(row := await jobs.get_job(job_id), StoredJob):
             return record_from_row(jobs.queue, row)
         if isinstance(finished := await jobs.get_result(job_id), Finished):
@@ -83,24 +86,23 @@ async def find_job(job_id: JobId, queues: list[AsyncJobs]) -> JobRecord | None:
 
 async def find_completed(jobs: AsyncJobs, job_id: JobId) -> JobRecord | None:
     """Return a job's most recent record in the history of one queue."""
-    for shard in await jobs.shards():
-        if found := await search_history(jobs.queue, shard.read_history, {job_id}):
+    router = router_of(jobs)
+    for keys in await router.list_keys():
+        if found := await search_history(router.runner, keys, {job_id}):
             return found[job_id]
     return None
 
 
-async def search_history(
-    queue: str, read: Callable[..., Awaitable[HistoryBatches]], job_ids: set[JobId]
-) -> dict[JobId, JobRecord]:
-    """Return the most recent records of up to 1,000 jobs. `read` is the `read_history` of one shard."""
+async def search_history(runner: AsyncCallRunner, keys: QueueKeys, job_ids: set[JobId]) -> dict[JobId, JobRecord]:
+    """Return the most recent records of up to 1,000 jobs."""
     found: dict[JobId, JobRecord] = {}
     before = None
     while missing := sorted(job_ids - found.keys()):
-        page = await read(limit=len(missing), before=before, job_ids=missing)
+        page = await runner.run(read_history(keys, limit=len(missing), before=before, job_ids=missing))
         for batch in page.batches:
             for job_id, completion in decode_completions(batch):
                 if job_id in job_ids and job_id not in found:
-                    found[job_id] = record_from_completion(queue, job_id, completion)
+                    found[job_id] = record_from_completion(keys.queue, job_id, completion)
         if (before := page.before) is None:
             break
     return found

@@ -4,12 +4,15 @@
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
+from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.errors import InvalidOptionError
 from echomq.history.record import JobRecord, record_from_completion, record_from_result, record_from_row
 from echomq.protocol import Finished
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queries.records import StoredJob
-from echomq.protocol.results.records import HistoryBatches
+from echomq.protocol.results.calls import read_history
+from echomq.queues.base_sync import pin, router_of
 from echomq.queues.jobs_sync import Jobs
 from echomq.serialization.history import decode_completions
 from echomq.transactions.deferred import Outbox
@@ -70,7 +73,7 @@ def find_job(job_id: JobId, queues: list[Jobs]) -> JobRecord | None:
     """Return a job in any state from the first of these queues that has it."""
     # Reading a row or a result is cheap, so try those in every queue before searching whole histories.
     for queue in queues:
-        jobs = queue.locate(job_id)
+        jobs = pin(queue, [router_of(queue).locate_job(job_id)])
         if isinstance(row := jobs.get_job(job_id), StoredJob):
             return record_from_row(jobs.queue, row)
         if isinstance(finished := jobs.get_result(job_id), Finished):
@@ -84,22 +87,23 @@ def find_job(job_id: JobId, queues: list[Jobs]) -> JobRecord | None:
 
 def find_completed(jobs: Jobs, job_id: JobId) -> JobRecord | None:
     """Return a job's most recent record in the history of one queue."""
-    for shard in jobs.shards():
-        if found := search_history(jobs.queue, shard.read_history, {job_id}):
+    router = router_of(jobs)
+    for keys in router.list_keys():
+        if found := search_history(router.runner, keys, {job_id}):
             return found[job_id]
     return None
 
 
-def search_history(queue: str, read: Callable[..., HistoryBatches], job_ids: set[JobId]) -> dict[JobId, JobRecord]:
-    """Return the most recent records of up to 1,000 jobs. `read` is the `read_history` of one shard."""
+def search_history(runner: SyncCallRunner, keys: QueueKeys, job_ids: set[JobId]) -> dict[JobId, JobRecord]:
+    """Return the most recent records of up to 1,000 jobs."""
     found: dict[JobId, JobRecord] = {}
     before = None
     while missing := sorted(job_ids - found.keys()):
-        page = read(limit=len(missing), before=before, job_ids=missing)
+        page = runner.run(read_history(keys, limit=len(missing), before=before, job_ids=missing))
         for batch in page.batches:
             for job_id, completion in decode_completions(batch):
                 if job_id in job_ids and job_id not in found:
-                    found[job_id] = record_from_completion(queue, job_id, completion)
+                    found[job_id] = record_from_completion(keys.queue, job_id, completion)
         if (before := page.before) is None:
             break
     return found

@@ -64,7 +64,7 @@ class RetentionKeeper:
     def __init__(
         self,
         session: Session,
-        namespace: str | None,
+        retention: AsyncRetention,
         options: WorkerOptions,
         stats: WorkerStats,
         *,
@@ -73,7 +73,7 @@ class RetentionKeeper:
     ) -> None:
         self.budget = 0
         self._connections = session.aio
-        self._retention = AsyncRetention(session.aio, namespace)
+        self._retention = retention
         self._options = options
         self._rng = rng
         self._warned_at: dict[str, float] = {}

@@ -48,10 +48,10 @@ class JobGates(NamedTuple):
 
 
 class GateKeeper:
-    """A worker's dealings with the gates of one queue or shard.
+    """A worker's dealings with the gates of one queue.
 
     Attributes:
-        has_gates: Whether the shard is known to have gates, which need sweeping.
+        has_gates: Whether the queue is known to have gates, which need sweeping.
     """
 
     def __init__(
@@ -60,10 +60,7 @@ class GateKeeper:
         runner: AsyncCallRunner,
         fetch: FetchStatus,
         registry: TaskRegistry,
-        *,
-        shard_count: int = 1,
     ) -> None:
-        self.shard_count = shard_count
         self._keys = keys
         self._runner = runner
         self._fetch = fetch

@@ -1,15 +1,17 @@
 """Enforces `limit` and `unique` on a claimed job."""
 
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.registry import TaskRequest
 from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction, EndAttempt, ReleaseAction
 from echomq.engine.worker.execution.prepare import retry_request
 from echomq.engine.worker.job import ActiveJob, Attachment, QueueResources
 from echomq.limits.admission import GateKeeper, JobGates
-from echomq.limits.options import BY_NAME_ERROR, BY_NAME_HINT, accepts_by_name
+from echomq.limits.options import BY_NAME_ERROR, BY_NAME_HINT
 from echomq.protocol.gates.records import Admitted, Refused
 from echomq.protocol.queries.calls import get_job
 from echomq.protocol.queries.records import StoredJob
@@ -20,7 +22,10 @@ _HASH_CHECK_INTERVAL_S: Final = 10
 class LimitChecker:
     """Finds the jobs of one queue that need a check before they start."""
 
-    def __init__(self, queue: QueueResources, keeper: GateKeeper) -> None:
+    def __init__(
+        self, queue: QueueResources, keeper: GateKeeper, accepts_by_name: Callable[[TaskDefinition, str], bool]
+    ) -> None:
+        self.accepts_by_name = accepts_by_name
         self.keeper = keeper
         self._queue = queue
         self._next_hash_check = 0.0
@@ -65,7 +70,7 @@ class LimitedAttempt(Attachment):
     async def before_start(self, job: ActiveJob, *, may_have_run: bool) -> None:
         """Refuse a job whose producer had to know the limit and did not, and block one that a gate has no room for."""
         task, is_by_name = self._request.definition, self._request.envelope.by_name
-        if is_by_name and not may_have_run and not accepts_by_name(task, job.queue, self._checker.keeper.shard_count):
+        if is_by_name and not may_have_run and not self._checker.accepts_by_name(task, job.queue):
             raise EndAttempt(BuryAction(f"{BY_NAME_ERROR} {BY_NAME_HINT} Retry this job to run it regardless."))
         if self.gates is not None:
             admit = partial(self._checker.keeper.admit, job.job_id, job.token, task, self.gates)

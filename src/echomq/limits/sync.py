@@ -37,9 +37,9 @@ from echomq.protocol.limits.calls import (
 )
 from echomq.protocol.limits.records import KEEP, Keep, LimitsUpdated
 from echomq.protocol.queues.calls import declared_limits
-from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.sharding.directory_sync import SyncShardDirectory
+from echomq.sharding.layout import ShardLayout
 
 _PRODUCER_RETRY_S: Final = 10.0
 

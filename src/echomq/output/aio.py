@@ -20,6 +20,7 @@ from echomq.protocol.output.records import GAP, START, OutputPage, StoredChunk
 from echomq.protocol.results.calls import watch_many
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.workflows.records import NodeInfo, NodeState
+from echomq.queues.base_aio import router_of
 from echomq.queues.jobs_aio import AsyncJobs
 from echomq.transactions.deferred import RowOutcome
 
@@ -171,7 +172,7 @@ async def read_stored_output(runner: AsyncCallRunner, jobs: AsyncJobs, job_id: J
 
 async def _locate_output(jobs: AsyncJobs, job_id: JobId) -> QueueKeys:
     """Return the keys of the queue that has a job or its output, which can outlast its result."""
-    return (await jobs.locate(job_id, lambda keys: _probe_output(keys, job_id))).keys
+    return await router_of(jobs).locate_job(job_id, lambda keys: _probe_output(keys, job_id))
 
 
 def _probe_output(keys: QueueKeys, job_id: JobId) -> Call[object]:

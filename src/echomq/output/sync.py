@@ -21,6 +21,7 @@ from echomq.protocol.output.records import GAP, START, OutputPage, StoredChunk
 from echomq.protocol.results.calls import watch_many
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.workflows.records import NodeInfo, NodeState
+from echomq.queues.base_sync import router_of
 from echomq.queues.jobs_sync import Jobs
 from echomq.transactions.deferred import RowOutcome
 
@@ -172,7 +173,7 @@ def read_stored_output(runner: SyncCallRunner, jobs: Jobs, job_id: JobId) -> Sto
 
 def _locate_output(jobs: Jobs, job_id: JobId) -> QueueKeys:
     """Return the keys of the queue that has a job or its output, which can outlast its result."""
-    return (jobs.locate(job_id, lambda keys: _probe_output(keys, job_id))).keys
+    return router_of(jobs).locate_job(job_id, lambda keys: _probe_output(keys, job_id))
 
 
 def _probe_output(keys: QueueKeys, job_id: JobId) -> Call[object]:

@@ -9,6 +9,7 @@ from echomq.engine.worker.job import ActiveJob
 from echomq.errors import EchoMQError
 from echomq.output.writer import OutputChange
 from echomq.processes.ipc import SharedFlag, UpdateReply, UpdateRequest
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.steps.records import NewRecord
 from echomq.steps.attempt import StepBackend
 from echomq.steps.replay import JournalReply
@@ -29,11 +30,11 @@ class IpcContextBackend(StepBackend):
         run_id: int,
         send: Callable[[UpdateRequest], UpdateReply],
         workflow_backend: WorkflowBackend,
-        shard: int,
+        keys: QueueKeys,
         backoff: Backoff,
         flags: mmap.mmap,
     ) -> None:
-        super().__init__(workflow_backend, shard, backoff)
+        super().__init__(workflow_backend, keys, backoff)
         self.lifespan_resources: Mapping[type, object] = {}  # They exist only in the worker process.
         self._run_id = run_id
         self._send = send

@@ -24,6 +24,7 @@ from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.worker.attempt.outcome import BuryAction, DeferAction, RetryAction, RetryDefaults
 from echomq.engine.worker.job import EarlierAttempts
 from echomq.output.writer import OutputChange
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.steps.records import NewRecord
 from echomq.steps.replay import JournalReply
 
@@ -61,7 +62,7 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True, tag
     checkpoint: bytes | None
     earlier: EarlierAttempts
     max_attempts: int | None = None
-    shard: int = 0
+    key_prefix: bytes = QueueKeys("default").base
     needs_result: bool = False
     """Whether a hook receives the return value, even if it is not stored."""
     run_id: int = 0

@@ -55,6 +55,7 @@ from echomq.processes.ipc import (
 )
 from echomq.processes.subprocesses import default_signals_in_forks, exit_with_parent, kill_own_group
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token
 from echomq.task_api.registry import MutableTaskRegistry
 from echomq.task_api.task import Task, backend_of
@@ -257,7 +258,12 @@ def _call_task(loaded: _LoadedTask, request: RunRequest, channel: "_WorkerChanne
     invoker = resolver.invokers[job.task_name]
     flags, result = channel.flags, RunResult(request.run_id)
     backend = IpcContextBackend(
-        request.run_id, channel.send_update, backend_of(task).workflow_backend, request.shard, backoff, flags
+        request.run_id,
+        channel.send_update,
+        backend_of(task).workflow_backend,
+        QueueKeys.from_key(request.key_prefix),
+        backoff,
+        flags,
     )
 
     def encode_result(value: object) -> bytes | None:

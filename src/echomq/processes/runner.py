@@ -44,7 +44,7 @@ class PoolRunner:
             checkpoint=job.checkpoint_data,
             earlier=job.earlier,
             max_attempts=job.max_attempts,
-            shard=self._steps.shard,
+            key_prefix=self._steps.keys.base,
             needs_result=self._needs_results,
         )
         forward = partial(self._forward_update, job)

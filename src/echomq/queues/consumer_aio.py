@@ -13,8 +13,8 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.queues.calls import is_paused
 from echomq.protocol.records import Token, Updated
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, split_batches
+from echomq.queues.base_aio import AsyncQueueBase
 from echomq.sharding.directory_aio import AsyncShardDirectory
-from echomq.sharding.router_aio import AsyncQueueBase
 
 
 class AsyncConsumerClient(AsyncQueueBase):
@@ -51,9 +51,9 @@ class AsyncConsumerClient(AsyncQueueBase):
         Returns:
             `Claimed` with the fencing token for this attempt, `Empty` if there is no such job, or `Paused`.
         """
-        if await self._run_on_only_shard(is_paused):
+        if await self._router.run_on_only_shard(is_paused):
             return Paused()
-        return await self._run_on_only_shard(claim, lease_ms=lease_ms)
+        return await self._router.run_on_only_shard(claim, lease_ms=lease_ms)
 
     async def take(
         self,
@@ -80,7 +80,7 @@ class AsyncConsumerClient(AsyncQueueBase):
             `Taken` or `Paused`. If `more` is set, call again. If `due` is set, call `promote` and `reap` on the jobs
             client. Otherwise wait up to `wait_ms` for a wake-up token.
         """
-        return await self._run_on_only_shard(
+        return await self._router.run_on_only_shard(
             take, lease_ms=lease_ms, size=size, wakeups=wakeups, watcher=watcher, park_ms=park_ms, prefetch=prefetch
         )
 
@@ -99,16 +99,16 @@ class AsyncConsumerClient(AsyncQueueBase):
         """
         if result is not None:
             check_size("result", result, self._max_payload_bytes)
-        return await self._run_for_job(complete, job_id, token, result=result, result_ttl_ms=result_ttl_ms)
+        return await self._router.run_for_job(complete, job_id, token, result=result, result_ttl_ms=result_ttl_ms)
 
     async def complete_many(self, items: Sequence[Completion]) -> list[Completed | Gone | Stale | Corrupt]:
         """Complete several jobs independently, and return one verdict per job, in order."""
         for item in items:
             if item.result is not None:
                 check_size("result", item.result, self._max_payload_bytes)
-        keys = await self._only_shard()
+        keys = await self._router.only_shard()
         calls = [complete_many(keys, batch) for batch in split_batches(items, _result_bytes)]
-        return [verdict for batch in await self._run_all(calls) for verdict in batch]
+        return [verdict for batch in await self._router.run_all(calls) for verdict in batch]
 
     async def retry(
         self, job_id: JobId | str, token: Token, *, delay_ms: int, max_attempts: int, error: str, crashed: bool = False
@@ -126,7 +126,7 @@ class AsyncConsumerClient(AsyncQueueBase):
         Returns:
             `Scheduled`, `Dead` if no attempts remain, or `Stale`.
         """
-        return await self._run_for_job(
+        return await self._router.run_for_job(
             retry, job_id, token, delay_ms=delay_ms, max_attempts=max_attempts, error=error, crashed=crashed
         )
 
@@ -138,7 +138,7 @@ class AsyncConsumerClient(AsyncQueueBase):
             token: The fencing token from the claim.
             error: The error message to store.
         """
-        return await self._run_for_job(bury, job_id, token, error=error)
+        return await self._router.run_for_job(bury, job_id, token, error=error)
 
     async def release(
         self, job_id: JobId | str, token: Token, *, unstarted: bool = False, held_ms: int | None = None
@@ -151,7 +151,7 @@ class AsyncConsumerClient(AsyncQueueBase):
             unstarted: The handler never ran, so the job can still expire.
             held_ms: The time since the claim. If given, an unstarted job returns its rate limit tokens.
         """
-        return await self._run_for_job(release, job_id, token, unstarted=unstarted, held_ms=held_ms)
+        return await self._router.run_for_job(release, job_id, token, unstarted=unstarted, held_ms=held_ms)
 
     async def delay(
         self,
@@ -178,7 +178,7 @@ class AsyncConsumerClient(AsyncQueueBase):
             unstarted: The handler never started, so the attempt is not numbered either. Ignored unless `uncounted`.
             unbatched: The job must run in a batch of its own from now on.
         """
-        return await self._run_for_job(
+        return await self._router.run_for_job(
             delay,
             job_id,
             token,
@@ -203,23 +203,23 @@ class AsyncConsumerClient(AsyncQueueBase):
         Returns:
             `Extended`, or `Stale` or `Gone` if the caller has lost the job and must stop working on it.
         """
-        return await self._run_for_job(extend, job_id, token, lease_ms=lease_ms)
+        return await self._router.run_for_job(extend, job_id, token, lease_ms=lease_ms)
 
     async def extend_many(self, jobs: Sequence[tuple[JobId, Token]], *, lease_ms: int) -> NotExtended:
         """Extend several leases to `lease_ms` from now, and return the jobs that could not be extended."""
-        keys = await self._only_shard()
+        keys = await self._router.only_shard()
         calls = [
             extend_many(keys, jobs[start : start + MAX_BATCH_SIZE], lease_ms=lease_ms)
             for start in range(0, len(jobs), MAX_BATCH_SIZE)
         ]
-        return NotExtended(tuple(job_id for batch in await self._run_all(calls) for job_id in batch.job_ids))
+        return NotExtended(tuple(job_id for batch in await self._router.run_all(calls) for job_id in batch.job_ids))
 
     async def update_progress(
         self, job_id: JobId | str, progress: bytes, *, token: Token | None = None
     ) -> Updated | Gone | Stale:
         """Store and publish a job's progress. If `token` is given, it must belong to the current attempt."""
         check_size("progress", progress, self._max_payload_bytes)
-        return await self._run_for_job(update_progress, job_id, progress, token=token)
+        return await self._router.run_for_job(update_progress, job_id, progress, token=token)
 
     async def add_log(
         self, job_id: JobId | str, line: bytes, *, keep: int | None = 1000, token: Token | None = None
@@ -233,7 +233,7 @@ class AsyncConsumerClient(AsyncQueueBase):
             token: If given, it must belong to the current attempt.
         """
         check_size("log line", line, self._max_payload_bytes)
-        return await self._run_for_job(add_log, job_id, line, keep=keep, token=token)
+        return await self._router.run_for_job(add_log, job_id, line, keep=keep, token=token)
 
 
 def _result_bytes(item: Completion) -> int:

@@ -14,8 +14,8 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.queues.calls import is_paused
 from echomq.protocol.records import Token, Updated
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size, split_batches
+from echomq.queues.base_sync import SyncQueueBase
 from echomq.sharding.directory_sync import SyncShardDirectory
-from echomq.sharding.router_sync import SyncQueueBase
 
 
 class ConsumerClient(SyncQueueBase):
@@ -52,9 +52,9 @@ class ConsumerClient(SyncQueueBase):
         Returns:
             `Claimed` with the fencing token for this attempt, `Empty` if there is no such job, or `Paused`.
         """
-        if self._run_on_only_shard(is_paused):
+        if self._router.run_on_only_shard(is_paused):
             return Paused()
-        return self._run_on_only_shard(claim, lease_ms=lease_ms)
+        return self._router.run_on_only_shard(claim, lease_ms=lease_ms)
 
     def take(
         self,
@@ -81,7 +81,7 @@ class ConsumerClient(SyncQueueBase):
             `Taken` or `Paused`. If `more` is set, call again. If `due` is set, call `promote` and `reap` on the jobs
             client. Otherwise wait up to `wait_ms` for a wake-up token.
         """
-        return self._run_on_only_shard(
+        return self._router.run_on_only_shard(
             take, lease_ms=lease_ms, size=size, wakeups=wakeups, watcher=watcher, park_ms=park_ms, prefetch=prefetch
         )
 
@@ -100,16 +100,16 @@ class ConsumerClient(SyncQueueBase):
         """
         if result is not None:
             check_size("result", result, self._max_payload_bytes)
-        return self._run_for_job(complete, job_id, token, result=result, result_ttl_ms=result_ttl_ms)
+        return self._router.run_for_job(complete, job_id, token, result=result, result_ttl_ms=result_ttl_ms)
 
     def complete_many(self, items: Sequence[Completion]) -> list[Completed | Gone | Stale | Corrupt]:
         """Complete several jobs independently, and return one verdict per job, in order."""
         for item in items:
             if item.result is not None:
                 check_size("result", item.result, self._max_payload_bytes)
-        keys = self._only_shard()
+        keys = self._router.only_shard()
         calls = [complete_many(keys, batch) for batch in split_batches(items, _result_bytes)]
-        return [verdict for batch in self._run_all(calls) for verdict in batch]
+        return [verdict for batch in self._router.run_all(calls) for verdict in batch]
 
     def retry(
         self, job_id: JobId | str, token: Token, *, delay_ms: int, max_attempts: int, error: str, crashed: bool = False
@@ -127,7 +127,7 @@ class ConsumerClient(SyncQueueBase):
         Returns:
             `Scheduled`, `Dead` if no attempts remain, or `Stale`.
         """
-        return self._run_for_job(
+        return self._router.run_for_job(
             retry, job_id, token, delay_ms=delay_ms, max_attempts=max_attempts, error=error, crashed=crashed
         )
 
@@ -139,7 +139,7 @@ class ConsumerClient(SyncQueueBase):
             token: The fencing token from the claim.
             error: The error message to store.
         """
-        return self._run_for_job(bury, job_id, token, error=error)
+        return self._router.run_for_job(bury, job_id, token, error=error)
 
     def release(
         self, job_id: JobId | str, token: Token, *, unstarted: bool = False, held_ms: int | None = None
@@ -152,7 +152,7 @@ class ConsumerClient(SyncQueueBase):
             unstarted: The handler never ran, so the job can still expire.
             held_ms: The time since the claim. If given, an unstarted job returns its rate limit tokens.
         """
-        return self._run_for_job(release, job_id, token, unstarted=unstarted, held_ms=held_ms)
+        return self._router.run_for_job(release, job_id, token, unstarted=unstarted, held_ms=held_ms)
 
     def delay(
         self,
@@ -179,7 +179,7 @@ class ConsumerClient(SyncQueueBase):
             unstarted: The handler never started, so the attempt is not numbered either. Ignored unless `uncounted`.
             unbatched: The job must run in a batch of its own from now on.
         """
-        return self._run_for_job(
+        return self._router.run_for_job(
             delay,
             job_id,
             token,
@@ -204,23 +204,23 @@ class ConsumerClient(SyncQueueBase):
         Returns:
             `Extended`, or `Stale` or `Gone` if the caller has lost the job and must stop working on it.
         """
-        return self._run_for_job(extend, job_id, token, lease_ms=lease_ms)
+        return self._router.run_for_job(extend, job_id, token, lease_ms=lease_ms)
 
     def extend_many(self, jobs: Sequence[tuple[JobId, Token]], *, lease_ms: int) -> NotExtended:
         """Extend several leases to `lease_ms` from now, and return the jobs that could not be extended."""
-        keys = self._only_shard()
+        keys = self._router.only_shard()
         calls = [
             extend_many(keys, jobs[start : start + MAX_BATCH_SIZE], lease_ms=lease_ms)
             for start in range(0, len(jobs), MAX_BATCH_SIZE)
         ]
-        return NotExtended(tuple(job_id for batch in self._run_all(calls) for job_id in batch.job_ids))
+        return NotExtended(tuple(job_id for batch in self._router.run_all(calls) for job_id in batch.job_ids))
 
     def update_progress(
         self, job_id: JobId | str, progress: bytes, *, token: Token | None = None
     ) -> Updated | Gone | Stale:
         """Store and publish a job's progress. If `token` is given, it must belong to the current attempt."""
         check_size("progress", progress, self._max_payload_bytes)
-        return self._run_for_job(update_progress, job_id, progress, token=token)
+        return self._router.run_for_job(update_progress, job_id, progress, token=token)
 
     def add_log(
         self, job_id: JobId | str, line: bytes, *, keep: int | None = 1000, token: Token | None = None
@@ -234,7 +234,7 @@ class ConsumerClient(SyncQueueBase):
             token: If given, it must belong to the current attempt.
         """
         check_size("log line", line, self._max_payload_bytes)
-        return self._run_for_job(add_log, job_id, line, keep=keep, token=token)
+        return self._router.run_for_job(add_log, job_id, line, keep=keep, token=token)
 
 
 def _result_bytes(item: Completion) -> int:

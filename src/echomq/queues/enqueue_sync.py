@@ -1,7 +1,7 @@
 # Generated from enqueue_aio.py by tools/generate_sync.py. Do not edit.
 """The methods of the low-level client that enqueue jobs."""
 
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Unpack, cast
 
 from echomq.engine.producer.minter_sync import SyncMinter
@@ -11,17 +11,13 @@ from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled, UniqueKey
 from echomq.protocol.enqueue.records import JobOptions
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import LaneName, QueueKeys
-from echomq.protocol.notices.calls import take_notices
-from echomq.protocol.notices.records import Subscription
-from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import (
     check_size,
     check_sizes,
 )
 from echomq.protocol.validation import check_due
+from echomq.queues.base_sync import SyncQueueBase
 from echomq.sharding.directory_sync import SyncShardDirectory
-from echomq.sharding.router_sync import SyncQueueBase
 
 _Verdict = Enqueued | Scheduled | Duplicate
 
@@ -51,22 +47,12 @@ class SyncEnqueuer(SyncQueueBase):
         self.publishes_events = publish_enqueued is not None
         """Whether this client publishes an event for each job that it enqueues or cancels."""
 
-    def keys_for(self, job_id: JobId | str, lane: LaneName | None = None, unique: UniqueKey | None = None) -> QueueKeys:
-        """Return the keys of the shard that a job is enqueued on."""
-        parsed = JobId.parse(job_id)
-        layout = self._layout_for(parsed, lane)
-        return layout.only or layout.for_job(parsed, lane, unique)
-
     def mint(self) -> JobId:
         """Return a new job id, leasing a node id from the server first if necessary.
 
         Ids are ascending within a process. Pass one to `enqueue` to make that call idempotent.
         """
         return self._minter.mint()
-
-    def mint_many(self, count: int) -> list[JobId]:
-        """Return `count` ascending job ids. Faster than calling `mint` repeatedly. Internal."""
-        return self._minter.mint_many(count)
 
     def enqueue(
         self, payload: bytes, *, job_id: JobId | str | None = None, **options: Unpack[JobOptions]
@@ -144,32 +130,18 @@ class SyncEnqueuer(SyncQueueBase):
         payloads = [item.payload if isinstance(item, NewJob) else item for item in items]
         check_sizes("payload", payloads, self._max_payload_bytes)
         minted = {index for index, item in enumerate(items) if not isinstance(item, NewJob)}
-        new_ids = iter(self.mint_many(len(minted)))
+        new_ids = iter(self._minter.mint_many(len(minted)))
         new_jobs = [item if isinstance(item, NewJob) else NewJob(next(new_ids), item, **options) for item in items]
-        return self.send_many(new_jobs, minted=minted)
-
-    def send_many(self, jobs: Sequence[NewJob], *, minted: Container[int]) -> list[_Verdict]:
-        """Like `enqueue_many`, without checking sizes. `minted` has the positions of the new ids. Internal."""
-        if not jobs:
+        if not new_jobs:
             return []
-        layout = self._layout_for(jobs[0].job_id, jobs[0].lane)
-        return self._writer.write_many(layout.only or layout.route, jobs, minted)
-
-    def subscribe_to_notices(self, subscription: Subscription) -> None:
-        """Have every shard keep the notices that workers pass to middleware, for a limited time. Internal."""
-        self._run_on_shards(lambda keys: take_notices(keys, subscription, limit=0))
+        layout = self._router.layout_for(new_jobs[0].job_id, new_jobs[0].lane)
+        return self._writer.write_many(layout.only or layout.route, new_jobs, minted)
 
     def _send(self, job: NewJob, *, is_minted: bool) -> _Verdict:
-        layout = self._known_layout() or self._layout_for(job.job_id, job.lane)
+        layout = self._router.known_layout() or self._router.layout_for(job.job_id, job.lane)
         return (self._writer.write(layout.only or layout.route, job, is_minted=is_minted))[1]
 
     def _check_job(self, payload: bytes, job_id: JobId | str | None) -> JobId | None:
         """Validate the input before any I/O, and return the job's id unless minting it needs the server."""
         check_size("payload", payload, self._max_payload_bytes)
         return self._minter.try_mint() if job_id is None else JobId.parse(job_id)
-
-    def _layout_for(self, job_id: JobId, lane: LaneName | None) -> ShardLayout:
-        if (known := self._known_layout()) is not None:
-            return known
-        assert self._directory is not None
-        return self._directory.load_for_enqueue(self.queue, job_id, lane)

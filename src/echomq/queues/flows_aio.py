@@ -12,6 +12,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_queue
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.queues.enqueue_aio import AsyncEnqueuer
+from echomq.sharding.router_aio import AsyncQueueRouter
 
 
 class _Placement(Struct, frozen=True):
@@ -64,7 +65,7 @@ class AsyncFlowEnqueuer(AsyncEnqueuer):
 
     async def get_children(self, job_id: JobId | str) -> Children | Gone:
         """Return the results and errors of a flow parent's children. They are deleted when the parent completes."""
-        return await self._run_for_job(get_children, job_id)
+        return await self._router.run_for_job(get_children, job_id)
 
     async def _place_flow(self, root: FlowJob) -> list[_Placement]:
         """Give each job an id and a queue, level by level."""
@@ -98,17 +99,10 @@ class AsyncFlowEnqueuer(AsyncEnqueuer):
             todo += [(child, placements[job_id]) for child in job.children]
         return list(placements.values())
 
-    def _for_queue(self, queue: str) -> AsyncEnqueuer:
+    def _for_queue(self, queue: str) -> AsyncQueueRouter:
         if check_queue(queue) == self.queue:
-            return self
-        return AsyncEnqueuer(
-            queue,
-            self._runner,
-            self._node_lease,
-            max_payload_bytes=self._max_payload_bytes,
-            namespace=self._keys.namespace,
-            directory=self._directory,
-        )
+            return self._router
+        return AsyncQueueRouter(queue, self._runner, namespace=self.keys.namespace, directory=self._router.directory)
 
     async def _find_expected(
         self, members: Sequence[_Placement], verdicts: dict[JobId, Enqueued | Duplicate]

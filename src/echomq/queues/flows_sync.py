@@ -13,6 +13,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, check_queue
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.queues.enqueue_sync import SyncEnqueuer
+from echomq.sharding.router_sync import SyncQueueRouter
 
 
 class _Placement(Struct, frozen=True):
@@ -65,7 +66,7 @@ class SyncFlowEnqueuer(SyncEnqueuer):
 
     def get_children(self, job_id: JobId | str) -> Children | Gone:
         """Return the results and errors of a flow parent's children. They are deleted when the parent completes."""
-        return self._run_for_job(get_children, job_id)
+        return self._router.run_for_job(get_children, job_id)
 
     def _place_flow(self, root: FlowJob) -> list[_Placement]:
         """Give each job an id and a queue, level by level."""
@@ -99,17 +100,10 @@ class SyncFlowEnqueuer(SyncEnqueuer):
             todo += [(child, placements[job_id]) for child in job.children]
         return list(placements.values())
 
-    def _for_queue(self, queue: str) -> SyncEnqueuer:
+    def _for_queue(self, queue: str) -> SyncQueueRouter:
         if check_queue(queue) == self.queue:
-            return self
-        return SyncEnqueuer(
-            queue,
-            self._runner,
-            self._node_lease,
-            max_payload_bytes=self._max_payload_bytes,
-            namespace=self._keys.namespace,
-            directory=self._directory,
-        )
+            return self._router
+        return SyncQueueRouter(queue, self._runner, namespace=self.keys.namespace, directory=self._router.directory)
 
     def _find_expected(self, members: Sequence[_Placement], verdicts: dict[JobId, Enqueued | Duplicate]) -> list[bool]:
         """Return whether each job's parent still waits for it, which the script cannot check across queues."""

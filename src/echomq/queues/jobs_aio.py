@@ -1,8 +1,7 @@
 """The low-level client for jobs. Each method runs a transition from `echomq.protocol`."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from functools import cached_property
-from typing import Self, TypeVar, Unpack
+from typing import TypeVar, Unpack
 
 from echomq._utils.errors import UnexpectedReplyError, WrongTypeError
 from echomq.audit.aio import audited
@@ -10,7 +9,6 @@ from echomq.audit.entries import Actor
 from echomq.engine.tasks.options.naming import check_task_name
 from echomq.errors import EchoMQError
 from echomq.events.publisher_aio import publish
-from echomq.history.retention_aio import shrink
 from echomq.limits.aio import AsyncLimitStore
 from echomq.limits.options import LimitOptions, TaskLimitOptions, check_queue_limits, check_task_limits
 from echomq.limits.reports import QueueLimitInfo, TaskLimitInfo
@@ -51,19 +49,18 @@ from echomq.protocol.queries.records import BrowsedJob, Counts, Logs, Metrics, P
 from echomq.protocol.queues.calls import is_paused, obliterate, pause, resume
 from echomq.protocol.queues.records import Obliterated, Resumed
 from echomq.protocol.records import Token, Updated
-from echomq.protocol.results.calls import get_result, read_history
-from echomq.protocol.results.records import HistoryBatches
+from echomq.protocol.results.calls import get_result
 from echomq.protocol.retention.records import RetainedKind
-from echomq.protocol.shards import ShardLayout, merge_pages
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.protocol.states import COUNT_NAMES, CountName, SetName, StoredState
 from echomq.protocol.steps.calls import SignalResult, send_signal
 from echomq.protocol.steps.records import SignalSent
+from echomq.queues.base_aio import pin
 from echomq.queues.consumer_aio import AsyncConsumerClient
 from echomq.queues.flows_aio import AsyncFlowEnqueuer
-from echomq.queues.purge_aio import purge_queue
+from echomq.queues.purge_aio import purge_queue, shrink
 from echomq.queues.reconcile_aio import AsyncLaneIndexer, correct_counts
-from echomq.sharding.router_aio import Probe
+from echomq.sharding.layout import merge_pages
 
 T = TypeVar("T")
 
@@ -80,32 +77,20 @@ class AsyncJobs(AsyncFlowEnqueuer):
     reply arrived) or `ServerError` (the server rejected it).
 
     For a sharded queue, methods that take a job id find its shard, and the queries and queue controls cover all shards.
-    `promote` and `reap` need the client of one shard; see
-    `shard` and `shards`.
+    `promote` and `reap` need the client of one shard; see `shard` and `shards`.
     """
 
-    @cached_property
+    @property
     def consumer(self) -> AsyncConsumerClient:
         """The client for claiming and acknowledging the jobs of the same queue or shard."""
         consumer = AsyncConsumerClient(
             self.queue,
             self._runner,
             max_payload_bytes=self._max_payload_bytes,
-            namespace=self._keys.namespace,
-            directory=self._directory,
+            namespace=self.keys.namespace,
+            directory=self._router.directory,
         )
-        return consumer if self._pinned is None else consumer.with_layout(self._pinned)
-
-    def with_layout(self, layout: ShardLayout) -> Self:
-        """Return a client that addresses these shards without checking their count. Internal."""
-        client = super().with_layout(layout)
-        vars(client).pop("consumer", None)  # The copied one addresses other shards.
-        return client
-
-    async def locate(self, job_id: JobId | str, *fallbacks: Probe) -> Self:
-        """Return a client for the shard that `_locate_job` finds. Internal."""
-        keys = await self._locate_job(JobId.parse(job_id), *fallbacks)
-        return self if (await self._layout()).only else self.with_layout(ShardLayout([keys]))
+        return consumer if self._router.pinned is None else pin(consumer, self._router.pinned.shards)
 
     # Reading and changing a job
 
@@ -114,20 +99,20 @@ class AsyncJobs(AsyncFlowEnqueuer):
     ) -> Updated | Gone | Stale:
         """Replace a job's payload. If `token` is given, it must belong to the current attempt."""
         check_size("payload", payload, self._max_payload_bytes)
-        return await self._run_for_job(update_data, job_id, payload, token=token)
+        return await self._router.run_for_job(update_data, job_id, payload, token=token)
 
     @audited("signal_job", routine=True)
     async def signal(
         self, job_id: JobId | str, name: str, value: bytes = b"null", *, key: str | None = None
     ) -> SignalResult:
         """Send a signal whose value is encoded as JSON, like `JobHandle.signal`. During a move, it is `Locked`."""
-        verdict = await self._run_for_job(send_signal, job_id, name, value, key=key, sender=str(Actor.current()))
+        verdict = await self._router.run_for_job(send_signal, job_id, name, value, key=key, sender=str(Actor.current()))
         # Without a key, only this call can have sent it before, and lost the reply.
         return SignalSent(verdict.job_id) if key is None and isinstance(verdict, Duplicate) else verdict
 
     async def logs(self, job_id: JobId | str, *, start: int = 0, count: int = MAX_BATCH_SIZE) -> Logs | Gone:
         """Return up to `count` lines from `add_log`, from index `start`. `Context.log` writes to the output instead."""
-        return await self._run_for_job(logs, job_id, start=start, count=count)
+        return await self._router.run_for_job(logs, job_id, start=start, count=count)
 
     # Results
 
@@ -139,13 +124,15 @@ class AsyncJobs(AsyncFlowEnqueuer):
             there is no trace of it. A job that a worker completed without storing a result is `Finished`,
             with an empty result, for 10 minutes.
         """
-        return await self._run_for_job(get_result, job_id)
+        return await self._router.run_for_job(get_result, job_id)
 
     async def get_results(self, job_ids: Sequence[JobId | str]) -> list[Finished | Failed | Waiting | Gone]:
         """Pipeline `get_result` for several jobs, and return the verdicts in order."""
         return await self._search(
             job_ids,
-            lambda keys, ids: self._run_all([get_result(keys, job_id) for job_id in ids], pipeline_size=MAX_BATCH_SIZE),
+            lambda keys, ids: self._router.run_all(
+                [get_result(keys, job_id) for job_id in ids], pipeline_size=MAX_BATCH_SIZE
+            ),
         )
 
     # Managing jobs
@@ -155,16 +142,16 @@ class AsyncJobs(AsyncFlowEnqueuer):
         self, job_id: JobId | str, *, delay_ms: int | None = None, at_ms: int | None = None
     ) -> Rescheduled | NotScheduled | Gone:
         """Change a scheduled job's due time to `delay_ms` from now, or to the Unix time `at_ms`."""
-        return await self._run_for_job(reschedule, job_id, delay_ms=delay_ms, at_ms=at_ms)
+        return await self._router.run_for_job(reschedule, job_id, delay_ms=delay_ms, at_ms=at_ms)
 
     async def promote(self, *, limit: int = 100) -> PromotedMany:
         """Make up to `limit` due jobs pending, most overdue first. Workers do this automatically."""
-        return await self._run_on_only_shard(promote, limit=limit)
+        return await self._router.run_on_only_shard(promote, limit=limit)
 
     @audited("run_job", routine=True)
     async def promote_now(self, job_id: JobId | str) -> Promoted | NotScheduled | Gone:
         """Make a scheduled job pending immediately."""
-        return await self._run_for_job(promote_now, job_id)
+        return await self._router.run_for_job(promote_now, job_id)
 
     async def reap(
         self,
@@ -182,7 +169,9 @@ class AsyncJobs(AsyncFlowEnqueuer):
             max_attempts: The limit for jobs that do not have their own. None means unlimited.
             max_crashes: Dead-letter a job on this many crashes, even if it has attempts left. None means unlimited.
         """
-        return await self._run_on_only_shard(reap, limit=limit, max_attempts=max_attempts, max_crashes=max_crashes)
+        return await self._router.run_on_only_shard(
+            reap, limit=limit, max_attempts=max_attempts, max_crashes=max_crashes
+        )
 
     @audited("delete_job", routine=True)
     async def remove(self, job_id: JobId | str, *, dedup_id: str | None = None) -> Removed | Gone | Locked:
@@ -191,7 +180,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
         A running job is `Locked` if the next would start beside it: one with a concurrency limit, a unique key or
         `overlaps=False`, or a node of a workflow. Use `cancel`.
         """
-        return await self._run_for_job(remove, job_id, dedup_id=dedup_id)
+        return await self._router.run_for_job(remove, job_id, dedup_id=dedup_id)
 
     @audited("cancel_job", routine=True)
     async def cancel(
@@ -205,8 +194,8 @@ class AsyncJobs(AsyncFlowEnqueuer):
             `Cancelled` if the job was deleted, `CancelRequested` if it is active or has durable steps, or the
             reason why nothing was done.
         """
-        self._validate(lambda keys: cancel(keys, JobId.parse(job_id), reason=reason))
-        keys = await self._locate_job(job_id)
+        self._router.validate(lambda keys: cancel(keys, JobId.parse(job_id), reason=reason))
+        keys = await self._router.locate_job(job_id)
         verdict = await self._runner.run(cancel(keys, JobId.parse(job_id), reason=reason))
         if self.publishes_events and isinstance(verdict, Cancelled):  # The worker of an active job publishes its own.
             await publish(self._runner, {keys: [encode_event(EventType.CANCELLED, verdict.job_id)]})
@@ -221,7 +210,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
         A unique job that another has replaced stays dead, and the verdict is `Duplicate`. Enqueue the task instead.
         So does a job that has cleaned up, for example with a refund, with `Compensated`, unless you pass `force`.
         """
-        return await self._run_for_job(reprocess, job_id, reset_attempts=reset_attempts, force=force)
+        return await self._router.run_for_job(reprocess, job_id, reset_attempts=reset_attempts, force=force)
 
     @audited("free_memory")
     async def free_memory(self, kind: RetainedKind) -> None:
@@ -233,8 +222,8 @@ class AsyncJobs(AsyncFlowEnqueuer):
         Raises:
             InvalidOptionError: The kind is something else.
         """
-        for shard in await self.shards():
-            await shrink(self._runner.run, shard.keys, kind, 0)
+        for keys in await self._router.list_keys():
+            await shrink(self._runner.run, keys, kind, 0)
 
     async def repair(self, *, cursor: str | None = None, budget: int = 1000) -> Repaired:
         """Requeue orphaned jobs, such as those left by deleting keys manually, and correct the lanes' counts.
@@ -245,7 +234,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
             cursor: The cursor returned by the previous call. None starts a new scan.
             budget: The approximate number of keys to scan, from 1 to 1000.
         """
-        layout = await self._layout()
+        layout = await self._router.layout()
         keys, inner = layout.open_cursor(cursor)
         call = repair(keys, cursor=inner, budget=budget)
         if inner is None:
@@ -280,8 +269,8 @@ class AsyncJobs(AsyncFlowEnqueuer):
             return browse(keys, SetName(name), lane=lane, limit=limit, newest_first=newest_first, after=after)
 
         if lane is not None:
-            return await self._run_for_lane(lane, build_call)
-        return merge_pages(await self._run_on_shards(build_call), limit, newest_first=newest_first)
+            return await self._router.run_for_lane(lane, build_call)
+        return merge_pages(await self._router.run_on_shards(build_call), limit, newest_first=newest_first)
 
     async def counts(self, names: Sequence[CountName | str] = COUNT_NAMES) -> Counts:
         """Return the number of jobs per state, and the completed and failed totals. Excludes jobs pending in lanes.
@@ -289,59 +278,47 @@ class AsyncJobs(AsyncFlowEnqueuer):
         Args:
             names: The counts to read. By default, all of them.
         """
-        parts = await self._run_on_shards(lambda keys: counts(keys, names))
+        parts = await self._router.run_on_shards(lambda keys: counts(keys, names))
         return Counts({name: sum(part[name] for part in parts) for name in parts[0].by_name})
 
     async def metrics(self, name: CountName | str) -> Metrics:
         """Return the `completed` or `failed` metric."""
-        parts = await self._run_on_shards(lambda keys: metrics(keys, CountName(name)))
+        parts = await self._router.run_on_shards(lambda keys: metrics(keys, CountName(name)))
         return Metrics(sum(part.count for part in parts), max(part.series_length for part in parts))
 
     async def get_job(self, job_id: JobId | str) -> StoredJob | Absent:
         """Return all stored fields of a job."""
-        return await self._run_for_job(get_job, job_id)
+        return await self._router.run_for_job(get_job, job_id)
 
     async def get_jobs(self, job_ids: Sequence[JobId | str]) -> list[StoredJob | Absent | Corrupt]:
         """Pipeline `get_job` for several jobs, and return the verdicts in order."""
         return await self._search(job_ids, lambda keys, ids: self._run_each(ids, lambda job_id: get_job(keys, job_id)))
 
-    async def read_history(
-        self, *, limit: int = 100, before: int | None = None, job_ids: Sequence[JobId] = ()
-    ) -> HistoryBatches:
-        """Return undecoded batches of completed jobs, newest first. `EchoMQ.history` decodes them.
-
-        Args:
-            limit: Stop once the batches contain this many jobs.
-            before: The `before` value of the previous call.
-            job_ids: Only return batches that contain one of these jobs.
-        """
-        return await self._run_on_only_shard(read_history, limit=limit, before=before, job_ids=job_ids)
-
     async def get_state(self, job_id: JobId | str) -> StoredState:
         """Return a job's state."""
-        return await self._run_for_job(get_state, job_id)
+        return await self._router.run_for_job(get_state, job_id)
 
     # Queue control
 
     @audited("pause_queue")
     async def pause(self) -> Paused:
         """Stop jobs from being claimed. Active jobs keep running. Idempotent."""
-        return (await self._run_on_shards(pause))[0]
+        return (await self._router.run_on_shards(pause))[0]
 
     @audited("pause_queue", routine=True)
     async def pause_for(self, *, duration_ms: int) -> PausedUntil:
         """Stop jobs from being claimed for a time. A longer timed pause is kept, unless the duration is 0."""
-        return (await self._run_on_shards(lambda keys: pause_for(keys, duration_ms=duration_ms)))[0]
+        return (await self._router.run_on_shards(lambda keys: pause_for(keys, duration_ms=duration_ms)))[0]
 
     @audited("resume_queue")
     async def resume(self) -> Resumed:
         """Resume a paused queue, and end its timed pause. Idempotent."""
         await self.pause_for(duration_ms=0)
-        return (await self._run_on_shards(resume))[0]
+        return (await self._router.run_on_shards(resume))[0]
 
     async def is_paused(self) -> bool:
         """Return whether the queue is paused, on all of its shards."""
-        return all(await self._run_on_shards(is_paused))
+        return all(await self._router.run_on_shards(is_paused))
 
     @audited("limit_queue")
     async def set_limits(self, **limits: Unpack[LimitOptions]) -> None:
@@ -356,7 +333,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
             InvalidOptionError: A limit is invalid. Nothing was changed.
         """
         check_queue_limits(limits)
-        layout = await self._layout()
+        layout = await self._router.layout()
         await AsyncLimitStore(self._runner, layout).write(check_queue_limits(limits, shards=len(layout.shards)), {})
 
     @audited("pause_task")
@@ -372,13 +349,13 @@ class AsyncJobs(AsyncFlowEnqueuer):
             False if the task was already paused.
         """
         name = check_task_name(task)
-        return await AsyncLimitStore(self._runner, await self._layout()).write_task(name, {}, paused=True)
+        return await AsyncLimitStore(self._runner, await self._router.layout()).write_task(name, {}, paused=True)
 
     @audited("resume_task")
     async def resume_task(self, task: str) -> bool:
         """Undo `pause_task`, and return whether the task was paused. Its limits still apply. Idempotent."""
         name = check_task_name(task)
-        return await AsyncLimitStore(self._runner, await self._layout()).write_task(name, {}, paused=False)
+        return await AsyncLimitStore(self._runner, await self._router.layout()).write_task(name, {}, paused=False)
 
     @audited("limit_task")
     async def set_task_limits(self, task: str, **limits: Unpack[TaskLimitOptions]) -> None:
@@ -395,17 +372,17 @@ class AsyncJobs(AsyncFlowEnqueuer):
         """
         check_task_name(task)
         check_task_limits(limits)
-        layout = await self._layout()
+        layout = await self._router.layout()
         changes = check_task_limits(limits, shards=len(layout.shards))
         await AsyncLimitStore(self._runner, layout).write_task(task, changes)
 
     async def get_task_limits(self) -> list[TaskLimitInfo]:
         """Return the tasks that an operator has paused or limited, and the declared limits that workers have used."""
-        return await AsyncLimitStore(self._runner, await self._layout()).read_tasks()
+        return await AsyncLimitStore(self._runner, await self._router.layout()).read_tasks()
 
     async def get_limits(self) -> QueueLimitInfo:
         """Return the queue's limits and the defaults for its lanes."""
-        return await AsyncLimitStore(self._runner, await self._layout()).read_queue()
+        return await AsyncLimitStore(self._runner, await self._router.layout()).read_queue()
 
     @audited("purge_queue")
     async def purge(self, *, scheduled: bool = False) -> int:
@@ -416,7 +393,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
         Args:
             scheduled: Also delete delayed, retrying and suspended jobs.
         """
-        shards = (await self._layout()).shards
+        shards = await self._router.list_keys()
         return sum([await purge_queue(self._runner, keys, schedule=scheduled) for keys in shards])
 
     @audited("obliterate_queue")
@@ -437,7 +414,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
             `Obliterated` when done, `MoreToObliterate` with a cursor, or `NotPaused` or `HasActiveJobs` if nothing was
             deleted.
         """
-        layout = await self._layout()
+        layout = await self._router.layout()
         if cursor is None and layout.only is None:
             if not await self.is_paused():
                 return NotPaused()
@@ -448,9 +425,11 @@ class AsyncJobs(AsyncFlowEnqueuer):
         if isinstance(verdict, NotPaused | HasActiveJobs):
             return verdict
         cursor = layout.next_cursor(keys, verdict.cursor if isinstance(verdict, MoreToObliterate) else None)
-        if cursor is None and self._directory is not None:
-            self._directory.forget(self.queue)  # The stored count is gone too.
-        if cursor is None and (self._pinned is None or self._directory is None):  # Not just one of its shards.
+        if cursor is None and self._router.directory is not None:
+            self._router.directory.forget(self.queue)  # The stored count is gone too.
+        if cursor is None and (
+            self._router.pinned is None or self._router.directory is None
+        ):  # Not just one of its shards.
             await self._runner.run(unregister_queue(keys))
         return Obliterated() if cursor is None else MoreToObliterate(cursor)
 
@@ -462,7 +441,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
         verdicts: dict[int, T] = {}
         missing: Sequence[int] = range(len(ids))
         failure: EchoMQError | None = None
-        for keys in (await self._layout()).shards if ids else ():
+        for keys in await self._router.list_keys() if ids else ():
             try:
                 verdicts.update(zip(missing, await query(keys, [ids[index] for index in missing]), strict=True))
             except EchoMQError as error:

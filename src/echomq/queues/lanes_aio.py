@@ -20,8 +20,8 @@ from echomq.protocol.maintenance.calls import greap_group
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import check_limit
+from echomq.queues.base_aio import AsyncQueueBase
 from echomq.queues.purge_aio import purge_lane
-from echomq.sharding.router_aio import AsyncQueueBase
 
 
 class AsyncLanes(AsyncQueueBase):
@@ -41,7 +41,7 @@ class AsyncLanes(AsyncQueueBase):
     @audited("weight_lane")
     async def set_weight(self, lane: LaneName, weight: int | None) -> LaneUpdated:
         """Set the number of jobs served per turn, from 1 to 1000. None restores the default of 1. Idempotent."""
-        return await self._run_for_lane(lane, lambda keys: gweight(keys, lane, weight))
+        return await self._router.run_for_lane(lane, lambda keys: gweight(keys, lane, weight))
 
     @audited("limit_lane")
     async def set_limits(self, lane: LaneName, **limits: Unpack[LaneLimitOptions]) -> None:
@@ -55,12 +55,12 @@ class AsyncLanes(AsyncQueueBase):
             InvalidOptionError: A limit is invalid. Nothing was changed.
         """
         changes = {lane_name(lane): check_lane_limits(lane, limits)}
-        layout = await self._layout(lambda layout: layout.for_lane(lane))
+        layout = await self._router.layout(lambda layout: layout.for_lane(lane))
         await AsyncLimitStore(self._runner, layout).write({}, changes)
 
     async def get_limits(self, lane: LaneName) -> LaneLimitInfo:
         """Return the limits that apply to a lane: its own, or else the queue's defaults."""
-        return (await AsyncLimitStore(self._runner, await self._layout()).read_lanes([lane]))[lane_name(lane)]
+        return (await AsyncLimitStore(self._runner, await self._router.layout()).read_lanes([lane]))[lane_name(lane)]
 
     @audited("pause_lane")
     async def pause(self, lane: LaneName) -> LaneUpdated:
@@ -69,18 +69,18 @@ class AsyncLanes(AsyncQueueBase):
         Active jobs keep running and new jobs can be enqueued. Takes time proportional to the number of lanes in the
         rotation.
         """
-        return await self._run_for_lane(lane, lambda keys: gpause(keys, lane))
+        return await self._router.run_for_lane(lane, lambda keys: gpause(keys, lane))
 
     @audited("pause_lane", routine=True)
     async def pause_for(self, lane: LaneName, *, duration_ms: int) -> PausedUntil:
         """Pause the lane for a time. A longer timed pause is kept, unless the duration is 0."""
-        return await self._run_for_lane(lane, lambda keys: pause_for(keys, duration_ms=duration_ms, lane=lane))
+        return await self._router.run_for_lane(lane, lambda keys: pause_for(keys, duration_ms=duration_ms, lane=lane))
 
     @audited("resume_lane")
     async def resume(self, lane: LaneName) -> LaneUpdated:
         """Resume a paused lane, and end its timed pause. Idempotent."""
         await self.pause_for(lane, duration_ms=0)
-        return await self._run_for_lane(lane, lambda keys: gresume(keys, lane))
+        return await self._router.run_for_lane(lane, lambda keys: gresume(keys, lane))
 
     # Managing jobs
 
@@ -95,8 +95,8 @@ class AsyncLanes(AsyncQueueBase):
         Raises:
             InvalidOptionError: The lane is on another shard than the job.
         """
-        target = await self._lane_shard(lane)
-        if (keys := await self._locate_job(job_id)).shard != target.shard:
+        target = await self._router.lane_shard(lane)
+        if (keys := await self._router.locate_job(job_id)).shard != target.shard:
             if isinstance(verdict := await self._runner.run(get_result(keys, JobId.parse(job_id))), Gone):
                 return verdict
             hint = "Cancel the job and enqueue it again instead."
@@ -107,7 +107,7 @@ class AsyncLanes(AsyncQueueBase):
     async def purge(self, lane: LaneName) -> int:
         """Delete the lane's pending and blocked jobs, and return their number. Works like `Jobs.purge`."""
         name = lane_name(lane)
-        return await purge_lane(self._runner, await self._lane_shard(name), name)
+        return await purge_lane(self._runner, await self._router.lane_shard(name), name)
 
     async def reap(self, lane: LaneName, *, limit: int = 100, max_attempts: int | None = None) -> int:
         """Recover the lane's jobs whose leases have expired. Workers do this automatically.
@@ -120,7 +120,7 @@ class AsyncLanes(AsyncQueueBase):
         Returns:
             The number of jobs recovered.
         """
-        return await self._run_for_lane(
+        return await self._router.run_for_lane(
             lane, lambda keys: greap_group(keys, lane, limit=limit, max_attempts=max_attempts)
         )
 
@@ -132,28 +132,28 @@ class AsyncLanes(AsyncQueueBase):
         Acknowledge the job through the jobs client. Not idempotent: if the reply is lost, the job becomes available
         again when its lease expires.
         """
-        return await self._run_on_only_shard(gclaim, lease_ms=lease_ms)
+        return await self._router.run_on_only_shard(gclaim, lease_ms=lease_ms)
 
     async def claim_weighted(self, *, lease_ms: int) -> tuple[Claimed, ...] | Paused:
         """Like `claim`, but claim as many jobs from the next lane as its weight and limit allow."""
-        return await self._run_on_only_shard(gwclaim, lease_ms=lease_ms)
+        return await self._router.run_on_only_shard(gwclaim, lease_ms=lease_ms)
 
     async def claim_lane(self, *, lease_ms: int, size: int = 100) -> tuple[Claimed, ...] | Paused:
         """Like `claim`, but claim up to `size` jobs (1 to 1000) from the next lane, ignoring its weight.
 
         Use this to process one tenant's jobs as a batch.
         """
-        return await self._run_on_only_shard(gbclaim, lease_ms=lease_ms, size=size)
+        return await self._router.run_on_only_shard(gbclaim, lease_ms=lease_ms, size=size)
 
     # Queries
 
     async def depth(self, lane: LaneName) -> int:
         """Return the number of pending jobs in the lane."""
-        return await self._run_for_lane(lane, lambda keys: depth(keys, lane))
+        return await self._router.run_for_lane(lane, lambda keys: depth(keys, lane))
 
     async def get(self, lane: LaneName) -> LaneInfo:
         """Return a lane's job counts and settings. An unknown lane has no jobs and the default settings."""
-        return await self._run_for_lane(lane, lambda keys: get_lane(keys, lane))
+        return await self._router.run_for_lane(lane, lambda keys: get_lane(keys, lane))
 
     async def list_all(self, *, limit: int = MAX_BATCH_SIZE) -> AsyncIterator[LaneInfo]:
         """Iterate over all lanes, reading `limit` (1 to 1000) per call.
@@ -164,7 +164,7 @@ class AsyncLanes(AsyncQueueBase):
         served during the iteration.
         """
         check_limit(limit)
-        for keys in reversed((await self._layout()).shards):
+        for keys in reversed(await self._router.list_keys()):
             cursor: str | None = None
             while True:
                 page = await self._runner.run(lanes(keys, cursor=cursor, limit=limit))

@@ -21,8 +21,8 @@ from echomq.protocol.maintenance.calls import greap_group
 from echomq.protocol.results.calls import get_result
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.validation import check_limit
+from echomq.queues.base_sync import SyncQueueBase
 from echomq.queues.purge_sync import purge_lane
-from echomq.sharding.router_sync import SyncQueueBase
 
 
 class Lanes(SyncQueueBase):
@@ -42,7 +42,7 @@ class Lanes(SyncQueueBase):
     @audited("weight_lane")
     def set_weight(self, lane: LaneName, weight: int | None) -> LaneUpdated:
         """Set the number of jobs served per turn, from 1 to 1000. None restores the default of 1. Idempotent."""
-        return self._run_for_lane(lane, lambda keys: gweight(keys, lane, weight))
+        return self._router.run_for_lane(lane, lambda keys: gweight(keys, lane, weight))
 
     @audited("limit_lane")
     def set_limits(self, lane: LaneName, **limits: Unpack[LaneLimitOptions]) -> None:
@@ -56,12 +56,12 @@ class Lanes(SyncQueueBase):
             InvalidOptionError: A limit is invalid. Nothing was changed.
         """
         changes = {lane_name(lane): check_lane_limits(lane, limits)}
-        layout = self._layout(lambda layout: layout.for_lane(lane))
+        layout = self._router.layout(lambda layout: layout.for_lane(lane))
         SyncLimitStore(self._runner, layout).write({}, changes)
 
     def get_limits(self, lane: LaneName) -> LaneLimitInfo:
         """Return the limits that apply to a lane: its own, or else the queue's defaults."""
-        return (SyncLimitStore(self._runner, self._layout()).read_lanes([lane]))[lane_name(lane)]
+        return (SyncLimitStore(self._runner, self._router.layout()).read_lanes([lane]))[lane_name(lane)]
 
     @audited("pause_lane")
     def pause(self, lane: LaneName) -> LaneUpdated:
@@ -70,18 +70,18 @@ class Lanes(SyncQueueBase):
         Active jobs keep running and new jobs can be enqueued. Takes time proportional to the number of lanes in the
         rotation.
         """
-        return self._run_for_lane(lane, lambda keys: gpause(keys, lane))
+        return self._router.run_for_lane(lane, lambda keys: gpause(keys, lane))
 
     @audited("pause_lane", routine=True)
     def pause_for(self, lane: LaneName, *, duration_ms: int) -> PausedUntil:
         """Pause the lane for a time. A longer timed pause is kept, unless the duration is 0."""
-        return self._run_for_lane(lane, lambda keys: pause_for(keys, duration_ms=duration_ms, lane=lane))
+        return self._router.run_for_lane(lane, lambda keys: pause_for(keys, duration_ms=duration_ms, lane=lane))
 
     @audited("resume_lane")
     def resume(self, lane: LaneName) -> LaneUpdated:
         """Resume a paused lane, and end its timed pause. Idempotent."""
         self.pause_for(lane, duration_ms=0)
-        return self._run_for_lane(lane, lambda keys: gresume(keys, lane))
+        return self._router.run_for_lane(lane, lambda keys: gresume(keys, lane))
 
     # Managing jobs
 
@@ -96,8 +96,8 @@ class Lanes(SyncQueueBase):
         Raises:
             InvalidOptionError: The lane is on another shard than the job.
         """
-        target = self._lane_shard(lane)
-        if (keys := self._locate_job(job_id)).shard != target.shard:
+        target = self._router.lane_shard(lane)
+        if (keys := self._router.locate_job(job_id)).shard != target.shard:
             if isinstance(verdict := self._runner.run(get_result(keys, JobId.parse(job_id))), Gone):
                 return verdict
             hint = "Cancel the job and enqueue it again instead."
@@ -108,7 +108,7 @@ class Lanes(SyncQueueBase):
     def purge(self, lane: LaneName) -> int:
         """Delete the lane's pending and blocked jobs, and return their number. Works like `Jobs.purge`."""
         name = lane_name(lane)
-        return purge_lane(self._runner, self._lane_shard(name), name)
+        return purge_lane(self._runner, self._router.lane_shard(name), name)
 
     def reap(self, lane: LaneName, *, limit: int = 100, max_attempts: int | None = None) -> int:
         """Recover the lane's jobs whose leases have expired. Workers do this automatically.
@@ -121,7 +121,9 @@ class Lanes(SyncQueueBase):
         Returns:
             The number of jobs recovered.
         """
-        return self._run_for_lane(lane, lambda keys: greap_group(keys, lane, limit=limit, max_attempts=max_attempts))
+        return self._router.run_for_lane(
+            lane, lambda keys: greap_group(keys, lane, limit=limit, max_attempts=max_attempts)
+        )
 
     # Claiming
 
@@ -131,28 +133,28 @@ class Lanes(SyncQueueBase):
         Acknowledge the job through the jobs client. Not idempotent: if the reply is lost, the job becomes available
         again when its lease expires.
         """
-        return self._run_on_only_shard(gclaim, lease_ms=lease_ms)
+        return self._router.run_on_only_shard(gclaim, lease_ms=lease_ms)
 
     def claim_weighted(self, *, lease_ms: int) -> tuple[Claimed, ...] | Paused:
         """Like `claim`, but claim as many jobs from the next lane as its weight and limit allow."""
-        return self._run_on_only_shard(gwclaim, lease_ms=lease_ms)
+        return self._router.run_on_only_shard(gwclaim, lease_ms=lease_ms)
 
     def claim_lane(self, *, lease_ms: int, size: int = 100) -> tuple[Claimed, ...] | Paused:
         """Like `claim`, but claim up to `size` jobs (1 to 1000) from the next lane, ignoring its weight.
 
         Use this to process one tenant's jobs as a batch.
         """
-        return self._run_on_only_shard(gbclaim, lease_ms=lease_ms, size=size)
+        return self._router.run_on_only_shard(gbclaim, lease_ms=lease_ms, size=size)
 
     # Queries
 
     def depth(self, lane: LaneName) -> int:
         """Return the number of pending jobs in the lane."""
-        return self._run_for_lane(lane, lambda keys: depth(keys, lane))
+        return self._router.run_for_lane(lane, lambda keys: depth(keys, lane))
 
     def get(self, lane: LaneName) -> LaneInfo:
         """Return a lane's job counts and settings. An unknown lane has no jobs and the default settings."""
-        return self._run_for_lane(lane, lambda keys: get_lane(keys, lane))
+        return self._router.run_for_lane(lane, lambda keys: get_lane(keys, lane))
 
     def list_all(self, *, limit: int = MAX_BATCH_SIZE) -> Iterator[LaneInfo]:
         """Iterate over all lanes, reading `limit` (1 to 1000) per call.
@@ -163,7 +165,7 @@ class Lanes(SyncQueueBase):
         served during the iteration.
         """
         check_limit(limit)
-        for keys in reversed((self._layout()).shards):
+        for keys in reversed(self._router.list_keys()):
             cursor: str | None = None
             while True:
                 page = self._runner.run(lanes(keys, cursor=cursor, limit=limit))

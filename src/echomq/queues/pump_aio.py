@@ -9,8 +9,10 @@ from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.errors import EchoMQError, InvalidNameError
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.workflows.calls import deliver, pump
+from echomq.protocol.workflows.calls import deliver, pump, sweep_workflows
 from echomq.protocol.workflows.records import InstructionBatch, Pumped
+
+_SWEEP_BATCH_SIZE: Final = 100
 
 _log: Final = logging.getLogger("echomq.workflows")
 
@@ -70,6 +72,40 @@ class _PumpState:
             except InvalidNameError:
                 return False
         return self._keys[wire_name].namespace == namespace
+
+
+class AsyncPump:
+    """Keeps the workflows and flows of one queue moving. Any number can run at once, and any of them can die."""
+
+    def __init__(self, runner: AsyncCallRunner, keys: QueueKeys) -> None:
+        self._runner = runner
+        self._keys = keys
+
+    async def pump(self) -> int:
+        """Deliver the outcomes of jobs, and enqueue what is ready, also in the other queues that this affects.
+
+        Returns:
+            The amount of work done, which is 0 if there was nothing to do.
+
+        Raises:
+            EchoMQError: A queue is unavailable. Its instructions are kept, and those of the others have been delivered.
+        """
+        return await pump_queues(self._runner, [self._keys])
+
+    async def sweep(self) -> int:
+        """Free expired workflows, and fail the nodes whose jobs have disappeared.
+
+        A running workflow is checked about every 30 seconds, and less often if it is large.
+
+        Returns:
+            The number of workflows that were freed or checked.
+        """
+        total, due = 0, _SWEEP_BATCH_SIZE
+        while due == _SWEEP_BATCH_SIZE:
+            if due := await self._runner.run(sweep_workflows(self._keys, limit=_SWEEP_BATCH_SIZE)):
+                await self.pump()
+            total += due
+        return total
 
 
 async def pump_change(runner: AsyncCallRunner, keys: QueueKeys, size: int, pumped: Pumped | None = None) -> None:

@@ -1,11 +1,12 @@
-"""Delete the waiting jobs of a queue or a lane, in batches.
+"""Delete the waiting jobs of a queue or a lane, or the records of finished ones, in batches.
 
 Blocked jobs go first, because deleting the jobs ahead of them would let them start. Each loop ends after about as many
 jobs as were there when it began, because producers may enqueue faster than it deletes. A final pump fails the
 workflows that have lost a node, whose callers would otherwise wait for a worker to notice.
 """
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
 
 from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
 from echomq.protocol.call import Call
@@ -16,11 +17,15 @@ from echomq.protocol.lanes.calls import depth, gdrain, lanes
 from echomq.protocol.queries.calls import overview
 from echomq.protocol.queues.calls import drain
 from echomq.protocol.records import Drained
+from echomq.protocol.retention.calls import drop_records
+from echomq.protocol.retention.records import Dropped, RetainedKind
 from echomq.protocol.search.calls import scan_jobs
 from echomq.protocol.search.records import ScanPosition, ScanSource
 from echomq.protocol.sizes import MAX_BATCH_SIZE, PIPELINE_SIZE
 from echomq.protocol.states import StoredState
 from echomq.queues.pump_aio import pump_change
+
+_MAX_BATCHES: Final = 10_000
 
 
 async def purge_queue(runner: AsyncCallRunner, keys: QueueKeys, *, schedule: bool) -> int:
@@ -67,4 +72,17 @@ async def _repeat(runner: AsyncCallRunner, calls: Sequence[tuple[Call[Drained], 
         count += sum(verdict.count for verdict in verdicts)
         pairs = zip(calls, verdicts, strict=True)
         calls = [(call, left - done.count) for (call, left), done in pairs if done.more and left > done.count]
+    return count
+
+
+async def shrink(
+    run: Callable[[Call[Dropped]], Awaitable[Dropped]], keys: QueueKeys, kind: RetainedKind, keep_bytes: int
+) -> int:
+    """Drop the oldest records of a queue until the rest fit, and return their number."""
+    count = skip = 0
+    for _ in range(_MAX_BATCHES):
+        dropped = await run(drop_records(keys, kind, keep_bytes=keep_bytes, skip=skip))
+        if dropped == Dropped(0, skip):
+            break
+        count, skip = count + dropped.count, dropped.skip
     return count

@@ -23,6 +23,7 @@ from echomq.protocol.call import Call
 from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, lane_name
+from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
 from echomq.protocol.schedules.calls import (
     due_schedules,
@@ -55,13 +56,13 @@ from echomq.protocol.schedules.records import (
     StaleReferenceTime,
     StoredSchedule,
 )
-from echomq.protocol.shards import merge_schedule_pages
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
 from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, Cron, FiringPlan, MisfirePolicy, Trigger, plan_firing
+from echomq.queues.base_aio import AsyncQueueBase, router_of
 from echomq.queues.jobs_aio import AsyncJobs
 from echomq.schedules.firing import first_batch, skip_cursor
 from echomq.sharding.directory_aio import AsyncShardDirectory
-from echomq.sharding.router_aio import AsyncQueueBase
+from echomq.sharding.layout import merge_schedule_pages
 from echomq.transactions.rows import Action, Change
 
 # The first retry uses the server's time, so another is only needed if a tick passes during the round trip.
@@ -140,14 +141,10 @@ class AsyncSchedules(AsyncQueueBase):
             misfire=misfire,
             overlaps=overlaps,
         )
-        verdicts = await self.register_many([schedule])
+        verdicts = await self._register_many([schedule])
         return verdicts[0]
 
-    async def register_many(self, schedules: Iterable[NewSchedule]) -> builtins.list[ScheduleRegistered]:
-        """Pipeline `register` for several schedules, and return the verdicts in order. Internal.
-
-        All schedules are validated first. The call is not atomic: if it raises, some may have been registered.
-        """
+    async def _register_many(self, schedules: Iterable[NewSchedule]) -> builtins.list[ScheduleRegistered]:
         new = list(schedules)
         for schedule in new:
             check_size("payload", schedule.payload, self._max_payload_bytes)
@@ -183,7 +180,7 @@ class AsyncSchedules(AsyncQueueBase):
         return await self._try_defer(Action.RESUME_SCHEDULE, name, on_commit) or await self._resume(name)
 
     async def _try_defer(self, action: Action, name: str, on_commit: OnCommit) -> Deferred | None:
-        self._validate(lambda keys: get_schedule(keys, name))
+        self._router.validate(lambda keys: get_schedule(keys, name))
         is_deferred = self._defer is not None and await self._defer(Change(action, self.queue, name), on_commit)
         return Deferred() if is_deferred else None
 
@@ -222,7 +219,7 @@ class AsyncSchedules(AsyncQueueBase):
             after: The `after` value of the previous page.
             limit: The page size, from 1 to 1000.
         """
-        pages = await self._run_on_shards(lambda keys: list_schedules(keys, limit=limit, after=after))
+        pages = await self._router.run_on_shards(lambda keys: list_schedules(keys, limit=limit, after=after))
         return merge_schedule_pages(pages, limit)
 
     async def list_all(self, *, limit: int = MAX_BATCH_SIZE) -> AsyncIterator[StoredSchedule]:
@@ -254,8 +251,8 @@ class AsyncSchedules(AsyncQueueBase):
             `ScheduleGone`.
         """
         keys = await self._locate_schedule(name)
-        if self._subscription is not None and self._subscription.ticks:  # In case no worker has done so yet.
-            await self._jobs.subscribe_to_notices(self._subscription)
+        if (wanted := self._subscription) is not None and wanted.ticks:  # In case no worker has done so yet.
+            await router_of(self._jobs).run_on_shards(lambda each: take_notices(each, wanted, limit=0))
         verdict = await self._run_now(keys, name, job_id, tick_ms)
         if isinstance(verdict, Occurrence):
             await self._publish_enqueued(keys, [(name, verdict)])
@@ -263,7 +260,7 @@ class AsyncSchedules(AsyncQueueBase):
 
     async def due(self, *, limit: int = 100, after: ScheduleCursor | None = None) -> DueSchedules:
         """Return up to `limit` due schedules following the cursor `after`, most overdue first."""
-        return await self._run_on_only_shard(due_schedules, limit=limit, after=after)
+        return await self._router.run_on_only_shard(due_schedules, limit=limit, after=after)
 
     async def fire_due(
         self,
@@ -298,7 +295,9 @@ class AsyncSchedules(AsyncQueueBase):
                 raise verdict
             elif isinstance(verdict, ScheduleFired):
                 fired.append(await self._retry_collisions(verdict))
-        await self._publish_enqueued(await self._only_shard(), [(f.name, job) for f in fired for job in f.occurrences])
+        await self._publish_enqueued(
+            await self._router.only_shard(), [(f.name, job) for f in fired for job in f.occurrences]
+        )
         runs = [run for run in [due.next_at_ms, *[schedule.next_at_ms for schedule in fired]] if run is not None]
         return FireDueResult(
             fired=tuple(fired),
@@ -319,7 +318,7 @@ class AsyncSchedules(AsyncQueueBase):
         occurrence can be duplicated. Call again while the verdict has `more` set.
         """
         ids = [await self._jobs.mint() for _ in range(limit)]
-        return await self._run_on_only_shard(fire_repeats, ids)
+        return await self._router.run_on_only_shard(fire_repeats, ids)
 
     async def _run_now(
         self, keys: QueueKeys, name: str, job_id: JobId | str | None, tick_ms: int | None
@@ -349,13 +348,13 @@ class AsyncSchedules(AsyncQueueBase):
         self, new: Sequence[NewSchedule], after_ms: int
     ) -> Sequence[ScheduleRegistered | StaleReferenceTime]:
         calls = [register_schedule(await self._home(schedule), schedule, after_ms=after_ms) for schedule in new]
-        return await self._run_all(calls, pipeline_size=MAX_BATCH_SIZE)
+        return await self._router.run_all(calls, pipeline_size=MAX_BATCH_SIZE)
 
     async def _home(self, schedule: NewSchedule) -> QueueKeys:
-        return await self._route(lambda layout: layout.for_schedule(schedule.name, schedule.lane))
+        return await self._router.route(lambda layout: layout.for_schedule(schedule.name, schedule.lane))
 
     async def _locate_schedule(self, name: str) -> QueueKeys:
-        return await self._locate(
+        return await self._router.locate(
             lambda layout: layout.for_schedule(name, None), lambda keys: get_schedule(keys, name), missing=ScheduleGone
         )
 
@@ -364,14 +363,14 @@ class AsyncSchedules(AsyncQueueBase):
 
         An unavailable shard is skipped, so that it cannot block the others. The next registration cleans it up.
         """
-        if not new or (layout := await self._layout()).only is not None:
+        if not new or (layout := await self._router.layout()).only is not None:
             return {}
         homes = {schedule.name: layout.for_schedule(schedule.name, schedule.lane) for schedule in new}
         others = [(name, keys) for name, home in homes.items() for keys in layout.shards if keys is not home]
         moved: dict[str, bool] = {}
         for start in range(0, len(others), MAX_BATCH_SIZE):
             batch = others[start : start + MAX_BATCH_SIZE]
-            found = await self._run_until_failure(
+            found = await self._router.run_until_failure(
                 [get_schedule(keys, name) for name, keys in batch], pipeline_size=MAX_BATCH_SIZE
             )
             calls: builtins.list[Call[object]] = []
@@ -381,16 +380,14 @@ class AsyncSchedules(AsyncQueueBase):
                     if stored.paused:
                         await self._runner.run(pause_schedule(homes[name], name))
                     calls.append(remove_schedule(keys, name))
-            await self._run_all(calls, pipeline_size=MAX_BATCH_SIZE)
+            await self._router.run_all(calls, pipeline_size=MAX_BATCH_SIZE)
         return moved
 
     async def _select(
         self, due: Sequence[DueSchedule], predicate: Callable[[StoredSchedule], bool]
     ) -> Sequence[DueSchedule]:
         """Apply the predicate. Unreadable schedules are kept, so that firing them reports the error."""
-        stored = (
-            await self._runner.run_all([get_schedule(self._keys, schedule.name) for schedule in due]) if due else []
-        )
+        stored = await self._runner.run_all([get_schedule(self.keys, schedule.name) for schedule in due]) if due else []
         pairs = zip(due, stored, strict=True)
         return [schedule for schedule, record in pairs if not isinstance(record, StoredSchedule) or predicate(record)]
 
@@ -399,7 +396,7 @@ class AsyncSchedules(AsyncQueueBase):
     ) -> Call[ScheduleFired | ScheduleMoved | ScheduleEarly | ScheduleGone]:
         ids = [await self._jobs.mint() for _ in plan.ticks]
         cron_plan = plan if isinstance(due.trigger, Cron) else None
-        return fire_schedule(self._keys, due.name, due_ms=due.due_at_ms, jobs=ids, plan=cron_plan)
+        return fire_schedule(self.keys, due.name, due_ms=due.due_at_ms, jobs=ids, plan=cron_plan)
 
     async def _retry_collisions(self, fired: ScheduleFired) -> ScheduleFired:
         """Enqueue occurrences whose id collided again under a new id, so that no tick is lost."""
@@ -417,6 +414,14 @@ class AsyncSchedules(AsyncQueueBase):
         raise UnexpectedReplyError(
             f"register_schedule of {verdict.name} of {self.queue}", [b"now", b"%d" % verdict.now_ms]
         )
+
+
+async def register_schedules(client: AsyncSchedules, schedules: Iterable[NewSchedule]) -> list[ScheduleRegistered]:
+    """Pipeline `register` for several schedules, and return the verdicts in order.
+
+    All schedules are validated first. The call is not atomic: if it raises, some may have been registered.
+    """
+    return await client._register_many(schedules)  # noqa: SLF001 - hidden from users, not from this module
 
 
 def _plan(due: DueSchedule, now_ms: int) -> FiringPlan:

@@ -14,7 +14,8 @@ from echomq.protocol.declarations.records import Declared, InEffect
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.schedules.calls import hand_over_schedule
 from echomq.protocol.schedules.records import ScheduleChange, ScheduleVersion
-from echomq.schedules.aio import AsyncSchedules
+from echomq.queues.base_aio import router_of
+from echomq.schedules.aio import AsyncSchedules, register_schedules
 from echomq.schedules.scheduler import ScheduleFilter
 
 
@@ -80,14 +81,14 @@ class DeclaredSchedule:
         if not self.in_effect or (self._epoch == self.registered_epoch and not is_outdated):
             return False
         queue, name, epoch, state = self.keys.queue, self.new.name, self._epoch, b""
-        await client.check_shards()
+        await router_of(client).check_count()
         # A new worker that finds its version in place has nothing to take over.
         if epoch != self.registered_epoch and (is_outdated or self.registered_epoch):
             for found in sorted(self.in_effect, key=lambda found: found.epoch):
                 if found.previous_location not in ("", found.location):
                     state = await self._hand_over(session, found.previous_location, found.epoch) or state
         new = replace(self.new, version=ScheduleVersion(self.version, epoch, state))
-        (verdict,) = await client.register_many([new])
+        (verdict,) = await register_schedules(client, [new])
         if verdict.change is ScheduleChange.SUPERSEDED:
             return True
         if verdict.change is not ScheduleChange.KEPT:

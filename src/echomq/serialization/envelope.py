@@ -9,7 +9,7 @@ which leaves the other fields readable.
 
 import zlib
 from collections.abc import Mapping, Sequence
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal, Self
 
 import msgspec
 from msgspec import Meta, Raw
@@ -18,6 +18,7 @@ from echomq._utils.errors import task_mismatch_error
 from echomq._utils.validation import MAX_SAFE_INTEGER
 from echomq.errors import DecodeError
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.tags import TAGS_FIELD
 from echomq.protocol.validation import MAX_PRIORITY
 from echomq.protocol.workflows.calls import MAX_NODES
@@ -82,6 +83,13 @@ class NodeLink(msgspec.Struct, frozen=True, omit_defaults=True):
     shard: Annotated[int, Meta(ge=0)] = 0
     inputs: dict[str, NodeInput] | None = None
     previous: list[Raw] | None = None
+
+    @classmethod
+    def to(
+        cls, home: QueueKeys, workflow_id: str, node: int, inputs: dict[str, NodeInput], *, is_inlined: bool
+    ) -> Self:
+        """Return the link to a workflow that is stored at `home`. `is_inlined` makes room for `previous`."""
+        return cls(workflow_id, home.queue, node, home.shard, inputs or None, [] if is_inlined else None)
 
 
 class _CompressedValue(msgspec.Struct, tag_field="$echomq", tag="$compressed"):

@@ -11,7 +11,7 @@ from echomq.engine.session.session import Session, SessionManager
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queues.calls import shard_count
 from echomq.protocol.queues.records import ShardCount
-from echomq.protocol.shards import ShardLayout
+from echomq.sharding.layout import ShardLayout
 
 _STORED_LAYOUT_TTL_S: Final = 5.0
 

@@ -8,15 +8,17 @@ from typing import Final
 
 from echomq._utils.errors import ShardCountError
 from echomq.engine.producer.bulk_sync import Destination
+from echomq.engine.session.connections import SyncConnectionManager
 from echomq.engine.session.runner_sync import SyncSessionRunner
 from echomq.errors import DisconnectedError, EchoMQError, InvalidOptionError, OutcomeUnknownError
 from echomq.protocol.enqueue.records import NewJob
 from echomq.protocol.ids import JobId
-from echomq.protocol.keys import LaneName, QueueKeys
+from echomq.protocol.keys import LaneName, QueueKeys, parse_registered
+from echomq.protocol.monitoring.calls import list_queues
 from echomq.protocol.queues.calls import shard_count
 from echomq.protocol.queues.records import ShardCount
-from echomq.protocol.shards import ShardLayout
 from echomq.sharding.counts import ShardCounts
+from echomq.sharding.layout import ShardLayout
 
 # The first three shards are in different thirds of the slot range, so one failed node rarely holds them all.
 _FALLBACK_SHARDS: Final = 3
@@ -164,3 +166,16 @@ class SyncShardDirectory:
             # A shard that misses its copy falls back on shard 0, so errors are ignored.
             self._runner.run_all([shard_count(keys, count=count) for keys in others])
         return stored
+
+
+def list_stored_keys(connections: SyncConnectionManager, namespace: str | None) -> Sequence[QueueKeys]:
+    """Return the keys of every shard of the registered queues of a namespace, except those that cannot be read."""
+    registered = parse_registered(connections.run(list_queues()))
+    queues = [keys for keys in registered if keys.namespace == namespace]
+    counts = connections.run_all([shard_count(keys) for keys in queues])
+    return [
+        QueueKeys(keys.queue, keys.namespace, index)
+        for keys, stored in zip(queues, counts, strict=True)
+        if not isinstance(stored, EchoMQError)
+        for index in range(stored.count or 1)
+    ]

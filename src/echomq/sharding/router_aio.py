@@ -1,4 +1,4 @@
-"""The base class of the per-queue clients."""
+"""Send each call of a queue's client to the shard that it concerns."""
 
 from collections.abc import Callable, Sequence
 from copy import copy
@@ -7,7 +7,6 @@ from itertools import product
 from typing import Concatenate, ParamSpec, Self, TypeVar
 
 from echomq._utils.errors import WrongTypeError
-from echomq._utils.validation import check_number
 from echomq.engine.session.runner_aio import AsyncCallRunner, run_or_raise
 from echomq.errors import EchoMQError, InvalidOptionError, QueueFullError
 from echomq.protocol import Gone
@@ -15,9 +14,9 @@ from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, LaneName, QueueKeys
 from echomq.protocol.results.calls import get_result
-from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import PIPELINE_SIZE, select_batch_error
 from echomq.sharding.directory_aio import AsyncShardDirectory
+from echomq.sharding.layout import ShardLayout
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -26,8 +25,15 @@ Probe = Callable[[QueueKeys], Call[object]]
 """Builds a call whose verdict tells whether a shard has what the caller is looking for."""
 
 
-class AsyncQueueBase:
-    """A client bound to one queue with all its shards, or to a single shard."""
+class AsyncQueueRouter:
+    """Chooses among the shards of a queue, each of which is an ordinary queue to its callers.
+
+    Attributes:
+        keys: The keys of the first shard that it addresses.
+        runner: Runs the calls.
+        directory: Has the shard counts. Without one, the queue is not sharded.
+        pinned: Set if it addresses fixed shards, whatever the queue's count is.
+    """
 
     def __init__(
         self,
@@ -37,108 +43,95 @@ class AsyncQueueBase:
         namespace: str | None = None,
         directory: AsyncShardDirectory | None = None,
     ) -> None:
-        self._keys = QueueKeys(queue, namespace)
-        self._runner = runner
-        self._directory = directory
-        # Set if this client addresses fixed shards, whatever the queue's count is.
-        self._pinned = ShardLayout([self._keys]) if directory is None else None
+        self.keys = QueueKeys(queue, namespace)
+        self.runner = runner
+        self.directory = directory
+        self.pinned = ShardLayout([self.keys]) if directory is None else None
 
-    def __repr__(self) -> str:
-        return f"{type(self).__name__}({self.queue!r}){f'.shard({self._keys.shard})' if self._keys.shard else ''}"
+    async def check_count(self) -> None:
+        """Compare the application's shard count with the server's, once each time that it is opened.
 
-    @property
-    def queue(self) -> str:
-        """The queue name."""
-        return self._keys.queue
-
-    @property
-    def keys(self) -> QueueKeys:
-        """The names of the keys on the server. For a whole sharded queue, those of shard 0."""
-        return self._keys
-
-    def shard(self, index: int) -> Self:
-        """Return a client for one shard, which it treats as an ordinary queue. Does not contact the server.
-
-        Its methods do not check the shard count. To check it, get the client from `shards`.
-
-        Raises:
-            InvalidOptionError: The application declares no such shard.
-        """
-        declared = None if self._directory is None else self._directory.declared_count(self.queue)
-        check_number("shard", index, maximum=(declared or MAX_SHARDS) - 1)
-        return self.with_layout(ShardLayout([QueueKeys(self.queue, self._keys.namespace, index)]))
-
-    async def shards(self) -> list[Self]:
-        """Return a client for each shard that this client addresses. A queue that is not sharded has one."""
-        return [self.with_layout(ShardLayout([keys])) for keys in (await self._layout()).shards]
-
-    async def check_shards(self) -> None:
-        """Compare the application's shard count with the server's, once each time that it is opened. Internal.
-
-        The client of a single shard queries that shard, so the other nodes need not be available.
+        The router of a single shard queries that shard, so the other nodes need not be available.
 
         Raises:
             ShardCountError: The counts differ.
         """
-        if self._directory is not None and self.queue not in self._directory.checked():
-            await self._directory.load(self.queue, lambda _: self._keys)
+        if self.directory is not None and self.keys.queue not in self.directory.checked():
+            await self.directory.load(self.keys.queue, lambda _: self.keys)
 
-    def with_layout(self, layout: ShardLayout) -> Self:
-        """Return a client that addresses these shards without checking their count. Internal."""
-        client = copy(self)
-        client._keys, client._pinned = layout.shards[0], layout  # noqa: SLF001 - same class
-        return client
+    def pin(self, shards: Sequence[QueueKeys]) -> Self:
+        """Return a router that addresses these shards without checking their count."""
+        router = copy(self)
+        router.keys, router.pinned = shards[0], ShardLayout(shards)
+        return router
 
-    def _known_layout(self) -> ShardLayout | None:
+    async def list_keys(self) -> Sequence[QueueKeys]:
+        """Return the keys of each shard."""
+        return (await self.layout()).shards
+
+    async def keys_for(self, job_id: JobId, lane: LaneName | None = None) -> QueueKeys:
+        """Return the keys of the shard that a job without a unique key or a limit is enqueued on."""
+        layout = await self.layout_for(job_id, lane)
+        return layout.only or layout.for_job(job_id, lane)
+
+    async def layout_for(self, job_id: JobId, lane: LaneName | None) -> ShardLayout:
+        """Like `layout`, but retried as a part of this job's enqueue."""
+        if (known := self.known_layout()) is not None:
+            return known
+        assert self.directory is not None
+        return await self.directory.load_for_enqueue(self.keys.queue, job_id, lane)
+
+    def known_layout(self) -> ShardLayout | None:
         """Return the layout if that needs no request. Hot paths try this first to avoid a coroutine."""
-        return self._pinned or self._directory.checked().get(self._keys.queue)  # type: ignore[union-attr]
+        return self.pinned or self.directory.checked().get(self.keys.queue)  # type: ignore[union-attr]
 
-    async def _layout(self, select: Callable[[ShardLayout], QueueKeys] | None = None) -> ShardLayout:
+    async def layout(self, select: Callable[[ShardLayout], QueueKeys] | None = None) -> ShardLayout:
         """Return the checked layout. `select` returns the shard that the caller is going to use."""
-        if (layout := self._known_layout()) is not None:
+        if (layout := self.known_layout()) is not None:
             return layout
-        assert self._directory is not None
-        return await self._directory.load(self.queue, select)
+        assert self.directory is not None
+        return await self.directory.load(self.keys.queue, select)
 
-    async def _route(self, select: Callable[[ShardLayout], QueueKeys]) -> QueueKeys:
+    async def route(self, select: Callable[[ShardLayout], QueueKeys]) -> QueueKeys:
         """Return the shard that `select` chooses."""
-        layout = await self._layout(select)
+        layout = await self.layout(select)
         return layout.only or select(layout)
 
-    async def _only_shard(self) -> QueueKeys:
+    async def only_shard(self) -> QueueKeys:
         """Return the keys for an operation that has no meaning across shards."""
-        layout = self._known_layout() or await self._layout()
+        layout = self.known_layout() or await self.layout()
         if layout.only is None:
             hint = "Call this method on `client.shard(index)`, or on each of `client.shards()`."
-            raise InvalidOptionError("queue", self.queue, "unsharded for this operation", hint=hint)
+            raise InvalidOptionError("queue", self.keys.queue, "unsharded for this operation", hint=hint)
         return layout.only
 
-    async def _lane_shard(self, lane: LaneName) -> QueueKeys:
-        return (await self._layout(lambda layout: layout.for_lane(lane))).for_lane(lane)
+    async def lane_shard(self, lane: LaneName) -> QueueKeys:
+        """Return the shard of a lane."""
+        return (await self.layout(lambda layout: layout.for_lane(lane))).for_lane(lane)
 
-    async def _locate_job(self, job_id: JobId | str, *fallbacks: Probe) -> QueueKeys:
+    async def locate_job(self, job_id: JobId | str, *fallbacks: Probe) -> QueueKeys:
         """Return the shard with the job's row, result or receipt, or else one that a fallback finds, or else any."""
-        if (known := self._known_layout()) is not None and known.only is not None:
+        if (known := self.known_layout()) is not None and known.only is not None:
             return known.only
         parsed = JobId.parse(job_id)
-        return await self._locate(
+        return await self.locate(
             lambda layout: layout.for_job(parsed, None), partial(get_result, job_id=parsed), *fallbacks, missing=Gone
         )
 
-    async def _locate(self, guess: Callable[[ShardLayout], QueueKeys], *probes: Probe, missing: type) -> QueueKeys:
+    async def locate(self, guess: Callable[[ShardLayout], QueueKeys], *probes: Probe, missing: type) -> QueueKeys:
         """Return the shard whose verdict is not `missing`, or else the guessed one, which is queried first.
 
         A probe is only sent if the earlier ones have found nothing.
         An unavailable shard is only an error if no other has what the caller is looking for.
         """
-        layout = await self._layout(guess)
+        layout = await self.layout(guess)
         if layout.only is not None:
             return layout.only
         likely = guess(layout)
         failure: EchoMQError | None = None
         others = [keys for keys in layout.shards if keys is not likely]
         for probe, shards in product(probes, ([likely], others)):
-            results = await self._run_until_failure([probe(keys) for keys in shards], pipeline_size=MAX_SHARDS)
+            results = await self.run_until_failure([probe(keys) for keys in shards], pipeline_size=MAX_SHARDS)
             for keys, result in zip(shards, results, strict=True):
                 if isinstance(result, EchoMQError) and not isinstance(result, WrongTypeError):
                     failure = failure or result
@@ -148,21 +141,21 @@ class AsyncQueueBase:
             raise failure
         return likely
 
-    def _validate(self, build_call: Callable[[QueueKeys], Call[T]]) -> None:
+    def validate(self, build_call: Callable[[QueueKeys], Call[T]]) -> None:
         """Build a call before the shard count is requested, so that invalid arguments are reported without I/O."""
-        if self._known_layout() is None:
-            build_call(self._keys)
+        if self.known_layout() is None:
+            build_call(self.keys)
 
-    async def _run_on_only_shard(
+    async def run_on_only_shard(
         self, build: Callable[Concatenate[QueueKeys, P], Call[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Build a call with the keys of the only shard, and run it."""
-        if (layout := self._known_layout()) is not None and layout.only is not None:
-            return await self._runner.run(build(layout.only, *args, **kwargs))
-        self._validate(lambda keys: build(keys, *args, **kwargs))
-        return await self._runner.run(build(await self._only_shard(), *args, **kwargs))
+        if (layout := self.known_layout()) is not None and layout.only is not None:
+            return await self.runner.run(build(layout.only, *args, **kwargs))
+        self.validate(lambda keys: build(keys, *args, **kwargs))
+        return await self.runner.run(build(await self.only_shard(), *args, **kwargs))
 
-    async def _run_for_job(
+    async def run_for_job(
         self,
         build: Callable[Concatenate[QueueKeys, JobId, P], Call[T]],
         job_id: JobId | str,
@@ -172,33 +165,31 @@ class AsyncQueueBase:
     ) -> T:
         """Build a call with the keys of the job's shard, and run it."""
         parsed = JobId.parse(job_id)
-        self._validate(lambda keys: build(keys, parsed, *args, **kwargs))
-        return await self._runner.run(build(await self._locate_job(parsed), parsed, *args, **kwargs))
+        self.validate(lambda keys: build(keys, parsed, *args, **kwargs))
+        return await self.runner.run(build(await self.locate_job(parsed), parsed, *args, **kwargs))
 
-    async def _run_for_lane(self, lane: LaneName, build_call: Callable[[QueueKeys], Call[T]]) -> T:
-        self._validate(build_call)
-        return await self._runner.run(build_call(await self._lane_shard(lane)))
+    async def run_for_lane(self, lane: LaneName, build_call: Callable[[QueueKeys], Call[T]]) -> T:
+        """Build a call with the keys of the lane's shard, and run it."""
+        self.validate(build_call)
+        return await self.runner.run(build_call(await self.lane_shard(lane)))
 
-    async def _run_on_shards(self, build_call: Callable[[QueueKeys], Call[T]]) -> list[T]:
+    async def run_on_shards(self, build_call: Callable[[QueueKeys], Call[T]]) -> list[T]:
         """Run a call on every shard. If one fails, the others still get theirs before the error is raised."""
-        self._validate(build_call)
-        return await self._run_on((await self._layout()).shards, build_call)
+        self.validate(build_call)
+        return await self.run_all([*map(build_call, await self.list_keys())], pipeline_size=MAX_SHARDS)
 
-    async def _run_on(self, shards: Sequence[QueueKeys], build_call: Callable[[QueueKeys], Call[T]]) -> list[T]:
-        return await self._run_all([build_call(keys) for keys in shards], pipeline_size=MAX_SHARDS)
-
-    async def _run_all(self, calls: Sequence[Call[T]], *, pipeline_size: int = PIPELINE_SIZE) -> list[T]:
+    async def run_all(self, calls: Sequence[Call[T]], *, pipeline_size: int = PIPELINE_SIZE) -> list[T]:
         """Return the verdicts in order, or raise the first error."""
-        return await run_or_raise(self._runner, calls, pipeline_size=pipeline_size)
+        return await run_or_raise(self.runner, calls, pipeline_size=pipeline_size)
 
-    async def _run_until_failure(
+    async def run_until_failure(
         self, calls: Sequence[Call[T]], *, pipeline_size: int = PIPELINE_SIZE
     ) -> list[T | EchoMQError]:
         """Return a verdict or an error per call. After a failed round trip, the unsent calls get the same error."""
         results: list[T | EchoMQError] = []
         for start in range(0, len(calls), pipeline_size):
             try:
-                results += await self._runner.run_all(calls[start : start + pipeline_size])
+                results += await self.runner.run_all(calls[start : start + pipeline_size])
             except EchoMQError as error:  # Nothing in this round trip was sent.
                 results.append(error)
             failure = select_batch_error(results[start:])

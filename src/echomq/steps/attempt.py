@@ -17,6 +17,7 @@ from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.output.chunks import encode_chunk_value
 from echomq.output.writer import OutputChange, OutputChannel, OutputWriter
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.output.records import LOG
 from echomq.protocol.steps.calls import load_journal, save_step
 from echomq.protocol.steps.records import MIN_STEP_BYTES, Journal, NewRecord, RecordKind, Suspension
@@ -57,10 +58,10 @@ class StepBackend(ABC):
 
     _always_loads_journal = False
 
-    def __init__(self, workflow_backend: WorkflowBackend, shard: int, backoff: Backoff) -> None:
+    def __init__(self, workflow_backend: WorkflowBackend, keys: QueueKeys, backoff: Backoff) -> None:
         self._backoff = backoff
         self._workflow_backend = workflow_backend
-        self.shard = shard
+        self.keys = keys
         self._lock = threading.Lock()
 
     @property
@@ -70,13 +71,13 @@ class StepBackend(ABC):
 
     def steps(self, job: ActiveJob) -> sync_steps.SyncStepRunner:
         """Return the synchronous runner of a job's steps."""
-        children = partial(self._workflow_backend.children, job.queue, self.shard, job.job_id)
+        children = partial(self._workflow_backend.children, self.keys, job.job_id)
         request = partial(self._request_journal, job)
         return sync_steps.SyncStepRunner(self._replay(job), request, children, lambda: self.stopping)
 
     def asteps(self, job: ActiveJob) -> async_steps.AsyncStepRunner:
         """Return the asynchronous runner of a job's steps."""
-        children = partial(self._workflow_backend.achildren, job.queue, self.shard, job.job_id)
+        children = partial(self._workflow_backend.achildren, self.keys, job.job_id)
         request = partial(self.arequest_journal, job)
         return async_steps.AsyncStepRunner(self._replay(job), request, children, lambda: self.stopping)
 
@@ -146,7 +147,7 @@ class LocalStepBackend(StepBackend):
     def __init__(
         self, queue: QueueResources, output: OutputChannel, workflow_backend: WorkflowBackend, backoff: Backoff
     ) -> None:
-        super().__init__(workflow_backend, queue.keys.shard, backoff)
+        super().__init__(workflow_backend, queue.keys, backoff)
         self._queue = queue
         self._output = output
 

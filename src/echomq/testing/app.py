@@ -14,6 +14,7 @@ from echomq.engine.tasks.context import DependencyOverrides
 from echomq.engine.worker.options import WorkerOptions
 from echomq.errors import InvalidTaskError
 from echomq.protocol.states import SetName
+from echomq.schedules.sync import register_schedules
 from echomq.tasks import Task
 from echomq.testing.assertions import EnqueuedJob, JobMatcher, list_enqueued
 from echomq.testing.clock import NO_JITTER, ManualClock
@@ -340,8 +341,9 @@ def _register_schedules(app: EchoMQ) -> None:
     """Register periodic tasks now, so that their intervals count from the start of the test."""
     for queue in {periodic.queue for periodic in state_of(app).periodic_registry}:
         with contextlib.suppress(InvalidTaskError):  # A forward reference; drain() reports it if it persists.
-            app.schedules(queue).register_many(
-                [periodic.to_schedule() for periodic in state_of(app).periodic_registry.for_queue(queue)]
+            register_schedules(
+                app.schedules(queue),
+                [periodic.to_schedule() for periodic in state_of(app).periodic_registry.for_queue(queue)],
             )
 
 

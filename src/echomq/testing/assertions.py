@@ -201,7 +201,7 @@ def _decode_job(app: EchoMQ, registry: TaskRegistry, queue: str, row: StoredJob,
     try:
         payload = row.payload
         if payload is not None and (link := peek_node_link(payload)) is not None and link.inputs:
-            payload = load_inputs(app.workflows(link.queue).shard(link.shard), payload, link)
+            payload = load_inputs(app.workflows(link.queue), payload, link)
         request = registry.decode(payload)
     except EchoMQError as error:
         decode_error = str(error)

@@ -44,6 +44,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 from echomq.protocol.validation import MAX_LEASE_MS
 from echomq.queues.jobs_aio import AsyncJobs
+from echomq.schedules.aio import register_schedules
 from echomq.schedules.scheduler import ScheduleFilter, Scheduler
 from echomq.serialization.envelope import peek_task_name
 from echomq.tasks import Task
@@ -286,7 +287,7 @@ class Drain:
         for name in names:
             await state_of(app).backend.aio.limits.store(name)
             if schedules := [periodic.to_schedule() for periodic in state_of(app).periodic_registry.for_queue(name)]:
-                await app.aschedules(name).register_many(schedules)
+                await register_schedules(app.aschedules(name), schedules)
         if trackers := [CancellationTracker(queue.resources, queue.executor) for queue in added]:
             await stack.enter_async_context(CancellationListener(trackers, state_of(app).session))
 

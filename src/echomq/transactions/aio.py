@@ -23,13 +23,13 @@ from echomq.transactions.selection import TransactionalStack
 T = TypeVar("T")
 
 
-async def mint_ids(minter: AsyncMinter, queue: str, count: int, outbox: Outbox | None) -> list[JobId]:
+async def mint_ids(minter: AsyncMinter, count: int, outbox: Outbox | None) -> list[JobId]:
     """Return new job ids. With an outbox, that works without the server."""
     if count == 1 and (job_id := minter.try_mint()):  # Faster than `mint_many`.
         return [job_id]
     if outbox is None or not count:
         return await minter.mint_many(count)
-    return await AsyncWaits.for_call(partial(outbox.mint_many, queue, count))
+    return await AsyncWaits.for_call(partial(outbox.mint_many, count))
 
 
 async def divert(messages: Sequence[Message[Any]], outbox: Outbox | None) -> Deferral | None:

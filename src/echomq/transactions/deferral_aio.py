@@ -60,9 +60,9 @@ class AsyncJobDeferrer:
         self._get_outbox = get_outbox
         self._max_payload_bytes = max_payload_bytes
 
-    async def mint_ids(self, queue: str, count: int) -> list[JobId]:
+    async def mint_ids(self, count: int) -> list[JobId]:
         """Return new job ids. With an outbox, that works without the server."""
-        return await mint_ids(self._minter, queue, count, self._get_outbox())
+        return await mint_ids(self._minter, count, self._get_outbox())
 
     async def defer(
         self, messages: Sequence[Message[R]], originals: Sequence[Message[R] | None], deferral: Deferral | None

@@ -61,7 +61,7 @@ class RowOutcome(Enum):
 class Outbox(Protocol):
     """What an enqueue uses in place of the server if the application has a transactional outbox."""
 
-    def mint_many(self, queue: str, count: int) -> list[JobId]:
+    def mint_many(self, count: int) -> list[JobId]:
         """Return new job ids. Blocks for a moment at most."""
         ...
 

@@ -71,7 +71,7 @@ class OutboxProducer:
         directory: SyncShardDirectory,
         middleware: TransactionalStack,
         *,
-        mint_many: Callable[[str, int], list[JobId]],
+        mint_many: Callable[[int], list[JobId]],
         add_markers: Callable[[str, list[str]], object],
     ) -> None:
         self._sender = sender
@@ -87,9 +87,9 @@ class OutboxProducer:
         self._marked_at = -math.inf
         self._log_throttle = LogThrottle()
 
-    def mint_many(self, queue: str, count: int) -> list[JobId]:
+    def mint_many(self, count: int) -> list[JobId]:
         """Return new job ids, with a leased node id if the server grants one in time."""
-        if (ids := self._try(partial(self._mint_many, queue, count))) is not None:
+        if (ids := self._try(partial(self._mint_many, count))) is not None:
             return ids
         lease = self._sessions.node_lease()
         try:

@@ -24,13 +24,13 @@ from echomq.transactions.selection import TransactionalStack
 T = TypeVar("T")
 
 
-def mint_ids(minter: SyncMinter, queue: str, count: int, outbox: Outbox | None) -> list[JobId]:
+def mint_ids(minter: SyncMinter, count: int, outbox: Outbox | None) -> list[JobId]:
     """Return new job ids. With an outbox, that works without the server."""
     if count == 1 and (job_id := minter.try_mint()):  # Faster than `mint_many`.
         return [job_id]
     if outbox is None or not count:
         return minter.mint_many(count)
-    return SyncWaits.for_call(partial(outbox.mint_many, queue, count))
+    return SyncWaits.for_call(partial(outbox.mint_many, count))
 
 
 def divert(messages: Sequence[Message[Any]], outbox: Outbox | None) -> Deferral | None:

@@ -11,11 +11,12 @@ from echomq.engine.worker.execution.progress import ProgressSender
 from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.limits.admission import GateKeeper
 from echomq.limits.attempt import LimitChecker
+from echomq.limits.options import accepts_by_name
 from echomq.output.writer import OutputChannel
 from echomq.processes.process_pool import ProcessPool
 from echomq.processes.runner import PoolRunner
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.shards import ShardLayout
+from echomq.queues.base_aio import pin
 from echomq.serialization.envelope import NodeLink
 from echomq.steps.attempt import LocalStepBackend, end_steps
 from echomq.workflows.attempt import NodeAttempt
@@ -52,14 +53,14 @@ class QueueFeatures:
         @lru_cache(maxsize=1024)
         def workflows(name: str, index: int) -> AsyncWorkflows:
             # A workflow's home may be a queue whose shards this application does not declare.
-            return app.aworkflows(name).with_layout(ShardLayout([QueueKeys(name, queue.keys.namespace, index)]))
+            return pin(AsyncWorkflows(name, queue.runner), [QueueKeys(name, queue.keys.namespace, index)])
 
         def attach_node(job: ActiveJob, link: NodeLink) -> None:
             job.attachments.append(NodeAttempt(link, partial(workflows, link.queue, link.shard)))
 
         progress, backoff = ProgressSender(queue, resources.stats), resources.options.backoff
-        self.workflows = workflows(queue.keys.queue, queue.keys.shard)
-        self.gates = GateKeeper(queue.keys, queue.runner, queue.fetch, app.registry, shard_count=shard_count)
+        self.workflows = state_of(app).backend.aio.create_pump(queue.keys)
+        self.gates = GateKeeper(queue.keys, queue.runner, queue.fetch, app.registry)
         self.output = OutputChannel(queue, progress)
         backend = LocalContextBackend(app, self.output, backoff, resources.lifespan_resources)
         self.attempts = AttemptFeatures(
@@ -67,9 +68,9 @@ class QueueFeatures:
             process_backend=LocalContextBackend(app, self.output, backoff, {}),
             processes=None if pool is None else PoolRunner(pool, resources, backend, progress),
             attach_node=attach_node,
-            attach_limits=LimitChecker(queue, self.gates).attach,
+            attach_limits=LimitChecker(queue, self.gates, partial(accepts_by_name, shards=shard_count)).attach,
             may_block=self.gates.may_block,
-            end_steps=partial(end_steps, queue, self.workflows),
+            end_steps=partial(end_steps, queue, workflows(queue.keys.queue, queue.keys.shard)),
             resume_output=self.output.resume,
             close=self.output.close,
         )

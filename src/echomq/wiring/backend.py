@@ -107,7 +107,7 @@ class ClientBackend:
             sessions,
             self.sync.directory,
             self.middleware,
-            mint_many=self.sync.mint_many,
+            mint_many=self.sync.producer.minter.mint_many,
             add_markers=self.sync.shared.add_markers,
         )
         self.subscription = partial(Subscription, sessions, self.sync.directory.list_keys)
@@ -201,15 +201,11 @@ class ClientBackend:
         """Asynchronous version of `output`."""
         return afollow_output(self.sessions, self.aio.output_reader(handle, cursor), keepalive_ms)
 
-    async def _find_keys(self, handle: JobHandle[Any]) -> QueueKeys:
-        jobs = self.aio.jobs_for(handle)
-        return jobs.keys if jobs.declared_shards == 1 else (await jobs.locate(handle.job_id)).keys
-
     async def _await_for_keys(self, handle: JobHandle[Any]) -> QueueKeys:
         """Find the job's shard, waiting out connection failures as the result waiters do."""
         while True:
             try:
-                return await self._find_keys(handle)
+                return await self.aio.find_keys(handle)
             except EchoMQError as error:
                 if not error.is_transient:
                     raise
@@ -217,10 +213,9 @@ class ClientBackend:
 
     def _wait_for_keys(self, handle: JobHandle[Any], deadline: float) -> QueueKeys | str:
         """Like `_await_for_keys`, but return the reason for the last failure at the deadline."""
-        jobs = self.sync.jobs_for(handle)
         while True:
             try:
-                return jobs.keys if jobs.declared_shards == 1 else jobs.locate(handle.job_id).keys
+                return self.sync.find_keys(handle)
             except EchoMQError as error:
                 if not error.is_transient:
                     raise
@@ -263,7 +258,7 @@ class ClientBackend:
         """After a timeout, return the terminal state if there is one by now, or else the reason why not."""
         try:
             async with asyncio.timeout(diagnostics.LOOKUP_TIMEOUT_S):
-                keys = await self._find_keys(handle)
+                keys = await self.aio.find_keys(handle)
                 waiter = await self.sessions.current.aresult_waiter(keys)
                 verdict = await waiter.check(keys, handle.job_id)
                 if not isinstance(verdict, Waiting):

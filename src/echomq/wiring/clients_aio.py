@@ -21,7 +21,7 @@ from echomq.admin.workers.activity_aio import AsyncActivityReader, read_marks, r
 from echomq.admin.workers.control_aio import AsyncWorkers
 from echomq.audit.aio import AsyncAuditLog, record_action
 from echomq.audit.entries import Actor, acting_as, within_action
-from echomq.engine.producer.aio import AsyncProducer
+from echomq.engine.producer.aio import AsyncJobWriter, AsyncProducer
 from echomq.engine.producer.minter_aio import AsyncMinter
 from echomq.engine.session.connections import AsyncConnectionManager
 from echomq.engine.session.encryption import decrypt_verdict
@@ -43,6 +43,7 @@ from echomq.history.budget import ServerMemory
 from echomq.history.lookup_aio import AsyncHistory, find_completed
 from echomq.history.retention_aio import AsyncRetention
 from echomq.limits.aio import AsyncLimitDeclarer
+from echomq.limits.options import check_placement
 from echomq.limits.references_aio import AsyncReferenceChecker
 from echomq.output.aio import AsyncOutputReader, AsyncWorkflowOutputReader, read_stored_output
 from echomq.output.snapshot import StoredOutput
@@ -58,13 +59,15 @@ from echomq.protocol.results.calls import get_result
 from echomq.protocol.schedules.records import NewSchedule, ScheduleGone, ScheduleRegistered
 from echomq.protocol.sizes import check_size
 from echomq.protocol.steps.calls import SignalResult, check_signal
+from echomq.queues.base_aio import pin, router_of
 from echomq.queues.jobs_aio import AsyncJobs
 from echomq.queues.lanes_aio import AsyncLanes
-from echomq.schedules.aio import AsyncSchedules
+from echomq.queues.pump_aio import AsyncPump
+from echomq.schedules.aio import AsyncSchedules, register_schedules
 from echomq.serialization.durable import encode_signal
 from echomq.serialization.envelope import check_task
 from echomq.sharding.counts import ShardCounts
-from echomq.sharding.directory_aio import AsyncShardDirectory
+from echomq.sharding.directory_aio import AsyncShardDirectory, list_stored_keys
 from echomq.transactions.aio import AsyncChangeDeferrer, follow_duplicate
 from echomq.transactions.deferral_aio import AsyncJobDeferrer
 from echomq.transactions.deferred import DeferredSends, Outbox, RowOutcome
@@ -122,6 +125,7 @@ class AsyncClients:
         self.namespaces = partial(read_namespaces, runner)
         self.merged_queue = partial(AsyncMergedQueue, runner, directory, self._read_servers)
         self._list_queues = AsyncActivityReader(runner, sessions.anow_ms, namespace=namespace).queues
+        self.create_pump = partial(AsyncPump, runner)
         self.shared = AsyncSharedState(runner, namespace)
         self.lanes = partial(AsyncLanes, runner=runner, namespace=namespace, directory=directory)
         self.workflows = cache(partial(AsyncWorkflows, runner=runner, namespace=namespace, directory=directory))
@@ -139,6 +143,7 @@ class AsyncClients:
         )
         self.references = AsyncReferenceChecker(runner, sessions.namespace, lambda: sessions.current.references_due_at)
         minter = AsyncMinter(runner, sessions.node_lease)
+        self._writer = AsyncJobWriter(runner, minter, publish)
         deferrer = AsyncJobDeferrer(
             settings.middleware,
             minter,
@@ -176,6 +181,7 @@ class AsyncClients:
             settings.middleware,
             settings.registry,
             producer=self.producer,
+            check_placement=lambda node: check_placement(node, directory.declared_count(node.definition.queue) or 1),
             references=self.references,
             list_queues=self._list_queues,
             wait=self._wait_for_workflow,
@@ -224,16 +230,16 @@ class AsyncClients:
 
     async def _stored_jobs(self, queue: str) -> AsyncJobs:
         """Return a client that follows the server's shard count, since the queue may be another application's."""
-        return self.jobs(queue).with_layout(await self.directory.load_stored(queue))
+        return pin(self.jobs(queue), (await self.directory.load_stored(queue)).shards)
 
     async def _stored_workflows(self, queue: str) -> AsyncWorkflows:
         client = AsyncWorkflows(queue, self.runner, namespace=self._sessions.namespace)
-        return client.with_layout(await self.directory.load_stored(queue))
+        return pin(client, (await self.directory.load_stored(queue)).shards)
 
     async def _read_servers(self, shards: Sequence[QueueKeys]) -> list[ServerMemory]:
         session = self._sessions.current
         nodes = () if session.is_simulated else {await session.aio.node_for(keys.base) for keys in shards}
-        return [await AsyncRetention(session.aio, self._sessions.namespace).read_server(node) for node in nodes]
+        return [await create_retention(session.aio, self._sessions.namespace).read_server(node) for node in nodes]
 
     def history(self, *, uses_outbox: bool = True) -> AsyncHistory:
         """Return a client for finding jobs and listing finished ones."""
@@ -256,6 +262,7 @@ class AsyncClients:
             self._stored_jobs,
             self.inspector(),
             self.history(),
+            writer=self._writer,
             references=self.references,
             registry=self._settings.registry,
             namespace=self._sessions.namespace,
@@ -266,13 +273,14 @@ class AsyncClients:
         """Return the client for the job's shard if the handle knows it, and otherwise for the whole queue."""
         return self._jobs(handle.queue) if handle.keys is None else self._shard(handle.queue, handle.keys.shard)
 
-    async def possible_keys(self, handle: JobHandle[Any]) -> list[QueueKeys]:
+    async def possible_keys(self, handle: JobHandle[Any]) -> Sequence[QueueKeys]:
         """Return the keys of each shard that may have the job."""
-        return [shard.keys for shard in await self.jobs_for(handle).shards()]
+        return await router_of(self.jobs_for(handle)).list_keys()
 
-    async def mint_many(self, queue: str, count: int) -> list[JobId]:
-        """Return new job ids."""
-        return await self._jobs(queue).mint_many(count)
+    async def find_keys(self, handle: JobHandle[Any]) -> QueueKeys:
+        """Return the keys of the shard that has the job."""
+        jobs = self.jobs_for(handle)
+        return jobs.keys if jobs.declared_shards == 1 else await router_of(jobs).locate_job(handle.job_id)
 
     async def check_not_moved(self, handle: JobHandle[Any]) -> None:
         """Raise an error that names the copy of a missing job, if it was moved to another queue."""
@@ -436,7 +444,7 @@ class AsyncClients:
         change = Change(Action.REGISTER_SCHEDULE, queue, schedule.name, value=encode_schedule(schedule))
         if await self._changes.defer(change, message.options.on_commit):
             return Deferred()
-        return (await self.schedules(queue).register_many([schedule]))[0]
+        return (await register_schedules(self.schedules(queue), [schedule]))[0]
 
     async def apply_change(self, change: Change) -> None:
         """Make a deferred change. Its caller has moved on, so a missing target is only logged.
@@ -474,7 +482,7 @@ class AsyncClients:
             case Action.REMOVE_SCHEDULE:
                 return await schedules.remove(change.target, on_commit=False)
             case _:
-                return await schedules.register_many([decode_schedule(change.value)])
+                return await register_schedules(schedules, [decode_schedule(change.value)])
 
     async def _apply_to_job(self, change: Change) -> object:
         registry = self._settings.registry
@@ -523,5 +531,10 @@ class AsyncClients:
         return await self._backend.await_finished(row, timeout_ms)
 
 
+def create_retention(connections: AsyncConnectionManager, namespace: str | None) -> AsyncRetention:
+    """Return the requests behind the retention budget, for every shard in a namespace."""
+    return AsyncRetention(connections, partial(list_stored_keys, connections, namespace))
+
+
 async def _make_room(connections: AsyncConnectionManager, keys: QueueKeys) -> bool:
-    return await AsyncRetention(connections, keys.namespace).make_room(keys.base)
+    return await create_retention(connections, keys.namespace).make_room(keys.base)

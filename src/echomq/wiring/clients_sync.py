@@ -23,7 +23,7 @@ from echomq.admin.workers.control_sync import Workers
 from echomq.audit.entries import Actor, acting_as, within_action
 from echomq.audit.sync import AuditLog, record_action
 from echomq.engine.producer.minter_sync import SyncMinter
-from echomq.engine.producer.sync import SyncProducer
+from echomq.engine.producer.sync import SyncJobWriter, SyncProducer
 from echomq.engine.session.connections import SyncConnectionManager
 from echomq.engine.session.encryption import decrypt_verdict
 from echomq.engine.session.results.common import TerminalState
@@ -43,6 +43,7 @@ from echomq.events.publisher_sync import publish_enqueued
 from echomq.history.budget import ServerMemory
 from echomq.history.lookup_sync import History, find_completed
 from echomq.history.retention_sync import SyncRetention
+from echomq.limits.options import check_placement
 from echomq.limits.references_sync import SyncReferenceChecker
 from echomq.limits.sync import SyncLimitDeclarer
 from echomq.output.snapshot import StoredOutput
@@ -59,13 +60,15 @@ from echomq.protocol.results.calls import get_result
 from echomq.protocol.schedules.records import NewSchedule, ScheduleGone, ScheduleRegistered
 from echomq.protocol.sizes import check_size
 from echomq.protocol.steps.calls import SignalResult, check_signal
+from echomq.queues.base_sync import pin, router_of
 from echomq.queues.jobs_sync import Jobs
 from echomq.queues.lanes_sync import Lanes
-from echomq.schedules.sync import Schedules
+from echomq.queues.pump_sync import SyncPump
+from echomq.schedules.sync import Schedules, register_schedules
 from echomq.serialization.durable import encode_signal
 from echomq.serialization.envelope import check_task
 from echomq.sharding.counts import ShardCounts
-from echomq.sharding.directory_sync import SyncShardDirectory
+from echomq.sharding.directory_sync import SyncShardDirectory, list_stored_keys
 from echomq.transactions.deferral_sync import SyncJobDeferrer
 from echomq.transactions.deferred import DeferredSends, Outbox, RowOutcome
 from echomq.transactions.rows import Action, Change, decode_schedule, encode_schedule
@@ -123,6 +126,7 @@ class SyncClients:
         self.namespaces = partial(read_namespaces, runner)
         self.merged_queue = partial(SyncMergedQueue, runner, directory, self._read_servers)
         self._list_queues = SyncActivityReader(runner, sessions.now_ms, namespace=namespace).queues
+        self.create_pump = partial(SyncPump, runner)
         self.shared = SharedState(runner, namespace)
         self.lanes = partial(Lanes, runner=runner, namespace=namespace, directory=directory)
         self.workflows = cache(partial(Workflows, runner=runner, namespace=namespace, directory=directory))
@@ -140,6 +144,7 @@ class SyncClients:
         )
         self.references = SyncReferenceChecker(runner, sessions.namespace, lambda: sessions.current.references_due_at)
         minter = SyncMinter(runner, sessions.node_lease)
+        self._writer = SyncJobWriter(runner, minter, publish)
         deferrer = SyncJobDeferrer(
             settings.middleware,
             minter,
@@ -177,6 +182,7 @@ class SyncClients:
             settings.middleware,
             settings.registry,
             producer=self.producer,
+            check_placement=lambda node: check_placement(node, directory.declared_count(node.definition.queue) or 1),
             references=self.references,
             list_queues=self._list_queues,
             wait=self._wait_for_workflow,
@@ -223,16 +229,16 @@ class SyncClients:
 
     def _stored_jobs(self, queue: str) -> Jobs:
         """Return a client that follows the server's shard count, since the queue may be another application's."""
-        return self.jobs(queue).with_layout(self.directory.load_stored(queue))
+        return pin(self.jobs(queue), (self.directory.load_stored(queue)).shards)
 
     def _stored_workflows(self, queue: str) -> Workflows:
         client = Workflows(queue, self.runner, namespace=self._sessions.namespace)
-        return client.with_layout(self.directory.load_stored(queue))
+        return pin(client, (self.directory.load_stored(queue)).shards)
 
     def _read_servers(self, shards: Sequence[QueueKeys]) -> list[ServerMemory]:
         session = self._sessions.current
         nodes = () if session.is_simulated else {session.sync.node_for(keys.base) for keys in shards}
-        return [SyncRetention(session.sync, self._sessions.namespace).read_server(node) for node in nodes]
+        return [create_retention(session.sync, self._sessions.namespace).read_server(node) for node in nodes]
 
     def history(self, *, uses_outbox: bool = True) -> History:
         """Return a client for finding jobs and listing finished ones."""
@@ -255,6 +261,7 @@ class SyncClients:
             self._stored_jobs,
             self.inspector(),
             self.history(),
+            writer=self._writer,
             references=self.references,
             registry=self._settings.registry,
             namespace=self._sessions.namespace,
@@ -265,13 +272,14 @@ class SyncClients:
         """Return the client for the job's shard if the handle knows it, and otherwise for the whole queue."""
         return self._jobs(handle.queue) if handle.keys is None else self._shard(handle.queue, handle.keys.shard)
 
-    def possible_keys(self, handle: JobHandle[Any]) -> list[QueueKeys]:
+    def possible_keys(self, handle: JobHandle[Any]) -> Sequence[QueueKeys]:
         """Return the keys of each shard that may have the job."""
-        return [shard.keys for shard in self.jobs_for(handle).shards()]
+        return router_of(self.jobs_for(handle)).list_keys()
 
-    def mint_many(self, queue: str, count: int) -> list[JobId]:
-        """Return new job ids."""
-        return self._jobs(queue).mint_many(count)
+    def find_keys(self, handle: JobHandle[Any]) -> QueueKeys:
+        """Return the keys of the shard that has the job."""
+        jobs = self.jobs_for(handle)
+        return jobs.keys if jobs.declared_shards == 1 else router_of(jobs).locate_job(handle.job_id)
 
     def check_not_moved(self, handle: JobHandle[Any]) -> None:
         """Raise an error that names the copy of a missing job, if it was moved to another queue."""
@@ -433,7 +441,7 @@ class SyncClients:
         change = Change(Action.REGISTER_SCHEDULE, queue, schedule.name, value=encode_schedule(schedule))
         if self._changes.defer(change, message.options.on_commit):
             return Deferred()
-        return (self.schedules(queue).register_many([schedule]))[0]
+        return (register_schedules(self.schedules(queue), [schedule]))[0]
 
     def apply_change(self, change: Change) -> None:
         """Make a deferred change. Its caller has moved on, so a missing target is only logged.
@@ -471,7 +479,7 @@ class SyncClients:
             case Action.REMOVE_SCHEDULE:
                 return schedules.remove(change.target, on_commit=False)
             case _:
-                return schedules.register_many([decode_schedule(change.value)])
+                return register_schedules(schedules, [decode_schedule(change.value)])
 
     def _apply_to_job(self, change: Change) -> object:
         registry = self._settings.registry
@@ -520,5 +528,10 @@ class SyncClients:
         return self._backend.wait_finished(row, timeout_ms)
 
 
+def create_retention(connections: SyncConnectionManager, namespace: str | None) -> SyncRetention:
+    """Return the requests behind the retention budget, for every shard in a namespace."""
+    return SyncRetention(connections, partial(list_stored_keys, connections, namespace))
+
+
 def _make_room(connections: SyncConnectionManager, keys: QueueKeys) -> bool:
-    return SyncRetention(connections, keys.namespace).make_room(keys.base)
+    return create_retention(connections, keys.namespace).make_room(keys.base)

@@ -61,6 +61,7 @@ from echomq.processes.process_pool import ProcessPool, check_process_tasks, loca
 from echomq.processes.subprocesses import available_cpus, default_signals_in_forks
 from echomq.protocol.keys import check_queue
 from echomq.transactions.worker import OutboxRelays
+from echomq.wiring.clients_aio import create_retention
 from echomq.wiring.consumers import ConsumerFactory, consumed_keys, group_name, log_start, scale_poll_interval
 from echomq.wiring.deadlock import DeadlockDetector
 from echomq.wiring.declarations import Declarations
@@ -509,7 +510,12 @@ class Worker:
         deadlocks = DeadlockDetector(concurrency=options.concurrency, pool_size=pool_size)
         stack.callback(DEADLOCK_CHECK.reset, DEADLOCK_CHECK.set(deadlocks))  # The jobs inherit this context.
         retention = RetentionKeeper(
-            state_of(app).session, app.namespace, options, self._stats, rng=self._rng, outage=outage
+            state_of(app).session,
+            create_retention(state_of(app).session.aio, app.namespace),
+            options,
+            self._stats,
+            rng=self._rng,
+            outage=outage,
         )
         await stack.enter_async_context(retention.run())
         consumers = self._create_consumers(resources, weights, outage, heartbeat, deadlocks, retention=retention)

@@ -11,6 +11,7 @@ from echomq.engine.tasks.chunk import Chunk
 from echomq.engine.tasks.handle import DeferredHandle, JobHandle
 from echomq.engine.tasks.registry import TaskRegistry
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 from echomq.serialization.tags import TypeRegistry
 from echomq.transactions.selection import TransactionalStack
 from echomq.workflows.empty import EMPTY_WORKFLOW_ID, empty_handle
@@ -80,13 +81,13 @@ class ClientWorkflowBackend:
         )
         return extended
 
-    def children(self, queue: str, shard: int, job_id: JobId) -> SyncChildWorkflows:
+    def children(self, keys: QueueKeys, job_id: JobId) -> SyncChildWorkflows:
         """Return the client for the workflows that a job waits for."""
         self._guard.check("wait_for", "await_for")
-        return self.sync.children(queue, shard, partial(self.sync.draft_child, queue, shard, job_id))
+        return self.sync.children(keys, partial(self.sync.draft_child, keys, job_id))
 
-    def achildren(self, queue: str, shard: int, job_id: JobId) -> AsyncChildWorkflows:
+    def achildren(self, keys: QueueKeys, job_id: JobId) -> AsyncChildWorkflows:
         """Asynchronous version of `children`."""
         in_thread = self.middleware.in_thread
         draft = in_thread(self.sync.draft_child) if in_thread else self.aio.draft_child
-        return self.aio.children(queue, shard, partial(draft, queue, shard, job_id))
+        return self.aio.children(keys, partial(draft, keys, job_id))

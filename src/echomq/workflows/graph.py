@@ -112,7 +112,7 @@ class Graph:
             options, definition = message.options, message.definition
             is_inlined = definition.encoding == "json" and len(dependencies) == 1 and len(inputs) == 1
             is_inlined = is_inlined and next(iter(inputs.values())).node == dependencies[0]
-            link = NodeLink(name, home.queue, index, home.shard, inputs or None, [] if is_inlined else None)
+            link = NodeLink.to(home, name, index, inputs, is_inlined=is_inlined)
             job = NodeJob(
                 job_id,
                 definition.queue,

@@ -15,6 +15,7 @@ from echomq.engine.tasks.handle import to_keepalive_ms
 from echomq.engine.tasks.options.on_commit import OnCommit
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.output.calls import check_cursor
 from echomq.protocol.workflows.records import NodeState, WorkflowInfo, WorkflowState
 from echomq.serialization.tags import TypeRegistry
@@ -295,10 +296,10 @@ class WorkflowBackend(Protocol):
         """Return the types that a durable step can store: these, and the handles of jobs and workflows."""
         ...
 
-    def children(self, queue: str, shard: int, job_id: JobId) -> Any:
+    def children(self, keys: QueueKeys, job_id: JobId) -> Any:
         """Return the client for the workflows that a job waits for."""
         ...
 
-    def achildren(self, queue: str, shard: int, job_id: JobId) -> Any:
+    def achildren(self, keys: QueueKeys, job_id: JobId) -> Any:
         """Asynchronous version of `children`."""
         ...

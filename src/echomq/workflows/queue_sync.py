@@ -14,7 +14,6 @@ from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys
-from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.workflows.calls import (
     cancel_workflow,
@@ -26,7 +25,6 @@ from echomq.protocol.workflows.calls import (
     list_workflows,
     pump,
     retry_workflow,
-    sweep_workflows,
 )
 from echomq.protocol.workflows.records import (
     NewNode,
@@ -37,10 +35,11 @@ from echomq.protocol.workflows.records import (
     WorkflowPage,
     WorkflowState,
 )
+from echomq.queues.base_sync import SyncQueueBase
 from echomq.queues.pump_sync import pump_change, pump_queues
-from echomq.sharding.router_sync import SyncQueueBase
+from echomq.sharding.layout import ShardLayout
+from echomq.sharding.router_sync import SyncQueueRouter
 
-_SWEEP_BATCH_SIZE: Final = 100
 _MAX_SUBMISSIONS: Final = 5
 
 
@@ -87,83 +86,20 @@ class Workflows(SyncQueueBase):
         """
         keys, token = self._home(workflow_id, shard), SYSTEM_RANDOM.token_hex(8).encode()
         calls: list[Call[Any]] = [
-            *self._draft_calls(keys, workflow_id, nodes, token, name, retention_ms, success_retention_ms, output),
+            *_draft_calls(
+                self._router, keys, workflow_id, nodes, token, name, retention_ms, success_retention_ms, output
+            ),
             commit_workflow(keys, workflow_id, token, cancel_reason=cancel_reason),
         ]
-        verdict, pumped = self._run_submission(keys, workflow_id, calls)
+        verdict, pumped = _run_submission(self._router, keys, workflow_id, calls)
         if pumped is None or pumped.more or pumped.batches:
             pump_change(self._runner, keys, len(nodes), pumped)
         return verdict is Submission.ACCEPTED
 
-    def draft(
-        self,
-        workflow_id: JobId,
-        nodes: Sequence[NewNode],
-        *,
-        name: str,
-        retention_ms: int,
-        success_retention_ms: int | None = None,
-        output: bytes = b"",
-        shard: int | None = None,
-    ) -> bytes | None:
-        """Like `submit`, but the workflow is freed unless a transition commits it within an hour. Internal.
-
-        Returns:
-            The token to commit it with, or None if a workflow with this id exists.
-        """
-        keys, token = self._home(workflow_id, shard), SYSTEM_RANDOM.token_hex(8).encode()
-        calls = self._draft_calls(keys, workflow_id, nodes, token, name, retention_ms, success_retention_ms, output)
-        verdict, _ = self._run_submission(keys, workflow_id, calls)
-        return token if verdict is Submission.ACCEPTED else None
-
     def _home(self, workflow_id: JobId, shard: int | None) -> QueueKeys:
         if shard is not None:
             return self.shard(shard).keys
-        return self._route(lambda layout: layout.for_job(workflow_id, None))
-
-    def _draft_calls(
-        self,
-        keys: QueueKeys,
-        workflow_id: JobId,
-        nodes: Sequence[NewNode],
-        token: bytes,
-        name: str,
-        retention_ms: int,
-        success_retention_ms: int | None,
-        output: bytes,
-    ) -> builtins.list[Call[Submission]]:
-        layouts: dict[str, ShardLayout] = {}
-        for queue in {node.job.queue for node in nodes if node.job is not None}:
-            layouts[queue] = ShardLayout([QueueKeys(queue, keys.namespace)])
-            if self._directory is not None:
-                layouts[queue] = self._directory.get(queue)
-        return draft_workflow(
-            keys,
-            workflow_id,
-            nodes,
-            token=token,
-            route=lambda job: layouts[job.queue].for_job(job.job_id, job.lane),
-            name=name,
-            retention_ms=retention_ms,
-            success_retention_ms=success_retention_ms,
-            output=output,
-        )
-
-    def _run_submission(
-        self, keys: QueueKeys, workflow_id: JobId, calls: Sequence[Call[Any]]
-    ) -> tuple[Submission, Pumped | None]:
-        """Run the calls and a pump, which takes one round trip for a small workflow. Start again if interrupted."""
-        for _ in range(_MAX_SUBMISSIONS):
-            *verdicts, pumped = self._run_until_failure([*calls, pump(keys)])
-            for verdict in verdicts:
-                if isinstance(verdict, EchoMQError):
-                    raise verdict
-            if (last := Submission(verdicts[-1])) is not Submission.INTERRUPTED:
-                # A pump that did nothing has overtaken a call whose script had to be reloaded.
-                return last, pumped if isinstance(pumped, Pumped) and pumped.count else None
-            pump_queues(self._runner, [keys])  # An earlier workflow with this id may still have to be freed.
-        hint = "Other clients keep submitting a workflow with this id. Try again, or use another id."
-        raise InvalidOptionError("workflow_id", workflow_id, "submitted by one client at a time", hint=hint)
+        return self._router.route(lambda layout: layout.for_job(workflow_id, None))
 
     # Reading
 
@@ -198,16 +134,16 @@ class Workflows(SyncQueueBase):
         """
         after = None if cursor is None else JobId.parse(cursor)
         states = WorkflowState if state is None else [state]
-        sources = [(keys, wanted) for keys in (self._layout()).shards for wanted in states]
+        sources = [(keys, wanted) for keys in self._router.list_keys() for wanted in states]
         calls = [list_workflows(keys, wanted, cursor=after, limit=limit) for keys, wanted in sources]
-        listed = self._run_all(calls, pipeline_size=MAX_SHARDS)
+        listed = self._router.run_all(calls, pipeline_size=MAX_SHARDS)
         homes = {workflow_id: keys for (keys, _), ids in zip(sources, listed, strict=True) for workflow_id in ids}
         ids = sorted(homes, reverse=True)[:limit]
-        infos = self._run_all([get_workflow(homes[id_], id_) for id_ in ids], pipeline_size=MAX_BATCH_SIZE)
+        infos = self._router.run_all([get_workflow(homes[id_], id_) for id_ in ids], pipeline_size=MAX_BATCH_SIZE)
         return WorkflowPage(tuple(info for info in infos if info is not None), ids[-1] if len(ids) == limit else None)
 
     def _locate_workflow(self, workflow_id: JobId) -> QueueKeys:
-        return self._locate(
+        return self._router.locate(
             lambda layout: layout.for_job(workflow_id, None),
             lambda keys: get_workflow(keys, workflow_id),
             missing=NoneType,
@@ -256,51 +192,72 @@ class Workflows(SyncQueueBase):
         pump_change(self._runner, keys, info.size)
         return True
 
-    # Pumping
 
-    def pump(self, shard: int | None = None, *, max_rounds: int | None = None) -> int:
-        """Deliver the outcomes of jobs to their workflows and flow parents, and enqueue what is ready. Internal.
+def store_draft(
+    router: SyncQueueRouter,
+    workflow_id: JobId,
+    nodes: Sequence[NewNode],
+    *,
+    name: str,
+    retention_ms: int,
+    success_retention_ms: int | None = None,
+    output: bytes = b"",
+) -> bytes | None:
+    """Store a workflow at `router.keys`. It is freed unless a transition commits it within an hour.
 
-        Workers do this automatically. It also pumps the other queues that it delivers outcomes to. Any number of
-        clients can pump at once, and nothing is lost if one dies.
+    Returns:
+        The token to commit it with, or None if a workflow with this id exists.
+    """
+    keys, token = router.keys, SYSTEM_RANDOM.token_hex(8).encode()
+    calls = _draft_calls(router, keys, workflow_id, nodes, token, name, retention_ms, success_retention_ms, output)
+    verdict, _ = _run_submission(router, keys, workflow_id, calls)
+    return token if verdict is Submission.ACCEPTED else None
 
-        Args:
-            shard: The shard to pump. By default, all that this client addresses.
-            max_rounds: Stop after this many batches per shard. By default, continue until nothing is left.
 
-        Returns:
-            The amount of work done, which is 0 if there was nothing to do.
+def _draft_calls(
+    router: SyncQueueRouter,
+    keys: QueueKeys,
+    workflow_id: JobId,
+    nodes: Sequence[NewNode],
+    token: bytes,
+    name: str,
+    retention_ms: int,
+    success_retention_ms: int | None,
+    output: bytes,
+) -> list[Call[Submission]]:
+    layouts: dict[str, ShardLayout] = {}
+    for queue in {node.job.queue for node in nodes if node.job is not None}:
+        layouts[queue] = ShardLayout([QueueKeys(queue, keys.namespace)])
+        if router.directory is not None:
+            layouts[queue] = router.directory.get(queue)
+    return draft_workflow(
+        keys,
+        workflow_id,
+        nodes,
+        token=token,
+        route=lambda job: layouts[job.queue].for_job(job.job_id, job.lane),
+        name=name,
+        retention_ms=retention_ms,
+        success_retention_ms=success_retention_ms,
+        output=output,
+    )
 
-        Raises:
-            EchoMQError: A queue is unavailable. Its instructions are kept, and those of the others have been delivered.
-        """
-        return pump_queues(self._runner, self._select_shards(shard), max_rounds)
 
-    def sweep(self, shard: int | None = None) -> int:
-        """Free expired workflows, and fail the nodes whose jobs have disappeared. Internal.
-
-        A running workflow is checked about every 30 seconds, and less often if it is large.
-
-        Args:
-            shard: The shard to sweep. By default, all that this client addresses.
-
-        Returns:
-            The number of workflows that were freed or checked.
-        """
-        total = 0
-        for keys in self._select_shards(shard):
-            due = _SWEEP_BATCH_SIZE
-            while due == _SWEEP_BATCH_SIZE:
-                due = self._runner.run(sweep_workflows(keys, limit=_SWEEP_BATCH_SIZE))
-                if due:
-                    pump_queues(self._runner, [keys])
-                total += due
-        return total
-
-    def _select_shards(self, shard: int | None) -> Sequence[QueueKeys]:
-        if shard is None:
-            return (self._layout()).shards
-        return [self._keys if shard == self._keys.shard else self.shard(shard).keys]
+def _run_submission(
+    router: SyncQueueRouter, keys: QueueKeys, workflow_id: JobId, calls: Sequence[Call[Any]]
+) -> tuple[Submission, Pumped | None]:
+    """Run the calls and a pump, which takes one round trip for a small workflow. Start again if interrupted."""
+    for _ in range(_MAX_SUBMISSIONS):
+        *verdicts, pumped = router.run_until_failure([*calls, pump(keys)])
+        for verdict in verdicts:
+            if isinstance(verdict, EchoMQError):
+                raise verdict
+        if (last := Submission(verdicts[-1])) is not Submission.INTERRUPTED:
+            # A pump that did nothing has overtaken a call whose script had to be reloaded.
+            return last, pumped if isinstance(pumped, Pumped) and pumped.count else None
+        pump_queues(router.runner, [keys])  # An earlier workflow with this id may still have to be freed.
+    hint = "Other clients keep submitting a workflow with this id. Try again, or use another id."
+    raise InvalidOptionError("workflow_id", workflow_id, "submitted by one client at a time", hint=hint)
 
 
 def find_workflow(

@@ -23,7 +23,6 @@ from echomq.errors import (
     WorkflowFailedError,
     WorkflowNotFoundError,
 )
-from echomq.limits.options import check_placement
 from echomq.limits.references_aio import AsyncReferenceChecker
 from echomq.protocol import NewJob
 from echomq.protocol.ids import JobId
@@ -32,6 +31,7 @@ from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.sizes import check_sizes
 from echomq.protocol.workflows.calls import cancel_workflow, commit_workflow, draft_workflow
 from echomq.protocol.workflows.records import NewNode, NodeInfo, NodeState, Trigger, WorkflowInfo, WorkflowState
+from echomq.queues.base_aio import pin, router_of
 from echomq.queues.jobs_aio import AsyncJobs
 from echomq.serialization.encryption import check_decrypted, is_encrypted
 from echomq.serialization.envelope import NodeLink
@@ -58,7 +58,7 @@ from echomq.workflows.inputs import (
     failure_nodes,
     result_nodes,
 )
-from echomq.workflows.queue_aio import AsyncWorkflows, find_workflow
+from echomq.workflows.queue_aio import AsyncWorkflows, find_workflow, store_draft
 
 Draft = tuple[JobId, bytes]
 """The id of a draft workflow, and the token that commits it."""
@@ -75,6 +75,7 @@ class AsyncGraphClient:
         middleware: The application's middleware.
         registry: The application's tasks, whose return types decode the results.
         producer: Mints the ids, and subscribes to discarded nodes.
+        check_placement: Refuses a node that would be routed past its limit.
         references: Checks the nodes that only name their task.
         list_queues: Returns the queues that are registered on the server.
         wait: Waits for the row of a workflow to disappear, given its queue, id and a timeout in milliseconds.
@@ -93,6 +94,7 @@ class AsyncGraphClient:
         registry: TaskRegistry,
         *,
         producer: AsyncProducer,
+        check_placement: Callable[[Message[Any]], None],
         references: AsyncReferenceChecker,
         list_queues: Callable[[], Awaitable[list[str]]],
         wait: Callable[[str, JobId, int | None], Awaitable[object]],
@@ -107,6 +109,7 @@ class AsyncGraphClient:
         self._middleware = middleware
         self._registry = registry
         self._producer = producer
+        self._check_placement = check_placement
         self._references = references
         self._list_queues = list_queues
         self._wait = wait
@@ -118,7 +121,7 @@ class AsyncGraphClient:
 
     async def submit(self, request: WorkflowRequest) -> JobId:
         """Submit a workflow, or defer that if a hook asks for it, and return its id."""
-        minted_id, messages, deferral = await self._run_enqueue_hooks(request.graph, request.queue)
+        minted_id, messages, deferral = await self._run_enqueue_hooks(request.graph)
         workflow_id = request.workflow_id or minted_id
         deferral = deferral or await divert(messages, self._get_outbox())
         if deferral is None:
@@ -150,7 +153,7 @@ class AsyncGraphClient:
         if cancel_reason is not None:  # The submission itself discards the nodes.
             await self._subscribe_to_discards(request, messages)
         with self._middleware.run_send_hooks(messages) as (final, sent_ids):
-            home = await self._get_jobs(request.queue).keys_for(workflow_id, None)
+            home = await router_of(self._get_jobs(request.queue)).keys_for(workflow_id)
             try:
                 is_new = await self._get_workflows(home.queue).submit(
                     workflow_id,
@@ -292,21 +295,20 @@ class AsyncGraphClient:
             return await workflows.retry(workflow_id)
         return await workflows.cancel(workflow_id, change.text)
 
-    def children(
-        self, queue: str, shard: int, draft: Callable[[Workflow[Any]], Awaitable[Draft]]
-    ) -> "AsyncChildWorkflows":
-        """Return the client for the workflows that a job on this shard waits for."""
-        return AsyncChildWorkflows(self._get_workflows(queue).shard(shard), self._registry, draft)
+    def children(self, keys: QueueKeys, draft: Callable[[Workflow[Any]], Awaitable[Draft]]) -> "AsyncChildWorkflows":
+        """Return the client for the workflows that a job in this queue waits for."""
+        return AsyncChildWorkflows(pin(self._get_workflows(keys.queue), [keys]), self._registry, draft)
 
-    async def draft_child(self, queue: str, shard: int, job_id: JobId, workflow: Workflow[Any]) -> Draft:
+    async def draft_child(self, keys: QueueKeys, job_id: JobId, workflow: Workflow[Any]) -> Draft:
         """Store a workflow for a job's step to start. That write is fenced, so a stale worker starts nothing."""
-        workflows, graph = self._get_workflows(queue).shard(shard), build_graph(workflow)
-        await _check_not_behind(self._get_jobs(queue).shard(shard), job_id, graph)
+        workflows, graph = pin(self._get_workflows(keys.queue), [keys]), build_graph(workflow)
+        await _check_not_behind(pin(self._get_jobs(keys.queue), [keys]), job_id, graph)
         request = WorkflowRequest.create(graph, None, None, None)
-        workflow_id, messages, _ = await self._run_enqueue_hooks(request.graph, workflows.queue, on_commit=False)
+        workflow_id, messages, _ = await self._run_enqueue_hooks(request.graph, on_commit=False)
         with self._middleware.run_send_hooks(messages) as (final, sent_ids):
             nodes = self._build_nodes(request.graph, workflow_id, workflows.keys, final)
-            submission = await workflows.draft(
+            submission = await store_draft(
+                router_of(workflows),
                 workflow_id,
                 nodes,
                 name=request.name,
@@ -318,18 +320,18 @@ class AsyncGraphClient:
         return workflow_id, submission or b""
 
     async def _run_enqueue_hooks(
-        self, graph: Graph, queue: str, **options: object
+        self, graph: Graph, **options: object
     ) -> tuple[JobId, list[Message[Any]], Deferral | None]:
         """Return a new workflow id, the messages with their ids and final headers, and any deferral."""
         for message in graph.messages:
-            check_placement(message, self._get_jobs(message.definition.queue).declared_shards or 1)
+            self._check_placement(message)
             if self._middleware.outbox_databases:
                 check_beside_outbox(message.definition)
         if self._get_outbox() is None:  # With one, the caller must not wait for the server.
             await self._references.check(message.definition for message in graph.messages)
         with self._middleware.minting(graph.messages):
             count = len(graph.messages) + 1
-            workflow_id, *job_ids = await mint_ids(self._producer.minter, queue, count, self._get_outbox())
+            workflow_id, *job_ids = await mint_ids(self._producer.minter, count, self._get_outbox())
         pairs = zip(graph.messages, job_ids, strict=True)
         messages = [with_options(message, job_id=job_id, **options) for message, job_id in pairs]
         return workflow_id, *self._middleware.run_enqueue_hooks(messages)
@@ -344,7 +346,7 @@ class AsyncGraphClient:
 
 
 class AsyncChildWorkflows:
-    """The workflows of `Context.wait_for`, which are on the shard of their job. `draft` stores a new one."""
+    """The workflows of `Context.wait_for`, which are stored beside their job. `draft` stores a new one."""
 
     def __init__(
         self, workflows: AsyncWorkflows, registry: TaskRegistry, draft: Callable[[Workflow[Any]], Awaitable[Draft]]
@@ -383,7 +385,7 @@ async def load_inputs(workflows: AsyncWorkflows, payload: bytes, link: NodeLink)
     """Return the payload of a node with the results of its dependencies among the arguments.
 
     Args:
-        workflows: The client for the queue or shard that `link` names.
+        workflows: The client for the queue that `link` names.
         payload: The job's payload.
         link: The `workflow` field of its envelope.
 

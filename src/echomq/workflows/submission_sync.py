@@ -24,7 +24,6 @@ from echomq.errors import (
     WorkflowFailedError,
     WorkflowNotFoundError,
 )
-from echomq.limits.options import check_placement
 from echomq.limits.references_sync import SyncReferenceChecker
 from echomq.protocol import NewJob
 from echomq.protocol.ids import JobId
@@ -33,6 +32,7 @@ from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.sizes import check_sizes
 from echomq.protocol.workflows.calls import cancel_workflow, commit_workflow, draft_workflow
 from echomq.protocol.workflows.records import NewNode, NodeInfo, NodeState, Trigger, WorkflowInfo, WorkflowState
+from echomq.queues.base_sync import pin, router_of
 from echomq.queues.jobs_sync import Jobs
 from echomq.serialization.encryption import check_decrypted, is_encrypted
 from echomq.serialization.envelope import NodeLink
@@ -59,7 +59,7 @@ from echomq.workflows.inputs import (
     failure_nodes,
     result_nodes,
 )
-from echomq.workflows.queue_sync import Workflows, find_workflow
+from echomq.workflows.queue_sync import Workflows, find_workflow, store_draft
 
 Draft = tuple[JobId, bytes]
 """The id of a draft workflow, and the token that commits it."""
@@ -76,6 +76,7 @@ class SyncGraphClient:
         middleware: The application's middleware.
         registry: The application's tasks, whose return types decode the results.
         producer: Mints the ids, and subscribes to discarded nodes.
+        check_placement: Refuses a node that would be routed past its limit.
         references: Checks the nodes that only name their task.
         list_queues: Returns the queues that are registered on the server.
         wait: Waits for the row of a workflow to disappear, given its queue, id and a timeout in milliseconds.
@@ -94,6 +95,7 @@ class SyncGraphClient:
         registry: TaskRegistry,
         *,
         producer: SyncProducer,
+        check_placement: Callable[[Message[Any]], None],
         references: SyncReferenceChecker,
         list_queues: Callable[[], list[str]],
         wait: Callable[[str, JobId, int | None], object],
@@ -108,6 +110,7 @@ class SyncGraphClient:
         self._middleware = middleware
         self._registry = registry
         self._producer = producer
+        self._check_placement = check_placement
         self._references = references
         self._list_queues = list_queues
         self._wait = wait
@@ -119,7 +122,7 @@ class SyncGraphClient:
 
     def submit(self, request: WorkflowRequest) -> JobId:
         """Submit a workflow, or defer that if a hook asks for it, and return its id."""
-        minted_id, messages, deferral = self._run_enqueue_hooks(request.graph, request.queue)
+        minted_id, messages, deferral = self._run_enqueue_hooks(request.graph)
         workflow_id = request.workflow_id or minted_id
         deferral = deferral or divert(messages, self._get_outbox())
         if deferral is None:
@@ -151,7 +154,7 @@ class SyncGraphClient:
         if cancel_reason is not None:  # The submission itself discards the nodes.
             self._subscribe_to_discards(request, messages)
         with self._middleware.run_send_hooks(messages) as (final, sent_ids):
-            home = self._get_jobs(request.queue).keys_for(workflow_id, None)
+            home = router_of(self._get_jobs(request.queue)).keys_for(workflow_id)
             try:
                 is_new = self._get_workflows(home.queue).submit(
                     workflow_id,
@@ -289,19 +292,20 @@ class SyncGraphClient:
             return workflows.retry(workflow_id)
         return workflows.cancel(workflow_id, change.text)
 
-    def children(self, queue: str, shard: int, draft: Callable[[Workflow[Any]], Draft]) -> "SyncChildWorkflows":
-        """Return the client for the workflows that a job on this shard waits for."""
-        return SyncChildWorkflows(self._get_workflows(queue).shard(shard), self._registry, draft)
+    def children(self, keys: QueueKeys, draft: Callable[[Workflow[Any]], Draft]) -> "SyncChildWorkflows":
+        """Return the client for the workflows that a job in this queue waits for."""
+        return SyncChildWorkflows(pin(self._get_workflows(keys.queue), [keys]), self._registry, draft)
 
-    def draft_child(self, queue: str, shard: int, job_id: JobId, workflow: Workflow[Any]) -> Draft:
+    def draft_child(self, keys: QueueKeys, job_id: JobId, workflow: Workflow[Any]) -> Draft:
         """Store a workflow for a job's step to start. That write is fenced, so a stale worker starts nothing."""
-        workflows, graph = self._get_workflows(queue).shard(shard), build_graph(workflow)
-        _check_not_behind(self._get_jobs(queue).shard(shard), job_id, graph)
+        workflows, graph = pin(self._get_workflows(keys.queue), [keys]), build_graph(workflow)
+        _check_not_behind(pin(self._get_jobs(keys.queue), [keys]), job_id, graph)
         request = WorkflowRequest.create(graph, None, None, None)
-        workflow_id, messages, _ = self._run_enqueue_hooks(request.graph, workflows.queue, on_commit=False)
+        workflow_id, messages, _ = self._run_enqueue_hooks(request.graph, on_commit=False)
         with self._middleware.run_send_hooks(messages) as (final, sent_ids):
             nodes = self._build_nodes(request.graph, workflow_id, workflows.keys, final)
-            submission = workflows.draft(
+            submission = store_draft(
+                router_of(workflows),
                 workflow_id,
                 nodes,
                 name=request.name,
@@ -312,19 +316,17 @@ class SyncGraphClient:
             sent_ids.extend(map(id_of, messages))
         return workflow_id, submission or b""
 
-    def _run_enqueue_hooks(
-        self, graph: Graph, queue: str, **options: object
-    ) -> tuple[JobId, list[Message[Any]], Deferral | None]:
+    def _run_enqueue_hooks(self, graph: Graph, **options: object) -> tuple[JobId, list[Message[Any]], Deferral | None]:
         """Return a new workflow id, the messages with their ids and final headers, and any deferral."""
         for message in graph.messages:
-            check_placement(message, self._get_jobs(message.definition.queue).declared_shards or 1)
+            self._check_placement(message)
             if self._middleware.outbox_databases:
                 check_beside_outbox(message.definition)
         if self._get_outbox() is None:  # With one, the caller must not wait for the server.
             self._references.check(message.definition for message in graph.messages)
         with self._middleware.minting(graph.messages):
             count = len(graph.messages) + 1
-            workflow_id, *job_ids = mint_ids(self._producer.minter, queue, count, self._get_outbox())
+            workflow_id, *job_ids = mint_ids(self._producer.minter, count, self._get_outbox())
         pairs = zip(graph.messages, job_ids, strict=True)
         messages = [with_options(message, job_id=job_id, **options) for message, job_id in pairs]
         return workflow_id, *self._middleware.run_enqueue_hooks(messages)
@@ -339,7 +341,7 @@ class SyncGraphClient:
 
 
 class SyncChildWorkflows:
-    """The workflows of `Context.wait_for`, which are on the shard of their job. `draft` stores a new one."""
+    """The workflows of `Context.wait_for`, which are stored beside their job. `draft` stores a new one."""
 
     def __init__(self, workflows: Workflows, registry: TaskRegistry, draft: Callable[[Workflow[Any]], Draft]) -> None:
         self.draft = draft
@@ -376,7 +378,7 @@ def load_inputs(workflows: Workflows, payload: bytes, link: NodeLink) -> bytes:
     """Return the payload of a node with the results of its dependencies among the arguments.
 
     Args:
-        workflows: The client for the queue or shard that `link` names.
+        workflows: The client for the queue that `link` names.
         payload: The job's payload.
         link: The `workflow` field of its envelope.
 

@@ -21,8 +21,8 @@ from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.service import BatchResult, ServiceContext
 from echomq.engine.worker.stats import FetchStatus
 from echomq.errors import EchoMQError
+from echomq.queues.pump_aio import AsyncPump
 from echomq.workflows.attempt import NodeAttempt
-from echomq.workflows.queue_aio import AsyncWorkflows
 
 _BUSY_INTERVAL_MS: Final = 1_000
 _BACKLOG_DELAY_S: Final = 0.05
@@ -37,7 +37,7 @@ class WorkflowPump(Feature):
 
     def __init__(
         self,
-        workflows: AsyncWorkflows,
+        workflows: AsyncPump,
         fetch: FetchStatus,
         context: ServiceContext,
         leadership: Leadership,

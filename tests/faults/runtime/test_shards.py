@@ -22,7 +22,7 @@ async def tasks(server: RealServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIte
     monkeypatch.setenv("ECHOMQ_URL", server.url)
     module = importlib.reload(importlib.import_module(MODULE))
     async with module.app:
-        await module.app.ajobs("second").check_shards()
+        await module.app.ajobs("second")._router.check_count()
         yield module
 
 

@@ -306,7 +306,7 @@ async def test_steps_and_signals_need_the_durability_level(scenario: Scenario) -
     durability = Durability("replicated", timeout=0.01)
     async with EchoMQ(scenario.server.url, durability=durability, enqueue_retry_timeout=0) as app:
         with raises(DurabilityError, is_transient=True):
-            await app.ajobs("q")._run_for_job(
+            await app.ajobs("q")._router.run_for_job(
                 save_step, job.job_id, job.token, NewRecord("a", RecordKind.RESULT), 1 << 20
             )
         with raises(DurabilityError, is_transient=True):

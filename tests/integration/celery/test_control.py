@@ -13,6 +13,7 @@ from echomq.admin.workers.activity import WorkerInfo
 from echomq.admin.workers.control_sync import find_workers
 from echomq.app import state_of
 from echomq.contrib.celery.revocation import EXPORTED
+from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
 from tests.support.celery import CeleryProject, celery_project
 from tests.support.search import find_jobs
@@ -135,7 +136,9 @@ def waiting_job_id(project: CeleryProject, task_id: str) -> JobId:
 def test_deleting_a_waiting_job_revokes_its_task(project: CeleryProject, action: str) -> None:
     deleted, jobs = signature(project, "mark").set(countdown=3600), project.mq.jobs("celery")
     result = chord([deleted, signature(project, "mark")], signature(project, "mark"), app=project.celery).delay()
-    jobs.subscribe_to_notices(Subscription(discards=True))  # The worker may have only just started.
+    jobs._router.run_on_only_shard(
+        take_notices, Subscription(discards=True), limit=0
+    )  # The worker may have only just started.
     getattr(jobs, action)(waiting_job_id(project, deleted.id))
     assert reports(project, deleted.id) == [DISCARDED]
     assert project.celery.AsyncResult(deleted.id).state == "REVOKED"
@@ -145,7 +148,7 @@ def test_deleting_a_waiting_job_revokes_its_task(project: CeleryProject, action:
 def test_cancelling_revokes_an_unknown_task_but_exporting_does_not(project: CeleryProject) -> None:
     exported, unknown = (project.celery.send_task(name, countdown=3600) for name in ("tenants.mark", "gone"))
     jobs = project.mq.jobs("celery")
-    jobs.subscribe_to_notices(Subscription(discards=True))
+    jobs._router.run_on_only_shard(take_notices, Subscription(discards=True), limit=0)
     jobs.cancel(waiting_job_id(project, exported.id), reason=EXPORTED)
     jobs.cancel(waiting_job_id(project, unknown.id))
     wait_until(lambda: unknown.state == "REVOKED")

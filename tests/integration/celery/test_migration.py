@@ -133,10 +133,10 @@ def test_export_leaves_active_and_revoked_jobs(brokers: Brokers) -> None:
     brokers.mq.jobs("celery").consumer.claim(lease_ms=60_000)
     brokers.project.celery.control.revoke("revoked")
     jobs, subscription = brokers.mq.jobs("celery"), Subscription(discards=True)
-    jobs.subscribe_to_notices(subscription)
+    jobs._router.run_on_only_shard(take_notices, subscription, limit=0)
     assert cli("celery export proj:app --yes --json").data["queues"][0]["left"] == 2
     assert [
-        notice.detail for notice in jobs.consumer._run_on_only_shard(take_notices, subscription, limit=9).discards
+        notice.detail for notice in jobs._router.run_on_only_shard(take_notices, subscription, limit=9).discards
     ] == [EXPORTED]
     assert [message.headers["id"] for message in brokers.receive()] == ["waiting"]
 

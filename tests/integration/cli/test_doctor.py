@@ -383,7 +383,7 @@ def test_defaults_to_embedded_server(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 def test_notes_schedules_that_no_live_worker_declares(server: RealServer) -> None:
     with EchoMQ(server.url) as app:
-        app.schedules("mail").register_many(
+        app.schedules("mail")._register_many(
             NewSchedule(name=name, trigger=Every(3600), payload=b"", source=source)
             for name, source in {"manual": None, "kept": "shop.tasks", "removed": "shop.tasks"}.items()
         )

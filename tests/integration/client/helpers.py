@@ -42,6 +42,6 @@ def run_ready_jobs(app: EchoMQ, queue: str) -> int:
             value = request.definition.function(*args, **kwargs)
             result = request.definition.schema.results.encode(value)
             completion = Completion(job.job_id, job.token, result, request.definition.result_ttl_ms)
-            jobs._run_on_only_shard(complete_recorded, [completion], b"", RETENTION)
+            jobs._router.run_on_only_shard(complete_recorded, [completion], b"", RETENTION)
         done += len(taken.jobs)
     return done

@@ -11,10 +11,12 @@ from typing import Any
 import pytest
 
 from echomq import ConnectionOptions, Context, Durability, EchoMQ, OutcomeUnknownError, Worker
+from echomq.app import state_of
 from echomq.engine.session import registrar
 from echomq.errors import DurabilityError, InvalidOptionError
 from echomq.protocol import Completed, Finished, Gone, Stale
 from echomq.protocol.queries.records import StoredJob
+from echomq.queues.pump_aio import AsyncPump
 from echomq.testing import memory_app, server_app
 from tests.integration.client.helpers import LEASE_MS, claim_one, define_double
 from tests.integration.client.test_enqueue_retry import PATIENT, both, call
@@ -22,7 +24,7 @@ from tests.support.connection import RawConnection, execute
 from tests.support.servers import RealServer, valkey_server
 from tests.support.topologies import wait_until
 from tests.support.workers import eventually, fast_options, running_worker, wait_for_counts
-from tests.support.workflows import WORKFLOW, node
+from tests.support.workflows import WORKFLOW, node, pump_all
 
 REPLICATED = Durability("replicated", timeout=PATIENT)
 IMPATIENT = Durability("replicated", timeout=0.1)
@@ -146,7 +148,11 @@ async def test_node_is_not_sent_to_another_queue_before_its_release_is_confirmed
         async def finish_node_and_pump() -> None:
             claimed = claim_one(plain, queue)
             await plain.ajobs(queue).consumer.complete(claimed.job_id, claimed.token)
-            await (asyncio.to_thread(app.workflows(queue).pump) if is_sync else app.aworkflows(queue).pump())
+            await (
+                asyncio.to_thread(pump_all, app.workflows(queue))
+                if is_sync
+                else AsyncPump(state_of(app).backend.aio.runner, app.ajobs(queue).keys).pump()
+            )
 
         with pair.lagging():
             await finish_node_and_pump()  # The second node is on the same shard, so that needs no confirmation.

@@ -203,7 +203,7 @@ async def test_request_that_arrives_after_the_job_has_completed_does_not_repeat_
 
 def test_only_the_missing_jobs_of_a_batch_are_resent(server: RealServer, app: EchoMQ, queue: str) -> None:
     jobs = app.jobs(queue)
-    ours, foreign, missing = jobs.mint_many(3)
+    ours, foreign, missing = jobs._minter.mint_many(3)
     jobs.enqueue_many([NewJob(ours, b"raw"), NewJob(foreign, b"another job")])
     with app_behind(proxy(server, lose_request), proxy(server)) as producer:
         verdicts = producer.jobs(queue).enqueue_many([NewJob(id_, b"raw") for id_ in (ours, foreign, missing)])

@@ -11,7 +11,7 @@ from tests.support.servers import RealServer
 def test_flow_across_queues_can_be_added_again(server: RealServer) -> None:
     with EchoMQ(server.url, namespace="flows") as app:
         books, pages = app.jobs("books"), app.jobs("pages")
-        book, first, second = books.mint_many(3)
+        book, first, second = books._minter.mint_many(3)
         flow = FlowJob(b"book", [FlowJob(b"page", queue="pages", job_id=page) for page in (first, second)], job_id=book)
         assert books.enqueue_flow(flow) == [Enqueued(book), Enqueued(first), Enqueued(second)]
         page = pages.consumer.claim(lease_ms=60_000)

@@ -129,7 +129,7 @@ def test_id_collision_is_retried_in_the_same_lane(app: EchoMQ, lane: str | None)
 
 def test_bulk_enqueue_mixes_ready_scheduled_and_unique_jobs(app: EchoMQ) -> None:
     mail = app.jobs("mail")
-    later, first, second = mail.mint_many(3)
+    later, first, second = mail._minter.mint_many(3)
     verdicts = mail.enqueue_many(
         [
             NewJob(later, b"", lane="zoo", delay_ms=3_600_000),
@@ -315,12 +315,12 @@ async def test_get_and_browse(server: RealServer, app: EchoMQ) -> None:
 
 def test_wake_adds_token_only_if_needed(app: EchoMQ) -> None:
     mail = app.jobs("mail")
-    assert mail._run_on_only_shard(wake, wakeups=3) is False, "no pending jobs"
+    assert mail._router.run_on_only_shard(wake, wakeups=3) is False, "no pending jobs"
     mail.enqueue_many([b"x"] * 3, lane="acme")
     with state_of(app).session.create_sync_connector() as client:
         client.command("DEL", mail.keys.wake)
-        assert mail._run_on_only_shard(wake, wakeups=3, watcher="w") is True
-        assert mail._run_on_only_shard(wake, wakeups=3) is False, "a token already exists"
+        assert mail._router.run_on_only_shard(wake, wakeups=3, watcher="w") is True
+        assert mail._router.run_on_only_shard(wake, wakeups=3) is False, "a token already exists"
         assert client.command("LRANGE", mail.keys.wake, 0, -1) == [b"3"]
 
 
@@ -364,7 +364,7 @@ def test_invalid_numbers_are_rejected_before_sending() -> None:
         lambda: list(lanes.list_all(limit=0)),
         lambda: mail.set_limits(concurrency=0),
         lambda: mail.consumer.take(lease_ms=1000, size=0),
-        lambda: mail._run_on_only_shard(wake, wakeups=0),
+        lambda: mail._router.run_on_only_shard(wake, wakeups=0),
     ):
         with pytest.raises(InvalidOptionError):
             call()

@@ -119,7 +119,7 @@ def test_concurrent_register_many_is_idempotent(app: EchoMQ, time: LuaBody) -> N
     new += [NewSchedule(name=f"p{number}", trigger=Every.from_ms(HOUR + number), payload=b"") for number in range(30)]
 
     async def register() -> list[ScheduleRegistered]:
-        return await app.aschedules("mail").register_many(new)
+        return await app.aschedules("mail")._register_many(new)
 
     async def register_concurrently() -> list[list[ScheduleRegistered]]:
         return await asyncio.gather(*[register() for _ in range(5)])
@@ -349,7 +349,7 @@ async def test_each_tick_fires_exactly_once_despite_clock_jumps(url: str, time: 
     try:
         new = sample_schedules()
         assert len(new) == SCHEDULES
-        registrations = await asyncio.gather(*[app.aschedules("mail").register_many(new) for app in apps])
+        registrations = await asyncio.gather(*[app.aschedules("mail")._register_many(new) for app in apps])
         first = {schedule.name: schedule.next_at_ms for schedule in registrations[0]}
         assert all({schedule.name: schedule.next_at_ms for schedule in verdicts} == first for verdicts in registrations)
 
@@ -403,7 +403,7 @@ async def test_only_one_concurrent_client_fires_each_schedule(url: str, time: Lu
     options = ConnectionOptions(url=url, reply_timeout=120)  # The clients compete for one server.
     apps = [await EchoMQ(connection=options).aopen() for _ in range(WORKERS)]
     try:
-        await apps[0].aschedules("mail").register_many(sample_schedules())
+        await apps[0].aschedules("mail")._register_many(sample_schedules())
         time.advance(3)
         seen = await asyncio.gather(*[app.aschedules("mail").due(limit=100) for app in apps])
         assert {len(due.schedules) for due in seen} == {SCHEDULES}

@@ -32,8 +32,8 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.records import Reassigned
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.queues.records import Obliterated
-from echomq.protocol.shards import job_shard
 from echomq.protocol.timing import Every
+from echomq.sharding.layout import job_shard
 from echomq.testing import memory_app, server_app
 from tests.support.cli import cli
 from tests.support.handles import shard_of
@@ -103,7 +103,7 @@ def test_client_with_another_count_is_rejected(jobs: Jobs, open_app: OpenApp, qu
         lambda: task.handle(job_id).result(5),
         task.handle(job_id).status,
         other.jobs(queue).pause,
-        other.jobs(queue).shard(declared - 1).check_shards,
+        other.jobs(queue).shard(declared - 1)._router.check_count,
         lambda: other.lanes(queue).pause("acme"),
         lambda: other.schedules(queue).register("tick", HOURLY, b"x"),
     ]
@@ -170,7 +170,7 @@ async def test_producer_restores_a_lost_count(
     lose_data(server, queue)
     await enqueue(producer, shard)
     with pytest.raises(ShardCountError):
-        open_app(1).jobs(queue).check_shards()
+        open_app(1).jobs(queue)._router.check_count()
     assert sum(lane.depth for lane in open_app(SHARDS).lanes(queue).list_all()) == 1
 
 
@@ -194,12 +194,12 @@ async def test_producer_is_rejected_while_the_queue_has_another_count(
 ) -> None:
     await enqueue(app, 4)
     lose_data(server, queue)
-    open_app(3).jobs(queue).check_shards()
+    open_app(3).jobs(queue)._router.check_count()
     await enqueue(app, 4)  # Pipelined with the check.
     with pytest.raises(ShardCountError):
         await enqueue(app, 4)
     lose_data(server, queue)
-    open_app(SHARDS).jobs(queue).check_shards()
+    open_app(SHARDS).jobs(queue)._router.check_count()
     await enqueue(app, 4)
 
 
@@ -239,7 +239,7 @@ def test_lane_stays_on_one_shard_in_order(app: EchoMQ, jobs: Jobs, queue: str) -
 
 
 def test_explicit_id_is_idempotent_across_enqueue_methods(jobs: Jobs) -> None:
-    ids = jobs.mint_many(30)
+    ids = jobs._minter.mint_many(30)
     assert jobs.enqueue_many([NewJob(job_id, b"x") for job_id in ids]) == [Enqueued(job_id) for job_id in ids]
     for job_id in ids:
         assert jobs.enqueue(b"x", job_id=job_id) == Duplicate(job_id)
@@ -247,7 +247,7 @@ def test_explicit_id_is_idempotent_across_enqueue_methods(jobs: Jobs) -> None:
 
 
 def test_failed_shard_leaves_only_its_own_jobs_remaining(app: EchoMQ, jobs: Jobs) -> None:
-    jobs.check_shards()
+    jobs._router.check_count()
     broken = jobs.shard(2).keys.pending
     state_of(app).session.sync.command("SET", broken, "x")
     with pytest.raises(PartialEnqueueError) as raised:
@@ -435,7 +435,7 @@ def test_commands_use_the_stored_count(server: RealServer, jobs: Jobs, queue: st
     def run(command: str) -> dict[str, Any]:
         return dict(cli(f"{command} --url {server.url} --json").data)
 
-    jobs.check_shards()
+    jobs._router.check_count()
     lanes = sorted(lane_on(shard) for shard in range(SHARDS))
     ids = [run(f"job add {queue} x --lane {lane}")["job_id"] for lane in lanes]
     assert [row["queue"] for row in run("queue list")["queues"]].count(queue) == 1

@@ -12,7 +12,7 @@ from echomq.errors import ConnectionFailedError
 from echomq.protocol import StoredState
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.shards import job_shard
+from echomq.sharding.layout import job_shard
 from echomq.testing import server_app
 from tests.support.cli import cli
 from tests.support.topologies import ClusterDeployment, cluster_deployment
@@ -85,14 +85,14 @@ def test_producer_restores_the_count_on_the_shard_it_writes_to(cluster: ClusterD
         ]
         assert found == [int(index == shard) for index in range(SHARDS)]
         with pytest.raises(ShardCountError) as raised:
-            other.jobs(queue).check_shards()
+            other.jobs(queue)._router.check_count()
     assert raised.value.stored == SHARDS
 
 
 @pytest.mark.slow
 def test_new_client_does_not_need_the_node_of_the_first_shard(cluster: ClusterDeployment) -> None:
     with EchoMQ(cluster.url, shards={"outage": SHARDS}) as first:
-        first.jobs("outage").check_shards()
+        first.jobs("outage")._router.check_count()
     owners = [cluster.owner(QueueKeys("outage", None, shard).base) for shard in range(SHARDS)]
     any_id = JobId.parse("JOB0NgWefAEJfs")
     lane = next(lane for lane in range(100) if owners[job_shard(any_id, lane, SHARDS)] is not owners[0])
@@ -109,7 +109,7 @@ def test_new_client_does_not_need_the_node_of_the_first_shard(cluster: ClusterDe
             with pytest.raises(ConnectionFailedError):
                 app.jobs("outage").counts()
         with open_app(3) as app, pytest.raises(ShardCountError):
-            app.jobs("outage").check_shards()
+            app.jobs("outage")._router.check_count()
     finally:
         owners[0].start()
         cluster.wait_until_ready()

@@ -195,7 +195,7 @@ def test_daily_cron_tick_is_not_repeated_after_clock_steps_back() -> None:
         tick = datetime.now(UTC).replace(second=0, microsecond=0) + timedelta(minutes=30)
         tick_ms, trigger = int(tick.timestamp() * 1000), Cron(f"{tick.minute} {tick.hour} * * *")
         schedule = NewSchedule(name="s", trigger=trigger, payload=b"p")
-        assert schedules.register_many([schedule])[0].next_at_ms == tick_ms
+        assert schedules._register_many([schedule])[0].next_at_ms == tick_ms
         server.execute("HSET", keys.schedule_record("s").decode(), "last_at", str(tick_ms + 20))
         server.execute("ZADD", keys.schedules.decode(), str(tick_ms + 86_400_000), "s")
-        assert schedules.register_many([schedule])[0].next_at_ms == tick_ms + 86_400_000
+        assert schedules._register_many([schedule])[0].next_at_ms == tick_ms + 86_400_000

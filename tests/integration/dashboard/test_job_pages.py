@@ -256,7 +256,7 @@ async def test_shows_that_no_worker_declares_a_schedule(
     app: EchoMQ, client: httpx.AsyncClient, server: RealServer
 ) -> None:
     schedules = app.aschedules("periodic")
-    await schedules.register_many([NewSchedule(name="old", trigger=Every(3600), payload=b"", source="shop")])
+    await schedules._register_many([NewSchedule(name="old", trigger=Every(3600), payload=b"", source="shop")])
     assert "Enabled" in (await visit(client, "/schedules", queue="periodic")).text
     server.execute("HSET", schedules.keys.schedule_record("old").decode(), "declared_at", "1")
     text = (await visit(client, "/schedules", queue="periodic")).text

@@ -137,7 +137,7 @@ def test_every_command_works(cluster: ClusterDeployment, moves: bool) -> None:
 
     run(f"queue obliterate {queue} --yes")
     with EchoMQ(cluster.url, shards={queue: 6}) as app:
-        app.jobs(queue).check_shards()
+        app.jobs(queue)._router.check_count()
     sharded_ids = [run(f"job add {queue} x --lane {lane}")["job_id"] for lane in "abcdef"]
     assert {row["job_id"] for row in run(f"job list {queue} pending")["jobs"]} == set(sharded_ids)
     run(f"queue obliterate {queue} --yes")

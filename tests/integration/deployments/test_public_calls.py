@@ -20,7 +20,7 @@ NOT_CALLED = {
     *("add_middleware", "cron", "discover", "every", "lifespan", "register_type", "task_by_name"),
     *("audit_log", "workers"),
     *("history", "inspector", "jobs", "lanes", "schedules", "shared", "open", "close", "aclose"),
-    *("decode", "handle", "message", "options", "upgrade", "shard", "with_layout"),
+    *("decode", "handle", "message", "options", "upgrade", "shard"),
     *("workflows", "workflow_handle", "node"),
     *("limits", "bulk"),
     "send_many",  # `enqueue_many` calls it.
@@ -49,7 +49,7 @@ def slot_mover(move: Callable[[bytes], object], *, every: int) -> Callable[[], o
 
 def test_tour_makes_every_public_call(expected: list[Outcome]) -> None:
     called = {(owner, name) for owner, name, _ in expected}
-    owners = {owner for owner, _ in called}
+    owners = {owner for owner, _ in called if not owner.__name__.endswith("Router")}
     public = {
         (owner, name[1:] if name.startswith("a") and hasattr(owner, name[1:]) else name)
         for owner in owners

@@ -25,12 +25,14 @@ from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
 from echomq.protocol.queries.records import Counts
 from echomq.protocol.records import Token
-from echomq.protocol.results.calls import save_failures, watch_job, watch_many
+from echomq.protocol.results.calls import read_history, save_failures, watch_job, watch_many
 from echomq.protocol.steps.calls import load_journal, save_step, suspend
 from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
 from echomq.protocol.timing import Every
 from echomq.protocol.workflows.calls import start_child
 from echomq.protocol.workflows.records import NewNode, NodeJob
+from echomq.queues.pump_aio import AsyncPump
+from echomq.workflows.queue_aio import store_draft
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
 from tests.support.workflows import child_step
 
@@ -62,6 +64,10 @@ class _Recorded:
     @property
     def consumer(self) -> "_Recorded":
         return _Recorded(self._tour, self.target.consumer)  # type: ignore[attr-defined]
+
+    @property
+    def router(self) -> "_Recorded":
+        return _Recorded(self._tour, self.target._router)  # type: ignore[attr-defined]
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         method = getattr(self.target, name)
@@ -135,46 +141,45 @@ class Tour:
     async def _attempts(self) -> None:
         jobs = self.jobs
         await jobs.enqueue(b"x", job_id=await jobs.mint())
-        await jobs.mint_many(2)
         await jobs.enqueue_many([b"x"] * 7)
-        await jobs.consumer._run_on_only_shard(wake, wakeups=1)
+        await jobs.router.run_on_only_shard(wake, wakeups=1)
         first = await jobs.consumer.claim(lease_ms=LEASE_MS)
         job_id, token = first.job_id, first.token
-        await jobs.consumer._run_for_job(reserve_start, job_id, token, held_ms=1)
+        await jobs.router.run_for_job(reserve_start, job_id, token, held_ms=1)
         await jobs.pause_task("report")
         await jobs.set_task_limits("report", concurrency=2)
-        await jobs.consumer._run_for_job(admit, job_id, token, declared=None, task="report")
-        await jobs.consumer._run_for_job(block, job_id, Token(token + 1), "report")
+        await jobs.router.run_for_job(admit, job_id, token, declared=None, task="report")
+        await jobs.router.run_for_job(block, job_id, Token(token + 1), "report")
         await jobs.get_task_limits()
         await jobs.resume_task("report")
         await jobs.set_task_limits("report", concurrency=None)
-        await jobs.consumer._run_on_only_shard(advance_gates, [("report", job_id)])
-        await jobs.consumer._run_on_only_shard(sweep_gates, {})
-        await jobs.consumer._run_on_only_shard(mark_started, [(job_id, token)])
+        await jobs.router.run_on_only_shard(advance_gates, [("report", job_id)])
+        await jobs.router.run_on_only_shard(sweep_gates, {})
+        await jobs.router.run_on_only_shard(mark_started, [(job_id, token)])
         await jobs.consumer.extend(job_id, token, lease_ms=LEASE_MS)
         await jobs.consumer.extend_many([(job_id, token)], lease_ms=LEASE_MS)
         await jobs.consumer.update_progress(job_id, b"1", token=token)
         await jobs.update_data(job_id, b"y", token=token)
         await jobs.consumer.add_log(job_id, b"line", token=token)
-        await jobs.consumer._run_for_job(save_step, job_id, token, NewRecord("a", RecordKind.RESULT), 1 << 20)
-        await jobs.consumer._run_for_job(load_journal, job_id)
+        await jobs.router.run_for_job(save_step, job_id, token, NewRecord("a", RecordKind.RESULT), 1 << 20)
+        await jobs.router.run_for_job(load_journal, job_id)
         await jobs.signal(job_id, "go")
-        await jobs.consumer._run_for_job(save_failures, job_id, token, b"")
-        await jobs.consumer._run_on_only_shard(watch_job, "tour", job_id)
-        await jobs.consumer._run_on_only_shard(watch_many, "tour", [job_id])
+        await jobs.router.run_for_job(save_failures, job_id, token, b"")
+        await jobs.router.run_on_only_shard(watch_job, "tour", job_id)
+        await jobs.router.run_on_only_shard(watch_many, "tour", [job_id])
         for read in (jobs.logs, jobs.get_job, jobs.get_state):
             await read(job_id)
         await jobs.get_jobs([job_id])
-        await jobs._run_on_only_shard(get_attempt_info, [job_id])
+        await jobs.router.run_on_only_shard(get_attempt_info, [job_id])
         assert (await self.inspector.job(job_id)).lease_expires_at
         await jobs.consumer.complete(job_id, token, result=b"1", result_ttl_ms=HOUR_MS)
-        await jobs.consumer._run_for_job(complete, job_id, token, superseded=True)
+        await jobs.router.run_for_job(complete, job_id, token, superseded=True)
         await jobs.get_result(job_id)
         await jobs.get_results([job_id])
 
         a, b = (await jobs.consumer.take(lease_ms=LEASE_MS, size=2)).jobs
         await jobs.consumer.complete_many([Completion(a.job_id, a.token)])
-        await jobs.consumer._run_on_only_shard(complete_recorded, [Completion(b.job_id, b.token)], b"", RETENTION)
+        await jobs.router.run_on_only_shard(complete_recorded, [Completion(b.job_id, b.token)], b"", RETENTION)
         a, b, c, d = (await jobs.consumer.take(lease_ms=LEASE_MS, size=4)).jobs
         await jobs.consumer.release(a.job_id, a.token)
         await jobs.consumer.delay(b.job_id, b.token, delay_ms=HOUR_MS)
@@ -214,9 +219,9 @@ class Tour:
         await self._repeat(target.obliterate)
         for act in (self.bulk.run_now, self.bulk.cancel, self.bulk.remove):
             await act(f"queue:{queue} tag:order:7")
-        await jobs._run_on_only_shard(purge, limit=100, age_ms=HOUR_MS)
+        await jobs.router.run_on_only_shard(purge, limit=100, age_ms=HOUR_MS)
         await jobs.enqueue_unique(b"x", UniqueKey("k"), delay_ms=HOUR_MS)
-        await jobs._run_on_only_shard(sweep_unique, recheck_ms=HOUR_MS, limit=100)
+        await jobs.router.run_on_only_shard(sweep_unique, recheck_ms=HOUR_MS, limit=100)
         await self._repeat(jobs.repair)
         self._app.limits(queue, lane_concurrency=100)
         await state_of(self._app).backend.aio.limits.store(queue)
@@ -276,7 +281,7 @@ class Tour:
     async def _schedules(self) -> None:
         schedules = self.schedules
         await schedules.register("daily", Every(86_400), b"x")
-        await schedules.register_many([NewSchedule(name="weekly", trigger=Every(604_800), payload=b"x")])
+        await schedules._register_many([NewSchedule(name="weekly", trigger=Every(604_800), payload=b"x")])
         await self.app.schedule("task", self._app.task_by_name("other", queue=self._queue).message(), every=86_400)
         for call in (schedules.list, schedules.list_all, schedules.due, schedules.fire_due, schedules.fire_repeats):
             await call()
@@ -308,7 +313,7 @@ class Tour:
             assert await _Recorded(self, await task.enqueue(3)).result() == 6
         await kept.events()
         assert [chunk.value for chunk in await kept.output()] == ["line"]
-        await self.jobs.read_history(limit=1)
+        await self.jobs.router.run_on_only_shard(read_history, limit=1)
 
     async def _events(self) -> None:
         """Receive the events of every shard."""
@@ -327,22 +332,24 @@ class Tour:
 
     async def _workflows(self) -> None:
         workflows = self.workflows
-        workflow_id, draft_id, *ids = await self.jobs.mint_many(4)
+        workflow_id, draft_id, *ids = [await self.jobs.mint() for _ in range(4)]
         nodes = [
             NewNode("a", NodeJob(ids[0], self._queue, b"x")),
             NewNode("b", NodeJob(ids[1], self._queue, b"x"), (0,)),
         ]
-        await workflows.draft(draft_id, nodes, name="draft", retention_ms=HOUR_MS)
+        router = self._app.aworkflows(self._queue)._router
+        await store_draft(router, draft_id, nodes, name="draft", retention_ms=HOUR_MS)
         await self.jobs.enqueue(b"parent")
         parent = await self.jobs.consumer.claim(lease_ms=LEASE_MS)
-        await self.jobs.consumer._run_for_job(suspend, parent.job_id, parent.token, Suspension("nap"))
+        await self.jobs.router.run_for_job(suspend, parent.job_id, parent.token, Suspension("nap"))
         parent = await self.jobs.consumer.claim(lease_ms=LEASE_MS)
-        await self.jobs.consumer._run_for_job(start_child, parent.job_id, parent.token, child_step(draft_id))
+        await self.jobs.router.run_for_job(start_child, parent.job_id, parent.token, child_step(draft_id))
         await self.jobs.remove(parent.job_id)
         await workflows.submit(workflow_id, nodes, name="chain", retention_ms=HOUR_MS)
         claimed = await self.jobs.consumer.claim(lease_ms=LEASE_MS)
         await self.jobs.consumer.complete(claimed.job_id, claimed.token, result=b"r")
-        for call in (workflows.pump, workflows.sweep, workflows.list):
+        pump = AsyncPump(router.runner, router.keys)
+        for call in (pump.pump, pump.sweep, workflows.list):
             await call()
         await workflows.nodes(workflow_id, [0, 1])
         await self.inspector.workflow(workflow_id)
@@ -359,19 +366,19 @@ class Tour:
 
     async def _shards(self) -> None:
         for client in (self.jobs, self.jobs.consumer, self.lanes, self.schedules, self.workflows):
-            await client.check_shards()
+            await client.router.check_count()
             await client.shards()
         job_id = (await self.jobs.enqueue(b"x")).job_id
-        await self.jobs.keys_for(job_id)
-        await self.jobs.locate(job_id)
-        await self.jobs.subscribe_to_notices(Subscription(discards=True))
-        await self.jobs.consumer._run_on_only_shard(take_notices, Subscription(discards=True), limit=1)
+        await self.jobs.router.keys_for(job_id)
+        await self.jobs.router.locate_job(job_id)
+        await self.jobs.router.run_on_only_shard(take_notices, Subscription(discards=True), limit=0)
+        await self.jobs.router.run_on_only_shard(take_notices, Subscription(discards=True), limit=1)
 
         @self._app.task(name="negate", queue=SHARDED_QUEUE)
         async def negate(number: int) -> int:
             return -number
 
-        await self._app.ajobs(SHARDED_QUEUE).check_shards()
+        await self._app.ajobs(SHARDED_QUEUE)._router.check_count()
         handles = await _Recorded(self, negate).enqueue_many([(number,) for number in range(2 * SHARDS)])
         async with running_worker(Worker(self._app, queues=[SHARDED_QUEUE], options=fast_options())):
             for number, handle in enumerate(handles):

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from echomq import EchoMQ, Fail, HistoryOptions, JobFailedError, JobFilter, JobState, ResultNotFoundError, Worker
 from echomq.errors import InvalidOptionError
+from echomq.protocol.results.calls import read_history
 from echomq.tasks import JobRecord
 from echomq.testing import memory_app
 from tests.support.search import afind_jobs, find_jobs
@@ -237,7 +238,7 @@ def test_tasks_can_omit_their_arguments_or_stay_out_of_the_history() -> None:
         test.drain()
         [record] = find_jobs(app, "state:completed")
         assert (record.task, record.arguments, len(record.attempts)) == (login.name, None, 1)
-        assert "hunter2" not in repr(app.jobs("default").read_history())
+        assert "hunter2" not in repr(app.jobs("default")._router.run_on_only_shard(read_history, limit=100))
         unrecorded.result(0)
 
 

@@ -14,12 +14,12 @@ from echomq import Context, EchoMQ, Fail, Limit, Unique, Worker, WorkerOptions
 from echomq._utils.errors import OutOfMemoryError
 from echomq.app import state_of
 from echomq.history.budget import ServerMemory, plan_for_budget
-from echomq.history.retention_aio import AsyncRetention
 from echomq.protocol import Finished, Gone
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import record_series
 from echomq.protocol.retention.records import RETAINED_KINDS, Dropped, QueueMemory
 from echomq.testing import memory_app
+from echomq.wiring.clients_aio import create_retention
 from tests.support.cli import cli
 from tests.support.servers import RealServer, valkey_server
 from tests.support.topologies import wait_until
@@ -82,7 +82,7 @@ async def test_room_is_only_made_if_someone_drops_records(size_afterwards: int, 
     def measured(size: int) -> dict[QueueKeys, QueueMemory]:
         return {QueueKeys("a"): QueueMemory({**dict.fromkeys(RETAINED_KINDS, 0), "workflows": size}, {}, None, 0)}
 
-    retention = AsyncRetention(mock.AsyncMock(run=mock.AsyncMock(return_value=Dropped(0, 0))), None)
+    retention = create_retention(mock.AsyncMock(run=mock.AsyncMock(return_value=Dropped(0, 0))), None)
     with mock.patch.object(retention, "measure", side_effect=[measured(MIB), measured(size_afterwards)]):
         assert await retention.make_room(b"") is has_room
 

@@ -150,7 +150,7 @@ async def test_alias_fires_run_time_schedules_but_not_the_superseded_one(app: Ec
         await eventually(is_registered)
         payload = b'{"task":"tidy","args":{"origin":"%b"}}'
         # A worker with the old code restarts and declares its schedule again.
-        await schedules.register_many([NewSchedule(name="tidy", trigger=often, payload=payload % b"old", source="a")])
+        await schedules._register_many([NewSchedule(name="tidy", trigger=often, payload=payload % b"old", source="a")])
         await schedules.register("manual", often, payload % b"manual")
         await eventually(has_run_often)
     assert set(runs) == {"manual"}
@@ -161,7 +161,7 @@ async def test_takeover_is_logged(app: EchoMQ, queue: str, caplog: pytest.LogCap
     register_tidy_task(app, queue)
     app.every(3600)(app.registry.get("tidy"))
     other = NewSchedule(name="tidy", trigger=Every.from_ms(60_000), payload=b"", source="another.program")
-    await app.aschedules(queue).register_many([other])
+    await app.aschedules(queue)._register_many([other])
     with caplog.at_level(logging.INFO, "echomq.worker"):
         await run_until_registered(app, queue, "tidy")
     expected = f"schedule tidy retimed (declared in {__name__})"

@@ -28,7 +28,7 @@ NO_POLLING: dict[str, Any] = {"poll_interval": 3600, "lease": 3600}
 @pytest.fixture
 async def app(server: RealServer, queue: str) -> AsyncIterator[EchoMQ]:
     async with EchoMQ(server.url, queue=queue, shards={queue: SHARDS}) as opened:
-        await opened.ajobs(queue).check_shards()
+        await opened.ajobs(queue)._router.check_count()
         yield opened
 
 

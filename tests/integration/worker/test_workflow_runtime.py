@@ -11,10 +11,11 @@ from echomq.errors import WorkflowFailedError
 from echomq.protocol import Children, FlowJob, StoredState, Taken
 from echomq.protocol.workflows.records import WorkflowState
 from echomq.workflows import NodeFailure, chain, group
+from echomq.workflows.queue_sync import store_draft
 from tests.integration.worker.helpers import wait_for_result
 from tests.support.servers import valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
-from tests.support.workflows import WORKFLOW, node
+from tests.support.workflows import WORKFLOW, node, pump_all
 
 
 def define_add(app: EchoMQ, queue: str, **options: Any) -> Task[[int, int], int]:
@@ -61,7 +62,13 @@ def test_first_node_is_enqueued_when_the_commit_script_is_reloaded(
         add = define_add(app, queue)
         chain(add.node(1, 1), add.node(1)).enqueue()
         server.execute("SCRIPT", "FLUSH")
-        app.workflows(queue).draft(WORKFLOW, [node(1, queue=queue)], name="loads all but the commit", retention_ms=0)
+        store_draft(
+            app.workflows(queue)._router,
+            WORKFLOW,
+            [node(1, queue=queue)],
+            name="loads all but the commit",
+            retention_ms=0,
+        )
         chain(add.node(1, 1), add.node(1)).enqueue()
         assert app.jobs(queue).counts()["pending"] == 2
 
@@ -170,7 +177,7 @@ async def test_release_of_a_resumed_job_does_not_retry_its_failed_workflow(app: 
         await jobs.consumer.release(job.job_id, taken.jobs[0].token, unstarted=True)
 
     async def is_resumed() -> bool:
-        await app.aworkflows(queue).pump()
+        await asyncio.to_thread(pump_all, app.workflows(queue))
         return await jobs.get_state(job.job_id) is StoredState.PENDING
 
     async def is_waiting() -> bool:

@@ -26,11 +26,11 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.monitoring.calls import register_queues
 from echomq.protocol.records import Token
-from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import MAX_PAYLOAD_BYTES
 from echomq.queues.jobs_sync import Jobs
 from echomq.queues.lanes_sync import Lanes
 from echomq.schedules.sync import Schedules
+from echomq.sharding.layout import ShardLayout
 from echomq.workflows.queue_sync import Workflows
 from tests.support.fakes import OfflineLease
 from tests.support.memory_body import MemoryBody
@@ -121,6 +121,7 @@ class FakeApp:
             self.jobs,
             self.inspector(),
             self.history(),
+            writer=self.jobs("mail")._writer,
             references=self.backend.sync.references,
             registry=EchoMQ().registry,
             namespace=None,

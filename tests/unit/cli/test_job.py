@@ -187,7 +187,7 @@ def test_cancel_passes_reason_to_active_job(jobs: Jobs) -> None:
     result = cli(f"job cancel mail {job_id} --reason 'sold out'")
     assert result.words[-1] == ["status", "requested"]
     assert "once it has stopped" in result.stderr
-    assert [*jobs._run_on_only_shard(get_attempt_info, [JobId.parse(job_id)])] == [
+    assert [*jobs._router.run_on_only_shard(get_attempt_info, [JobId.parse(job_id)])] == [
         AttemptInfo(JobId.parse(job_id), 0, cancel_reason="sold out")
     ]
 

@@ -50,7 +50,7 @@ def test_list_shows_trigger_and_next_runs(schedules: Schedules) -> None:
 
 def test_list_flags_schedules_removed_from_code(app: FakeApp, schedules: Schedules) -> None:
     def declare(*names: str, source: str) -> None:
-        schedules.register_many(
+        schedules._register_many(
             [NewSchedule(name=name, trigger=Every.from_ms(HOUR_MS, 0), payload=b"", source=source) for name in names]
         )
 

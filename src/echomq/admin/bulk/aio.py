@@ -30,6 +30,7 @@ from echomq.admin.inspection.inspector_aio import AsyncInspector
 from echomq.admin.search.filters import JobFilter
 from echomq.admin.search.results import JobScan, ListedJob
 from echomq.audit.aio import AsyncAuditLog
+from echomq.engine.producer.aio import AsyncJobWriter
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.tasks.registry import TaskRegistry
 from echomq.engine.tasks.states import LISTED_STATES, JobState
@@ -47,6 +48,7 @@ from echomq.protocol.jobs.records import StateChanged
 from echomq.protocol.keys import QueueKeys, is_lane_name
 from echomq.protocol.moves.calls import MOVABLE, begin_move
 from echomq.protocol.states import StoredState
+from echomq.queues.base_aio import router_of
 from echomq.queues.jobs_aio import AsyncJobs
 from echomq.queues.moves_aio import move_jobs
 from echomq.queues.pump_aio import pump_change
@@ -163,6 +165,7 @@ class AsyncBulkRunner:
         inspector: AsyncInspector,
         history: AsyncHistory,
         *,
+        writer: AsyncJobWriter,
         references: AsyncReferenceChecker,
         registry: TaskRegistry,
         namespace: str | None,
@@ -173,6 +176,7 @@ class AsyncBulkRunner:
         self._get_jobs = get_jobs
         self._inspector = inspector
         self._history = history
+        self._writer = writer
         self._references = references
         self._registry = registry
         self._audit_log = AsyncAuditLog(runner, namespace)
@@ -275,7 +279,7 @@ class AsyncBulkRunner:
         for job_id in request.jobs:
             if (record := await self._history.get(job_id)) is not None and record.state in LISTED_STATES:
                 client = await self._get_jobs(record.queue)
-                jobs.append(ListedJob(record, (await client.locate(job_id)).keys.shard))
+                jobs.append(ListedJob(record, (await router_of(client).locate_job(job_id)).shard))
         yield JobScan(tuple(jobs), len(jobs), len(request.jobs), None)
 
     def _route(self, job: ListedJob) -> _Route:
@@ -300,8 +304,8 @@ class AsyncBulkRunner:
     ) -> list[str | None]:
         """Change one batch, and return for each job why it was skipped, or None."""
         if rerun is not None:
-            client = await self._get_jobs(route.source.queue)
-            return await rerun.enqueue(client, [job for job in batch.values() if isinstance(job, JobRecord)])
+            jobs = [job for job in batch.values() if isinstance(job, JobRecord)]
+            return await rerun.enqueue(self._writer, route.source.queue, jobs)
         if request.to is not None:
             return await self._move(route, batch, request.to)
         verdicts = await self._runner.run_all([_build_call(request, route, job_id) for job_id in batch])
@@ -314,10 +318,12 @@ class AsyncBulkRunner:
         # The target may belong to another application, or be a sharded queue that has not been used yet.
         if self._directory.declared_count(queue) not in (None, 1):
             await self._directory.get(queue)
-        client, layout = await self._get_jobs(queue), await self._directory.load_stored(queue)
+        layout = await self._directory.load_stored(queue)
         copies = {
             job_id: (layout.for_job(copy_id, lane if isinstance(lane, str) else None), copy_id)
-            for (job_id, lane), copy_id in zip(batch.items(), await client.mint_many(len(batch)), strict=True)
+            for (job_id, lane), copy_id in zip(
+                batch.items(), await self._writer.minter.mint_many(len(batch)), strict=True
+            )
         }
         return list(map(_reason_for, await move_jobs(self._runner, *route, copies)))
 

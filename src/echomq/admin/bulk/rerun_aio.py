@@ -15,6 +15,7 @@ from echomq.admin.bulk.selection import BulkRequest
 from echomq.admin.inspection.inspector_aio import AsyncInspector
 from echomq.admin.search.filters import JobFilter
 from echomq.admin.workers.activity import WorkerInfo
+from echomq.engine.producer.aio import AsyncJobWriter
 from echomq.engine.tasks.registry import TaskRegistry
 from echomq.engine.tasks.states import LISTED_STATES, JobState
 from echomq.errors import InvalidTaskError
@@ -25,7 +26,6 @@ from echomq.protocol import Duplicate, NewJob
 from echomq.protocol.enqueue.records import UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.tags import MAX_TAGS
-from echomq.queues.jobs_aio import AsyncJobs
 from echomq.serialization.envelope import RERUN_HEADER, copy_payload, decode_envelope, peek_task_name
 from echomq.sharding.directory_aio import AsyncShardDirectory
 
@@ -94,10 +94,11 @@ class AsyncRerun:
             self._unfinished.add(original)
         return reason
 
-    async def enqueue(self, client: AsyncJobs, jobs: Sequence[JobRecord]) -> list[str | None]:
+    async def enqueue(self, writer: AsyncJobWriter, queue: str, jobs: Sequence[JobRecord]) -> list[str | None]:
         """Enqueue a copy of each job, in order, and return for each why it was skipped, or None."""
-        copies = list(map(self._copy, jobs, await client.mint_many(len(jobs))))
-        verdicts = await client.send_many(copies, minted=range(len(jobs)))
+        copies = list(map(self._copy, jobs, await writer.minter.mint_many(len(jobs))))
+        layout = await self._directory.load_stored(queue)
+        verdicts = await writer.write_many(layout.route, copies, minted=range(len(jobs)))
         return ["copied" if isinstance(verdict, Duplicate) else None for verdict in verdicts]
 
     async def _check_task(self, name: str, queue: str, payload: bytes) -> str | None:

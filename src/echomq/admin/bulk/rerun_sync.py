@@ -16,6 +16,7 @@ from echomq.admin.bulk.selection import BulkRequest
 from echomq.admin.inspection.inspector_sync import Inspector
 from echomq.admin.search.filters import JobFilter
 from echomq.admin.workers.activity import WorkerInfo
+from echomq.engine.producer.sync import SyncJobWriter
 from echomq.engine.tasks.registry import TaskRegistry
 from echomq.engine.tasks.states import LISTED_STATES, JobState
 from echomq.errors import InvalidTaskError
@@ -26,7 +27,6 @@ from echomq.protocol import Duplicate, NewJob
 from echomq.protocol.enqueue.records import UniqueKey
 from echomq.protocol.ids import JobId
 from echomq.protocol.tags import MAX_TAGS
-from echomq.queues.jobs_sync import Jobs
 from echomq.serialization.envelope import RERUN_HEADER, copy_payload, decode_envelope, peek_task_name
 from echomq.sharding.directory_sync import SyncShardDirectory
 
@@ -95,10 +95,11 @@ class SyncRerun:
             self._unfinished.add(original)
         return reason
 
-    def enqueue(self, client: Jobs, jobs: Sequence[JobRecord]) -> list[str | None]:
+    def enqueue(self, writer: SyncJobWriter, queue: str, jobs: Sequence[JobRecord]) -> list[str | None]:
         """Enqueue a copy of each job, in order, and return for each why it was skipped, or None."""
-        copies = list(map(self._copy, jobs, client.mint_many(len(jobs))))
-        verdicts = client.send_many(copies, minted=range(len(jobs)))
+        copies = list(map(self._copy, jobs, writer.minter.mint_many(len(jobs))))
+        layout = self._directory.load_stored(queue)
+        verdicts = writer.write_many(layout.route, copies, minted=range(len(jobs)))
         return ["copied" if isinstance(verdict, Duplicate) else None for verdict in verdicts]
 
     def _check_task(self, name: str, queue: str, payload: bytes) -> str | None:

@@ -31,6 +31,7 @@ from echomq.admin.inspection.inspector_sync import Inspector
 from echomq.admin.search.filters import JobFilter
 from echomq.admin.search.results import JobScan, ListedJob
 from echomq.audit.sync import AuditLog
+from echomq.engine.producer.sync import SyncJobWriter
 from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.engine.tasks.registry import TaskRegistry
 from echomq.engine.tasks.states import LISTED_STATES, JobState
@@ -48,6 +49,7 @@ from echomq.protocol.jobs.records import StateChanged
 from echomq.protocol.keys import QueueKeys, is_lane_name
 from echomq.protocol.moves.calls import MOVABLE, begin_move
 from echomq.protocol.states import StoredState
+from echomq.queues.base_sync import router_of
 from echomq.queues.jobs_sync import Jobs
 from echomq.queues.moves_sync import move_jobs
 from echomq.queues.pump_sync import pump_change
@@ -162,6 +164,7 @@ class SyncBulkRunner:
         inspector: Inspector,
         history: History,
         *,
+        writer: SyncJobWriter,
         references: SyncReferenceChecker,
         registry: TaskRegistry,
         namespace: str | None,
@@ -172,6 +175,7 @@ class SyncBulkRunner:
         self._get_jobs = get_jobs
         self._inspector = inspector
         self._history = history
+        self._writer = writer
         self._references = references
         self._registry = registry
         self._audit_log = AuditLog(runner, namespace)
@@ -271,7 +275,7 @@ class SyncBulkRunner:
         for job_id in request.jobs:
             if (record := self._history.get(job_id)) is not None and record.state in LISTED_STATES:
                 client = self._get_jobs(record.queue)
-                jobs.append(ListedJob(record, (client.locate(job_id)).keys.shard))
+                jobs.append(ListedJob(record, (router_of(client).locate_job(job_id)).shard))
         yield JobScan(tuple(jobs), len(jobs), len(request.jobs), None)
 
     def _route(self, job: ListedJob) -> _Route:
@@ -294,8 +298,8 @@ class SyncBulkRunner:
     def _change(self, request: BulkRequest, route: _Route, batch: _Batch, rerun: SyncRerun | None) -> list[str | None]:
         """Change one batch, and return for each job why it was skipped, or None."""
         if rerun is not None:
-            client = self._get_jobs(route.source.queue)
-            return rerun.enqueue(client, [job for job in batch.values() if isinstance(job, JobRecord)])
+            jobs = [job for job in batch.values() if isinstance(job, JobRecord)]
+            return rerun.enqueue(self._writer, route.source.queue, jobs)
         if request.to is not None:
             return self._move(route, batch, request.to)
         verdicts = self._runner.run_all([_build_call(request, route, job_id) for job_id in batch])
@@ -308,10 +312,10 @@ class SyncBulkRunner:
         # The target may belong to another application, or be a sharded queue that has not been used yet.
         if self._directory.declared_count(queue) not in (None, 1):
             self._directory.get(queue)
-        client, layout = self._get_jobs(queue), self._directory.load_stored(queue)
+        layout = self._directory.load_stored(queue)
         copies = {
             job_id: (layout.for_job(copy_id, lane if isinstance(lane, str) else None), copy_id)
-            for (job_id, lane), copy_id in zip(batch.items(), client.mint_many(len(batch)), strict=True)
+            for (job_id, lane), copy_id in zip(batch.items(), self._writer.minter.mint_many(len(batch)), strict=True)
         }
         return list(map(_reason_for, move_jobs(self._runner, *route, copies)))
 

@@ -39,10 +39,10 @@ from echomq.protocol.schedules.calls import list_schedules
 from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.search.calls import count_scheduled, estimate_jobs
 from echomq.protocol.search.records import ScheduledCounts
-from echomq.protocol.shards import ShardLayout
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.queues.reconcile_sync import SyncLaneIndexer, find_miscounts
 from echomq.sharding.directory_sync import SyncShardDirectory
+from echomq.sharding.layout import ShardLayout
 
 _LANES_PER_BATCH: Final = 500  # Blocks the server for about 5 ms, and an exporter pipelines several batches.
 _MIN_LANES_PER_SHARD: Final = 100

@@ -23,6 +23,7 @@ from echomq.protocol.queries.records import Position
 from echomq.protocol.states import SetName, StoredState
 from echomq.protocol.waits import WaitKind
 from echomq.protocol.workflows.calls import get_workflow
+from echomq.queues.base_aio import pin, router_of
 from echomq.queues.jobs_aio import AsyncJobs
 from echomq.queues.reconcile_aio import find_miscounts
 from echomq.serialization.envelope import check_task
@@ -47,7 +48,7 @@ class AsyncStatusReader:
         Raises:
             ValidationError: The job is for a task that is not in `names`. Undetectable once it has completed.
         """
-        jobs = await searched.locate(job_id)
+        jobs = pin(searched, [await router_of(searched).locate_job(job_id)])
         state = await jobs.get_state(job_id)
         row = Absent(job_id) if state is StoredState.ABSENT else await jobs.get_job(job_id)
         if isinstance(row, Absent):

@@ -24,6 +24,7 @@ from echomq.protocol.queries.records import Position
 from echomq.protocol.states import SetName, StoredState
 from echomq.protocol.waits import WaitKind
 from echomq.protocol.workflows.calls import get_workflow
+from echomq.queues.base_sync import pin, router_of
 from echomq.queues.jobs_sync import Jobs
 from echomq.queues.reconcile_sync import find_miscounts
 from echomq.serialization.envelope import check_task
@@ -48,7 +49,7 @@ class SyncStatusReader:
         Raises:
             ValidationError: The job is for a task that is not in `names`. Undetectable once it has completed.
         """
-        jobs = searched.locate(job_id)
+        jobs = pin(searched, [router_of(searched).locate_job(job_id)])
         state = jobs.get_state(job_id)
         row = Absent(job_id) if state is StoredState.ABSENT else jobs.get_job(job_id)
         if isinstance(row, Absent):

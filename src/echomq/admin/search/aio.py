@@ -162,9 +162,7 @@ class AsyncJobScanner:
         completed: dict[JobId, JobRecord] = {}
         if source.name is ScanSource.TAG and (not self._filter.states or JobState.COMPLETED in self._filter.states):
             missing = {job.job_id for job in batch.jobs if not job.fields}
-            completed = await search_history(
-                keys.queue, lambda **page: self._runner.run(read_history(keys, **page)), missing
-            )
+            completed = await search_history(self._runner, keys, missing)
 
         def load(job: ScannedJob) -> ListedJob | None:
             return self._select(completed.get(job.job_id) or _to_record(keys, job, source.state), job.at_ms)

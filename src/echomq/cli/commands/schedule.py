@@ -45,7 +45,7 @@ from echomq.protocol.schedules.records import StoredSchedule
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 from echomq.protocol.timing.misfire import MisfireMode, MisfirePolicy
 from echomq.protocol.timing.triggers import Cron, DstFoldPolicy, DstGapPolicy, Every, Trigger
-from echomq.schedules.sync import Schedules
+from echomq.schedules.sync import Schedules, register_schedules
 from echomq.serialization.envelope import decode_envelope, peek_task_name
 
 group = command_group("schedule", "Manage cron and interval schedules.")
@@ -225,7 +225,7 @@ def add(
         app.audit_log().action("add_schedule", queue=queue, name=name),
     ):
         state_of(app).backend.sync.references.check_payload(schedule.payload, queue)
-        (verdict,) = app.schedules(queue).register_many([schedule])
+        (verdict,) = register_schedules(app.schedules(queue), [schedule])
     next_at = format_timestamp(verdict.next_at_ms)
     print_record({"queue": queue, "schedule": name, "status": str(verdict.change), "next_at": next_at}, json=json)
     if verdict.next_at_ms is None:

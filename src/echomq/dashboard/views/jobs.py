@@ -40,6 +40,7 @@ from echomq.protocol.jobs.calls import remove_in_state
 from echomq.protocol.jobs.records import Promoted, Removed, Reprocessed, StateChanged
 from echomq.protocol.states import StoredState
 from echomq.protocol.steps.records import SignalSent
+from echomq.queues.base_aio import router_of
 from echomq.serialization.durable import signal_from_json
 from echomq.serialization.secrets import redactor_for
 from echomq.steps.timeline import describe_journal
@@ -167,7 +168,7 @@ async def _signal_job(request: Request, form: FormData) -> ActionResult:
 async def _delete_job(request: Request, form: FormData) -> ActionResult:
     """Delete a dead job. One that was retried since its page was shown is kept."""
     jobs, job_id = _target(request, form)
-    call = remove_in_state((await jobs.locate(job_id)).keys, job_id, StoredState.DEAD)
+    call = remove_in_state(await router_of(jobs).locate_job(job_id), job_id, StoredState.DEAD)
     verdict = await state_of(get_app(request)).backend.aio.runner.run(call)
     if isinstance(verdict, Removed):
         return _changed(request, jobs, f"Deleted job {job_id}.", state="dead")

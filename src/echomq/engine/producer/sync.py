@@ -53,7 +53,7 @@ _log: Final = logging.getLogger("echomq.middleware")
 class SyncDeferrer(Protocol):
     """Holds back the jobs that have to wait, for example for a commit."""
 
-    def mint_ids(self, queue: str, count: int) -> list[JobId]:
+    def mint_ids(self, count: int) -> list[JobId]:
         """Return new ids for jobs that may be deferred."""
         ...
 
@@ -219,7 +219,7 @@ class SyncProducer(SyncJobWriter):
         """Give each job its id and run `on_enqueue`. This also rejects an `on_commit` that no middleware reads."""
         unnamed = [message if message.options.job_id is None else None for message in originals]
         with self._middleware.minting(originals):
-            ids = iter(self._deferrer.mint_ids(originals[0].definition.queue, len(unnamed) - unnamed.count(None)))
+            ids = iter(self._deferrer.mint_ids(len(unnamed) - unnamed.count(None)))
         messages, deferral = self._middleware.run_enqueue_hooks(
             [message if message.options.job_id else with_options(message, job_id=next(ids)) for message in originals]
         )

@@ -343,7 +343,7 @@ async def test_ticks_are_held_again_after_an_outage_ends_the_subscription(
             scheduler = Scheduler(test.app.aschedules("default").shard(index), WorkerStats(), batch_size=10)
             await reader.fire(scheduler.step, lambda: None)
     subscription = state_of(test.app).middleware.subscription
-    notices = [await shard.consumer._run_on_only_shard(take_notices, subscription, limit=10) for shard in shards]
+    notices = [await shard._router.run_on_only_shard(take_notices, subscription, limit=10) for shard in shards]
     assert sum(len(batch.ticks) for batch in notices) == 2
 
 
@@ -367,7 +367,7 @@ def test_tick_runs_after_the_hold_if_its_notice_is_lost(test: MemoryApp, rows: T
     test.app.schedule("beat", echo.message("a"), every=86_400)
     test.app.schedules("default").run_now("beat")
     for shard in test.app.jobs("default").shards():
-        shard.consumer._run_on_only_shard(take_notices, state_of(test.app).middleware.subscription, limit=10)
+        shard._router.run_on_only_shard(take_notices, state_of(test.app).middleware.subscription, limit=10)
     assert not test.drain()
     test.clock.advance(30)
     assert len(test.drain()) == 1

@@ -89,10 +89,7 @@ class FakeApp:
     def ajobs(self, _queue: str) -> "FakeApp":
         return self
 
-    def aworkflows(self, _queue: str) -> "FakeApp":
-        return self
-
-    def with_layout(self, _layout: object) -> "FakeApp":
+    def create_pump(self, _keys: object) -> "FakeApp":
         return self
 
     async def pump(self) -> int:

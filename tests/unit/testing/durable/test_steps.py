@@ -226,7 +226,7 @@ def test_concurrent_steps_finish_before_a_suspension(jobs: MemoryApp, join: Any)
     async def body(ctx: Context) -> None:
         async def slow() -> None:
             calls.append("slow")
-            while (await jobs.app.ajobs("default").consumer._run_for_job(load_journal, ctx.job_id)).steps == ():  # noqa: ASYNC110
+            while (await jobs.app.ajobs("default")._router.run_for_job(load_journal, ctx.job_id)).steps == ():  # noqa: ASYNC110
                 await asyncio.sleep(0)
             for _ in range(100):  # Long enough for an attempt that did not wait to end.
                 await asyncio.sleep(0)

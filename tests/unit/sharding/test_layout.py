@@ -9,7 +9,7 @@ from echomq.errors import InvalidNameError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import MAX_SHARDS, QueueKeys, check_queue, key_slot
 from echomq.protocol.schedules.records import ScheduleCursor, SchedulePage, StoredSchedule
-from echomq.protocol.shards import ShardLayout, job_shard, merge_schedule_pages
+from echomq.sharding.layout import ShardLayout, job_shard, merge_schedule_pages
 
 NAMES = [f"queue-{number}" for number in range(40)]
 

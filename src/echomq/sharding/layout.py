@@ -44,7 +44,7 @@ def placement(job: NewJob) -> LaneName | None:
 
 
 class ShardLayout:
-    """The shards that a client addresses. A queue that is not sharded has one. Internal.
+    """The shards that a client addresses. A queue that is not sharded has one.
 
     Attributes:
         shards: The keys of each shard.
