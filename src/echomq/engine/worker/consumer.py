@@ -30,7 +30,6 @@ from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.worker.ack.acker import Acker, AckRecorder, PendingAck
 from echomq.engine.worker.ack.delay import AckDelay
 from echomq.engine.worker.ack.history import HistoryWriter, StorageMeter
-from echomq.engine.worker.attempt.lease import failover_grace_ms
 from echomq.engine.worker.attempt.outcome import AckAction
 from echomq.engine.worker.attempt.state import Event, Phase
 from echomq.engine.worker.cancellation import CancellationTracker
@@ -42,7 +41,7 @@ from echomq.engine.worker.fetch.run_queue import RunQueue
 from echomq.engine.worker.fetch.slots import JobLimit, QueueSlots
 from echomq.engine.worker.fetch.wakeups import SharedWakeups
 from echomq.engine.worker.job import ActiveJob, QueueResources
-from echomq.engine.worker.leases.heartbeat import Heartbeat
+from echomq.engine.worker.leases.heartbeat import Heartbeat, failover_grace_ms
 from echomq.engine.worker.leases.lease_keeper import LeaseKeeper
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.maintenance.leadership import Leadership
@@ -294,8 +293,9 @@ class QueueConsumer:
     def jobs_completed(self, jobs: Sequence[ActiveJob]) -> None:
         """Count what the jobs have stored, and run their hooks."""
         self._shared.storage.record_completed(self.queue.keys, jobs)
-        for hooks in self.executor.hooks.dispatch_success(jobs):
-            hooks.add_done_callback(lambda _: self.run_queue.wake_fetcher())
+        if self.executor.hooks.needs_results:
+            for hooks in self.executor.hooks.dispatch_success(jobs):
+                hooks.add_done_callback(lambda _: self.run_queue.wake_fetcher())
 
     def job_failed(self, job: ActiveJob, action: AckAction, *, is_dead: bool) -> None:
         """Count a dead job's size, and run the job's hooks."""

@@ -1,1 +1,1 @@
-"""One attempt of a job: its state machine, its lease and its outcome. Nothing here performs I/O."""
+"""One attempt of a job: its state machine and its outcome. Nothing here performs I/O."""

@@ -52,7 +52,7 @@ class ProcessRunner(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AttemptFeatures:
-    """The features of one queue. Each is only called for a job that uses it.
+    """The features of one queue. A job that succeeds without using any calls none of them.
 
     Attributes:
         backend: Serves a job's `Context`.
@@ -60,7 +60,7 @@ class AttemptFeatures:
         processes: If None, process tasks run in threads.
         attach_node: Called, before it is decoded, for a job that is part of a workflow.
         attach_limits: Called for a decoded job whose task is unique or may be limited. Idempotent.
-        may_block: Returns whether a limit may refuse the job that has this payload.
+        may_block: Returns whether a limit may refuse the job that has this payload. Only `max_jobs` asks.
         end_steps: Called for a job with steps that has failed for good or was cancelled. Returns whether it has undos.
         resume_output: Called at the start of a job whose earlier attempts have left these parts of its output.
         close: Waits up to this many seconds for what the hooks of finished jobs have left to send.

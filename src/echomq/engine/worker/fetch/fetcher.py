@@ -27,12 +27,12 @@ from echomq._utils.clock import SYSTEM_CLOCK, Clock, RandomSource
 from echomq._utils.log_throttle import LogThrottle
 from echomq.connector.aio.long_poll import SERVER_TIMER_RESOLUTION_MS
 from echomq.engine.session.session import Session
-from echomq.engine.worker.attempt.lease import Lease, failover_grace_ms
 from echomq.engine.worker.feature import FetchCondition
 from echomq.engine.worker.fetch.idle import NOT_WOKEN, DueTimer, HeldWakeups, IdleWaiter, parse_wakeup_count
 from echomq.engine.worker.fetch.run_queue import RunQueue
 from echomq.engine.worker.fetch.wakeups import SharedWakeups
-from echomq.engine.worker.job import ActiveJob, QueueResources
+from echomq.engine.worker.job import ActiveJob, Lease, QueueResources
+from echomq.engine.worker.leases.heartbeat import failover_grace_ms
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.maintenance.maintenance import Maintenance
 from echomq.engine.worker.options import WorkerOptions
@@ -111,7 +111,7 @@ class Fetcher(Service):
         self._slots = run_queue.slots
         self._capacity = run_queue.capacity
         self._options = options
-        self._session = session
+        self._grace_ms = failover_grace_ms(options, session)
         self.status = queue.fetch
         self._outage = outage
         self._conditions = conditions
@@ -431,7 +431,7 @@ class Fetcher(Service):
         # The local deadline must not be later than the server's.
         deadline_ms = request.sent_ms + self._options.lease_ms
         queue, is_prefetch = self._queue.keys.queue, request.is_prefetch
-        grace_ms, now = failover_grace_ms(self._options, self._session), SYSTEM_CLOCK.monotonic()
+        grace_ms, now = self._grace_ms, SYSTEM_CLOCK.monotonic()
         jobs = [
             ActiveJob(
                 job.job_id,

@@ -40,6 +40,14 @@ _MAX_REPLY_TIMEOUT_MS: Final = 5_000
 _MIN_BLOCKED_MS: Final = 2_000
 
 _MAX_LOGGED_JOBS: Final = 10
+_DEFAULT_FAILOVER_GRACE_MS: Final = 60_000
+
+
+def failover_grace_ms(options: WorkerOptions, session: Session) -> int:
+    """Return how long a job may outlast its lease."""
+    if options.failover_grace_ms is not None:
+        return options.failover_grace_ms
+    return _DEFAULT_FAILOVER_GRACE_MS if session.can_fail_over else 0
 
 
 def renewal_timeout_ms(lease_ms: int) -> int:
