@@ -123,7 +123,7 @@ async def test_dead_jobs_are_announced_dropped_and_counted(small: RealServer, ca
         kept = [(await handle.astatus()).state == "dead" for handle in handles]
         assert (kept == sorted(kept), kept[-1]) == (True, True)
         assert (await app.ainspector().memory("default")).dropped_dead == kept.count(False)
-    sources = [record.funcName for record in caplog.records if record.module == "retention"]
+    sources = [record.funcName for record in caplog.records if record.pathname.endswith("history/worker.py")]
     assert sources[:2] == ["_warn_about_dead_jobs", "_check_server"]
 
 
