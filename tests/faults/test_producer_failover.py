@@ -10,9 +10,9 @@ from echomq import ConnectionOptions, EchoMQ
 from echomq.app import state_of
 from echomq.protocol.keys import NODES_KEY
 from echomq.protocol.queries.records import StoredJob
-from tests.integration.client.helpers import define_double
-from tests.integration.client.test_durability import has_waitaof
-from tests.integration.client.test_enqueue_retry import PATIENT, both, call
+from tests.integration.engine.helpers import define_double
+from tests.integration.engine.producer.test_durability import has_waitaof
+from tests.integration.engine.producer.test_enqueue_retry import PATIENT, both, call
 from tests.support.handles import shard_of
 from tests.support.topologies import ClusterDeployment, cluster_deployment, sentinel_deployment
 from tests.support.workers import eventually

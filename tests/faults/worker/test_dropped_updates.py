@@ -9,7 +9,7 @@ import pytest
 
 from echomq import Context, EchoMQ, Worker
 from echomq.protocol import Finished
-from tests.integration.worker.helpers import enqueue, poll_until, wait_for_result
+from tests.integration.engine.worker.helpers import enqueue, poll_until, wait_for_result
 from tests.support.servers import valkey_server
 from tests.support.workers import fast_options, running_worker
 

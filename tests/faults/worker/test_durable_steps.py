@@ -17,7 +17,7 @@ from echomq.errors import DurabilityError
 from echomq.protocol import Claimed, Finished
 from echomq.protocol.steps.calls import save_step
 from echomq.protocol.steps.records import NewRecord, RecordKind
-from tests.integration.worker.helpers import enqueue, poll_until, wait_for_result
+from tests.integration.engine.worker.helpers import enqueue, poll_until, wait_for_result
 from tests.support.durable import as_sync
 from tests.support.errors import raises
 from tests.support.servers import RealServer, valkey_server

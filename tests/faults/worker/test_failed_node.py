@@ -13,7 +13,7 @@ from echomq.protocol.keys import VERSION_KEY, QueueKeys
 from echomq.supervisor.health import HealthMonitor
 from tests.faults.runtime import sharded
 from tests.faults.runtime.helpers import start_worker
-from tests.integration.worker.helpers import poll_until
+from tests.integration.engine.worker.helpers import poll_until
 from tests.support.topologies import ClusterDeployment, Node, cluster_deployment
 from tests.support.workers import eventually, wait_for_counts
 

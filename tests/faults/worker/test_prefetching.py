@@ -14,7 +14,7 @@ from echomq.engine.worker.attempt.outcome import AckAction
 from echomq.engine.worker.fetch import prefetch, run_queue
 from echomq.engine.worker.fetch.run_queue import RunQueue
 from echomq.engine.worker.job import ActiveJob
-from tests.integration.worker.helpers import poll_until
+from tests.integration.engine.worker.helpers import poll_until
 from tests.support.search import afind_jobs
 from tests.support.servers import RealServer
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from echomq import ConnectionOptions, EchoMQ, Worker, WorkerOptions
-from tests.integration.worker.helpers import poll_until
+from tests.integration.engine.worker.helpers import poll_until
 from tests.support.proxy import fault_proxy
 from tests.support.servers import valkey_server
 from tests.support.workers import running_worker

@@ -9,7 +9,7 @@ from echomq import EchoMQ
 from echomq.protocol import Absent
 from echomq.protocol.queries.records import StoredJob
 from tests.faults.connector.test_fork import all_succeeded, in_child
-from tests.integration.client.helpers import run_ready_jobs
+from tests.integration.engine.helpers import run_ready_jobs
 from tests.support.subprocesses import WAIT_TIMEOUT_S
 from tests.support.topologies import ClusterDeployment, sentinel_deployment
 

@@ -30,11 +30,11 @@ from tests.unit.engine.worker.execution.harness import (
     logged_events,
     payload_for,
 )
-from tests.unit.engine.worker.execution.pool_helpers import (
+from tests.unit.engine.worker.helpers import wait_until
+from tests.unit.processes.pool_helpers import (
     wait_for_exit,
     wait_for_pids,
 )
-from tests.unit.engine.worker.helpers import wait_until
 
 TIMED_OUT = "Job timed out after 0.02s"
 CANCELLED = BuryAction("cancelled: not needed")

@@ -1,0 +1,104 @@
+"""Tests for cancellation requests that race with a claim, a timeout or an acknowledgement."""
+
+import asyncio
+import threading
+import time
+from typing import Any
+
+import pytest
+
+from echomq import Context, EchoMQ, JobFailedError, Snooze
+from echomq.engine.worker.attempt.state import Event
+from echomq.engine.worker.cancellation import CancellationTracker
+from echomq.engine.worker.job import ActiveJob
+from echomq.errors import JobTimeoutError
+from echomq.protocol import CancelRequested, Claimed, Failed
+from echomq.protocol.ids import JobId
+from echomq.protocol.records import Token
+from echomq.worker import Worker
+from tests.integration.engine.worker.helpers import poll_until, wait_for_result
+from tests.support.jobs import J1, J2
+from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
+from tests.unit.engine.worker.helpers import make_resources
+
+
+class FakeExecutor:
+    def __init__(self) -> None:
+        self.cancelled: list[tuple[JobId, str]] = []
+
+    def stop(self, job: ActiveJob, _event: Event, reason: str) -> None:
+        self.cancelled.append((job.job_id, reason))
+
+
+async def test_request_that_arrives_before_its_job_applies_only_to_first_attempt(app: EchoMQ, queue: str) -> None:
+    executor: Any = FakeExecutor()
+    resources = make_resources(app, app.ajobs(queue).keys)
+    tracker = CancellationTracker(resources, executor)
+    for job_id in (J1, J2):
+        tracker.handle_message(b'{"event":"cancel","job":"%s","reason":"obsolete"}' % str(job_id).encode())
+    tracker.handle_message(b"not JSON")
+    tracker.handle_message(b'{"event":"cancel","job":"not an id"}')
+    await asyncio.sleep(0)
+    for job_id, token in ((J1, 1), (J2, 2)):
+        resources.active.add([ActiveJob.from_claim(Claimed(job_id, b"", Token(token)), deadline_ms=0)])
+    await poll_until(lambda: bool(executor.cancelled))
+    assert executor.cancelled == [(J1, "cancelled: obsolete")]
+
+
+async def test_raw_handler_can_be_cancelled(app: EchoMQ, queue: str) -> None:
+    async def handler(ctx: Context) -> None:
+        await app.ajobs(queue).cancel(ctx.job_id, reason="obsolete")
+        await asyncio.Event().wait()
+
+    job_id = (await app.ajobs(queue).enqueue(b"")).job_id
+    async with Worker.raw(app, queue, handler):
+        assert await wait_for_result(app, queue, job_id) == Failed(job_id, "cancelled: obsolete", 1)
+
+
+async def test_cancelling_timed_out_job_buries_it(app: EchoMQ, queue: str) -> None:
+    proceed, timed_out = threading.Event(), threading.Event()
+
+    @app.task(queue=queue, timeout=0.05, backoff=0, max_attempts=1_000)  # Retries if it times out before starting.
+    def slow(ctx: Context) -> None:
+        try:
+            while not proceed.is_set():
+                time.sleep(0.005)
+        except JobTimeoutError:
+            timed_out.set()
+            while ctx.cancelled != "cancelled: enough" and not proceed.is_set():
+                time.sleep(0.005)
+
+    worker = Worker(app, queue, options=fast_options(lease=3600, cancel_timeout=3600))
+    async with running_worker(worker):
+        try:
+            handle = await slow.aenqueue()
+            await poll_until(timed_out.is_set)
+            await handle.acancel("enough")
+            with pytest.raises(JobFailedError, match="enough"):
+                await handle.aresult(timeout=WAIT_TIMEOUT_S)
+        finally:
+            proceed.set()
+
+
+@pytest.mark.slow
+async def test_job_snoozed_just_before_cancellation_is_buried_without_delay(
+    app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    subscribed = asyncio.Event()
+
+    async def poll(_: CancellationTracker) -> None:
+        subscribed.set()
+
+    @app.task(queue=queue)
+    async def cancel_then_snooze(ctx: Context) -> None:
+        # The sync call blocks the event loop, so the worker receives the request only after the snooze.
+        assert isinstance(app.jobs(queue).cancel(ctx.job_id, reason="enough"), CancelRequested)
+        raise Snooze(3600)
+
+    monkeypatch.setattr(CancellationTracker, "poll", poll)
+    worker = Worker(app, queue, options=fast_options(lease=3600))
+    async with running_worker(worker), asyncio.timeout(WAIT_TIMEOUT_S):
+        await subscribed.wait()
+        with pytest.raises(JobFailedError, match="enough"):
+            await (await cancel_then_snooze.aenqueue()).aresult()
+    assert worker.stats.deferred == 1
