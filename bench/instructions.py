@@ -90,7 +90,7 @@ class Workload:
 
     def _take_after(self, trigger: Call[object]) -> Claimed:
         """Wait as an idle worker does, and receive the job that `trigger` makes ready."""
-        call = take(KEYS, lease_ms=30_000, size=10, watcher="0123456789abcdef", park_ms=2_100, prefetch=True)
+        call = take(KEYS, lease_ms=30_000, size=10, timekeeper="0123456789abcdef", park_ms=2_100, prefetch=True)
         # The reply to PING shows that the server has read the pipeline and blocked.
         self._poller.send([["PING"], ["BLPOP", KEYS.wake, KEYS.wake + b":private", 10], self._encode(call)])
         self._poller.receive()

@@ -103,7 +103,7 @@ QUEUE_KEYS = [
     ("glimit", "hash", "Concurrency limit per lane, and the [marker](limits.md#stored-limits) for lane limits"),
     ("gactive", "hash", "Number of active jobs per lane"),
     ("gweight", "hash", "Weight per lane"),
-    ("wake", "list", "Up to 64 [wake-up tokens](claiming.md#waking-workers)"),
+    ("wake", "list", "Up to 64 [wake-ups](claiming.md#waking-workers)"),
     ("events", "channel", "Life-cycle and progress [events](events.md)"),
 ]
 EXTENSION_KEYS = [
@@ -129,7 +129,7 @@ EXTENSION_KEYS = [
     ("throttled", "zset", "[Throttled lanes](limits.md#throttled-lanes); score is when they return, or `inf`"),
     ("bucket", "string", "The queue's [token bucket](limits.md#token-buckets); expires"),
     ("bucket:<group>", "string", "A lane's token bucket; expires"),
-    ("watch", "string", "`<watcher> <time>`: the idle worker that waits for the next due time; has a TTL"),
+    ("watch", "string", "`<timekeeper> <time>`: the idle worker that waits for the next due time; has a TTL"),
     ("wake:<random>", "list", "Ends one worker's [pipelined wait](claiming.md#waking-workers); deleted at once"),
     ("unique", "zset", "[Unique keys](unique.md); score is the time of the next check"),
     ("de:<did>:period", "string", "`<id> <end>` of the period that holds a unique key"),

@@ -84,8 +84,8 @@ class DemoProcess:
         if not self.is_killed and not self.is_alive:
             raise self._error(f"exited unexpectedly with code {self._process.returncode}")
 
-    def open_gate(self) -> None:
-        """Release the job that is blocked in the worker's `KillGate`."""
+    def open_barrier(self) -> None:
+        """Release the job that is blocked in the worker's `KillBarrier`."""
         self.send(b"go")
 
     def freeze(self) -> bool:

@@ -136,7 +136,7 @@ class _Scenario:
         if self.kill is None:
             return
         for worker in workers:
-            worker.open_gate()
+            worker.open_barrier()
         replacement = self.processes.start()
         self.display.log(
             f"Killed worker {self.kill.number} (pid {self.kill.pid}) with SIGKILL while it was running"

@@ -1,7 +1,7 @@
 """The demo's worker process, started as `python -m examples.demo.worker`.
 
 It reads a `DemoWorkerConfig` from the first line of stdin and prints `ready` once connected. The line `go` opens its
-`KillGate`. It stops when stdin closes, so it cannot outlive the demo.
+`KillBarrier`. It stops when stdin closes, so it cannot outlive the demo.
 """
 
 import asyncio
@@ -115,14 +115,14 @@ class RunningJob(Protocol):
 class DigestHandler:
     """The job handler. It journals each attempt before doing any work."""
 
-    def __init__(self, journal: JournalWriter, gate: Callable[[int], None]) -> None:
+    def __init__(self, journal: JournalWriter, barrier: Callable[[int], None]) -> None:
         self._journal = journal
-        self._gate = gate
+        self._barrier = barrier
 
     def handle(self, context: RunningJob) -> bytes:
         """Return the encoded digest of the job's file. Runs concurrently in threads."""
         started = self._journal.append(context.job_id, context.token)
-        self._gate(started)
+        self._barrier(started)
         job = msgspec.msgpack.decode(context.payload or b"", type=FileJob)
         return msgspec.msgpack.encode(digest_file(job.path))
 
@@ -162,11 +162,11 @@ def _open(path: str, flags: int) -> int:
     return os.open(path, flags | os.O_NONBLOCK | os.O_NOFOLLOW)
 
 
-_GATE_TIMEOUT_S: Final = 20.0
+_BARRIER_TIMEOUT_S: Final = 20.0
 
 
 class DemoWorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings that the demo sends to a worker. `hold_at` is the number of the job to block in `KillGate`."""
+    """The settings that the demo sends to a worker. `hold_at` is the number of the job to block in `KillBarrier`."""
 
     url: str
     queue: str
@@ -174,10 +174,10 @@ class DemoWorkerConfig(msgspec.Struct, frozen=True, kw_only=True):
     hold_at: int | None = None
 
 
-class KillGate:
+class KillBarrier:
     """Blocks one job so that the worker is still busy when it is killed, even in a very short run.
 
-    Other jobs are not affected. The job continues after a timeout if the gate is never opened.
+    Other jobs are not affected. The job continues after a timeout if the barrier is never opened.
     """
 
     def __init__(self, hold_at: int | None) -> None:
@@ -187,14 +187,14 @@ class KillGate:
     def __call__(self, started: int) -> None:
         """Block if the worker has started exactly `hold_at` jobs."""
         if started == self._hold_at:
-            self._released.wait(_GATE_TIMEOUT_S)
+            self._released.wait(_BARRIER_TIMEOUT_S)
 
     def release(self) -> None:
-        """Open the gate permanently."""
+        """Open the barrier permanently."""
         self._released.set()
 
 
-async def serve(config: DemoWorkerConfig, commands: IO[bytes], handler: DigestHandler, gate: KillGate) -> None:
+async def serve(config: DemoWorkerConfig, commands: IO[bytes], handler: DigestHandler, barrier: KillBarrier) -> None:
     """Run the worker until stdin closes."""
     options = WorkerOptions(
         lease=LEASE_MS / 1000,
@@ -207,16 +207,16 @@ async def serve(config: DemoWorkerConfig, commands: IO[bytes], handler: DigestHa
     async with EchoMQ(config.url) as app:
         worker = Worker.raw(app, config.queue, handler.handle, options=options)
         # A daemon thread, because a blocking read cannot be cancelled.
-        threading.Thread(target=_read_commands, args=(commands, worker, gate), daemon=True).start()
+        threading.Thread(target=_read_commands, args=(commands, worker, barrier), daemon=True).start()
         print("ready", flush=True)
         await worker.arun()
 
 
-def _read_commands(commands: IO[bytes], worker: Worker, gate: KillGate) -> None:
+def _read_commands(commands: IO[bytes], worker: Worker, barrier: KillBarrier) -> None:
     for line in commands:
         if line == b"go\n":
-            gate.release()
-    gate.release()
+            barrier.release()
+    barrier.release()
     worker.stop()
 
 
@@ -228,9 +228,9 @@ def main() -> int:
     commands = open(0, "rb", buffering=0, closefd=False)  # noqa: SIM115 - standard input stays open
     config = msgspec.json.decode(commands.readline(), type=DemoWorkerConfig)
     journal = JournalWriter(Path(config.journal))
-    gate = KillGate(config.hold_at)
+    barrier = KillBarrier(config.hold_at)
     try:
-        asyncio.run(serve(config, commands, DigestHandler(journal, gate), gate))
+        asyncio.run(serve(config, commands, DigestHandler(journal, barrier), barrier))
     finally:
         journal.close()
     return 0

@@ -23,7 +23,7 @@ static void parse_field(struct emq_span word, const char *field, struct emq_span
 }
 
 /* Consume and return the text up to the next delimiter. */
-static struct emq_span next_token(struct emq_span *text, char delimiter) {
+static struct emq_span next_part(struct emq_span *text, char delimiter) {
     const char *found = memchr(text->ptr, delimiter, text->len);
     struct emq_span head = {text->ptr, found == NULL ? text->len : (size_t)(found - text->ptr)};
     size_t consumed = head.len + (found != NULL);
@@ -34,7 +34,7 @@ static struct emq_span next_token(struct emq_span *text, char delimiter) {
 static struct client parse_client(struct emq_span line) {
     struct client client = {EMQ_EMPTY_SPAN, EMQ_EMPTY_SPAN, EMQ_EMPTY_SPAN};
     while (line.len > 0) {
-        struct emq_span word = next_token(&line, ' ');
+        struct emq_span word = next_part(&line, ' ');
         parse_field(word, "id=", &client.id);
         parse_field(word, "flags=", &client.flags);
         parse_field(word, "cmd=", &client.command);
@@ -81,7 +81,7 @@ static void log_rejection(RedisModuleCtx *ctx, const struct client *client) {
 
 static bool is_safe_to_unload(RedisModuleCtx *ctx, struct emq_span list) {
     while (list.len > 0) {
-        struct emq_span line = next_token(&list, '\n');
+        struct emq_span line = next_part(&list, '\n');
         struct client client = parse_client(line);
         if (client.id.len == 0 || is_unloading(&client) || is_harmless(&client)) continue;
         log_rejection(ctx, &client);

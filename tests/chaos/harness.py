@@ -13,7 +13,7 @@ from typing import Any, TypeVar, cast
 import msgspec
 
 from echomq import JobFilter
-from echomq.queues.pump_sync import SyncPump
+from echomq.queues.advance_sync import SyncFlowAdvancer
 from tests.chaos.application import FAILS_EVERY, SETTINGS_VARIABLE, Application, Settings, hold_marker
 from tests.chaos.checker import RECOVERY_MARGIN_S, resumed_at
 from tests.chaos.clients import KilledProducer, Producer, Worker
@@ -40,7 +40,7 @@ from tests.support.topologies import (
     sentinel_deployment,
     wait_until,
 )
-from tests.support.workflows import pump_all
+from tests.support.workflows import advance_all
 
 LEASE_S = 2.0
 _T = TypeVar("_T")
@@ -214,8 +214,8 @@ class Run:
             app.bulk().remove(JobFilter(queues=list(self._cleanup_settings.workflow_queues), states=["dead"]))
             for queue in self._cleanup_settings.workflow_queues:
                 for shard in app.workflows(queue).shards():
-                    SyncPump(shard._runner, shard.keys).sweep()
-                pump_all(app.workflows(queue))
+                    SyncFlowAdvancer(shard._runner, shard.keys).sweep()
+                advance_all(app.workflows(queue))
         for primary in primaries:
             for key in _call(primary, "KEYS", "*"):
                 if _WORKFLOW_KEY.search(key) or ids & set(key.split(b":")):

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 from echomq.protocol import scripts
 from echomq.protocol.workflows.calls import deliver
-from echomq.queues import pump_aio as pump
+from echomq.queues import advance_aio
 
 
 def remove_lua_fencing() -> None:
@@ -21,19 +21,19 @@ def remove_deduplication() -> None:
     """Make this process deliver workflow instructions a second time, as a slow pump does, and apply them again."""
     _edit_script("deliver.lua", "check_instruction_keys(base_key)", "seen = 0")
     sent: list[Any] = []
-    sweep = pump.AsyncPump.sweep
+    sweep = advance_aio.AsyncFlowAdvancer.sweep
 
     def record(*arguments: Any) -> Any:
         sent.append(deliver(*arguments))
         return sent[-1]
 
-    async def repeat_and_sweep(self: pump.AsyncPump) -> int:
+    async def repeat_and_sweep(self: advance_aio.AsyncFlowAdvancer) -> int:
         while sent:
             await self._runner.run(sent.pop(0))
         return await sweep(self)
 
-    patch.object(pump, "deliver", record).start()
-    pump.AsyncPump.sweep = repeat_and_sweep  # type: ignore[method-assign]
+    patch.object(advance_aio, "deliver", record).start()
+    advance_aio.AsyncFlowAdvancer.sweep = repeat_and_sweep  # type: ignore[method-assign]
 
 
 def remove_fan_in() -> None:

@@ -36,7 +36,7 @@ from echomq.protocol.enqueue.calls import (
 )
 from echomq.protocol.enqueue.records import FlowNode
 from echomq.protocol.gates import calls as gates
-from echomq.protocol.gates.records import GateMode, GateRule
+from echomq.protocol.gates.records import LimiterMode, LimiterRule
 from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule, update_data
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.lanes.calls import (
@@ -284,7 +284,7 @@ def _dead_child(case: Case) -> Seed:
 _HOURLY: Final = RateLimit(1, HOUR)
 
 
-_ORDERED = GateRule(1, mode=GateMode.BLOCK)
+_ORDERED = LimiterRule(1, mode=LimiterMode.BLOCK)
 
 
 def _gated(case: Case) -> Seed:
@@ -596,15 +596,15 @@ SAMPLES: Final = (
     Sample("gclaim the last", lambda c: (c.seed().pending(J1, group=RED.encode()), gclaim(c.keys, lease_ms=HOUR))),
     Sample("gwclaim", lambda c: (_lanes(c), gwclaim(c.keys, lease_ms=HOUR))),
     Sample("gbclaim", lambda c: (_lanes(c), gbclaim(c.keys, lease_ms=HOUR, size=50))),
-    Sample("take", lambda c: (_lanes(c), take(c.keys, lease_ms=HOUR, size=2, wakeups=b"5", watcher="me"))),
+    Sample("take", lambda c: (_lanes(c), take(c.keys, lease_ms=HOUR, size=2, wakeups=b"5", timekeeper="me"))),
     Sample(
         "take all",
         lambda c: (
-            _lanes(c).row(J1, attempts=1).concurrency(9).wake_tokens(1).scheduled(PARENT, due=1),
-            take(c.keys, lease_ms=HOUR, size=9, wakeups=b"beat", watcher="me", park_ms=HOUR),
+            _lanes(c).row(J1, attempts=1).concurrency(9).queued_wakeups(1).scheduled(PARENT, due=1),
+            take(c.keys, lease_ms=HOUR, size=9, wakeups=b"beat", timekeeper="me", park_ms=HOUR),
         ),
     ),
-    Sample("wake", lambda c: (_lanes(c).watched("me", until=1), wake(c.keys, wakeups=3, watcher="me"))),
+    Sample("wake", lambda c: (_lanes(c).watched("me", until=1), wake(c.keys, wakeups=3, timekeeper="me"))),
     Sample("gweight", lambda c: (_lanes(c), gweight(c.keys, BLUE, 5))),
     Sample("gweight none", lambda c: (_lanes(c), gweight(c.keys, RED, None))),
     Sample("gpause", lambda c: (_lanes(c), gpause(c.keys, RED))),

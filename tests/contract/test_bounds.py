@@ -159,7 +159,7 @@ def test_take_from_an_almost_empty_queue_runs_few_commands(
 ) -> None:
     seeds = {"empty": case.seed(), "flat": case.seed().pending(make_job_id(1)), "lane": spread_over_lanes(case, 1, 1)}
     case.given(seeds[state])
-    assert commands(take(case.keys, lease_ms=HOUR, size=10, wakeups=b"1", watcher="me", prefetch=True)) <= budget
+    assert commands(take(case.keys, lease_ms=HOUR, size=10, wakeups=b"1", timekeeper="me", prefetch=True)) <= budget
 
 
 UNREACHED: dict[str, Callable[[Seed], object]] = {

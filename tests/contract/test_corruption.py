@@ -107,8 +107,8 @@ def with_slot_freed(after: Seed, corruption: Corruption) -> Seed:
 
 
 def with_wakeup(after: Seed, corruption: Corruption) -> Seed:
-    """Expect one wake-up token, unless `wake` is the corrupt key."""
-    return after if corruption.name == "wake" else after.wake_tokens(1)
+    """Expect one wake-up, unless `wake` is the corrupt key."""
+    return after if corruption.name == "wake" else after.queued_wakeups(1)
 
 
 # --- batch transitions isolate the affected jobs ----------------------------------------------------------------------
@@ -193,7 +193,11 @@ def test_reap_dead_letters_exhausted_child_of_corrupt_parent(case: Case, corrupt
     seed = corruption.apply(seed.in_flight(RED, 2))
     case.given(seed)
     after = (
-        seed.copy().dead(J1, last_error=corruption.text(seed), died_at=0).pending(J2).in_flight(RED, 1).wake_tokens(1)
+        seed.copy()
+        .dead(J1, last_error=corruption.text(seed), died_at=0)
+        .pending(J2)
+        .in_flight(RED, 1)
+        .queued_wakeups(1)
     )
     entry = [b"", b"fail", case.keys.wire_name.encode(), PARENT.encode(), J1.encode(), policy, b"corrupt data"]
     after.list_items(case.keys.flow_outbox, b"\0".join(entry))
@@ -207,7 +211,7 @@ def test_reap_dead_letters_job_with_invalid_counter(case: Case, field: str, valu
     seed = case.seed().active(J1, 1, expires=-2).row(J1, **{field: value}).active(J2, 1, expires=-1)
     case.given(seed)
     text = b"ERR the field %b of %b is not a valid integer" % (field.encode(), case.keys.job(J1))
-    after = seed.copy().dead(J1, last_error=text, died_at=0).pending(J2).wake_tokens(1)
+    after = seed.copy().dead(J1, last_error=text, died_at=0).pending(J2).queued_wakeups(1)
     case.assert_step(reap(case.keys), Reaped((J2,), (J1,), (), more=False), after)
 
 

@@ -23,7 +23,7 @@ from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import take
 from echomq.protocol.enqueue.calls import enqueue_unique
 from echomq.protocol.gates.calls import admit, advance_gates, block, set_task_rule, sweep_gates
-from echomq.protocol.gates.records import Admitted, GateMode, GateRule
+from echomq.protocol.gates.records import Admitted, LimiterMode, LimiterRule
 from echomq.protocol.jobs.calls import cancel, remove
 from echomq.protocol.jobs.records import Removed
 from echomq.protocol.keys import QueueKeys
@@ -45,7 +45,7 @@ from tests.support.state import HOUR, Seed
 
 ONE = Token(1)
 GATE = "ship:key"
-IN_ORDER = GateRule(1, mode=GateMode.SKIP)
+IN_ORDER = LimiterRule(1, mode=LimiterMode.SKIP)
 DEBOUNCED = UniqueKey("k", UniqueRule.DEBOUNCE)
 
 PLACES: dict[str, Callable[[Seed], Seed]] = {
@@ -228,7 +228,7 @@ def test_running_job_that_excludes_others_can_only_be_cancelled(case: Case, hold
     seed = case.seed().active(J1, 1, expires=1).active(J2, 1, expires=1).paused()
     case.given(seed.row(J1, unique=b"k").string(keys.dedup("k"), J1) if holds == "unique key" else seed)
     run(set_task_rule(keys, "ship", concurrency=1))
-    declared = {"slot": (GATE, GateRule(1)), "order": (GATE, IN_ORDER)}.get(holds)
+    declared = {"slot": (GATE, LimiterRule(1)), "order": (GATE, IN_ORDER)}.get(holds)
     task = "ship" if holds == "operator's slot" else None
     assert isinstance(run(admit(keys, J1, ONE, declared=declared, task=task)), Admitted)
 

@@ -309,7 +309,7 @@ def test_invalid_numeric_argument_is_rejected_before_writing(case: Case, sample:
     seed, call = sample.build(case)
     transition = call.transition
     for index, name in enumerate(transition.args[: len(call.args)]):
-        is_number = name in NUMBERS or (transition.name, name) == ("wake", "worth")
+        is_number = name in NUMBERS or (transition.name, name) == ("wake", "wakeups")
         is_number &= (transition.name, name) not in (("send_signal", "value"), ("save_step", "value"))  # Any bytes.
         if not is_number or (name == "value" and garbage == b"-1"):
             continue

@@ -104,7 +104,7 @@ def test_long_retrying_job_never_expires(case: Case) -> None:
         assert all(entry.ttl is None and not entry.field_ttls for entry in case.body.dump().values())
         case.body.advance(1)
         assert case.body.run(promote(case.keys)).count == 1
-    seed = case.seed().pending(J1, group=RED.encode()).pending(J2, 30, last_error=b"e", ready_at=30).wake_tokens(1)
+    seed = case.seed().pending(J1, group=RED.encode()).pending(J2, 30, last_error=b"e", ready_at=30).queued_wakeups(1)
     case.assert_state(seed)
 
 

@@ -88,15 +88,15 @@ def test_flat_jobs_push_one_token_with_their_count(case: Case, name: str) -> Non
     seed, call = build(case)
     case.given(seed)
     case.body.run(call)
-    assert case.wake_tokens() == (wakeups,)
+    assert case.queued_wakeups() == (wakeups,)
 
 
 @pytest.mark.parametrize("name", FLAT)
 def test_no_wakeup_if_token_is_queued(case: Case, name: str) -> None:
     seed, call = FLAT[name][0](case)
-    case.given(seed.wake_tokens(1))
+    case.given(seed.queued_wakeups(1))
     case.body.run(call)
-    assert case.wake_tokens() == (1,)
+    assert case.queued_wakeups() == (1,)
 
 
 @pytest.mark.parametrize("name", NO_WAKEUP)
@@ -104,7 +104,7 @@ def test_no_wakeup_without_newly_servable_jobs(case: Case, name: str) -> None:
     seed, call = NO_WAKEUP[name](case)
     case.given(seed)
     case.body.run(call)
-    assert case.wake_tokens() == ()
+    assert case.queued_wakeups() == ()
 
 
 def test_base_protocol_enqueue_writes_only_row_and_pending(case: Case) -> None:
@@ -124,22 +124,22 @@ def test_base_protocol_schedule_pushes_no_wakeup(case: Case) -> None:
 
 
 def test_one_token_per_entering_lane_plus_remainder(case: Case) -> None:
-    """Six jobs (three and one in two new lanes, two in the flat set) produce three wake-up tokens."""
+    """Six jobs (three and one in two new lanes, two in the flat set) produce three wake-ups."""
     jobs = [NewJob(make_job_id(number), b"", lane="a") for number in (1, 2, 3)]
     jobs += [NewJob(make_job_id(4), b"", lane="b"), NewJob(make_job_id(5), b""), NewJob(make_job_id(6), b"")]
     case.body.run(enqueue_many(case.keys, jobs))
-    assert case.wake_tokens() == (4, 1, 1)
+    assert case.queued_wakeups() == (4, 1, 1)
     case.body.flush()
-    case.given(case.seed().wake_tokens(2))
+    case.given(case.seed().queued_wakeups(2))
     case.body.run(enqueue_many(case.keys, jobs))
-    assert case.wake_tokens() == (1, 1, 2)
+    assert case.queued_wakeups() == (1, 1, 2)
 
 
 def test_remainder_token_absorbs_list_overflow(case: Case) -> None:
     jobs = [NewJob(make_job_id(number), b"", lane=f"l{number}") for number in range(1, 101)]
     case.body.run(enqueue_many(case.keys, jobs))
-    assert len(case.wake_tokens()) == 64
-    assert sum(case.wake_tokens()) == 100
+    assert len(case.queued_wakeups()) == 64
+    assert sum(case.queued_wakeups()) == 100
 
 
 @pytest.mark.slow
@@ -149,34 +149,34 @@ def test_remainder_token_is_capped_at_1000(case: Case) -> None:
         lane.pending(make_job_id(number), group=red)
     case.given(lane.copy().paused_lanes(RED))
     case.body.run(gresume(case.keys, RED))
-    assert case.wake_tokens() == (1000, 1)
+    assert case.queued_wakeups() == (1000, 1)
     seed = case.seed().pending(make_job_id(1))
     jobs = [NewJob(make_job_id(number), b"") for number in range(2, 1002)]
     case.given(seed)
     case.body.run(enqueue_many(case.keys, jobs))
-    assert case.wake_tokens() == (1000,)
+    assert case.queued_wakeups() == (1000,)
 
 
 def test_lane_limit_bounds_wakeups(case: Case) -> None:
     seed = case.seed().limit(RED, 3).in_flight(RED, 1)
     case.given(seed)
     case.body.run(enqueue_many(case.keys, [NewJob(make_job_id(number), b"", lane=RED) for number in range(1, 10)]))
-    assert sum(case.wake_tokens()) == 2
+    assert sum(case.queued_wakeups()) == 2
 
 
 def test_earliest_scheduled_job_wakes_one_worker(case: Case) -> None:
     case.assert_step(
         enqueue_in(case.keys, J1, b"p", delay_ms=5 * HOUR),
         Scheduled(J1),
-        case.seed().scheduled(J1, due=5).wake_tokens(1),
+        case.seed().scheduled(J1, due=5).queued_wakeups(1),
     )
     case.body.delete([case.keys.wake])
     case.body.run(enqueue_in(case.keys, J2, b"p", delay_ms=6 * HOUR))
-    assert case.wake_tokens() == (), "another job is due earlier"
+    assert case.queued_wakeups() == (), "another job is due earlier"
     case.body.run(enqueue_at(case.keys, J3, b"p", at_ms=case.body.at_ms(4)))
-    assert case.wake_tokens() == (1,)
+    assert case.queued_wakeups() == (1,)
     case.body.run(enqueue_at(case.keys, J4, b"p", at_ms=case.body.at_ms(3)))
-    assert case.wake_tokens() == (1,), "a token is already queued"
+    assert case.queued_wakeups() == (1,), "a token is already queued"
 
 
 # --- queue concurrency limit ------------------------------------------------------------------------------------------
@@ -186,11 +186,11 @@ def test_freed_slot_and_ready_job_count_once(case: Case) -> None:
     """A release frees a slot and makes a job ready, but that is work for only one worker."""
     case.given(at_limit(case, waiting=0))
     case.body.run(release(case.keys, J1, ONE))
-    assert case.wake_tokens() == (1,)
+    assert case.queued_wakeups() == (1,)
     expired = at_limit(case, expires=-1).active(J1, 3, expires=-1).active(J2, 3, expires=-1)
     case.given(expired)
     case.body.run(reap(case.keys, max_attempts=3))
-    assert sum(case.wake_tokens()) == 3, "two dead jobs and one requeued job free three slots"
+    assert sum(case.queued_wakeups()) == 3, "two dead jobs and one requeued job free three slots"
 
 
 def at_limit(case: Case, *, waiting: int = 9, concurrency: int = 3, active: int = 3, expires: int = 1) -> Seed:
@@ -222,7 +222,7 @@ def before_ending(case: Case, name: str, **options: int) -> Seed:
 def test_lease_ending_at_limit_wakes_one_worker(case: Case, name: str) -> None:
     case.given(before_ending(case, name))
     case.body.run(LEASE_ENDING_CALLS[name](case))
-    assert case.wake_tokens() == (1,)
+    assert case.queued_wakeups() == (1,)
 
 
 @pytest.mark.parametrize("name", [name for name in LEASE_ENDING_CALLS if name != "release"])
@@ -230,7 +230,7 @@ def test_lease_ending_below_limit_wakes_one_worker(case: Case, name: str) -> Non
     """Workers woken for earlier slots may not have the capacity to fill this one."""
     case.given(before_ending(case, name, concurrency=40))
     case.body.run(LEASE_ENDING_CALLS[name](case))
-    assert case.wake_tokens() == (1,)
+    assert case.queued_wakeups() == (1,)
 
 
 @pytest.mark.parametrize("name", [name for name in LEASE_ENDING_CALLS if name != "release"])
@@ -242,29 +242,29 @@ def test_lease_ending_skips_unnecessary_wakeups(case: Case, name: str) -> None:
     ):
         case.given(seed)
         case.body.run(LEASE_ENDING_CALLS[name](case))
-        assert case.wake_tokens() == ()
-    case.given(before_ending(case, name).wake_tokens(2))
+        assert case.queued_wakeups() == ()
+    case.given(before_ending(case, name).queued_wakeups(2))
     case.body.run(LEASE_ENDING_CALLS[name](case))
-    assert case.wake_tokens() == (2,)
+    assert case.queued_wakeups() == (2,)
 
 
 def test_batch_wakes_for_each_freed_slot(case: Case) -> None:
     items = [Completion(make_job_id(number), ONE) for number in (1, 2, 3)]
     case.given(at_limit(case))
     case.body.run(complete_many(case.keys, items))
-    assert case.wake_tokens() == (3,)
+    assert case.queued_wakeups() == (3,)
     case.given(at_limit(case, active=4))
     case.body.run(complete_many(case.keys, items))
-    assert case.wake_tokens() == (2,), "the queue was one job over its limit"
+    assert case.queued_wakeups() == (2,), "the queue was one job over its limit"
 
 
 def test_reap_wakes_for_each_freed_slot(case: Case) -> None:
     case.given(at_limit(case, waiting=0, expires=-1))
     case.body.run(reap(case.keys))
-    assert sum(case.wake_tokens()) == 3
+    assert sum(case.queued_wakeups()) == 3
     case.given(at_limit(case, waiting=5, expires=-1))
     case.body.run(reap(case.keys, max_attempts=1))
-    assert sum(case.wake_tokens()) == 3
+    assert sum(case.queued_wakeups()) == 3
 
 
 def test_lane_on_ring_wakes_for_additional_servable_jobs(case: Case) -> None:
@@ -276,13 +276,13 @@ def test_lane_on_ring_wakes_for_additional_servable_jobs(case: Case) -> None:
 
     case.given(on_the_ring())
     case.body.run(glimit(case.keys, RED, 4))
-    assert case.wake_tokens() == (1,), "free slots went from two to three"
+    assert case.queued_wakeups() == (1,), "free slots went from two to three"
     case.given(on_the_ring())
     case.body.run(glimit(case.keys, RED, None))
-    assert case.wake_tokens() == (3,), "servable jobs went from two to five"
+    assert case.queued_wakeups() == (3,), "servable jobs went from two to five"
     case.given(on_the_ring())
     case.body.run(complete(case.keys, J1, ONE))
-    assert case.wake_tokens() == (1,)
+    assert case.queued_wakeups() == (1,)
     case.given(on_the_ring())
     case.body.run(genqueue(case.keys, J2, b"x", lane=RED))
-    assert case.wake_tokens() == (), "the limit prevents serving the new job"
+    assert case.queued_wakeups() == (), "the limit prevents serving the new job"

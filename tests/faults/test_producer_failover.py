@@ -77,12 +77,12 @@ def frozen_lease_owner(cluster: ClusterDeployment) -> Iterator[None]:
 
 
 def is_leased(app: EchoMQ) -> bool:
-    return state_of(app).session.node_lease._state.is_leased
+    return state_of(app).session.node_id_lease._state.is_leased
 
 
 def make_renewal_due(app: EchoMQ) -> None:
     """Act as if the lease had run out."""
-    state = state_of(app).session.node_lease._state
+    state = state_of(app).session.node_id_lease._state
     state.renew_at_ms = state._high_water_ms = 0
     state.minter.release()
 

@@ -143,7 +143,7 @@ class Workload:
 
     def take(self) -> None:
         taken = self.client.run(
-            take(self.keys, lease_ms=self._lease_ms(), size=self.rng.randint(1, 8), wakeups=b"3", watcher="load")
+            take(self.keys, lease_ms=self._lease_ms(), size=self.rng.randint(1, 8), wakeups=b"3", timekeeper="load")
         )
         assert isinstance(taken, Taken)
         self._record_leases(taken.jobs)
@@ -201,4 +201,4 @@ class Workload:
         self.client.run(reap(self.keys, max_attempts=3))
 
     def wake(self) -> None:
-        self.client.run(wake(self.keys, wakeups=self.rng.randint(1, 5), watcher=self.rng.choice([None, "load"])))
+        self.client.run(wake(self.keys, wakeups=self.rng.randint(1, 5), timekeeper=self.rng.choice([None, "load"])))

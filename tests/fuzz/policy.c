@@ -71,9 +71,9 @@ static void fuzz_lane(void) {
     assert(update.wakeups >= 0);
     long long existing = random_below(80), entered = random_below(2000), wakeups = random_below(100000);
     struct emq_wake_plan plan = emq_plan_wakeups(existing, entered, wakeups);
-    assert(plan.ones >= 0 && plan.rest >= 0 && plan.ones + (plan.rest > 0) <= EMQ_MAX_WAKE_TOKENS);
+    assert(plan.ones >= 0 && plan.rest >= 0 && plan.ones + (plan.rest > 0) <= EMQ_MAX_QUEUED_WAKEUPS);
     assert(plan.rest <= EMQ_MAX_WAKEUPS);
-    assert(plan.trim == (existing + plan.ones + (plan.rest > 0) > EMQ_MAX_WAKE_TOKENS && plan.ones + plan.rest > 0));
+    assert(plan.trim == (existing + plan.ones + (plan.rest > 0) > EMQ_MAX_QUEUED_WAKEUPS && plan.ones + plan.rest > 0));
 }
 
 /* ---- Rotation and interleaving ----------------------------------------------------------------------------------- */

@@ -129,7 +129,7 @@ def test_reap_recovers_expired_lease(case: Case) -> None:
     enqueue_all(case, J1)
     case.body.run(claim(case.keys, lease_ms=HOUR))
     case.body.advance(1)
-    case.assert_step(reap(case.keys), Reaped((J1,), (), (), more=False), case.seed().pending(J1, 1).wake_tokens(1))
+    case.assert_step(reap(case.keys), Reaped((J1,), (), (), more=False), case.seed().pending(J1, 1).queued_wakeups(1))
 
 
 def test_scheduled_job_waits_until_due(case: Case) -> None:
@@ -243,7 +243,7 @@ def test_remove_job(case: Case) -> None:
 def test_reprocess_job(case: Case) -> None:
     case.given(case.seed().dead(J1, 3, last_error=b"e").pending(J2))
     case.assert_no_change(reprocess(case.keys, J2), NotDead(J2))
-    after = case.seed().ready(J1, 3, revived_after=3).pending(J2).wake_tokens(1)
+    after = case.seed().ready(J1, 3, revived_after=3).pending(J2).queued_wakeups(1)
     case.assert_step(reprocess(case.keys, J1), Reprocessed(J1), after)
 
 

@@ -365,7 +365,7 @@ def test_foreign_client_serves_arbitrary_lane_names(echo: Case, foreign: Foreign
     assert foreign.in_flight("acme@eu") == 0
 
 
-def test_wake_tokens_work_across_clients(echo: Case, foreign: ForeignClient) -> None:
+def test_queued_wakeups_work_across_clients(echo: Case, foreign: ForeignClient) -> None:
     """Base protocol clients ignore a token's value and treat it as one wake-up."""
     echo.body.run(enqueue_many(echo.keys, [NewJob(job, b"p", lane=RED) for job in (J1, J2, J3)]))
     token = foreign.connection.execute("BLPOP", foreign.key("wake"), 1)

@@ -158,7 +158,7 @@ class Simulation:
         servable = self._servable()
         assert not (servable and self.wait_order), f"a worker is waiting although {servable} is servable"
         if self.wait_order:
-            assert self.connection.execute("LRANGE", self.keys.wake, 0, -1) == [], "a wake-up token was not consumed"
+            assert self.connection.execute("LRANGE", self.keys.wake, 0, -1) == [], "a wake-up was not consumed"
 
     def _check_leases(self) -> None:
         active = cast("list[bytes]", self.connection.execute("ZRANGE", self.keys.active, 0, -1))

@@ -42,7 +42,7 @@ CHANGES: list[Callable[[Seed, str, int], object]] = [
     lambda seed, _, number: seed.fields(KEYS.group_defaults, rate=_rate(number)),
     lambda seed, _, number: seed.fields(KEYS.meta, rate=_rate(number)),
     lambda seed, _, number: seed.concurrency(number),
-    lambda seed, _, number: seed.wake_tokens(number),
+    lambda seed, _, number: seed.queued_wakeups(number),
     lambda seed, _, number: seed.pending(make_job_id(2000 + number)),
     lambda seed, _, number: seed.scheduled(make_job_id(3000), due=2 * number - 3),
 ]

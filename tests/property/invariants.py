@@ -74,11 +74,11 @@ class QueueView:
         return cast("tuple[bytes, ...]", entry.value) if entry else ()
 
     def tokens(self) -> tuple[bytes, ...]:
-        """Return the queued wake-up tokens."""
+        """Return the queued wake-ups."""
         entry = self.state.get(self.keys.wake)
         return cast("tuple[bytes, ...]", entry.value) if entry else ()
 
-    def watcher(self) -> bytes | None:
+    def timekeeper(self) -> bytes | None:
         """Return the owner of the `watch` key, if any."""
         entry = self.state.get(self.keys.watch)
         return None if entry is None else cast("bytes", entry.value).rpartition(b" ")[0]

@@ -1,13 +1,13 @@
-"""Invariants of the ring, the lane index, the in-flight counters and the wake-up tokens."""
+"""Invariants of the ring, the lane index, the in-flight counters and the wake-ups."""
 
 import re
 from collections.abc import Set as AbstractSet
 
 from tests.property.invariants import QueueView
 
-__all__ = ["MAX_WAKE_TOKENS", "check_counts", "check_lanes", "check_ring", "check_wakes", "misindexed_lanes"]
+__all__ = ["MAX_QUEUED_WAKEUPS", "check_counts", "check_lanes", "check_ring", "check_wakes", "misindexed_lanes"]
 
-MAX_WAKE_TOKENS = 64
+MAX_QUEUED_WAKEUPS = 64
 _WAKE_TOKEN = re.compile(rb"[1-9][0-9]{0,3}")
 _WATCH = re.compile(rb"\S{1,64} -?[0-9]+")  # The deadline is in test hours and may be negative.
 
@@ -54,12 +54,10 @@ def check_lanes(view: QueueView, foreign_lanes: AbstractSet[bytes]) -> None:
 
 
 def check_wakes(view: QueueView) -> None:
-    """Assert that the wake-up tokens, the watch and the rotation state are well formed."""
+    """Assert that the wake-ups, the watch and the rotation state are well formed."""
     tokens = view.tokens()
-    assert len(tokens) <= MAX_WAKE_TOKENS, f"{len(tokens)} wake tokens"
-    assert all(_WAKE_TOKEN.fullmatch(token) and int(token) <= 1000 for token in tokens), (
-        f"invalid wake-up tokens {tokens}"
-    )
+    assert len(tokens) <= MAX_QUEUED_WAKEUPS, f"{len(tokens)} wake tokens"
+    assert all(_WAKE_TOKEN.fullmatch(token) and int(token) <= 1000 for token in tokens), f"invalid wake-ups {tokens}"
     watch = view.state.get(view.keys.watch)
     if watch is not None:
         assert isinstance(watch.value, bytes)
@@ -69,7 +67,7 @@ def check_wakes(view: QueueView) -> None:
 
 
 def _check_rotation(view: QueueView) -> None:
-    rotation = view.fields(view.keys.rota)
+    rotation = view.fields(view.keys.rotation)
     assert rotation.keys() <= {b"flat", b"turn", b"left"}, f"invalid rotation state {rotation}"
     assert (b"turn" in rotation) is (b"left" in rotation), f"invalid rotation state {rotation}"
     for field in (b"flat", b"left"):

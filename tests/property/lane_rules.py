@@ -27,9 +27,9 @@ __all__ = ["LaneRules"]
 attempt_limits = st.sampled_from([None, None, 1, 2])
 groups = st.sampled_from(GROUPS)
 sizes = st.integers(1, 5)
-watchers = st.sampled_from([None, "worker-a", "worker-b"])
+timekeepers = st.sampled_from([None, "worker-a", "worker-b"])
 outcomes = st.sampled_from(["complete", "complete", "fail", "fail", "wait", "release"])
-wake_tokens = st.sampled_from([b"", b"1", b"3", b"100", b"beat"])
+queued_wakeups = st.sampled_from([b"", b"1", b"3", b"100", b"beat"])
 
 
 class LaneRules(Machine):
@@ -70,16 +70,16 @@ class LaneRules(Machine):
     @rule(
         size=sizes,
         lease=leases,
-        wakeups=wake_tokens,
-        watcher=watchers,
+        wakeups=queued_wakeups,
+        timekeeper=timekeepers,
         park_ms=st.sampled_from([1_000, HOUR]),
         prefetch=st.booleans(),
     )
-    def take(self, size: int, lease: int, wakeups: bytes, watcher: str | None, park_ms: int, prefetch: bool) -> None:
-        self.checked_take(size, lease, wakeups, watcher, park_ms, prefetch=prefetch)
+    def take(self, size: int, lease: int, wakeups: bytes, timekeeper: str | None, park_ms: int, prefetch: bool) -> None:
+        self.checked_take(size, lease, wakeups, timekeeper, park_ms, prefetch=prefetch)
 
     def checked_take(
-        self, size: int, lease: int, wakeups: bytes, watcher: str | None, park_ms: int, *, prefetch: bool = False
+        self, size: int, lease: int, wakeups: bytes, timekeeper: str | None, park_ms: int, *, prefetch: bool = False
     ) -> tuple[Claimed, ...]:
         """Run `take`, check the verdict against the oracle, and return the jobs."""
         before = QueueView(self.keys, self.state)
@@ -88,7 +88,7 @@ class LaneRules(Machine):
             lease_ms=lease * HOUR,
             size=size,
             wakeups=wakeups,
-            watcher=watcher,
+            timekeeper=timekeeper,
             park_ms=park_ms,
             prefetch=prefetch,
         )
@@ -107,7 +107,7 @@ class LaneRules(Machine):
             self.check_tokens(before, after, taken, wakeups)
         return taken.jobs
 
-    @rule(batches=st.lists(st.tuples(sizes, outcomes, wake_tokens), min_size=1, max_size=4))
+    @rule(batches=st.lists(st.tuples(sizes, outcomes, queued_wakeups), min_size=1, max_size=4))
     def work(self, batches: list[tuple[int, str, bytes]]) -> None:
         """Take jobs and acknowledge each immediately, like a worker."""
         for size, outcome, wakeups in batches:
@@ -171,20 +171,20 @@ class LaneRules(Machine):
             left = max(int(wakeups) - max(len(taken.jobs), 1), 0)
             assert sum(map(int, tokens_after)) == left, f"forwarded {tokens_after} for token {wakeups!r}"
 
-    @rule(wakeups=st.sampled_from([1, 2, 1000]), watcher=watchers)
-    def wake(self, wakeups: int, watcher: str | None) -> None:
+    @rule(wakeups=st.sampled_from([1, 2, 1000]), timekeeper=timekeepers)
+    def wake(self, wakeups: int, timekeeper: str | None) -> None:
         view = QueueView(self.keys, self.state)
         if view.is_corrupt():
-            self.step(wake(self.keys, wakeups=wakeups, watcher=watcher))
+            self.step(wake(self.keys, wakeups=wakeups, timekeeper=timekeeper))
             return
         servable = bool(view.ring() or view.members(self.keys.pending))
         ahead = (self.keys.schedule, self.keys.active, self.keys.schedules, self.keys.repeat, self.keys.throttled)
         watched = any(view.members(key) for key in ahead)
-        releases_watch = watcher is not None and view.watcher() == watcher.encode()
-        leaves_jobs = watcher is not None and bool(view.members(self.keys.schedule))
+        releases_watch = timekeeper is not None and view.timekeeper() == timekeeper.encode()
+        leaves_jobs = timekeeper is not None and bool(view.members(self.keys.schedule))
         wanted = self.keys.wake not in self.state and (servable or leaves_jobs or (releases_watch and watched))
-        assert self.step(wake(self.keys, wakeups=wakeups, watcher=watcher)) is wanted
-        assert watcher is None or QueueView(self.keys, self.state).watcher() != watcher.encode()
+        assert self.step(wake(self.keys, wakeups=wakeups, timekeeper=timekeeper)) is wanted
+        assert timekeeper is None or QueueView(self.keys, self.state).timekeeper() != timekeeper.encode()
 
     # --- administration -----------------------------------------------------------------------------------------------
 

@@ -132,10 +132,10 @@ class LimitRules(LaneRules):
                 self.buckets[group] = Bucket(rate, tokens - count, self.now)
 
     def checked_take(
-        self, size: int, lease: int, wakeups: bytes, watcher: str | None, park_ms: int, *, prefetch: bool = False
+        self, size: int, lease: int, wakeups: bytes, timekeeper: str | None, park_ms: int, *, prefetch: bool = False
     ) -> tuple[Claimed, ...]:
         before = QueueView(self.keys, self.state)
-        jobs = super().checked_take(size, lease, wakeups, watcher, park_ms, prefetch=prefetch)
+        jobs = super().checked_take(size, lease, wakeups, timekeeper, park_ms, prefetch=prefetch)
         view = QueueView(self.keys, self.state)
         has_capacity = len(view.members(self.keys.active)) < (view.concurrency_limit() or 1000)
         is_open = b"paused" not in view.fields(self.keys.meta) and has_capacity and self.tokens(view, None)

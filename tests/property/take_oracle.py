@@ -39,7 +39,7 @@ def is_predictable(view: QueueView) -> bool:
 
 def is_intact(view: QueueView) -> bool:
     """Return whether every ready id is a job in its own set and the rotation state is valid."""
-    rotation = view.fields(view.keys.rota)
+    rotation = view.fields(view.keys.rotation)
     if view.is_corrupt() or not all(rotation.get(field, b"1").isdigit() for field in (b"flat", b"left")):
         return False
     flat = all(job in view.jobs and b"group" not in view.jobs[job] for job in view.members(view.keys.pending))
@@ -54,7 +54,7 @@ def predict(view: QueueView, size: int) -> Prediction:
     slots = _free_slots(view)
     capacity = size if slots is None else min(size, slots)
     if capacity <= 0:
-        return Prediction(ring=list(view.ring()), rotation=dict(view.fields(view.keys.rota)))
+        return Prediction(ring=list(view.ring()), rotation=dict(view.fields(view.keys.rotation)))
     expected, order, left = Prediction(), _order(view), _servable(view)
     partial_turn = _partial_turn(view)
     while capacity and order:
@@ -71,7 +71,7 @@ def predict(view: QueueView, size: int) -> Prediction:
         elif left[lane]:
             order.append(lane)
     expected.ring = [lane for lane in order if lane != FLAT]
-    if FLAT in order and (view.ring() or b"flat" in view.fields(view.keys.rota)):
+    if FLAT in order and (view.ring() or b"flat" in view.fields(view.keys.rotation)):
         expected.rotation[b"flat"] = b"%d" % order.index(FLAT)
     expected.more = bool(order) and (slots is None or len(expected.served) < slots)
     return expected
@@ -83,8 +83,8 @@ def check_take(before: QueueView, after: QueueView, size: int, taken: Taken) -> 
     actual = [FLAT if one.lane is None else one.lane.encode() for one in taken.jobs]
     assert actual == expected.served, f"the lanes {actual} were served, expected {expected.served}"
     assert list(after.ring()) == expected.ring, f"the ring is {after.ring()}, expected {expected.ring}"
-    assert after.fields(after.keys.rota) == expected.rotation, (
-        f"rota is {after.fields(after.keys.rota)}, expected {expected.rotation}"
+    assert after.fields(after.keys.rotation) == expected.rotation, (
+        f"rota is {after.fields(after.keys.rotation)}, expected {expected.rotation}"
     )
     assert taken.more is expected.more, f"more is {taken.more}, expected {expected.more}"
     for lane in dict.fromkeys(actual):
@@ -148,13 +148,13 @@ def _order(view: QueueView) -> deque[bytes]:
     """Return the ring with the flat set inserted at its position."""
     order = deque(view.ring())
     if view.members(view.keys.pending):
-        order.insert(int(view.fields(view.keys.rota).get(b"flat", b"%d" % len(order))), FLAT)
+        order.insert(int(view.fields(view.keys.rotation).get(b"flat", b"%d" % len(order))), FLAT)
     return order
 
 
 def _partial_turn(view: QueueView) -> dict[bytes, int]:
     """Return the remainder of a partial turn, if its lane is still first."""
-    rotation, ring = view.fields(view.keys.rota), view.ring()
+    rotation, ring = view.fields(view.keys.rotation), view.ring()
     return {ring[0]: min(int(rotation[b"left"]), 1000)} if ring and rotation.get(b"turn") == ring[0] else {}
 
 

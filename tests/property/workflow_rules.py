@@ -18,7 +18,7 @@ from echomq.protocol.records import Token
 from echomq.protocol.steps.calls import suspend
 from echomq.protocol.steps.records import Suspension
 from echomq.protocol.workflows import calls as workflows
-from echomq.protocol.workflows.records import NewNode, Pumped, Submission, Trigger, WorkflowState
+from echomq.protocol.workflows.records import FlowsAdvanced, NewNode, Submission, Trigger, WorkflowState
 from tests.property.invariants import QueueView
 from tests.property.machine import GROUPS, Machine, Rejected, picks
 from tests.support.body import Body
@@ -60,7 +60,7 @@ class WorkflowRules(Machine):
             nodes.append(
                 join(*earlier, trigger=trigger) if options is None else node(job, *earlier, trigger=trigger, **options)  # type: ignore[arg-type]
             )
-        (call,) = draft(self.keys, nodes, WORKFLOWS[number], token=token)
+        (call,) = draft(self.keys, nodes, WORKFLOWS[number], submission_id=token)
         if self.step(call) is Submission.ACCEPTED and commits:
             self.step(workflows.commit_workflow(self.keys, WORKFLOWS[number], token))
 
@@ -162,7 +162,7 @@ def _pump_once(body: Body, home: QueueKeys, limit: int) -> object:
     verdicts: list[object] = []
     try:
         for source, target in ((REMOTE, home), (home, REMOTE)):
-            pumped: Pumped = body.run(workflows.pump(source, limit=limit))
+            pumped: FlowsAdvanced = body.run(workflows.pump(source, limit=limit))
             verdicts += [pumped.count, pumped.more, [batch.instructions for batch in pumped.batches]]
             for batch in pumped.batches:
                 verdicts += [body.run(workflows.deliver(target, source, batch)) for _ in range(2)]

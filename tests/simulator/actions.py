@@ -52,7 +52,7 @@ async def _trim_dead(request: Request) -> None:
 
 
 async def _move(request: Request) -> object:
-    """An operator is told to repeat a move that was interrupted."""
+    """An operator has to repeat a move that was interrupted."""
     while True:
         with suppress(ConnectionFailedError, OutcomeUnknownError):
             return await request.app.abulk().move(request.selection, to=OTHER if request.queue == MAIN else MAIN)

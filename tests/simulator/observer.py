@@ -62,7 +62,7 @@ class Observer:
         if details is None or (found := details.status.blocker) is None:
             return None
         head = str(found.head) if found.head else None
-        return Blocker(":" in found.gate, found.concurrency, _to_time(found.opens_at_ms), head, found.is_head_dead)
+        return Blocker(":" in found.limiter, found.concurrency, _to_time(found.opens_at_ms), head, found.is_head_dead)
 
     async def _add_task_rules(self, snapshot: Snapshot, queue: str) -> None:
         rules: list[Any] = await self._app.ajobs(queue).get_task_limits()

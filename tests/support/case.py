@@ -87,8 +87,8 @@ class Case:
         state.pop(self.keys.wake, None)
         assert state == after.state()
 
-    def wake_tokens(self) -> tuple[int, ...]:
-        """Return the count of each queued wake-up token."""
+    def queued_wakeups(self) -> tuple[int, ...]:
+        """Return the count of each queued wake-up."""
         entry = self.body.dump().get(self.keys.wake)
         assert entry is None or isinstance(entry.value, tuple)
         return () if entry is None else tuple(int(token) for token in entry.value if isinstance(token, bytes))

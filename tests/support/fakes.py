@@ -1,6 +1,6 @@
 """A manually advanced clock, a constant random source, and job ids that need no server."""
 
-from echomq.engine.session.node_lease import NodeIdLease
+from echomq.engine.session.node_id_lease import NodeIdLease
 
 __all__ = ["FakeClock", "FixedRandom", "OfflineLease"]
 

@@ -354,7 +354,7 @@ class Seed:
             self.fields(self.keys.job(job), output_end=b"w %d 1-%d" % (len(chunks), end))
         return self.member(base + b"outputs", job, due).member(base + b"outputs:written", job, written)
 
-    def wake_tokens(self, *counts: int) -> Self:
+    def queued_wakeups(self, *counts: int) -> Self:
         """Set the `wake` list, in pop order."""
         return self.list_items(self.keys.wake, *(b"%d" % wakeups for wakeups in counts))
 
@@ -378,9 +378,9 @@ class Seed:
 
     def rotation(self, *, flat: int | None = None, turn: str | None = None, left: int | None = None) -> Self:
         """Replace the stored rotation state."""
-        self.delete_key(self.keys.rota)
+        self.delete_key(self.keys.rotation)
         values = {"flat": flat, "turn": None if turn is None else turn.encode(), "left": left}
-        return self.fields(self.keys.rota, **{name: value for name, value in values.items() if value is not None})
+        return self.fields(self.keys.rotation, **{name: value for name, value in values.items() if value is not None})
 
     def fresh_next(self, *groups: str) -> Self:
         """Set the lanes that must serve a fresh job next. The empty name is the flat set."""

@@ -9,7 +9,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.steps.records import NewRecord, RecordKind
 from echomq.protocol.workflows.calls import draft_workflow
 from echomq.protocol.workflows.records import NewNode, NodeJob, Submission, Trigger
-from echomq.queues.pump_sync import pump_queues
+from echomq.queues.advance_sync import advance_queues
 from echomq.workflows.queue_sync import Workflows
 from tests.support.memory_body import MemoryBody
 from tests.support.state import HOUR, Seed, make_job_id
@@ -31,7 +31,7 @@ def join(*after: int, trigger: Trigger = Trigger.SUCCESS) -> NewNode:
 
 
 def draft(
-    keys: QueueKeys, nodes: Sequence[NewNode], workflow_id: JobId = WORKFLOW, *, token: bytes = b"t"
+    keys: QueueKeys, nodes: Sequence[NewNode], workflow_id: JobId = WORKFLOW, *, submission_id: bytes = b"t"
 ) -> list[Call[Submission]]:
     """Return the calls that draft a workflow with a retention of two hours."""
     queues = {node.job.queue for node in nodes if node.job is not None}
@@ -40,7 +40,7 @@ def draft(
         keys,
         workflow_id,
         nodes,
-        token=token,
+        submission_id=submission_id,
         route=lambda job: targets[job.queue],
         name="flow",
         retention_ms=2 * HOUR,
@@ -73,6 +73,6 @@ def child_step(workflow_id: JobId = WORKFLOW, submission: bytes = b"t") -> NewRe
     return NewRecord("a", RecordKind.WORKFLOW, workflow_id.encode(), submission=submission)
 
 
-def pump_all(workflows: Workflows) -> int:
-    """Pump every shard that a client addresses."""
-    return pump_queues(workflows._runner, workflows._router.list_keys())
+def advance_all(workflows: Workflows) -> int:
+    """Advance the workflows of every shard that a client addresses."""
+    return advance_queues(workflows._runner, workflows._router.list_keys())

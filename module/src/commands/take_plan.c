@@ -255,7 +255,7 @@ static void plan_parking(struct take *take, double due_ms) {
     }
     take->may_park = true;
     take->next_due_ms = due_ms;
-    take->parking = emq_plan_parking(due_ms, emq_now(take->cmd), take->max_wait_ms, take->watcher, watch);
+    take->parking = emq_plan_parking(due_ms, emq_now(take->cmd), take->max_wait_ms, take->timekeeper, watch);
 }
 
 /* Lanes are no reason to wake while the whole queue has no capacity. */
@@ -288,7 +288,7 @@ static struct emq_error load_parking(struct take *take) {
     if (repeats < due) due = repeats;
     if (take->served > 0 && (double)(emq_now(cmd) + take->lease_ms) < due)
         due = (double)(emq_now(cmd) + take->lease_ms);
-    if (take->watcher.len > 0) {
+    if (take->timekeeper.len > 0) {
         take->watch = emq_open_in_queue(cmd, "watch", EMQ_STRING, true);
         if (take->watch->wrong_type) return emq_type_error(take->watch);
     }
@@ -298,16 +298,16 @@ static struct emq_error load_parking(struct take *take) {
 
 /* ---- Steps of a take --------------------------------------------------------------------------------------------- */
 
-static bool parse_watcher(struct take *take) {
+static bool parse_timekeeper(struct take *take) {
     enum { MAX_LEN = 64 };
-    if (!emq_has_arg(take->cmd, TAKE_WATCHER)) return true;
-    take->watcher = emq_arg(take->cmd, TAKE_WATCHER);
-    bool valid = take->watcher.len <= MAX_LEN;
-    for (size_t i = 0; valid && i < take->watcher.len; i++) {
-        valid = take->watcher.ptr[i] >= '!' && take->watcher.ptr[i] <= '~';
+    if (!emq_has_arg(take->cmd, TAKE_TIMEKEEPER)) return true;
+    take->timekeeper = emq_arg(take->cmd, TAKE_TIMEKEEPER);
+    bool valid = take->timekeeper.len <= MAX_LEN;
+    for (size_t i = 0; valid && i < take->timekeeper.len; i++) {
+        valid = take->timekeeper.ptr[i] >= '!' && take->timekeeper.ptr[i] <= '~';
     }
     if (!valid) {
-        emq_reply_error_text(take->cmd, "ERR watcher must be 1 to 64 printable ASCII characters without spaces");
+        emq_reply_error_text(take->cmd, "ERR timekeeper must be 1 to 64 printable ASCII characters without spaces");
     }
     return valid;
 }
@@ -325,7 +325,7 @@ bool take_parse_args(struct take *take) {
     take->size = emq_min(take->size, EMQ_MAX_CAPACITY);
     if (emq_has_arg(take->cmd, TAKE_WAKEUPS)) take->wakeups = emq_arg(take->cmd, TAKE_WAKEUPS);
     take->is_prefetch = take->cmd->argc > TAKE_PREFETCH && emq_equal_cstr(take->cmd->argv[TAKE_PREFETCH], "1");
-    return parse_watcher(take);
+    return parse_timekeeper(take);
 }
 
 static struct emq_error load_and_plan(struct take *take, bool *paused) {
@@ -394,7 +394,7 @@ void take_init(struct take *take, struct emq_cmd *cmd) {
     take->size = 1;
     take->max_wait_ms = 1000;
     take->may_park = false;
-    take->wakeups = take->watcher = EMQ_EMPTY_SPAN;
+    take->wakeups = take->timekeeper = EMQ_EMPTY_SPAN;
     take->capacity = take->ring_left = take->flat_left = take->corrupt_lanes = 0;
     take->parking = (struct emq_parking){false, 0, false, false, 0};
     take->watch = NULL;

@@ -30,7 +30,7 @@ enum {
     TAKE_LEASE,
     TAKE_SIZE,
     TAKE_WAKEUPS,
-    TAKE_WATCHER,
+    TAKE_TIMEKEEPER,
     TAKE_PARK,
     TAKE_PREFETCH
 };
@@ -66,7 +66,7 @@ struct take {
     struct emq_cmd *cmd;
     long long lease_ms, size, max_wait_ms;
     bool is_prefetch;
-    struct emq_span wakeups, watcher;
+    struct emq_span wakeups, timekeeper;
     struct emq_key *ring, *pending, *active, *wake; /* ring and pending are open only if capacity > 0 */
     struct emq_key *rotation_key, *fresh_next_key, *weights, *watch;
     long long free_slots, capacity;                                    /* free_slots is LLONG_MAX if unlimited */

@@ -116,8 +116,8 @@ static long long min_jobs_left(const struct take *take) {
     return left;
 }
 
-/* Split the remaining wake-ups over two tokens, so that they fan out exponentially while the list stays short. An
- * existing token means that no worker is parked. */
+/* Split the remaining count over two wake-ups, so that they fan out exponentially while the list stays short. An
+ * existing wake-up means that no worker is parked. */
 static void forward_wakeups(struct take *take) {
     if (take->wakeups.len == 0 || emq_length(take->wake) > 0) return;
     long long rest = emq_wakeups_to_forward(take->wakeups, take->served, min_jobs_left(take)), half = rest / 2;
@@ -128,7 +128,8 @@ static void forward_wakeups(struct take *take) {
 static void write_watch(struct take *take) {
     enum { GRACE_MS = 1000 };
     struct emq_cmd *cmd = take->cmd;
-    struct emq_span until = emq_span_of(emq_int_string(cmd, take->parking.until_ms)), parts[] = {take->watcher, until};
+    struct emq_span until = emq_span_of(emq_int_string(cmd, take->parking.until_ms));
+    struct emq_span parts[] = {take->timekeeper, until};
     emq_set_until(cmd, take->watch, emq_span_of(emq_join(cmd, parts, 2, " ", 1)), take->parking.until_ms + GRACE_MS);
 }
 

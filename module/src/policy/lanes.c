@@ -23,7 +23,7 @@ long long emq_servable_count(const struct emq_lane *lane) {
 bool emq_is_serviceable(const struct emq_lane *lane) { return emq_servable_count(lane) > 0; }
 
 /* A decrement stops at 0, but an increment builds on a negative count left by another client. A malformed count is
- * left unchanged. Only claims increment, so an increment also takes tokens from the lane's rate limit. */
+ * left unchanged. Only claims increment, so an increment also takes permits from the lane's rate limit. */
 void emq_adjust_in_flight(struct emq_lane *lane, long long delta) {
     if (delta > 0) emq_throttle_start(&lane->throttle, delta);
     if (!lane->in_flight_valid) return;
@@ -50,15 +50,15 @@ struct emq_lane_update emq_plan_lane_update(const struct emq_lane *lane) {
     return update;
 }
 
-/* One wake-up token per lane that entered the ring. If the list was empty, one more covers the remaining wake-ups. */
+/* One wake-up per lane that entered the ring. If the list was empty, one more covers the remaining count. */
 struct emq_wake_plan emq_plan_wakeups(long long existing, long long entered, long long wakeups) {
     struct emq_wake_plan plan = {0, 0, false};
     if ((entered <= 0 && wakeups <= 0) || (existing > 0 && entered == 0)) return plan;
-    plan.ones = emq_min(entered, EMQ_MAX_WAKE_TOKENS);
+    plan.ones = emq_min(entered, EMQ_MAX_QUEUED_WAKEUPS);
     if (existing == 0 && wakeups > plan.ones) {
-        plan.ones = emq_min(entered, EMQ_MAX_WAKE_TOKENS - 1);
+        plan.ones = emq_min(entered, EMQ_MAX_QUEUED_WAKEUPS - 1);
         plan.rest = emq_min(wakeups - plan.ones, EMQ_MAX_WAKEUPS);
     }
-    plan.trim = existing + plan.ones + (plan.rest ? 1 : 0) > EMQ_MAX_WAKE_TOKENS;
+    plan.trim = existing + plan.ones + (plan.rest ? 1 : 0) > EMQ_MAX_QUEUED_WAKEUPS;
     return plan;
 }

@@ -6,7 +6,7 @@
 
 #include "policy/throttle.h"
 
-#define EMQ_MAX_WAKE_TOKENS 64
+#define EMQ_MAX_QUEUED_WAKEUPS 64
 #define EMQ_MAX_WAKEUPS 1000
 
 /* The state of one lane, including changes made by the running command. */
@@ -39,8 +39,8 @@ struct emq_lane_update {
     long long wakeups; /* jobs that became servable */
 };
 
-/* Push `ones` wake-up tokens of "1", then one of `rest` unless it is 0. If `trim` is set, trim the list to
- * EMQ_MAX_WAKE_TOKENS. */
+/* Push `ones` wake-ups of "1", then one of `rest` unless it is 0. If `trim` is set, trim the list to
+ * EMQ_MAX_QUEUED_WAKEUPS. */
 struct emq_wake_plan {
     long long ones, rest;
     bool trim;

@@ -6,7 +6,7 @@
 #include "policy/lanes.h"
 #include "util/parse.h"
 
-#define MAX_TOKEN_VALUE 1000000 /* larger wake-up tokens count as 1 */
+#define MAX_WAKEUP_COUNT 1000000 /* larger wake-ups count as 1 */
 
 static bool is_space(char byte) { return byte == ' ' || (byte >= '\t' && byte <= '\r'); }
 
@@ -14,7 +14,7 @@ static bool equals(struct emq_span text, const char *other, size_t len) {
     return text.len == len && memcmp(text.ptr, other, len) == 0;
 }
 
-/* Parse "<watcher> <ms>". Returns false if the value is malformed. */
+/* Parse "<timekeeper> <ms>". Returns false if the value is malformed. */
 static bool parse_watch(struct emq_span watch, struct emq_span *name, double *until) {
     size_t pos = 0;
     while (pos < watch.len && !is_space(watch.ptr[pos])) pos++;
@@ -29,7 +29,7 @@ static bool parse_watch(struct emq_span watch, struct emq_span *name, double *un
 }
 
 struct emq_parking emq_plan_parking(double next_due_ms, long long now_ms, long long max_wait_ms,
-                                    struct emq_span watcher, struct emq_span watch) {
+                                    struct emq_span timekeeper, struct emq_span watch) {
     struct emq_parking parking = {false, 0, false, false, 0};
     if (next_due_ms <= (double)now_ms) {
         parking.due = true;
@@ -41,11 +41,11 @@ struct emq_parking emq_plan_parking(double next_due_ms, long long now_ms, long l
     if ((double)due_ms < next_due_ms) due_ms++;
     struct emq_span name;
     double until;
-    bool has_watch = watcher.len > 0 && parse_watch(watch, &name, &until);
-    bool is_own = has_watch && equals(name, watcher.ptr, watcher.len);
+    bool has_watch = timekeeper.len > 0 && parse_watch(watch, &name, &until);
+    bool is_own = has_watch && equals(name, timekeeper.ptr, timekeeper.len);
     if (has_watch && !is_own && until > (double)now_ms && until <= (double)due_ms) return parking;
     parking.wait_ms = due_ms - now_ms;
-    parking.watches = watcher.len > 0;
+    parking.watches = timekeeper.len > 0;
     parking.is_new_watch = parking.watches && !(is_own && until == (double)due_ms);
     parking.until_ms = due_ms;
     return parking;
@@ -58,7 +58,7 @@ long long emq_wakeups_to_forward(struct emq_span wakeups, long long claimed, lon
         return left < EMQ_MAX_WAKEUPS ? left : EMQ_MAX_WAKEUPS;
     }
     long long received;
-    if (!emq_parse_counter(wakeups.ptr, wakeups.len, &received) || received < 1 || received > MAX_TOKEN_VALUE)
+    if (!emq_parse_counter(wakeups.ptr, wakeups.len, &received) || received < 1 || received > MAX_WAKEUP_COUNT)
         received = 1;
     long long rest = received - (claimed > 1 ? claimed : 1);
     return rest > 0 ? rest : 0;

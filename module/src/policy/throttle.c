@@ -36,7 +36,7 @@ static long long parse_debt(const struct emq_throttle *throttle, struct emq_span
     if (debt <= 0 || debt > MAX_DEBT) return 0;
     if (stored[COUNT] == throttle->count && stored[PERIOD] == throttle->period && stored[BURST] == throttle->burst)
         return (long long)debt;
-    /* The rate has changed. Keep one token, because this debt only shrinks at the old rate until it is saved. */
+    /* The rate has changed. Keep one permit, because this debt only shrinks at the old rate until it is saved. */
     long long used = ((long long)debt + stored[PERIOD] - 1) / stored[PERIOD];
     return (used < throttle->burst ? used : throttle->burst - 1) * throttle->period;
 }
@@ -52,8 +52,8 @@ struct emq_throttle emq_parse_throttle(struct emq_span rate, struct emq_span buc
     throttle.period = parts[1];
     throttle.burst = parts[2];
     throttle.debt = parse_debt(&throttle, bucket);
-    long long tokens = (throttle.burst * throttle.period - throttle.debt) / throttle.period;
-    throttle.left = is_paused || tokens < 0 ? 0 : tokens;
+    long long permits = (throttle.burst * throttle.period - throttle.debt) / throttle.period;
+    throttle.left = is_paused || permits < 0 ? 0 : permits;
     return throttle;
 }
 

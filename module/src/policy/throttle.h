@@ -1,6 +1,6 @@
 /* The rate limit and timed pause of a queue or lane. queue/limits.c does the reading and writing.
  *
- * The bucket is measured in units of 1/period tokens, so that all arithmetic is exact: a job adds `period` to the debt
+ * The bucket is measured in units of 1/period permits, so that all arithmetic is exact: a job adds `period` to the debt
  * and each millisecond removes `count`. See docs/protocol/limits.md. */
 #ifndef EMQ_POLICY_THROTTLE_H
 #define EMQ_POLICY_THROTTLE_H
@@ -29,7 +29,7 @@ static inline long long emq_throttle_allows(const struct emq_throttle *throttle,
     return throttle->applies && throttle->left < count ? throttle->left : count;
 }
 
-/* Take a token for each job. */
+/* Take a permit for each job. */
 void emq_throttle_start(struct emq_throttle *throttle, long long jobs);
 
 /* Return when the next job may start. */

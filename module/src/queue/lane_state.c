@@ -268,16 +268,16 @@ static long long write_limits(struct emq_cmd *cmd) {
     return wakeups;
 }
 
-static void push_wake_tokens(struct emq_cmd *cmd, long long entered, long long wakeups) {
+static void push_wakeups(struct emq_cmd *cmd, long long entered, long long wakeups) {
     struct emq_key *wake = emq_queue_key(cmd, EMQ_KEY_WAKE);
-    RedisModuleString *tokens[EMQ_MAX_WAKE_TOKENS + 1];
+    RedisModuleString *values[EMQ_MAX_QUEUED_WAKEUPS + 1];
     size_t count = 0;
     if (wake->wrong_type) return;
     struct emq_wake_plan plan = emq_plan_wakeups(emq_length(wake), entered, wakeups);
-    while (count < (size_t)plan.ones) tokens[count++] = emq_interned[EMQ_ONE];
-    if (plan.rest > 0) tokens[count++] = emq_int_string(cmd, plan.rest);
-    if (count > 0) emq_lpush_all(cmd, wake, tokens, count);
-    if (plan.trim) emq_ltrim(cmd, wake, EMQ_MAX_WAKE_TOKENS);
+    while (count < (size_t)plan.ones) values[count++] = emq_interned[EMQ_ONE];
+    if (plan.rest > 0) values[count++] = emq_int_string(cmd, plan.rest);
+    if (count > 0) emq_lpush_all(cmd, wake, values, count);
+    if (plan.trim) emq_ltrim(cmd, wake, EMQ_MAX_QUEUED_WAKEUPS);
 }
 
 void emq_flush_lanes(struct emq_cmd *cmd) {
@@ -295,5 +295,5 @@ void emq_flush_lanes(struct emq_cmd *cmd) {
          emq_length(emq_queue_key(cmd, EMQ_KEY_THROTTLED)) > 0)) {
         wakeups = free_slots;
     }
-    if (entered > 0 || wakeups > 0) push_wake_tokens(cmd, entered, wakeups);
+    if (entered > 0 || wakeups > 0) push_wakeups(cmd, entered, wakeups);
 }

@@ -15,7 +15,7 @@ struct emq_queue_throttle {
 
 void emq_load_queue_throttle(struct emq_cmd *cmd, struct emq_key *meta, struct emq_queue_throttle *throttle);
 
-/* Take a token for each job and store the bucket. */
+/* Take a permit for each job and store the bucket. */
 void emq_start_jobs(struct emq_cmd *cmd, struct emq_queue_throttle *throttle, long long jobs);
 
 /* Load the lane's throttle, its default concurrency limit and its entry in `throttled`. */

@@ -40,16 +40,16 @@ class SharedState:
         found = run_or_raise(self._runner, calls)
         return {marker: age_ms / 1000 for ages in found for marker, age_ms in ages.items()}
 
-    def reserve_token(self, name: str, rate: Rate | str, *, max_wait: Duration | None = None) -> float:
-        """Take the next token of a rate limit, which may lie in the future. Does not wait for it.
+    def reserve_permit(self, name: str, rate: Rate | str, *, max_wait: Duration | None = None) -> float:
+        """Take the next permit of a rate limit, which may lie in the future. Does not wait for it.
 
         Args:
             name: The name of the limit.
             rate: A `Rate`, or a string such as "30/m".
-            max_wait: Leave the token if it is further off than this, in seconds or as a timedelta.
+            max_wait: Leave the permit if it is further off than this, in seconds or as a timedelta.
 
         Returns:
-            The seconds until the token is due. It was taken unless this exceeds `max_wait`.
+            The seconds until the permit is due. It was taken unless this exceeds `max_wait`.
         """
         rate = Rate.parse(rate)
         bucket = RateLimit(rate.count, rate.period_ms, rate.burst or 1)

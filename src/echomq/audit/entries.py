@@ -150,11 +150,11 @@ def within_action() -> AbstractContextManager[None]:
 
 @contextmanager
 def _set_variable(variable: ContextVar[T], value: T) -> Iterator[None]:
-    token = variable.set(value)
+    previous = variable.set(value)
     try:
         yield
     finally:
-        variable.reset(token)
+        variable.reset(previous)
 
 
 def create_entry(action: str, target: Mapping[str, object], outcome: Outcome, message: str) -> AuditEntry:

@@ -1,4 +1,4 @@
-"""Credentials that come from a callback, such as the short-lived tokens of a cloud provider.
+"""Credentials that come from a callback, such as the short-lived access tokens of a cloud provider.
 
 Neither a callback's return value nor the message of its exception is ever logged or quoted.
 """
@@ -39,7 +39,7 @@ class Credentials:
 class ImportedCallback:
     """A callback that is imported on first use, so that its module can import the application."""
 
-    path: str = field(repr=False)  # A token that was passed by mistake can look like a path.
+    path: str = field(repr=False)  # A secret that was passed by mistake can look like a path.
 
     def __call__(self) -> str | tuple[str, str]:
         """Import and call the function."""

@@ -128,10 +128,10 @@ def auth_error(settings: HandshakeSettings, reply: ErrorReply) -> HandshakeError
     """Return the error for rejected credentials. It is only fatal if they cannot change."""
     if not settings.uses_callback:
         return HandshakeError("auth", _auth_message(reply.text))
-    # Only the code is quoted, because a provider's message may repeat part of the token.
+    # Only the code is quoted, because a provider's message may repeat part of the access token.
     return CredentialsError(
         f"The server rejected the credentials from the callback ({reply.code:.20})."
-        " Check the username, and that the token is for this server and has not expired."
+        " Check the username, and that the access token is for this server and has not expired."
     )
 
 
@@ -186,7 +186,7 @@ def _set_name(name: str | None) -> Step:
 
 
 def _check_data_version(stored: Reply) -> Step:
-    """Check that this release may use the data, and record its version if it is the first of it to connect.
+    """Check that this echomq release may use the data, and record its version if it is the first of it to connect.
 
     A client that cannot write is checked but not recorded. See docs/protocol/connections.md.
     """
@@ -211,7 +211,7 @@ def _check_data_version(stored: Reply) -> Step:
 def _add_data_version(stored: bytes | None) -> bytes:
     """Return the stored data versions with this release's, or raise `ProtocolVersionError` unless all are adjacent."""
     if stored is not None and not re.fullmatch(rb"\d{1,9}( \d{1,9})?", stored):
-        advice = "Install the release that wrote this value."
+        advice = "Install the echomq release that wrote this value."
     elif (versions := sorted({DATA_VERSION, *map(int, (stored or b"").split())}))[-1] - versions[0] <= 1:
         return b" ".join(b"%d" % version for version in versions)
     elif versions[-1] > DATA_VERSION:

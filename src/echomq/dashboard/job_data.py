@@ -80,7 +80,7 @@ def summarize_arguments(job: JobRecord, redact: Redactor) -> str:
 def format_value(value: object, limit: int = _MAX_LENGTH, *, indent: bool = True) -> str:
     """Format a value like JSON, in at most `limit` characters. Other types, such as dates, appear as in Python."""
     parts, length = [], 0
-    for part in _tokens(value, "\n" if indent else ""):
+    for part in _fragments(value, "\n" if indent else ""):
         parts.append(part)
         if (length := length + len(part)) > limit:
             break
@@ -101,7 +101,7 @@ def _undecodable(title: str, data: bytes, job: JobRecord) -> JobData:
     return JobData(title, None, f"{note} Read it with `echomq job show {job.job_id} --reveal`.")
 
 
-def _tokens(value: object, newline: str) -> Iterator[str]:
+def _fragments(value: object, newline: str) -> Iterator[str]:
     if isinstance(value, str):
         yield json.dumps(clip(value, _MAX_STRING_LENGTH), ensure_ascii=False)
     elif value is None or isinstance(value, bool):
@@ -113,10 +113,10 @@ def _tokens(value: object, newline: str) -> Iterator[str]:
         yield brackets[0]
         for index, item in enumerate(value):
             yield f",{inner or ' '}" if index else inner
-            yield from _tokens(item, inner)
+            yield from _fragments(item, inner)
             if isinstance(value, Mapping):
                 yield ": "
-                yield from _tokens(value[item], inner)
+                yield from _fragments(value[item], inner)
         yield (newline if value else "") + brackets[1]
     else:
         try:

@@ -20,7 +20,7 @@ class Registry:
         self._last_queues: list[str] = []
 
     async def queues(self, request: Request) -> list[str]:
-        """Return the registered queues or, if their node has failed, those that this process saw last."""
+        """Return the registered queues or, if their cluster node has failed, those that this process saw last."""
         inspector = self._app.ainspector()
         queues = await (tolerate_outage(request, inspector.queues()) if self._last_queues else inspector.queues())
         if queues is None:
@@ -32,12 +32,12 @@ class Registry:
         return queues
 
     async def workers(self, request: Request, queue: str | None = None) -> list[WorkerInfo] | None:
-        """Return the workers, or None if their node has failed."""
+        """Return the workers, or None if their cluster node has failed."""
         return await tolerate_outage(request, self._app.ainspector().workers(queue))
 
 
 async def tolerate_outage(request: Request, read: Awaitable[T]) -> T | None:
-    """Read global keys. If their node has failed, return None and have the page say so."""
+    """Read global keys. If their cluster node has failed, return None and have the page say so."""
     try:
         return await read
     except (ConnectionFailedError, OutcomeUnknownError):

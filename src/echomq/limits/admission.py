@@ -1,6 +1,6 @@
 """Asks the server whether the jobs of limited tasks may start, and unblocks others when they have ended.
 
-The server never depends on these calls to free a slot. If a worker dies before it has advanced a gate, the sweep of
+The server never depends on these calls to free a slot. If a worker dies before it has advanced a limiter, the sweep of
 another worker does so a few seconds later. See docs/protocol/gates.md.
 """
 
@@ -13,15 +13,15 @@ from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.log_throttle import LogThrottle
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.tasks.definition import TaskDefinition
-from echomq.engine.tasks.options.limit import gate_name, hash_gate
+from echomq.engine.tasks.options.limit import hash_limiter, limiter_name
 from echomq.engine.tasks.registry import TaskRegistry, TaskRequest
 from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction
 from echomq.engine.worker.stats import FetchStatus
 from echomq.errors import InvalidArgumentsError
 from echomq.limits.reports import rule_of
 from echomq.protocol import Stale
-from echomq.protocol.gates.calls import MAX_GATES_PER_CALL, admit, advance_gates, sweep_gates
-from echomq.protocol.gates.records import Admitted, GatesAdvanced, Refused
+from echomq.protocol.gates.calls import MAX_LIMITERS_PER_CALL, admit, advance_gates, sweep_gates
+from echomq.protocol.gates.records import Admitted, LimitersAdvanced, Refused
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, split_pair
 from echomq.protocol.records import Token
@@ -30,12 +30,12 @@ from echomq.serialization.envelope import peek_task_name
 _log: Final = logging.getLogger("echomq.worker")
 
 
-class JobGates(NamedTuple):
-    """The names of the gates that a job has to pass.
+class JobLimiters(NamedTuple):
+    """The names of the limiters that a job has to pass.
 
     Attributes:
-        declared: The gate of the task's own limit.
-        operator: The gate of an operator's rule for the task.
+        declared: The limiter of the task's own limit.
+        operator: The limiter of an operator's rule for the task.
     """
 
     declared: str | None = None
@@ -44,14 +44,14 @@ class JobGates(NamedTuple):
     @property
     def names(self) -> list[str]:
         """Every name that the server may have used for them."""
-        return [name for gate in self if gate for name in split_pair(gate)]
+        return [name for limiter in self if limiter for name in split_pair(limiter)]
 
 
-class GateKeeper:
-    """A worker's dealings with the gates of one queue.
+class LimiterClient:
+    """A worker's client for the limiters of one queue. A limiter enforces the limit of one task or key.
 
     Attributes:
-        has_gates: Whether the queue is known to have gates, which need sweeping.
+        has_limiters: Whether the queue is known to have limiters, which need sweeping.
     """
 
     def __init__(
@@ -73,7 +73,7 @@ class GateKeeper:
         self._hash_log = LogThrottle(initial=60, maximum=3600)
         self._on_due: Callable[[], None] = lambda: None
         self._on_scheduled: Callable[[int], None] = lambda _: None
-        self.has_gates = False
+        self.has_limiters = False
 
     @property
     def is_busy(self) -> bool:
@@ -81,7 +81,7 @@ class GateKeeper:
         return bool(self._due or self._requests)
 
     def watch(self, on_due: Callable[[], None], on_scheduled: Callable[[int], None]) -> None:
-        """Register what to call when `advance` has work, and with the delay of a job that waits for a token."""
+        """Register what to call when `advance` has work, and with the delay of a job that waits for a permit."""
         self._on_due, self._on_scheduled = on_due, on_scheduled
 
     def may_block(self, payload: bytes | None) -> bool:
@@ -89,30 +89,30 @@ class GateKeeper:
         names = self._limited_names | self._fetch.ruled_tasks
         return bool(names) and peek_task_name(payload) in names
 
-    def find_gates(self, request: TaskRequest, lane: str | None) -> JobGates | None:
-        """Return the gates of a job, or None if it has none."""
+    def find_limiters(self, request: TaskRequest, lane: str | None) -> JobLimiters | None:
+        """Return the limiters of a job, or None if it has none."""
         definition, ruled = request.definition, self._fetch.ruled_tasks
         if definition.limit is None and not ruled:
             return None
         own = None
         if definition.limit is not None:
             try:
-                own = definition.gate(request.codec, request.arguments, lane)
-            except InvalidArgumentsError:  # Jobs from before the limit may lack its key. They share a gate.
-                own = gate_name(definition.limit, definition.name, lane, b"")
-            own = hash_gate(definition.keyring, own)
+                own = definition.limiter(request.codec, request.arguments, lane)
+            except InvalidArgumentsError:  # Jobs from before the limit may lack its key. They share a limiter.
+                own = limiter_name(definition.limit, definition.name, lane, b"")
+            own = hash_limiter(definition.keyring, own)
         task = next((name for name in definition.names if name in ruled), None)
-        return JobGates(own, task) if own or task else None
+        return JobLimiters(own, task) if own or task else None
 
     async def admit(
-        self, job_id: JobId, token: Token, definition: TaskDefinition, gates: JobGates
+        self, job_id: JobId, token: Token, definition: TaskDefinition, limiters: JobLimiters
     ) -> Admitted | Refused | Stale:
-        """Ask whether a job may pass the gates that `find_gates` has returned."""
-        declared = (gates.declared, rule_of(definition.limit)) if gates.declared and definition.limit else None
-        self.has_gates = True
-        verdict = await self._runner.run(admit(self._keys, job_id, token, declared=declared, task=gates.operator))
+        """Ask whether a job may pass the limiters that `find_limiters` has returned."""
+        declared = (limiters.declared, rule_of(definition.limit)) if limiters.declared and definition.limit else None
+        self.has_limiters = True
+        verdict = await self._runner.run(admit(self._keys, job_id, token, declared=declared, task=limiters.operator))
         if isinstance(verdict, Admitted) and verdict.needs_advance:
-            self._mark_due(gates.names, None)
+            self._mark_due(limiters.names, None)
         if isinstance(verdict, Admitted) and verdict.has_other_hash:
             self.warn_of_other_hash(job_id, definition)
         elif isinstance(verdict, Admitted) and verdict.joined_late:
@@ -131,7 +131,7 @@ class GateKeeper:
             )
 
     def _warn_of_late_job(self, job_id: JobId, definition: TaskDefinition) -> None:
-        """Such a job is not refused, because it may be from the release before the one that added the limit."""
+        """Such a job is not refused, because it may be from before the deploy that added the limit."""
         if self._late_log.should_log(now=int(SYSTEM_CLOCK.monotonic())):
             _log.warning(
                 "Job %s was enqueued without the ordered limit of %s and may run out of order. Unless that limit is"
@@ -140,49 +140,49 @@ class GateKeeper:
                 definition.name,
             )
 
-    def record_ack(self, job_id: JobId, gates: JobGates | None, action: AckAction) -> None:
-        """Have `advance` visit the gates of a job that was acknowledged. A blocked job keeps its reservations."""
-        if gates is not None:
-            self._mark_due(gates.names, None if type(action) is BlockAction else job_id)
+    def record_ack(self, job_id: JobId, limiters: JobLimiters | None, action: AckAction) -> None:
+        """Have `advance` visit the limiters of a job that was acknowledged. A blocked job keeps its reservations."""
+        if limiters is not None:
+            self._mark_due(limiters.names, None if type(action) is BlockAction else job_id)
         elif type(action) is BuryAction:
             self.record_dead(job_id)
 
     def record_dead(self, job_id: JobId) -> None:
-        """Have `advance` look up and visit the gate of a job that died without being decoded by this worker."""
-        if self.has_gates:
+        """Have `advance` look up and visit the limiter of a job that died without being decoded by this worker."""
+        if self.has_limiters:
             self._mark_due([None], job_id)
 
-    def _mark_due(self, gates: Iterable[str | None], ended: JobId | None) -> None:
-        self._due.update(((gate, ended), None) for gate in gates)
+    def _mark_due(self, limiters: Iterable[str | None], ended: JobId | None) -> None:
+        self._due.update(((limiter, ended), None) for limiter in limiters)
         self._on_due()
 
     async def advance(self) -> bool:
-        """Advance a batch of the gates that were marked, and return whether more are. The sweep covers a failure."""
-        if not (batch := list(islice(self._due, MAX_GATES_PER_CALL))):
+        """Advance a batch of the limiters that were marked, and return whether more are. The sweep covers a failure."""
+        if not (batch := list(islice(self._due, MAX_LIMITERS_PER_CALL))):
             return False
         for entry in batch:
             del self._due[entry]
         verdict = await self._record(self._runner.run(advance_gates(self._keys, batch)))
         if verdict.more:
-            self._due.update(((gate, None), None) for gate, _ in batch if gate)
+            self._due.update(((limiter, None), None) for limiter, _ in batch if limiter)
         return bool(self._due)
 
     async def flush(self) -> None:
-        """Advance all gates that were marked."""
+        """Advance all limiters that were marked."""
         while self._due:
             await self.advance()
 
     async def sweep(self) -> bool:
-        """Renew the declared limits, advance a batch of the gates that are due, and return whether more are."""
+        """Renew the declared limits, advance a batch of the limiters that are due, and return whether more are."""
         return (await self._record(self._runner.run(sweep_gates(self._keys, self._rules)))).more
 
-    async def _record(self, request: Awaitable[GatesAdvanced]) -> GatesAdvanced:
+    async def _record(self, request: Awaitable[LimitersAdvanced]) -> LimitersAdvanced:
         self._requests += 1
         try:
             verdict = await request
         finally:
             self._requests -= 1
-        self.has_gates = verdict.has_gates
+        self.has_limiters = verdict.has_limiters
         if verdict.released:
             self._fetch.is_queue_empty = False  # A burst worker must not exit before it has fetched again.
         if verdict.due_in_ms is not None:

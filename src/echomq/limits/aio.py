@@ -176,6 +176,6 @@ class AsyncLimitDeclarer:
         own = limits.to_declared(keys.queue)
         try:
             (in_effect,) = await self._runner.run(declare(keys.namespace, [own]))
-        except EchoMQError:  # Another node has the answer. The stored limits apply until it is back.
+        except EchoMQError:  # Another cluster node has the answer. The stored limits apply until it is back.
             return True
         return in_effect is not None and in_effect.version != own.version

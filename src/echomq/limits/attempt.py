@@ -10,7 +10,7 @@ from echomq.engine.tasks.registry import TaskRequest
 from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAction, EndAttempt, ReleaseAction
 from echomq.engine.worker.execution.prepare import retry_request
 from echomq.engine.worker.job import ActiveJob, Attachment, QueueResources
-from echomq.limits.admission import GateKeeper, JobGates
+from echomq.limits.admission import JobLimiters, LimiterClient
 from echomq.limits.options import BY_NAME_ERROR, BY_NAME_HINT
 from echomq.protocol.gates.records import Admitted, Refused
 from echomq.protocol.queries.calls import get_job
@@ -23,10 +23,10 @@ class LimitChecker:
     """Finds the jobs of one queue that need a check before they start."""
 
     def __init__(
-        self, queue: QueueResources, keeper: GateKeeper, accepts_by_name: Callable[[TaskDefinition, str], bool]
+        self, queue: QueueResources, client: LimiterClient, accepts_by_name: Callable[[TaskDefinition, str], bool]
     ) -> None:
         self.accepts_by_name = accepts_by_name
-        self.keeper = keeper
+        self.client = client
         self._queue = queue
         self._next_hash_check = 0.0
 
@@ -34,11 +34,11 @@ class LimitChecker:
         """Give a decoded job a `LimitedAttempt` if it needs one. Idempotent."""
         if (request := job.request) is None:
             return
-        gates, is_unique = self.keeper.find_gates(request, job.lane), request.definition.unique is not None
+        limiters, is_unique = self.client.find_limiters(request, job.lane), request.definition.unique is not None
         if (attempt := job.find(LimitedAttempt)) is not None:
-            attempt.gates = gates  # An operator may have changed the rules.
-        elif gates is not None or (is_unique and (request.envelope.by_name or self._is_hash_check_due())):
-            job.attachments.append(LimitedAttempt(self, request, gates))
+            attempt.limiters = limiters  # An operator may have changed the rules.
+        elif limiters is not None or (is_unique and (request.envelope.by_name or self._is_hash_check_due())):
+            job.attachments.append(LimitedAttempt(self, request, limiters))
 
     def _is_hash_check_due(self) -> bool:
         return self._queue.keyring.encrypts and SYSTEM_CLOCK.monotonic() >= self._next_hash_check
@@ -50,16 +50,16 @@ class LimitChecker:
         self._next_hash_check = SYSTEM_CLOCK.monotonic() + _HASH_CHECK_INTERVAL_S
         row = await retry_request(job, "load the unique key", lambda: self._queue.run(get_job, job.job_id))
         if isinstance(row, StoredJob) and self._queue.keyring.is_foreign(row.dedup_id or ""):
-            self.keeper.warn_of_other_hash(job.job_id, request.definition)
+            self.client.warn_of_other_hash(job.job_id, request.definition)
 
 
 class LimitedAttempt(Attachment):
-    """An attempt of a limited or unique task. It has no `gates` if the task is only unique."""
+    """An attempt of a limited or unique task. It has no `limiters` if the task is only unique."""
 
     delays_start = has_dependents = True
 
-    def __init__(self, checker: LimitChecker, request: TaskRequest, gates: JobGates | None) -> None:
-        self.gates = gates
+    def __init__(self, checker: LimitChecker, request: TaskRequest, limiters: JobLimiters | None) -> None:
+        self.limiters = limiters
         self._checker = checker
         self._request = request
 
@@ -68,22 +68,22 @@ class LimitedAttempt(Attachment):
         await self._checker.check_unique_key(job, self._request)
 
     async def before_start(self, job: ActiveJob, *, may_have_run: bool) -> None:
-        """Refuse a job whose producer had to know the limit and did not, and block one that a gate has no room for."""
+        """Refuse a job whose producer had to know the limit and did not, and block one whose limiter is full."""
         task, is_by_name = self._request.definition, self._request.envelope.by_name
         if is_by_name and not may_have_run and not self._checker.accepts_by_name(task, job.queue):
             raise EndAttempt(BuryAction(f"{BY_NAME_ERROR} {BY_NAME_HINT} Retry this job to run it regardless."))
-        if self.gates is not None:
-            admit = partial(self._checker.keeper.admit, job.job_id, job.token, task, self.gates)
+        if self.limiters is not None:
+            admit = partial(self._checker.client.admit, job.job_id, job.token, task, self.limiters)
             verdict = await retry_request(job, "check the task's limits", admit)
             if not isinstance(verdict, Admitted):
-                raise EndAttempt(BlockAction(verdict.gate) if isinstance(verdict, Refused) else ReleaseAction())
+                raise EndAttempt(BlockAction(verdict.limiter) if isinstance(verdict, Refused) else ReleaseAction())
 
     def after_ack(self, job: ActiveJob, action: AckAction) -> None:
         """Unblock the jobs that follow."""
-        self._checker.keeper.record_ack(job.job_id, self.gates, action)
+        self._checker.client.record_ack(job.job_id, self.limiters, action)
 
 
-def record_burial(keeper: GateKeeper, job: ActiveJob) -> None:
-    """Unblock the job that follows one which was dead-lettered, in case that was before its gates were known."""
+def record_burial(client: LimiterClient, job: ActiveJob) -> None:
+    """Unblock the job that follows one which was dead-lettered, in case that was before its limiters were known."""
     if job.find(LimitedAttempt) is None:
-        keeper.record_dead(job.job_id)
+        client.record_dead(job.job_id)

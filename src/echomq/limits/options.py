@@ -14,7 +14,7 @@ from echomq.engine.tasks.options.limit import Rate
 from echomq.errors import InvalidOptionError, ValidationError
 from echomq.protocol.declarations.calls import digest
 from echomq.protocol.declarations.records import Declared
-from echomq.protocol.gates.records import MAX_GATE_CONCURRENCY
+from echomq.protocol.gates.records import MAX_LIMITER_CONCURRENCY
 from echomq.protocol.keys import LaneName, lane_name
 from echomq.protocol.limits.records import UNLIMITED, Unlimited
 from echomq.protocol.validation import MAX_CONCURRENCY_LIMIT
@@ -131,7 +131,7 @@ def check_task_limits(options: Mapping[str, Any], *, shards: int = 1) -> LimitCh
     for name in options:
         _check_name(name, TaskLimitOptions)
     if options.get("concurrency") is not None:
-        check_number("concurrency", options["concurrency"], minimum=1, maximum=MAX_GATE_CONCURRENCY)
+        check_number("concurrency", options["concurrency"], minimum=1, maximum=MAX_LIMITER_CONCURRENCY)
     return check_queue_limits(options, shards=shards)
 
 

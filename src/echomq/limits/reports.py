@@ -11,7 +11,7 @@ from echomq._utils.text import pluralize
 from echomq.engine.tasks.options.limit import MAX_BURST, MAX_RATE_COUNT, MAX_RATE_PERIOD_MS, Limit, Rate
 from echomq.limits.options import DeclaredLimits, LaneLimitOptions, LimitChanges, LimitOptions, LimitValue
 from echomq.protocol.call import Call
-from echomq.protocol.gates.records import GateMode, GateRule, StoredRule
+from echomq.protocol.gates.records import LimiterMode, LimiterRule, StoredRule
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.limits.calls import (
     set_lane_limits,
@@ -118,10 +118,10 @@ class TaskLimitInfo(Struct, frozen=True, kw_only=True):
 
 
 @lru_cache(maxsize=1024)
-def rule_of(limit: Limit) -> GateRule:
-    """Return the rule of a declared limit. It is not divided, since each gate is on one shard."""
+def rule_of(limit: Limit) -> LimiterRule:
+    """Return the rule of a declared limit. It is not divided, since each limiter is on one shard."""
     rate = None if limit.rate is None else _bucket(Rate.parse(limit.rate), 0, 1)
-    return GateRule(1, rate, GateMode(limit.on_dead)) if limit.ordered else GateRule(limit.concurrency, rate)
+    return LimiterRule(1, rate, LimiterMode(limit.on_dead)) if limit.ordered else LimiterRule(limit.concurrency, rate)
 
 
 def merge_task_rules(shards: Sequence[Sequence[StoredRule]]) -> list[TaskLimitInfo]:
@@ -135,10 +135,10 @@ def merge_task_rules(shards: Sequence[Sequence[StoredRule]]) -> list[TaskLimitIn
         info = TaskLimitInfo(
             task=name,
             is_declared=is_declared,
-            paused=sum(rule.mode is GateMode.PAUSED for rule in rules) == len(shards),
+            paused=sum(rule.mode is LimiterMode.PAUSED for rule in rules) == len(shards),
             concurrency=sum(rule.concurrency or 0 for rule in rules) or None,
             rate=_rate_of([rule.rate for rule in rules]),
-            ordered=rules[0].mode in (GateMode.BLOCK, GateMode.SKIP),
+            ordered=rules[0].mode in (LimiterMode.BLOCK, LimiterMode.SKIP),
             blocked=sum(part.waiting for part in parts),
         )
         merged.append(info)

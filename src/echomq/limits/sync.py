@@ -177,6 +177,6 @@ class SyncLimitDeclarer:
         own = limits.to_declared(keys.queue)
         try:
             (in_effect,) = self._runner.run(declare(keys.namespace, [own]))
-        except EchoMQError:  # Another node has the answer. The stored limits apply until it is back.
+        except EchoMQError:  # Another cluster node has the answer. The stored limits apply until it is back.
             return True
         return in_effect is not None and in_effect.version != own.version

@@ -1,4 +1,4 @@
-"""Runs the `GateKeeper` of one queue in the background, and stores its declared limits."""
+"""Runs the `LimiterClient` of one queue in the background, and stores its declared limits."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
@@ -13,25 +13,27 @@ from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.service import BatchResult, ServiceContext
 from echomq.errors import EchoMQError
-from echomq.limits.admission import GateKeeper
+from echomq.limits.admission import LimiterClient
 from echomq.limits.attempt import record_burial
 
 
-class GateServices(Feature):
-    """Advances the gates of this worker's jobs, and every `interval_ms` any that are due.
+class LimiterServices(Feature):
+    """Advances the limiters of this worker's jobs, and every `interval_ms` any that are due.
 
     Attributes:
-        opener: Advances the gates of this worker's jobs. It only runs when it is triggered.
+        opener: Advances the limiters of this worker's jobs. It only runs when it is triggered.
     """
 
-    def __init__(self, gates: GateKeeper, context: ServiceContext, leadership: Leadership, interval_ms: int) -> None:
-        self._gates = gates
-        self.opener = context.periodic("gate advance", partial(_step, gates.advance))
+    def __init__(
+        self, limiters: LimiterClient, context: ServiceContext, leadership: Leadership, interval_ms: int
+    ) -> None:
+        self._limiters = limiters
+        self.opener = context.periodic("limiter advance", partial(_step, limiters.advance))
         self._sweeper = context.periodic(
-            "gate sweep",
-            partial(_step, gates.sweep),
+            "limiter sweep",
+            partial(_step, limiters.sweep),
             interval_ms=interval_ms,
-            is_suspended=lambda: not gates.has_gates,
+            is_suspended=lambda: not limiters.has_limiters,
             min_gap_ms=partial(leadership.gap_ms, interval_ms),
         )
         self.services = [self.opener, self._sweeper]
@@ -39,28 +41,28 @@ class GateServices(Feature):
     @property
     def is_busy(self) -> bool:
         """Whether a call that may unblock jobs is due or in progress."""
-        return self._gates.is_busy
+        return self._limiters.is_busy
 
     def sweep(self, in_use: Collection[str]) -> None:
-        """Start sweeping gates that other workers have created."""
+        """Start sweeping limiters that other workers have created."""
         if "gates" in in_use:
             self._sweeper.trigger()
 
     def ack_sent(self, job: ActiveJob, action: AckAction) -> None:
         """Unblock the job that follows a dead one."""
         if type(action) is BuryAction:
-            record_burial(self._gates, job)
+            record_burial(self._limiters, job)
 
     def job_reaped(self, job: ActiveJob) -> None:
         """Unblock the job that follows."""
-        self._gates.record_dead(job.job_id)
+        self._limiters.record_dead(job.job_id)
 
     async def close(self, *, timeout_ms: int) -> None:
         """Stop the services, and unblock the jobs that follow the last ones that this worker ran."""
         await super().close(timeout_ms=timeout_ms)
         with suppress(EchoMQError, TimeoutError):  # Another worker's sweep does it later.
             async with asyncio.timeout(timeout_ms / 1000):
-                await self._gates.flush()
+                await self._limiters.flush()
 
 
 async def _step(batch: Callable[[], Awaitable[bool]]) -> BatchResult:

@@ -154,11 +154,11 @@ class OpenTelemetryMiddleware(Middleware):
         """Make a new span current, along with the baggage of `parent`. None is the current context."""
         name = f"{attributes['messaging.operation.name']} {attributes.get(self._name_attribute, '')}".rstrip()
         span = self._tracer.start_span(name, parent, kind, attributes, links)
-        token = context.attach(trace.set_span_in_context(span, parent))
+        previous = context.attach(trace.set_span_in_context(span, parent))
         try:
             yield span
         finally:
-            context.detach(token)
+            context.detach(previous)
             span.end()
 
 

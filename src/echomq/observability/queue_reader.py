@@ -129,7 +129,9 @@ class _Poller:
 
     async def read(self, timeout_s: float) -> Reading:
         deadline = SYSTEM_CLOCK.monotonic() + timeout_s
-        for read in self._all_reads():  # Known queues do not wait for the registry, which may be on a failed node.
+        for (
+            read
+        ) in self._all_reads():  # Known queues do not wait for the registry, which may be on a failed cluster node.
             read.refresh()
         for _ in range(2):  # The second round is for the queues that the first one discovers.
             if tasks := [read.task for read in self._all_reads() if read.task is not None]:
@@ -167,7 +169,7 @@ class _Poller:
     ) -> QueueReading:
         clients = state_of(self._app).backend.aio
         inspector, merged = clients.inspector(), clients.merged_queue(name)
-        try:  # This comes first, so that a queue on a failed node does not take a turn to scan.
+        try:  # This comes first, so that a queue on a failed cluster node does not take a turn to scan.
             async with self._reads, asyncio.timeout(_RESPONSE_TIMEOUT_S):
                 totals = await merged.totals()
         except TimeoutError as error:
@@ -180,7 +182,7 @@ class _Poller:
                 counts.clear()
             info, backlog = add_scheduled(totals, scheduled), await inspector.backlog(name)
             memory = await usage.get(merged.memory, self._interval_s * _INTERVALS_PER_MEASUREMENT)
-        if self._workers.task is not None:  # The registry may be on a failed node.
+        if self._workers.task is not None:  # The registry may be on a failed cluster node.
             await asyncio.wait([self._workers.task], timeout=_WORKERS_TIMEOUT_S)
         async with self._reads:
             findings = await clients.assess(info, backlog, None if self._workers.task else self._workers.value)

@@ -1,7 +1,7 @@
 """The readers behind `JobHandle.output`.
 
 A reader holds no connection while it waits. Appends are announced on a channel of the job, and so is its end, because
-the reader registers the job's own id as a watcher. A message only causes the next read, and polling covers lost ones.
+the reader registers the job's own id as a listener. A message only causes the next read, and polling covers lost ones.
 """
 
 import asyncio

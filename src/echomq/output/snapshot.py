@@ -55,7 +55,7 @@ class StoredOutput:
     ) -> str:
         """Return the end of what was emitted with a type. Strings are joined, and other values get a line each.
 
-        Strings are redacted after they are joined, because a secret can span several tokens.
+        Strings are redacted after they are joined, because a secret can span several chunks.
         """
         lines, room = list[str](), max_length
         for value, is_cut in _join_backwards(self._data[type_name], max_length + _CUT_MARGIN):

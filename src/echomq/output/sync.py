@@ -122,7 +122,7 @@ class SyncWorkflowOutputReader(SyncOutputReader):
     Args:
         clients: The application's clients.
         find_missing: Looks for a job in the outbox and in other queues.
-        find_node: Returns the node, or None if it will not run. Its job id is None until the server has it.
+        find_node: Returns the workflow node, or None if it will not run. Its job id is None until the server has it.
         row: The workflow's own row, which stands in for the job until then.
         cursor: Where to start.
     """

@@ -4,7 +4,7 @@ An id is 14 bytes: a three-letter namespace and a 63-bit snowflake in base62. Th
 milliseconds since 2024, a 10-bit node id and a 12-bit sequence, so ids sort in the order they were minted.
 
 Two processes with the same node id can mint the same job id, and the second job is then dropped as a duplicate. To
-prevent this, `echomq.engine.session.node_lease` leases each node id together with a high-water mark: the latest
+prevent this, `echomq.engine.session.node_id_lease` leases each node id together with a high-water mark: the latest
 timestamp its holder may mint. The ranges of successive holders never overlap, regardless of clock skew.
 """
 

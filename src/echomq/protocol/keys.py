@@ -166,9 +166,9 @@ def is_lane_name(name: str) -> bool:
 
 
 def check_gate(name: str) -> bytes:
-    """Return a valid gate name as bytes, or raise `InvalidNameError`."""
+    """Return the valid name of a gate (a task's limiter) as bytes, or raise `InvalidNameError`."""
     if not isinstance(name, str) or _GATE_PATTERN.fullmatch(name) is None:
-        raise InvalidNameError("gate name", name, "a task name, optionally followed by a colon and a key")
+        raise InvalidNameError("limiter name", name, "a task name, optionally followed by a colon and a key")
     return name.encode()
 
 
@@ -237,7 +237,7 @@ class QueueKeys:
         "repeat",
         "resent",
         "ring",
-        "rota",
+        "rotation",
         "schedule",
         "schedules",
         "shard",
@@ -295,7 +295,7 @@ class QueueKeys:
         self.wake: bytes = base + b"wake"
         self.lanes: bytes = base + b"lanes"
         self.lua_only: bytes = base + b"lua_only"
-        self.rota: bytes = base + b"rota"
+        self.rotation: bytes = base + b"rota"
         self.fresh_next: bytes = base + b"fresh_next"
         self.watch: bytes = base + b"watch"
         self.unique: bytes = base + b"unique"

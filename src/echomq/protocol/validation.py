@@ -38,7 +38,7 @@ _MAX_CURSOR_DIGITS = 20
 _MAX_STEP_NAME_LENGTH = 200
 
 _SIGNAL_NAME: Final = re.compile(r"[\w.@+:/=-]{1,128}")
-_WATCHER_PATTERN: Final = re.compile(r"[!-~]{1,64}")
+_TIMEKEEPER_PATTERN: Final = re.compile(r"[!-~]{1,64}")
 
 
 def truncate_utf8(name: str, text: str, max_bytes: int) -> bytes:
@@ -158,10 +158,10 @@ def check_cursor(cursor: str | None) -> bytes:
     return cursor.encode()
 
 
-def check_watcher(name: str | None) -> bytes:
-    """Validate and encode a worker's optional watcher name."""
+def check_timekeeper(name: str | None) -> bytes:
+    """Validate and encode a worker's optional timekeeper name."""
     if name is None:
         return b""
-    if not isinstance(name, str) or _WATCHER_PATTERN.fullmatch(name) is None:
-        raise InvalidOptionError("watcher", name, "None or 1 to 64 printable ASCII characters without spaces")
+    if not isinstance(name, str) or _TIMEKEEPER_PATTERN.fullmatch(name) is None:
+        raise InvalidOptionError("timekeeper", name, "None or 1 to 64 printable ASCII characters without spaces")
     return name.encode()

@@ -40,7 +40,7 @@ def read_wait(row: Mapping[bytes, bytes]) -> Wait | None:
     token, _, record = row.get(b"wait", b"").partition(b" ")
     if token == row[b"attempts"]:
         kind, _, detail = record.decode(errors="replace").partition(" ")
-        with suppress(ValueError):  # A later release may have other kinds.
+        with suppress(ValueError):  # A later echomq release may have other kinds.
             return Wait(WaitKind(kind), detail)
     if row.get(b"state") != b"scheduled":
         return None

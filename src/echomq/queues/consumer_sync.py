@@ -62,7 +62,7 @@ class ConsumerClient(SyncQueueBase):
         lease_ms: int,
         size: int,
         wakeups: bytes = b"",
-        watcher: str | None = None,
+        timekeeper: str | None = None,
         park_ms: int = 1000,
         prefetch: bool = False,
     ) -> Taken | Paused:
@@ -71,18 +71,24 @@ class ConsumerClient(SyncQueueBase):
         Args:
             lease_ms: The lease duration.
             size: The maximum number of jobs, from 1 to 1000.
-            wakeups: The wake-up token that the caller received, or `b"beat"` if its wait timed out.
-            watcher: The caller's name, if it offers to watch for due jobs and expired leases.
+            wakeups: The wake-up that the caller received, or `b"beat"` if its wait timed out.
+            timekeeper: The caller's name, if it offers to watch for due jobs and expired leases.
             park_ms: The longest time the caller will wait before calling again.
             prefetch: Whether the jobs may wait in the caller before they start. An expired lease then counts neither as
                 an attempt nor as a crash.
 
         Returns:
             `Taken` or `Paused`. If `more` is set, call again. If `due` is set, call `promote` and `reap` on the jobs
-            client. Otherwise wait up to `wait_ms` for a wake-up token.
+            client. Otherwise wait up to `wait_ms` for a wake-up.
         """
         return self._router.run_on_only_shard(
-            take, lease_ms=lease_ms, size=size, wakeups=wakeups, watcher=watcher, park_ms=park_ms, prefetch=prefetch
+            take,
+            lease_ms=lease_ms,
+            size=size,
+            wakeups=wakeups,
+            timekeeper=timekeeper,
+            park_ms=park_ms,
+            prefetch=prefetch,
         )
 
     # Acknowledging
@@ -150,7 +156,7 @@ class ConsumerClient(SyncQueueBase):
             job_id: The job to release.
             token: The fencing token from the claim.
             unstarted: The handler never ran, so the job can still expire.
-            held_ms: The time since the claim. If given, an unstarted job returns its rate limit tokens.
+            held_ms: The time since the claim. If given, an unstarted job returns its rate limit permits.
         """
         return self._router.run_for_job(release, job_id, token, unstarted=unstarted, held_ms=held_ms)
 

@@ -5,7 +5,7 @@ from typing import Unpack, cast
 
 from echomq.engine.producer.aio import AsyncJobWriter, AsyncPublisher
 from echomq.engine.producer.minter_aio import AsyncMinter
-from echomq.engine.session.node_lease import NodeIdLease
+from echomq.engine.session.node_id_lease import NodeIdLease
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled, UniqueKey
 from echomq.protocol.enqueue.records import JobOptions
@@ -22,13 +22,13 @@ _Verdict = Enqueued | Scheduled | Duplicate
 
 
 class AsyncEnqueuer(AsyncQueueBase):
-    """The base class of the jobs client. `node_lease` returns the node id lease of the current session."""
+    """The base class of the jobs client. `node_id_lease` returns the node id lease of the current session."""
 
     def __init__(
         self,
         queue: str,
         runner: AsyncCallRunner,
-        node_lease: Callable[[], NodeIdLease],
+        node_id_lease: Callable[[], NodeIdLease],
         *,
         max_payload_bytes: int,
         namespace: str | None = None,
@@ -36,8 +36,8 @@ class AsyncEnqueuer(AsyncQueueBase):
         publish_enqueued: AsyncPublisher | None = None,
     ) -> None:
         super().__init__(queue, runner, namespace=namespace, directory=directory)
-        self._node_lease = node_lease
-        self._minter = AsyncMinter(runner, node_lease)
+        self._node_id_lease = node_id_lease
+        self._minter = AsyncMinter(runner, node_id_lease)
         self._writer = AsyncJobWriter(runner, self._minter, publish_enqueued)
         self._max_payload_bytes = max_payload_bytes
         self.declared_shards = 1 if directory is None else directory.declared_count(queue)

@@ -6,7 +6,7 @@ from typing import Unpack, cast
 
 from echomq.engine.producer.minter_sync import SyncMinter
 from echomq.engine.producer.sync import SyncJobWriter, SyncPublisher
-from echomq.engine.session.node_lease import NodeIdLease
+from echomq.engine.session.node_id_lease import NodeIdLease
 from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled, UniqueKey
 from echomq.protocol.enqueue.records import JobOptions
@@ -23,13 +23,13 @@ _Verdict = Enqueued | Scheduled | Duplicate
 
 
 class SyncEnqueuer(SyncQueueBase):
-    """The base class of the jobs client. `node_lease` returns the node id lease of the current session."""
+    """The base class of the jobs client. `node_id_lease` returns the node id lease of the current session."""
 
     def __init__(
         self,
         queue: str,
         runner: SyncCallRunner,
-        node_lease: Callable[[], NodeIdLease],
+        node_id_lease: Callable[[], NodeIdLease],
         *,
         max_payload_bytes: int,
         namespace: str | None = None,
@@ -37,8 +37,8 @@ class SyncEnqueuer(SyncQueueBase):
         publish_enqueued: SyncPublisher | None = None,
     ) -> None:
         super().__init__(queue, runner, namespace=namespace, directory=directory)
-        self._node_lease = node_lease
-        self._minter = SyncMinter(runner, node_lease)
+        self._node_id_lease = node_id_lease
+        self._minter = SyncMinter(runner, node_id_lease)
         self._writer = SyncJobWriter(runner, self._minter, publish_enqueued)
         self._max_payload_bytes = max_payload_bytes
         self.declared_shards = 1 if directory is None else directory.declared_count(queue)

@@ -1,7 +1,7 @@
 """Delete the waiting jobs of a queue or a lane, or the records of finished ones, in batches.
 
 Blocked jobs go first, because deleting the jobs ahead of them would let them start. Each loop ends after about as many
-jobs as were there when it began, because producers may enqueue faster than it deletes. A final pump fails the
+jobs as were there when it began, because producers may enqueue faster than it deletes. A final step fails the
 workflows that have lost a node, whose callers would otherwise wait for a worker to notice.
 """
 
@@ -23,7 +23,7 @@ from echomq.protocol.search.calls import scan_jobs
 from echomq.protocol.search.records import ScanPosition, ScanSource
 from echomq.protocol.sizes import MAX_BATCH_SIZE, PIPELINE_SIZE
 from echomq.protocol.states import StoredState
-from echomq.queues.pump_aio import pump_change
+from echomq.queues.advance_aio import apply_change
 
 _MAX_BATCHES: Final = 10_000
 
@@ -40,7 +40,7 @@ async def purge_queue(runner: AsyncCallRunner, keys: QueueKeys, *, schedule: boo
         if (cursor := page.cursor) is None:
             break
     count += await _repeat(runner, calls)
-    await pump_change(runner, keys, count)
+    await apply_change(runner, keys, count)
     return count
 
 
@@ -48,7 +48,7 @@ async def purge_lane(runner: AsyncCallRunner, keys: QueueKeys, lane: str) -> int
     """Delete the blocked and pending jobs that a lane has on a queue, and count them."""
     count = await _remove_blocked(runner, keys, lane)
     count += await _repeat(runner, [(gdrain(keys, lane), await runner.run(depth(keys, lane)))])
-    await pump_change(runner, keys, count)
+    await apply_change(runner, keys, count)
     return count
 
 

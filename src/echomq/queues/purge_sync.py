@@ -2,7 +2,7 @@
 """Delete the waiting jobs of a queue or a lane, or the records of finished ones, in batches.
 
 Blocked jobs go first, because deleting the jobs ahead of them would let them start. Each loop ends after about as many
-jobs as were there when it began, because producers may enqueue faster than it deletes. A final pump fails the
+jobs as were there when it began, because producers may enqueue faster than it deletes. A final step fails the
 workflows that have lost a node, whose callers would otherwise wait for a worker to notice.
 """
 
@@ -24,7 +24,7 @@ from echomq.protocol.search.calls import scan_jobs
 from echomq.protocol.search.records import ScanPosition, ScanSource
 from echomq.protocol.sizes import MAX_BATCH_SIZE, PIPELINE_SIZE
 from echomq.protocol.states import StoredState
-from echomq.queues.pump_sync import pump_change
+from echomq.queues.advance_sync import apply_change
 
 _MAX_BATCHES: Final = 10_000
 
@@ -41,7 +41,7 @@ def purge_queue(runner: SyncCallRunner, keys: QueueKeys, *, schedule: bool) -> i
         if (cursor := page.cursor) is None:
             break
     count += _repeat(runner, calls)
-    pump_change(runner, keys, count)
+    apply_change(runner, keys, count)
     return count
 
 
@@ -49,7 +49,7 @@ def purge_lane(runner: SyncCallRunner, keys: QueueKeys, lane: str) -> int:
     """Delete the blocked and pending jobs that a lane has on a queue, and count them."""
     count = _remove_blocked(runner, keys, lane)
     count += _repeat(runner, [(gdrain(keys, lane), runner.run(depth(keys, lane)))])
-    pump_change(runner, keys, count)
+    apply_change(runner, keys, count)
     return count
 
 

@@ -13,7 +13,7 @@ from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.errors import UnexpectedReplyError
 from echomq.audit.aio import audited
 from echomq.engine.producer.minter_aio import MAX_COLLISION_RETRIES
-from echomq.engine.session.node_lease import NodeIdLease
+from echomq.engine.session.node_id_lease import NodeIdLease
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.tasks.options.on_commit import OnCommit
 from echomq.errors import EchoMQError, ServerError
@@ -86,7 +86,7 @@ class AsyncSchedules(AsyncQueueBase):
         self,
         jobs: AsyncJobs,
         runner: AsyncCallRunner,
-        node_lease: Callable[[], NodeIdLease],
+        node_id_lease: Callable[[], NodeIdLease],
         *,
         max_payload_bytes: int,
         clock: Clock = SYSTEM_CLOCK,
@@ -96,7 +96,7 @@ class AsyncSchedules(AsyncQueueBase):
     ) -> None:
         super().__init__(jobs.queue, runner, namespace=jobs.keys.namespace, directory=directory)
         self._jobs = jobs
-        self._node_lease = node_lease
+        self._node_id_lease = node_id_lease
         self._max_payload_bytes = max_payload_bytes
         self._clock = clock
         self._subscription = subscription
@@ -330,7 +330,7 @@ class AsyncSchedules(AsyncQueueBase):
         for _ in range(MAX_COLLISION_RETRIES):
             if verdict != Duplicate(new_id):
                 break
-            self._node_lease().report_collision(new_id)
+            self._node_id_lease().report_collision(new_id)
             new_id = await self._jobs.mint()
             verdict = await self._runner.run(run_schedule(keys, name, new_id, tick_ms=tick_ms))
         return verdict
@@ -403,7 +403,7 @@ class AsyncSchedules(AsyncQueueBase):
         occurrences = list(fired.occurrences)
         for index, occurrence in enumerate(occurrences):
             if occurrence.outcome is OccurrenceOutcome.DUPLICATE:
-                self._node_lease().report_collision(occurrence.job_id)
+                self._node_id_lease().report_collision(occurrence.job_id)
                 verdict = await self.run_now(fired.name, tick_ms=occurrence.tick_ms)
                 occurrences[index] = verdict if isinstance(verdict, Occurrence) else occurrence
         return replace(fired, occurrences=tuple(occurrences))

@@ -14,7 +14,7 @@ from echomq._utils.errors import unknown_option_error
 from echomq._utils.text import did_you_mean
 from echomq._utils.validation import Duration, to_ms
 from echomq.engine.tasks.definition import TaskOptions
-from echomq.engine.tasks.message import Message, ordered_gate
+from echomq.engine.tasks.message import Message, ordered_limiter
 from echomq.engine.tasks.options.naming import module_name
 from echomq.errors import InvalidArgumentsError, InvalidOptionError, InvalidTaskError
 from echomq.limits.options import check_placement
@@ -281,7 +281,7 @@ def build_schedule(
         overlaps=overlaps,
         source=source,
         unique=message.unique_key(),
-        ordered_gate=ordered_gate(message),
+        ordered_limiter=ordered_limiter(message),
     )
 
 

@@ -26,7 +26,7 @@ _FIELDS: Final = frozenset({"celery_id", "args", "kwargs", "message"})
 _MAX_LENGTH: Final = 64 * 1024
 # What is not valid Python: strings, in which Celery only escapes quotes; objects in brackets; and omitted items.
 # An unclosed string takes the rest, so that each of its quotes does not start another scan.
-_TOKEN: Final = re.compile(r"""(?:\bb)?'((?:\\'|[^'])*+)'|"[^"]*"|(<[^<>]*>)|(, \.\.\.(?=}))|'(?s:.*)""")
+_LEXEME: Final = re.compile(r"""(?:\bb)?'((?:\\'|[^'])*+)'|"[^"]*"|(<[^<>]*>)|(, \.\.\.(?=}))|'(?s:.*)""")
 
 
 class BeatEntry(msgspec.Struct, frozen=True):
@@ -107,14 +107,14 @@ def read_celery_arguments(arguments: Mapping[str, str]) -> dict[str, Any]:
 def _parse(text: str) -> object:
     with suppress(SyntaxError, ValueError, RecursionError, MemoryError):
         if len(text) <= _MAX_LENGTH:
-            return _convert(ast.parse(_TOKEN.sub(_repair, text), mode="eval").body)
+            return _convert(ast.parse(_LEXEME.sub(_repair, text), mode="eval").body)
     return None
 
 
-def _repair(token: re.Match[str]) -> str:
-    if token.lastindex is None:
-        return token[0]
-    return ", '...': '...'" if token[3] else repr(token[token.lastindex].replace("\\'", "'"))
+def _repair(lexeme: re.Match[str]) -> str:
+    if lexeme.lastindex is None:
+        return lexeme[0]
+    return ", '...': '...'" if lexeme[3] else repr(lexeme[lexeme.lastindex].replace("\\'", "'"))
 
 
 def _convert(node: ast.expr | None) -> object:

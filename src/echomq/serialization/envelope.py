@@ -71,7 +71,7 @@ class NodeLink(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         id: The id of the workflow.
         queue: The queue that stores the workflow.
-        node: The index of the job's node.
+        node: The index of the job's workflow node.
         shard: The shard of that queue.
         inputs: The arguments that other nodes supply, by stored name.
         previous: Room for the result of the only dependency, which the server may add. It must end the payload.

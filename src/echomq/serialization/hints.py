@@ -204,14 +204,14 @@ def walk_types(root: Type) -> Iterator[Type]:
     seen: set[int] = set()
     stack: list[Any] = [root]
     while stack and len(seen) < _MAX_TYPES:
-        node = stack.pop()
-        if isinstance(node, tuple):
-            stack.extend(node)
-        elif isinstance(node, msgspec.Struct) and id(node) not in seen:
-            seen.add(id(node))
-            if isinstance(node, Type):
-                yield node
-            stack.extend(getattr(node, name) for name in node.__struct_fields__)
+        part = stack.pop()
+        if isinstance(part, tuple):
+            stack.extend(part)
+        elif isinstance(part, msgspec.Struct) and id(part) not in seen:
+            seen.add(id(part))
+            if isinstance(part, Type):
+                yield part
+            stack.extend(getattr(part, name) for name in part.__struct_fields__)
 
 
 def find_key_hints(hint: object) -> Iterator[tuple[Any, bool]]:

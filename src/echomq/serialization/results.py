@@ -67,7 +67,7 @@ class ResultCodec:
         self.returns_none: bool = hint is types.NoneType
         self.has_warned = False
 
-    def encode(self, value: object, *, is_node: bool = False) -> bytes:
+    def encode(self, value: object, *, is_workflow_node: bool = False) -> bytes:
         """Serialize a result. Raises `InvalidResultError` if that fails or the value does not match the annotation.
 
         The result of a workflow node is read with the annotations of later nodes, so it describes its own types.
@@ -78,7 +78,7 @@ class ResultCodec:
         if encoded is None:
             self.check_awaited(value)
             try:
-                encoded = self._codec(self._encoding).encode(value, with_tags=is_node)
+                encoded = self._codec(self._encoding).encode(value, with_tags=is_workflow_node)
             except InvalidValueError as error:
                 raise InvalidResultError(self._task, self._describe(value, error)) from error.__cause__
         return encoded if self._encoding == "json" else _MSGPACK_PREFIX + encoded

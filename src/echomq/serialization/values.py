@@ -172,7 +172,7 @@ class ValueCodec:
             raise self._translate(error) from _root_cause(error)
 
     def decode(self, encoded: bytes | msgspec.Raw) -> Any:
-        """Deserialize and validate a value. Raises `UnknownNameError` if another release may accept it."""
+        """Deserialize and validate a value. Raises `UnknownNameError` if another deployed release may accept it."""
         try:
             return self._decode(encoded)
         except Exception as error:

@@ -19,7 +19,7 @@ from echomq.protocol.queues.records import ShardCount
 from echomq.sharding.counts import ShardCounts
 from echomq.sharding.layout import ShardLayout
 
-# The first three shards are in different thirds of the slot range, so one failed node rarely holds them all.
+# The first three shards are in different thirds of the slot range, so one failed cluster node rarely holds them all.
 _FALLBACK_SHARDS: Final = 3
 
 _log: Final = logging.getLogger("echomq.worker")
@@ -59,7 +59,7 @@ class AsyncShardDirectory:
         return self._declared_layout(queue).route(job)
 
     async def check_exists(self, keys: QueueKeys) -> None:
-        """Raise `ShardCountError` unless the server has this shard, which another release may have chosen."""
+        """Raise `ShardCountError` unless the server has this shard, which other deployed code may have chosen."""
         try:
             layout = await self.get(keys.queue)
         except ShardCountError:
@@ -81,7 +81,7 @@ class AsyncShardDirectory:
         Args:
             queue: The queue name.
             select: Returns the shard that the caller is about to use. It is queried first, so that the caller does
-                not depend on any other node.
+                not depend on any other cluster node.
 
         Raises:
             ShardCountError: The application declares another count than the server has.

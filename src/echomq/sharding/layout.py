@@ -23,21 +23,21 @@ def job_shard(job_id: JobId, lane: LaneName | None, count: int, unique: UniqueKe
 
 
 def placement(job: NewJob) -> LaneName | None:
-    """Return the name that stands for a job's lane when its shard is chosen: the lane, or else its gate.
+    """Return the name that stands for a job's lane when its shard is chosen: the lane, or else its limiter.
 
     Raises:
-        InvalidOptionError: The job has a lane, and a gate that the jobs of other lanes share. Or it has no lane, and
-            its duplicates can have other gates.
+        InvalidOptionError: The job has a lane, and a limiter that the jobs of other lanes share. Or it has no lane, and
+            its duplicates can have other limiters.
     """
-    if job.gate is None:
+    if job.limiter is None:
         return job.lane
     if job.lane is None:
-        if job.unique is not None and job.unique.spans_gates:
+        if job.unique is not None and job.unique.spans_limiters:
             hint = "Its duplicates could be on other shards. Use `Unique(by=[...])`, or a queue without shards."
             expected = "based on every argument in the key of the task's limit on a sharded queue"
             raise InvalidOptionError("unique", job.unique.rule.value, expected, hint=hint)
-        return (job.plain_gate or job.gate)[-_MAX_LANE_LENGTH:]
-    if job.gate.split(":", 2)[2:] != [lane_name(job.lane)]:
+        return (job.plain_limiter or job.limiter)[-_MAX_LANE_LENGTH:]
+    if job.limiter.split(":", 2)[2:] != [lane_name(job.lane)]:
         hint = "A limit cannot span shards. Use `Limit(..., per_lane=True)` to apply it to each lane separately."
         raise InvalidOptionError("lane", job.lane, "None for a task with a limit on a sharded queue", hint=hint)
     return job.lane

@@ -52,7 +52,7 @@ class SyncQueueRouter:
     def check_count(self) -> None:
         """Compare the application's shard count with the server's, once each time that it is opened.
 
-        The router of a single shard queries that shard, so the other nodes need not be available.
+        The router of a single shard queries that shard, so the other cluster nodes need not be available.
 
         Raises:
             ShardCountError: The counts differ.

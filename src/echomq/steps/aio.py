@@ -91,11 +91,11 @@ async def _wait_to_repeat(attempt: ActiveJob, error: EchoMQError, *, outlasts_ca
 
 
 async def _call_function(step: RunningStep, function: Callable[[], Any]) -> Any:
-    token = CURRENT_STEP.set(step)
+    previous = CURRENT_STEP.set(step)
     try:
         result = await AsyncWaits.call_step(function)
     finally:
-        CURRENT_STEP.reset(token)
+        CURRENT_STEP.reset(previous)
     if result is None and step.has_seen_stop:  # As in a task, giving up is not a result.
         raise asyncio.CancelledError
     return result

@@ -92,11 +92,11 @@ def _wait_to_repeat(attempt: ActiveJob, error: EchoMQError, *, outlasts_cancella
 
 
 def _call_function(step: RunningStep, function: Callable[[], Any]) -> Any:
-    token = CURRENT_STEP.set(step)
+    previous = CURRENT_STEP.set(step)
     try:
         result = SyncWaits.call_step(function)
     finally:
-        CURRENT_STEP.reset(token)
+        CURRENT_STEP.reset(previous)
     if result is None and step.has_seen_stop:  # As in a task, giving up is not a result.
         raise asyncio.CancelledError
     return result

@@ -106,7 +106,7 @@ class Supervisor:
         loop.add_signal_handler(signal.SIGCHLD, self._reap)
         unblock_signals()
         self._reap()  # An orphan may have exited before there was a handler.
-        watcher = asyncio.create_task(self._reload_on_change()) if config.reload else None
+        reloader = asyncio.create_task(self._reload_on_change()) if config.reload else None
         try:
             async with (
                 serve_health(self._get_health, config.health_host, config.health_port),
@@ -116,8 +116,8 @@ class Supervisor:
                 await wait_for_any(asyncio.wait([running]), self._out_of_time.wait())
         finally:
             self._stopping.set()
-            if watcher is not None:
-                await watcher
+            if reloader is not None:
+                await reloader
             with block_signals():  # A late signal must not change the exit code.
                 for signum in signums:
                     loop.remove_signal_handler(signum)

@@ -71,7 +71,7 @@ class Watchdog:
 
         The process's own heartbeat renews them after a third, so this has nothing to do unless that is stalled.
         """
-        renewals: dict[int, asyncio.Task[None]] = {}  # One per queue, so that a failed node delays no other.
+        renewals: dict[int, asyncio.Task[None]] = {}  # One per queue, so that a failed cluster node delays no other.
         async with asyncio.TaskGroup() as group:
             while True:
                 cutoff_ms = SYSTEM_CLOCK.monotonic_ms() + self._lease_ms // 2

@@ -31,7 +31,7 @@ from echomq.engine.worker.execution.invoke import TaskResolver
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.fetch.batch_tasks import Batcher
 from echomq.engine.worker.job import ActiveJob, ActiveJobSet
-from echomq.engine.worker.maintenance.notices import NoticeReader
+from echomq.engine.worker.maintenance.hook_requests import HookRequestReader
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import EchoMQError
@@ -249,7 +249,7 @@ class Drain:
                     await self._wait_and_ack()
                 await self._release_collected()
                 for queue in self._queues:  # The last job may have caused workflow nodes to be skipped.
-                    await queue.read_notices()
+                    await queue.run_requested_hooks()
             except BaseException:
                 await self._abort()
                 raise
@@ -360,12 +360,12 @@ class Drain:
             for attachment in job.attachments:
                 attachment.after_ack(job, action)
             if isinstance(action, BuryAction):
-                record_burial(queue.features.gates, job)
-            await queue.features.gates.flush()
+                record_burial(queue.features.limiters, job)
+            await queue.features.limiters.flush()
             if isinstance(action, BlockAction):  # This was not an attempt.
                 self._started -= 1
                 return
-            await queue.features.workflows.pump()  # Even if the drain stops here, workflows reflect the outcome.
+            await queue.features.workflows.advance()  # Even if the drain stops here, workflows reflect the outcome.
             if isinstance(verdict, Completed):
                 queue.executor.hooks.dispatch_success([job])
             elif isinstance(verdict, Scheduled | Dead):
@@ -419,7 +419,7 @@ class _DrainedQueue:
         self.executor = Executor(resources, queue, self.features.attempts, self, [self.events] if self.events else [])
         self.batcher = Batcher(resources, self.executor, self.executor.start, uses_timers=False)
         self._options = resources.options
-        self._notices = NoticeReader(queue, self.executor.hooks)
+        self._hook_requests = HookRequestReader(queue, self.executor.hooks)
         declared = {periodic.name for periodic in state_of(app).periodic_registry.for_queue(name)}
         self._scheduler = Scheduler(
             app.aschedules(name).shard(jobs.keys.shard),
@@ -460,7 +460,7 @@ class _DrainedQueue:
     async def _run_maintenance(self) -> None:
         """Reap expired leases, promote due jobs, fire due schedules and advance workflows."""
         options, has_more = self._options, True
-        await self.read_notices()  # Before a hold can expire, however far the clock has moved.
+        await self.run_requested_hooks()  # Before a hold can expire, however far the clock has moved.
         while has_more:
             reaped = await self.jobs.reap(
                 limit=options.maintenance_batch_size, max_attempts=options.max_attempts, max_crashes=options.max_crashes
@@ -469,20 +469,20 @@ class _DrainedQueue:
                 self.events.jobs_requeued(reaped.recovered)
                 for job_id in reaped.dead:
                     self.events.job_reaped(ActiveJob(job_id, Token(0), None, None, self.name))
-            has_due_gates = await self.features.gates.sweep()
+            has_due_limiters = await self.features.limiters.sweep()
             for job_id in reaped.dead:
-                self.features.gates.record_dead(job_id)
-            await self.features.gates.flush()
+                self.features.limiters.record_dead(job_id)
+            await self.features.limiters.flush()
             promoted = await self.jobs.promote(limit=options.maintenance_batch_size)
             fired = await self._scheduler.step()
-            has_more = reaped.more or has_due_gates or promoted.more or (fired.more and fired.moved)
+            has_more = reaped.more or has_due_limiters or promoted.more or (fired.more and fired.moved)
         await self.features.workflows.sweep()
-        await self.features.workflows.pump()
-        await self.read_notices()
+        await self.features.workflows.advance()
+        await self.run_requested_hooks()
 
-    async def read_notices(self) -> None:
+    async def run_requested_hooks(self) -> None:
         """Run the hooks of the jobs that the server has created or discarded."""
-        while (await self._notices.step()).more:
+        while (await self._hook_requests.step()).more:
             pass
 
 

@@ -91,7 +91,7 @@ class OutboxProducer:
         """Return new job ids, with a leased node id if the server grants one in time."""
         if (ids := self._try(partial(self._mint_many, count))) is not None:
             return ids
-        lease = self._sessions.node_lease()
+        lease = self._sessions.node_id_lease()
         try:
             return lease.mint_many(count)
         except NodeLeaseExpiredError:

@@ -122,7 +122,7 @@ def decode_schedule(value: bytes) -> NewSchedule:
 
 
 class RowData(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The `data` column, in msgpack. Other releases read it, so fields can only be added, and need a default.
+    """The `data` column, in msgpack. Other echomq releases read it, so fields can only be added, and need a default.
 
     Attributes:
         calls: The calls, which address one queue. The last one creates the job or workflow.

@@ -21,7 +21,7 @@ from echomq.protocol.keys import DATA_VERSION, QueueKeys
 from echomq.protocol.outbox.calls import SEND_WINDOW_MS, finish_relay, relay
 from echomq.protocol.outbox.records import MarkRule, NotRelayed, Relayed, StoredCall
 from echomq.protocol.sizes import split_batches
-from echomq.queues.pump_sync import pump_queues
+from echomq.queues.advance_sync import advance_queues
 from echomq.transactions.rows import Change, OutboxRow, RowData
 
 LOG: Final = logging.getLogger("echomq.outbox")
@@ -30,7 +30,7 @@ Outcome = Relayed | NotRelayed | EchoMQError
 
 _DECODER: Final = msgspec.msgpack.Decoder(RowData)
 _NO_CALL: Final = StoredCall("none", [], [])
-_MAX_PUMP_ROUNDS: Final = 5
+_MAX_ADVANCE_ROUNDS: Final = 5
 
 
 class RowSender:
@@ -176,8 +176,8 @@ class RowSender:
     def _announce(self, created: Sequence[tuple[OutboxRow, QueueKeys, RowData]]) -> None:
         """Start new workflows and publish the events of new jobs."""
         for home in {keys for _, keys, data in created if data.is_workflow}:
-            with suppress(EchoMQError):  # Workers pump too.
-                pump_queues(self._runner, [home], _MAX_PUMP_ROUNDS)
+            with suppress(EchoMQError):  # Workers advance it too.
+                advance_queues(self._runner, [home], _MAX_ADVANCE_ROUNDS)
         if self._publishes_events:
             jobs = [
                 (keys, (Scheduled if data.is_scheduled else Enqueued)(row.job_id), data.calls[0].args[1], data.lane)

@@ -9,7 +9,7 @@ from echomq.engine.worker.execution.executor import WorkerResources
 from echomq.engine.worker.execution.features import AttemptFeatures
 from echomq.engine.worker.execution.progress import ProgressSender
 from echomq.engine.worker.job import ActiveJob, QueueResources
-from echomq.limits.admission import GateKeeper
+from echomq.limits.admission import LimiterClient
 from echomq.limits.attempt import LimitChecker
 from echomq.limits.options import accepts_by_name
 from echomq.output.writer import OutputChannel
@@ -55,21 +55,21 @@ class QueueFeatures:
             # A workflow's home may be a queue whose shards this application does not declare.
             return pin(AsyncWorkflows(name, queue.runner), [QueueKeys(name, queue.keys.namespace, index)])
 
-        def attach_node(job: ActiveJob, link: NodeLink) -> None:
+        def attach_workflow_node(job: ActiveJob, link: NodeLink) -> None:
             job.attachments.append(NodeAttempt(link, partial(workflows, link.queue, link.shard)))
 
         progress, backoff = ProgressSender(queue, resources.stats), resources.options.backoff
-        self.workflows = state_of(app).backend.aio.create_pump(queue.keys)
-        self.gates = GateKeeper(queue.keys, queue.runner, queue.fetch, app.registry)
+        self.workflows = state_of(app).backend.aio.create_advancer(queue.keys)
+        self.limiters = LimiterClient(queue.keys, queue.runner, queue.fetch, app.registry)
         self.output = OutputChannel(queue, progress)
         backend = LocalContextBackend(app, self.output, backoff, resources.lifespan_resources)
         self.attempts = AttemptFeatures(
             backend=backend,
             process_backend=LocalContextBackend(app, self.output, backoff, {}),
             processes=None if pool is None else PoolRunner(pool, resources, backend, progress),
-            attach_node=attach_node,
-            attach_limits=LimitChecker(queue, self.gates, partial(accepts_by_name, shards=shard_count)).attach,
-            may_block=self.gates.may_block,
+            attach_workflow_node=attach_workflow_node,
+            attach_limits=LimitChecker(queue, self.limiters, partial(accepts_by_name, shards=shard_count)).attach,
+            may_block=self.limiters.may_block,
             end_steps=partial(end_steps, queue, workflows(queue.keys.queue, queue.keys.shard)),
             resume_output=self.output.resume,
             close=self.output.close,

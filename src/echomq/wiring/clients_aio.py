@@ -59,10 +59,10 @@ from echomq.protocol.results.calls import get_result
 from echomq.protocol.schedules.records import NewSchedule, ScheduleGone, ScheduleRegistered
 from echomq.protocol.sizes import check_size
 from echomq.protocol.steps.calls import SignalResult, check_signal
+from echomq.queues.advance_aio import AsyncFlowAdvancer
 from echomq.queues.base_aio import pin, router_of
 from echomq.queues.jobs_aio import AsyncJobs
 from echomq.queues.lanes_aio import AsyncLanes
-from echomq.queues.pump_aio import AsyncPump
 from echomq.schedules.aio import AsyncSchedules, register_schedules
 from echomq.serialization.durable import encode_signal
 from echomq.serialization.envelope import check_task
@@ -113,7 +113,7 @@ class AsyncClients:
         self.jobs = partial(
             AsyncJobs,
             runner=runner,
-            node_lease=sessions.node_lease,
+            node_id_lease=sessions.node_id_lease,
             max_payload_bytes=max_payload_bytes,
             namespace=namespace,
             directory=directory,
@@ -125,7 +125,7 @@ class AsyncClients:
         self.namespaces = partial(read_namespaces, runner)
         self.merged_queue = partial(AsyncMergedQueue, runner, directory, self._read_servers)
         self._list_queues = AsyncActivityReader(runner, sessions.anow_ms, namespace=namespace).queues
-        self.create_pump = partial(AsyncPump, runner)
+        self.create_advancer = partial(AsyncFlowAdvancer, runner)
         self.shared = AsyncSharedState(runner, namespace)
         self.lanes = partial(AsyncLanes, runner=runner, namespace=namespace, directory=directory)
         self.workflows = cache(partial(AsyncWorkflows, runner=runner, namespace=namespace, directory=directory))
@@ -142,7 +142,7 @@ class AsyncClients:
             runner, directory, settings.declared_limits, lambda: sessions.current.limits_due_at
         )
         self.references = AsyncReferenceChecker(runner, sessions.namespace, lambda: sessions.current.references_due_at)
-        minter = AsyncMinter(runner, sessions.node_lease)
+        minter = AsyncMinter(runner, sessions.node_id_lease)
         self._writer = AsyncJobWriter(runner, minter, publish)
         deferrer = AsyncJobDeferrer(
             settings.middleware,
@@ -201,7 +201,7 @@ class AsyncClients:
         return AsyncSchedules(
             self.jobs(queue),
             self.runner,
-            self._sessions.node_lease,
+            self._sessions.node_id_lease,
             max_payload_bytes=self._settings.max_payload_bytes,
             directory=self.directory,
             subscription=self._settings.middleware.subscription,
@@ -270,7 +270,7 @@ class AsyncClients:
         )
 
     def jobs_for(self, handle: JobHandle[Any]) -> AsyncJobs:
-        """Return the client for the job's shard if the handle knows it, and otherwise for the whole queue."""
+        """Return the client for the job's shard if the job handle knows it, and otherwise for the whole queue."""
         return self._jobs(handle.queue) if handle.keys is None else self._shard(handle.queue, handle.keys.shard)
 
     async def possible_keys(self, handle: JobHandle[Any]) -> Sequence[QueueKeys]:
@@ -330,7 +330,7 @@ class AsyncClients:
         return JobHandle(handle.job_id, definition, handle.is_new, self._backend, keys)
 
     async def locate(self, handle: JobHandle[Any]) -> JobHandle[Any]:
-        """Return a handle for the queue that has the job, or else the same one."""
+        """Return a job handle for the queue that has the job, or else the same one."""
         with suppress(EchoMQError):  # The caller's own requests tolerate or report it.
             if await self.read_phase(handle) is None:
                 return await self._search_queues(handle) or handle
@@ -514,7 +514,7 @@ class AsyncClients:
         return entry.status
 
     async def check_task(self, handle: JobHandle[Any]) -> None:
-        """Raise `ValidationError` if the handle was created from the id of another task's job."""
+        """Raise `ValidationError` if the job handle was created from the id of another task's job."""
         if not handle.is_new and isinstance(row := await self.jobs_for(handle).get_job(handle.job_id), StoredJob):
             check_task(row.payload, handle.job_id, handle.definition.names)
 

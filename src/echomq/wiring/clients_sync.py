@@ -60,10 +60,10 @@ from echomq.protocol.results.calls import get_result
 from echomq.protocol.schedules.records import NewSchedule, ScheduleGone, ScheduleRegistered
 from echomq.protocol.sizes import check_size
 from echomq.protocol.steps.calls import SignalResult, check_signal
+from echomq.queues.advance_sync import SyncFlowAdvancer
 from echomq.queues.base_sync import pin, router_of
 from echomq.queues.jobs_sync import Jobs
 from echomq.queues.lanes_sync import Lanes
-from echomq.queues.pump_sync import SyncPump
 from echomq.schedules.sync import Schedules, register_schedules
 from echomq.serialization.durable import encode_signal
 from echomq.serialization.envelope import check_task
@@ -114,7 +114,7 @@ class SyncClients:
         self.jobs = partial(
             Jobs,
             runner=runner,
-            node_lease=sessions.node_lease,
+            node_id_lease=sessions.node_id_lease,
             max_payload_bytes=max_payload_bytes,
             namespace=namespace,
             directory=directory,
@@ -126,7 +126,7 @@ class SyncClients:
         self.namespaces = partial(read_namespaces, runner)
         self.merged_queue = partial(SyncMergedQueue, runner, directory, self._read_servers)
         self._list_queues = SyncActivityReader(runner, sessions.now_ms, namespace=namespace).queues
-        self.create_pump = partial(SyncPump, runner)
+        self.create_advancer = partial(SyncFlowAdvancer, runner)
         self.shared = SharedState(runner, namespace)
         self.lanes = partial(Lanes, runner=runner, namespace=namespace, directory=directory)
         self.workflows = cache(partial(Workflows, runner=runner, namespace=namespace, directory=directory))
@@ -143,7 +143,7 @@ class SyncClients:
             runner, directory, settings.declared_limits, lambda: sessions.current.limits_due_at
         )
         self.references = SyncReferenceChecker(runner, sessions.namespace, lambda: sessions.current.references_due_at)
-        minter = SyncMinter(runner, sessions.node_lease)
+        minter = SyncMinter(runner, sessions.node_id_lease)
         self._writer = SyncJobWriter(runner, minter, publish)
         deferrer = SyncJobDeferrer(
             settings.middleware,
@@ -202,7 +202,7 @@ class SyncClients:
         return Schedules(
             self.jobs(queue),
             self.runner,
-            self._sessions.node_lease,
+            self._sessions.node_id_lease,
             max_payload_bytes=self._settings.max_payload_bytes,
             directory=self.directory,
             subscription=self._settings.middleware.subscription,
@@ -269,7 +269,7 @@ class SyncClients:
         )
 
     def jobs_for(self, handle: JobHandle[Any]) -> Jobs:
-        """Return the client for the job's shard if the handle knows it, and otherwise for the whole queue."""
+        """Return the client for the job's shard if the job handle knows it, and otherwise for the whole queue."""
         return self._jobs(handle.queue) if handle.keys is None else self._shard(handle.queue, handle.keys.shard)
 
     def possible_keys(self, handle: JobHandle[Any]) -> Sequence[QueueKeys]:
@@ -327,7 +327,7 @@ class SyncClients:
         return JobHandle(handle.job_id, definition, handle.is_new, self._backend, keys)
 
     def locate(self, handle: JobHandle[Any]) -> JobHandle[Any]:
-        """Return a handle for the queue that has the job, or else the same one."""
+        """Return a job handle for the queue that has the job, or else the same one."""
         with suppress(EchoMQError):  # The caller's own requests tolerate or report it.
             if self.read_phase(handle) is None:
                 return self._search_queues(handle) or handle
@@ -511,7 +511,7 @@ class SyncClients:
         return entry.status
 
     def check_task(self, handle: JobHandle[Any]) -> None:
-        """Raise `ValidationError` if the handle was created from the id of another task's job."""
+        """Raise `ValidationError` if the job handle was created from the id of another task's job."""
         if not handle.is_new and isinstance(row := self.jobs_for(handle).get_job(handle.job_id), StoredJob):
             check_task(row.payload, handle.job_id, handle.definition.names)
 

@@ -19,7 +19,7 @@ from echomq.engine.worker.service import ServiceContext
 from echomq.events.worker import EventPublisher
 from echomq.history.worker import RetentionKeeper
 from echomq.limits.reports import rule_of
-from echomq.limits.worker import GateServices, StoredLimits
+from echomq.limits.worker import LimiterServices, StoredLimits
 from echomq.processes.process_pool import ProcessPool
 from echomq.protocol.declarations.calls import digest
 from echomq.protocol.keys import QueueKeys
@@ -31,7 +31,7 @@ from echomq.wiring.attempt import QueueFeatures
 from echomq.wiring.deadlock import DeadlockDetector
 from echomq.wiring.declarations import Declarations
 from echomq.wiring.queue_resources import create_queue_resources
-from echomq.workflows.worker import WorkflowPump
+from echomq.workflows.worker import WorkflowServices
 
 _MAX_SHARD_POLL_SCALE: Final = 6
 _MAX_LOGGED_TASKS: Final = 20
@@ -98,10 +98,10 @@ class ConsumerFactory:
         attached.output.retention = self.retention
         context = ServiceContext(queue=keys.label, stats=resources.stats, rng=resources.rng, outage=shared.outage)
 
-        gates = GateServices(attached.gates, context, leadership, 2 * options.maintenance_interval_ms)
+        limiters = LimiterServices(attached.limiters, context, leadership, 2 * options.maintenance_interval_ms)
         features = [
-            WorkflowPump(attached.workflows, queue.fetch, context, leadership, options.poll_interval_ms),
-            gates,
+            WorkflowServices(attached.workflows, queue.fetch, context, leadership, options.poll_interval_ms),
+            limiters,
             Cleanup(queue, options, context=context, leadership=leadership),
             Scheduler(
                 app.aschedules(name).shard(keys.shard),
@@ -126,7 +126,7 @@ class ConsumerFactory:
             slots=slots,
             tasks=tasks,
         )
-        attached.gates.watch(gates.opener.trigger, consumer.fetcher.job_scheduled)
+        attached.limiters.watch(limiters.opener.trigger, consumer.fetcher.job_scheduled)
         return consumer
 
 

@@ -77,14 +77,14 @@ class DeadlockDetector:
     async def _is_blocked_by(self, job: ActiveJob, queue: str, job_id: JobId) -> bool:
         """Return whether `job` has the only slot of a limit that the awaited job shares."""
         limit = job.request and job.request.definition.limit
-        gates = None if (attempt := job.find(LimitedAttempt)) is None else attempt.gates
-        if not limit or gates is None or not (limit.ordered or limit.concurrency == 1):
+        limiters = None if (attempt := job.find(LimitedAttempt)) is None else attempt.limiters
+        if not limit or limiters is None or not (limit.ordered or limit.concurrency == 1):
             return False
         try:
             awaited = await self._queues[queue][0].get_job(job_id)
         except diagnostics.LOOKUP_ERRORS:
             return False
-        return isinstance(awaited, StoredJob) and awaited.gate in split_pair(gates.declared or "")
+        return isinstance(awaited, StoredJob) and awaited.limiter in split_pair(limiters.declared or "")
 
     async def _is_unstarted(self, queue: str, job_id: JobId) -> bool:
         jobs, job_sets = self._queues[queue]

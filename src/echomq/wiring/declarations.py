@@ -1,8 +1,9 @@
 """Keeps the server in line with the schedules, limits and shard counts that the application declares.
 
 Every few seconds, a worker renews its declarations and learns which of them are in effect: where workers with different
-code overlap, the server prefers the release that started last. For each of its shards, the worker then writes whatever
-is missing or outdated. The same loop therefore covers the first start, a deployment, a rollback and a loss of data.
+code overlap, the server prefers the deployed release that started last. For each of its shards, the worker then writes
+whatever is missing or outdated. The same loop therefore covers the first start, a deployment, a rollback and a loss of
+data.
 
 Nothing is removed because a worker does not declare it, since that worker may import only part of the application.
 A schedule that no live worker declares stays on the server, and `ScheduleFilter` keeps it from firing.
@@ -57,7 +58,8 @@ class Declarations:
     """Reconciles a worker's declarations for the duration of an `async with` block.
 
     Entering the block waits briefly for the first round, so that a misconfigured worker runs no jobs but an outage does
-    not keep a worker from starting. Each shard has its own loop, so that a failed node does not hold up the others.
+    not keep a worker from starting. Each shard has its own loop, so that a failed cluster node does not hold up the
+    others.
 
     Args:
         app: The application.

@@ -7,7 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from echomq._utils.errors import invalid_workflow_error
-from echomq.engine.tasks.message import Message, ordered_gate
+from echomq.engine.tasks.message import Message, ordered_limiter
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, split_pair
 from echomq.protocol.workflows.calls import MAX_NODES
@@ -71,7 +71,9 @@ class Graph:
                 f"it has {len(self._nodes):,} nodes and the limit is {MAX_NODES:,}."
                 " Give each node more items, or split the work with `ctx.wait_for`."
             )
-        self._gates = {vertex: ordered_gate(vertex.message) for vertex, _ in self._nodes if vertex.message is not None}
+        self._limiters = {
+            vertex: ordered_limiter(vertex.message) for vertex, _ in self._nodes if vertex.message is not None
+        }
         self._check_ordered_nodes()
         self.messages = [vertex.message for vertex, _ in self._nodes if vertex.message is not None]
         self.output = msgspec.json.encode(self._describe(output))
@@ -83,11 +85,13 @@ class Graph:
 
     @property
     def ordered_tasks(self) -> dict[str, str]:
-        """Maps each gate whose line a node joins to the name of that node's task."""
+        """Maps each limiter whose line a node joins to the name of that node's task."""
         tasks = {
-            gate: vertex.message.definition.name for vertex, gate in self._gates.items() if gate and vertex.message
+            limiter: vertex.message.definition.name
+            for vertex, limiter in self._limiters.items()
+            if limiter and vertex.message
         }
-        return {name: task for gate, task in tasks.items() for name in split_pair(gate)}
+        return {name: task for limiter, task in tasks.items() for name in split_pair(limiter)}
 
     def build_nodes(
         self, messages: Sequence[Message[Any]], job_ids: Sequence[JobId], *, workflow_id: JobId, home: QueueKeys
@@ -121,7 +125,7 @@ class Graph:
                 max_attempts=options.max_attempts,
                 priority=options.priority,
                 delay_ms=options.delay_ms or 0,
-                ordered_gate=self._gates[vertex],
+                ordered_limiter=self._limiters[vertex],
             )
             trigger = Trigger.ALWAYS if vertex in self._cleanups else Trigger.SUCCESS
             nodes.append(NewNode(definition.name, job, dependencies, trigger))
@@ -141,13 +145,13 @@ class Graph:
         for index, (vertex, _) in enumerate(self._nodes):
             if (message := vertex.message) is None or (limit := message.definition.limit) is None:
                 continue
-            if limit.on_dead == "block" and (gate := self._gates[vertex]) is not None:
-                if gate in latest and not self._depends_on(index, latest[gate]):
+            if limit.on_dead == "block" and (limiter := self._limiters[vertex]) is not None:
+                if limiter in latest and not self._depends_on(index, latest[limiter]):
                     raise invalid_workflow_error(
                         f"{message.definition.name} shares its ordered key with a parallel node, which would block the"
                         ' workflow if it failed. Put the two in a chain, or use `Limit(..., on_dead="skip")`.'
                     )
-                latest[gate] = index
+                latest[limiter] = index
 
     def _depends_on(self, index: int, earlier: int) -> bool:
         seen: set[int] = set()

@@ -221,7 +221,8 @@ class WorkflowHandle(Generic[R_co]):
             on_commit: The database transaction to wait for, as in `Task.options`.
 
         Returns:
-            False if the workflow was not running. A call that waits for a commit or in the outbox returns True.
+            False if the workflow was not running. A call that waits for a commit or in the transactional outbox returns
+            True.
         """
         return self.backend.sync.cancel(self, reason, on_commit)
 

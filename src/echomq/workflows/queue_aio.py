@@ -26,16 +26,16 @@ from echomq.protocol.workflows.calls import (
     retry_workflow,
 )
 from echomq.protocol.workflows.records import (
+    FlowsAdvanced,
     NewNode,
     NodeInfo,
-    Pumped,
     Submission,
     WorkflowInfo,
     WorkflowPage,
     WorkflowState,
 )
+from echomq.queues.advance_aio import advance_queues, apply_change
 from echomq.queues.base_aio import AsyncQueueBase
-from echomq.queues.pump_aio import pump_change, pump_queues
 from echomq.sharding.layout import ShardLayout
 from echomq.sharding.router_aio import AsyncQueueRouter
 
@@ -83,16 +83,16 @@ class AsyncWorkflows(AsyncQueueBase):
         Raises:
             ValidationError: A node or an option is invalid. Nothing was written.
         """
-        keys, token = await self._home(workflow_id, shard), SYSTEM_RANDOM.token_hex(8).encode()
+        keys, submission_id = await self._home(workflow_id, shard), SYSTEM_RANDOM.token_hex(8).encode()
         calls: list[Call[Any]] = [
             *await _draft_calls(
-                self._router, keys, workflow_id, nodes, token, name, retention_ms, success_retention_ms, output
+                self._router, keys, workflow_id, nodes, submission_id, name, retention_ms, success_retention_ms, output
             ),
-            commit_workflow(keys, workflow_id, token, cancel_reason=cancel_reason),
+            commit_workflow(keys, workflow_id, submission_id, cancel_reason=cancel_reason),
         ]
-        verdict, pumped = await _run_submission(self._router, keys, workflow_id, calls)
-        if pumped is None or pumped.more or pumped.batches:
-            await pump_change(self._runner, keys, len(nodes), pumped)
+        verdict, advanced = await _run_submission(self._router, keys, workflow_id, calls)
+        if advanced is None or advanced.more or advanced.batches:
+            await apply_change(self._runner, keys, len(nodes), advanced)
         return verdict is Submission.ACCEPTED
 
     async def _home(self, workflow_id: JobId, shard: int | None) -> QueueKeys:
@@ -188,7 +188,7 @@ class AsyncWorkflows(AsyncQueueBase):
         info = await self._runner.run(get_workflow(keys, workflow_id))
         if info is None or not await self._runner.run(call):
             return False
-        await pump_change(self._runner, keys, info.size)
+        await apply_change(self._runner, keys, info.size)
         return True
 
 
@@ -205,14 +205,14 @@ async def store_draft(
     """Store a workflow at `router.keys`. It is freed unless a transition commits it within an hour.
 
     Returns:
-        The token to commit it with, or None if a workflow with this id exists.
+        The submission id to commit it with, or None if a workflow with this id exists.
     """
-    keys, token = router.keys, SYSTEM_RANDOM.token_hex(8).encode()
+    keys, submission_id = router.keys, SYSTEM_RANDOM.token_hex(8).encode()
     calls = await _draft_calls(
-        router, keys, workflow_id, nodes, token, name, retention_ms, success_retention_ms, output
+        router, keys, workflow_id, nodes, submission_id, name, retention_ms, success_retention_ms, output
     )
     verdict, _ = await _run_submission(router, keys, workflow_id, calls)
-    return token if verdict is Submission.ACCEPTED else None
+    return submission_id if verdict is Submission.ACCEPTED else None
 
 
 async def _draft_calls(
@@ -220,7 +220,7 @@ async def _draft_calls(
     keys: QueueKeys,
     workflow_id: JobId,
     nodes: Sequence[NewNode],
-    token: bytes,
+    submission_id: bytes,
     name: str,
     retention_ms: int,
     success_retention_ms: int | None,
@@ -235,7 +235,7 @@ async def _draft_calls(
         keys,
         workflow_id,
         nodes,
-        token=token,
+        submission_id=submission_id,
         route=lambda job: layouts[job.queue].for_job(job.job_id, job.lane),
         name=name,
         retention_ms=retention_ms,
@@ -246,17 +246,17 @@ async def _draft_calls(
 
 async def _run_submission(
     router: AsyncQueueRouter, keys: QueueKeys, workflow_id: JobId, calls: Sequence[Call[Any]]
-) -> tuple[Submission, Pumped | None]:
-    """Run the calls and a pump, which takes one round trip for a small workflow. Start again if interrupted."""
+) -> tuple[Submission, FlowsAdvanced | None]:
+    """Run the calls and enqueue the roots, in one round trip for a small workflow. Start again if interrupted."""
     for _ in range(_MAX_SUBMISSIONS):
-        *verdicts, pumped = await router.run_until_failure([*calls, pump(keys)])
+        *verdicts, advanced = await router.run_until_failure([*calls, pump(keys)])
         for verdict in verdicts:
             if isinstance(verdict, EchoMQError):
                 raise verdict
         if (last := Submission(verdicts[-1])) is not Submission.INTERRUPTED:
-            # A pump that did nothing has overtaken a call whose script had to be reloaded.
-            return last, pumped if isinstance(pumped, Pumped) and pumped.count else None
-        await pump_queues(router.runner, [keys])  # An earlier workflow with this id may still have to be freed.
+            # An advance that did nothing has overtaken a call whose script had to be reloaded.
+            return last, advanced if isinstance(advanced, FlowsAdvanced) and advanced.count else None
+        await advance_queues(router.runner, [keys])  # An earlier workflow with this id may still have to be freed.
     hint = "Other clients keep submitting a workflow with this id. Try again, or use another id."
     raise InvalidOptionError("workflow_id", workflow_id, "submitted by one client at a time", hint=hint)
 

@@ -62,7 +62,7 @@ from echomq.workflows.inputs import (
 from echomq.workflows.queue_sync import Workflows, find_workflow, store_draft
 
 Draft = tuple[JobId, bytes]
-"""The id of a draft workflow, and the token that commits it."""
+"""The id of a draft workflow, and the submission id that commits it."""
 
 _MIN_WAIT_INTERVAL_S: Final = 0.1
 
@@ -177,7 +177,7 @@ class SyncGraphClient:
         self, request: WorkflowRequest, workflow_id: JobId, messages: Sequence[Message[Any]], cancel_reason: str | None
     ) -> OutboxEntry:
         """Like `send`, but return the calls as a row."""
-        outbox, token = self._get_outbox(), SYSTEM_RANDOM.token_hex(8).encode()
+        outbox, submission_id = self._get_outbox(), SYSTEM_RANDOM.token_hex(8).encode()
         assert outbox is not None
         home = outbox.route(request.queue, NewJob(workflow_id, b""))
         with self._middleware.run_send_hooks(messages) as (final, sent_ids):
@@ -185,7 +185,7 @@ class SyncGraphClient:
                 home,
                 workflow_id,
                 self._build_nodes(request.graph, workflow_id, home, final),
-                token=token,
+                submission_id=submission_id,
                 route=lambda job: outbox.route(job.queue, NewJob(job.job_id, b"", lane=job.lane)),
                 name=request.name,
                 retention_ms=request.retention_ms,
@@ -193,7 +193,7 @@ class SyncGraphClient:
                 output=request.graph.output,
             )
             sent_ids.extend(map(id_of, messages))
-        calls = [*drafts, commit_workflow(home, workflow_id, token, cancel_reason=cancel_reason)]
+        calls = [*drafts, commit_workflow(home, workflow_id, submission_id, cancel_reason=cancel_reason)]
         calls = [encrypt_call(self._registry.keyring, call) for call in calls]
         has_chosen_id = request.workflow_id is not None
         return OutboxEntry(workflow_row(home, workflow_id, calls, request.name, has_chosen_id=has_chosen_id))
@@ -367,7 +367,7 @@ def _check_not_behind(jobs: Jobs, job_id: JobId, graph: Graph) -> None:
     """Raise `ValidationError` if a node would wait behind the job that is about to wait for it."""
     tasks = graph.ordered_tasks
     job = jobs.get_job(job_id) if tasks else None
-    if isinstance(job, StoredJob) and (task := tasks.get(job.gate or "")):
+    if isinstance(job, StoredJob) and (task := tasks.get(job.limiter or "")):
         raise invalid_workflow_error(
             f"{task} has the same ordered key as the job that waits for it, so it could never start."
             " Call its function with `ctx.step`, or enqueue it without waiting."

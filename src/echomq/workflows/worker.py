@@ -1,9 +1,9 @@
 """Keeps the workflows and flows of one queue moving.
 
-A finished node only leaves an entry in its queue's outbox. The nodes that follow are enqueued when a client pumps that
-outbox, so a worker pumps as soon as it has acknowledged a node. It also pumps within a second of any other job, which
-may be the child of a flow. Jobs that were deleted, and workers that died between the two calls, are found by the checks
-and sweeps of `Maintenance`.
+A finished node only leaves an entry in its queue's flow outbox. The nodes that follow are enqueued when a client
+advances the workflows, so a worker does that as soon as it has acknowledged a node. It also does so within a second of
+any other job, which may be the child of a flow. Jobs that were deleted, and workers that died between the two calls,
+are found by the checks and sweeps of `Maintenance`.
 """
 
 import asyncio
@@ -21,23 +21,23 @@ from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.service import BatchResult, ServiceContext
 from echomq.engine.worker.stats import FetchStatus
 from echomq.errors import EchoMQError
-from echomq.queues.pump_aio import AsyncPump
+from echomq.queues.advance_aio import AsyncFlowAdvancer
 from echomq.workflows.attempt import NodeAttempt
 
 _BUSY_INTERVAL_MS: Final = 1_000
 _BACKLOG_DELAY_S: Final = 0.05
-"""While jobs are waiting anyway, outcomes are collected for this long, so that one pump delivers many."""
+"""While jobs are waiting anyway, outcomes are collected for this long, so that one call delivers many."""
 _ACTIVITY_WINDOW_S: Final = 60
-"""For this long after it has advanced a workflow, a worker pumps periodically."""
+"""For this long after it has advanced a workflow, a worker checks for more periodically."""
 _MAY_WAIT: Final = (DeferAction, RetryAction)
 
 
-class WorkflowPump(Feature):
-    """Pumps and sweeps the workflows of one queue."""
+class WorkflowServices(Feature):
+    """Advances and sweeps the workflows of one queue."""
 
     def __init__(
         self,
-        workflows: AsyncPump,
+        workflows: AsyncFlowAdvancer,
         fetch: FetchStatus,
         context: ServiceContext,
         leadership: Leadership,
@@ -46,9 +46,9 @@ class WorkflowPump(Feature):
         self._workflows = workflows
         self._fetch = fetch
         self._timer: asyncio.TimerHandle | None = None
-        self._pumped_ack_batches: int | None = None
+        self._advanced_ack_batches: int | None = None
         self._is_urgent = False
-        self._is_pumping = False
+        self._is_advancing = False
         self._active_until = -inf
 
         def is_quiet() -> bool:
@@ -56,9 +56,9 @@ class WorkflowPump(Feature):
 
         interval_ms = min(_BUSY_INTERVAL_MS, poll_interval_ms)
         gap_ms = partial(leadership.gap_ms, interval_ms)
-        self._pump_service = context.periodic(
-            "pump",
-            self._pump,
+        self._advance_service = context.periodic(
+            "workflow advance",
+            self._advance,
             interval_ms=interval_ms,
             is_suspended=lambda: is_quiet() and not self._is_due,
             min_gap_ms=lambda: 0 if self._is_due else gap_ms(),
@@ -66,66 +66,66 @@ class WorkflowPump(Feature):
         sweeper = context.periodic(
             "workflow sweep", self._sweep, interval_ms=interval_ms, is_suspended=is_quiet, min_gap_ms=gap_ms
         )
-        self.services = [self._pump_service, sweeper]
-        self._pump_and_sweep()
+        self.services = [self._advance_service, sweeper]
+        self._advance_and_sweep()
 
     @property
     def is_busy(self) -> bool:
-        """Whether a pump that may enqueue jobs is due or in progress."""
-        return self._is_due or self._is_pumping
+        """Whether an advance that may enqueue jobs is due or in progress."""
+        return self._is_due or self._is_advancing
 
     @property
     def _is_due(self) -> bool:
-        """Whether a job may have reported since the last pump began."""
-        return self._is_urgent or self._fetch.ack_batches != self._pumped_ack_batches
+        """Whether a job may have reported since the last advance began."""
+        return self._is_urgent or self._fetch.ack_batches != self._advanced_ack_batches
 
     def sweep(self, in_use: Collection[str]) -> None:
-        """Pump and sweep if the queue has workflows."""
+        """Advance and sweep if the queue has workflows."""
         if "workflows" in in_use:
-            self._pump_and_sweep()
+            self._advance_and_sweep()
 
     def work_due(self, name: str, delay_ms: int) -> None:
-        """Pump and sweep if that is due now."""
+        """Advance and sweep if that is due now."""
         if name == "workflows" and not delay_ms:
-            self._pump_and_sweep()
+            self._advance_and_sweep()
 
-    def _pump_and_sweep(self) -> None:
+    def _advance_and_sweep(self) -> None:
         for service in self.services:
             service.trigger()
 
     def ack_sent(self, job: ActiveJob, action: AckAction) -> None:
-        """Pump soon if the job reports to a workflow or starts one."""
+        """Advance soon if the job reports to a workflow or starts one."""
         if job.find(NodeAttempt) is not None or (
             isinstance(action, _MAY_WAIT) and action.wait and action.wait.workflows
         ):
-            self._pump_soon()
+            self._advance_soon()
 
     def job_reaped(self, job: ActiveJob) -> None:
-        """Pump soon, since the job may be part of a workflow."""
-        self._pump_soon()
+        """Advance workflows soon, since the job may be part of one."""
+        self._advance_soon()
 
-    def _pump_soon(self) -> None:
+    def _advance_soon(self) -> None:
         self._is_urgent = True
         if not self._fetch.has_backlog:
-            self._pump_service.trigger()
+            self._advance_service.trigger()
         elif self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(_BACKLOG_DELAY_S, self._pump_service.trigger)
+            self._timer = asyncio.get_running_loop().call_later(_BACKLOG_DELAY_S, self._advance_service.trigger)
 
     async def close(self, *, timeout_ms: int) -> None:
         """Stop the services, and enqueue the nodes that follow the last ones that this worker ran."""
         self._cancel_timer()
         await super().close(timeout_ms=timeout_ms)
         if self._is_urgent:
-            with contextlib.suppress(EchoMQError, TimeoutError):  # Another worker pumps later.
-                await asyncio.wait_for(self._workflows.pump(), timeout_ms / 1000)
+            with contextlib.suppress(EchoMQError, TimeoutError):  # Another worker continues later.
+                await asyncio.wait_for(self._workflows.advance(), timeout_ms / 1000)
 
-    async def _pump(self) -> BatchResult:
-        self._pumped_ack_batches, self._is_urgent, self._is_pumping = self._fetch.ack_batches, False, True
+    async def _advance(self) -> BatchResult:
+        self._advanced_ack_batches, self._is_urgent, self._is_advancing = self._fetch.ack_batches, False, True
         self._cancel_timer()
         try:
-            work = await self._workflows.pump()
+            work = await self._workflows.advance()
         finally:
-            self._is_pumping = False
+            self._is_advancing = False
         return self._record(work)
 
     async def _sweep(self) -> BatchResult:

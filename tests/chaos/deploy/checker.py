@@ -65,7 +65,7 @@ class _Life:
     """A job from its enqueue, or from an explicit retry, until it finished. It is lost if the server restarted."""
 
     job: Job
-    is_node: bool
+    is_workflow_node: bool
     enqueued_at: int
     attempts: list[_Attempt] = field(default_factory=list)
     finished: Finished | None = None
@@ -149,7 +149,7 @@ def _collect_lives(events: Sequence[Event]) -> list[_Life]:
             case Cancelling(number):
                 current[number].is_cancelled = True
             case Retrying(number):
-                current[number] = _Life(current[number].job, is_node=False, enqueued_at=position)
+                current[number] = _Life(current[number].job, is_workflow_node=False, enqueued_at=position)
                 lives.append(current[number])
     _add_faults(events, lives)
     return lives
@@ -228,7 +228,9 @@ def _may_be_dead(life: _Life, error: str) -> bool:
 
 def _check_all_finished(lives: Sequence[_Life]) -> _Violations:
     for life in lives:
-        is_done = life.finished or (life.is_node and (life.has_returned or life.job.behavior in ("raise", "fail")))
+        is_done = life.finished or (
+            life.is_workflow_node and (life.has_returned or life.job.behavior in ("raise", "fail"))
+        )
         if not is_done and not life.is_lost:
             yield "unfinished", str(life.job)
 

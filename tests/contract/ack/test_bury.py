@@ -21,7 +21,7 @@ def test_dead_letters_regardless_of_remaining_attempts(case: Case, max_attempts:
 def test_succeeds_after_reap_if_not_reclaimed(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=-1))
     case.body.run(reap(case.keys))
-    after = case.seed().dead(J1, 1, last_error=b"boom", died_at=0).failed(1).wake_tokens(1)
+    after = case.seed().dead(J1, 1, last_error=b"boom", died_at=0).failed(1).queued_wakeups(1)
     case.assert_step(bury(case.keys, J1, Token(1), error="boom"), Dead(J1), after)
 
 

@@ -93,7 +93,7 @@ def test_succeeds_after_reap_if_not_reclaimed(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=-1).pending(J2))
     case.body.run(reap(case.keys))
     case.assert_step(
-        complete(case.keys, J1, Token(1)), Completed(J1), case.seed().pending(J2).completed(1).wake_tokens(1)
+        complete(case.keys, J1, Token(1)), Completed(J1), case.seed().pending(J2).completed(1).queued_wakeups(1)
     )
 
 
@@ -114,7 +114,7 @@ def test_frees_lane_slot_and_returns_lane_to_ring(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1, group=RED.encode()).pending(J2, group=RED.encode())
     seed.in_flight(RED, 2).limit(RED, 2).pending(J3, group=BLUE.encode())
     case.given(seed)
-    after = seed.copy().delete_job(J1).in_flight(RED, 1).ring(BLUE, RED).wake_tokens(1).completed(1)
+    after = seed.copy().delete_job(J1).in_flight(RED, 1).ring(BLUE, RED).queued_wakeups(1).completed(1)
     case.assert_step(complete(case.keys, J1, Token(1)), Completed(J1), after)
 
 
@@ -151,7 +151,7 @@ def test_wake_list_is_capped_at_64(case: Case) -> None:
         .pending(J2, group=RED.encode())
         .in_flight(RED, 1)
         .limit(RED, 1)
-        .wake_tokens(*[1] * 64)
+        .queued_wakeups(*[1] * 64)
     )
     case.given(seed)
     after = seed.copy().delete_job(J1).in_flight(RED, None).completed(1)
@@ -175,7 +175,7 @@ def test_last_child_releases_parent(case: Case) -> None:
     once = seed.copy().delete_job(J1).remaining_children(PARENT, 1).completed(1)
     once.fields(row + b":processed", **{J1: b"r1"})
     case.assert_step(complete(case.keys, J1, Token(1), result=b"r1"), Completed(J1), once)
-    twice = once.copy().delete_job(J2).remaining_children(PARENT, 0).completed(2).pending(PARENT).wake_tokens(1)
+    twice = once.copy().delete_job(J2).remaining_children(PARENT, 0).completed(2).pending(PARENT).queued_wakeups(1)
     twice.fields(row + b":processed", **{J2: J2.encode()})
     case.assert_step(complete(case.keys, J2, Token(1)), Completed(J2), twice)
 
@@ -185,7 +185,7 @@ def test_base_protocol_call_notifies_parent(case: Case) -> None:
     seed = case.seed().awaiting_children(PARENT, 1)
     seed.active(J1, 1, expires=1, parent=PARENT)
     case.given(seed)
-    after = seed.copy().delete_job(J1).remaining_children(PARENT, 0).completed(1).pending(PARENT).wake_tokens(1)
+    after = seed.copy().delete_job(J1).remaining_children(PARENT, 0).completed(1).pending(PARENT).queued_wakeups(1)
     after.fields(row + b":processed", **{J1: J1.encode()})
     case.assert_reply(with_args(complete(case.keys, J1, Token(1)), J1, 1, case.keys.base), 1)
     case.assert_state(after)
@@ -196,7 +196,7 @@ def test_child_completed_after_reap_counts(case: Case) -> None:
     seed = case.seed().awaiting_children(PARENT, 1)
     seed.pending(J1, 1, parent=PARENT)
     case.given(seed)
-    after = seed.copy().delete_job(J1).remaining_children(PARENT, 0).completed(1).pending(PARENT).wake_tokens(1)
+    after = seed.copy().delete_job(J1).remaining_children(PARENT, 0).completed(1).pending(PARENT).queued_wakeups(1)
     after.fields(row + b":processed", **{J1: b"r"})
     case.assert_step(complete(case.keys, J1, Token(1), result=b"r"), Completed(J1), after)
 
@@ -259,7 +259,7 @@ def test_released_parent_goes_to_its_lane(case: Case) -> None:
     seed = case.seed().awaiting_children(PARENT, 1, group=RED.encode())
     seed.active(J1, 1, expires=1, parent=PARENT)
     case.given(seed)
-    after = seed.copy().delete_job(J1).remaining_children(PARENT, 0).completed(1).pending(PARENT).wake_tokens(1)
+    after = seed.copy().delete_job(J1).remaining_children(PARENT, 0).completed(1).pending(PARENT).queued_wakeups(1)
     after.fields(row + b":processed", **{J1: J1.encode()})
     case.assert_step(complete(case.keys, J1, Token(1)), Completed(J1), after)
 

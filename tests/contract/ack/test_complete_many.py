@@ -77,7 +77,7 @@ def test_frees_all_lane_slots_of_batch(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1, group=red).active(J2, 1, expires=1, group=red).pending(J3, group=red)
     seed.in_flight(RED, 2).limit(RED, 2)
     case.given(seed)
-    after = seed.copy().delete_job(J1).delete_job(J2).in_flight(RED, None).wake_tokens(1).completed(2)
+    after = seed.copy().delete_job(J1).delete_job(J2).in_flight(RED, None).queued_wakeups(1).completed(2)
     items = [Completion(J1, Token(1)), Completion(J2, Token(1))]
     case.assert_step(complete_many(case.keys, items), (Completed(J1), Completed(J2)), after)
 
@@ -94,7 +94,7 @@ def test_children_in_one_batch_release_parent_once(case: Case) -> None:
         .remaining_children(PARENT, 0)
         .completed(2)
         .pending(PARENT)
-        .wake_tokens(1)
+        .queued_wakeups(1)
     )
     after.fields(row + b":processed", **{J1: b"r", J2: J2.encode()})
     items = [Completion(J1, Token(1), result=b"r"), Completion(J2, Token(1))]

@@ -92,7 +92,7 @@ def test_frees_lane_slot(case: Case) -> None:
         .pending(J3, group=BLUE.encode())
     )
     case.given(seed)
-    after = seed.copy().scheduled(J1, due=1).in_flight(RED, None).ring(BLUE, RED).wake_tokens(1)
+    after = seed.copy().scheduled(J1, due=1).in_flight(RED, None).ring(BLUE, RED).queued_wakeups(1)
     case.assert_step(delay(case.keys, J1, Token(1), delay_ms=HOUR), Delayed(J1), after)
 
 
@@ -100,7 +100,9 @@ def test_removes_reaped_job_from_flat_set(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=-1))
     case.body.run(reap(case.keys))
     case.assert_step(
-        delay(case.keys, J1, Token(1), delay_ms=HOUR), Delayed(J1), case.seed().scheduled(J1, 1, due=1).wake_tokens(1)
+        delay(case.keys, J1, Token(1), delay_ms=HOUR),
+        Delayed(J1),
+        case.seed().scheduled(J1, 1, due=1).queued_wakeups(1),
     )
 
 

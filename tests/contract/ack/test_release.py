@@ -14,14 +14,16 @@ from tests.support.jobs import BLUE, J1, J2, RED
 def test_requeues_job_without_counting_attempt(case: Case) -> None:
     seed = case.seed().active(J1, 2, expires=1, unspent=1, last_error=b"kept")
     case.given(seed)
-    case.assert_step(release(case.keys, J1, Token(2)), Released(J1), seed.copy().pending(J1, unspent=2).wake_tokens(1))
+    case.assert_step(
+        release(case.keys, J1, Token(2)), Released(J1), seed.copy().pending(J1, unspent=2).queued_wakeups(1)
+    )
 
 
 @pytest.mark.parametrize(("before", "after"), [(b"0", 1), (b"2", 3), (b"many", 1), (b"9" * 15, 10**15)])
 def test_counts_claims_that_never_started(case: Case, before: bytes, after: int) -> None:
     seed = case.seed().active(J1, 3, expires=1, unstarted_claims=before)
     case.given(seed)
-    ready = seed.copy().pending(J1, unspent=1, unstarted_claims=after).wake_tokens(1)
+    ready = seed.copy().pending(J1, unspent=1, unstarted_claims=after).queued_wakeups(1)
     case.assert_step(release(case.keys, J1, Token(3), unstarted=True), Released(J1), ready)
 
 
@@ -29,7 +31,7 @@ def test_token_is_not_decremented(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1)
     case.given(seed)
     case.assert_step(
-        release(case.keys, J1, Token(1)), Released(J1), seed.copy().pending(J1, 1, unspent=1).wake_tokens(1)
+        release(case.keys, J1, Token(1)), Released(J1), seed.copy().pending(J1, 1, unspent=1).queued_wakeups(1)
     )
 
 
@@ -70,7 +72,7 @@ def test_job_returns_to_its_lane(case: Case) -> None:
         case.seed().active(J1, 1, expires=1, group=red).in_flight(RED, 1).limit(RED, 1).pending(J2, group=BLUE.encode())
     )
     case.given(seed)
-    after = seed.copy().pending(J1, unspent=1).in_flight(RED, None).wake_tokens(1)
+    after = seed.copy().pending(J1, unspent=1).in_flight(RED, None).queued_wakeups(1)
     case.assert_step(release(case.keys, J1, Token(1)), Released(J1), after)
 
 

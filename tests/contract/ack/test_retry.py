@@ -84,7 +84,7 @@ def test_succeeds_after_reap_if_not_reclaimed(case: Case) -> None:
     case.given(case.seed().active(J1, 1, expires=-1))
     case.body.run(reap(case.keys))
     case.assert_step(
-        retry_call(case), Scheduled(J1), case.seed().scheduled(J1, 1, due=2, last_error=b"boom").wake_tokens(1)
+        retry_call(case), Scheduled(J1), case.seed().scheduled(J1, 1, due=2, last_error=b"boom").queued_wakeups(1)
     )
 
 
@@ -161,7 +161,7 @@ def test_frees_lane_slot(case: Case) -> None:
         .pending(J3, group=BLUE.encode())
     )
     case.given(seed)
-    after = seed.copy().scheduled(J1, due=2, last_error=b"boom").in_flight(RED, None).ring(BLUE, RED).wake_tokens(1)
+    after = seed.copy().scheduled(J1, due=2, last_error=b"boom").in_flight(RED, None).ring(BLUE, RED).queued_wakeups(1)
     case.assert_step(retry_call(case), Scheduled(J1), after)
 
 
@@ -208,7 +208,7 @@ def test_last_ignored_child_releases_parent(case: Case, *, late: bool) -> None:
     seed = seed.pending(J1, 3, **fields) if late else seed.active(J1, 3, expires=1, **fields)
     case.given(seed)
     row = case.keys.job(PARENT)
-    after = seed.copy().dead(J1, last_error=b"boom", died_at=0).failed(1).pending(PARENT).wake_tokens(1)
+    after = seed.copy().dead(J1, last_error=b"boom", died_at=0).failed(1).pending(PARENT).queued_wakeups(1)
     after.remaining_children(PARENT, 0).fields(row + b":unsuccessful", **{J1: b"boom"})
     case.assert_step(retry_call(case, J1, 3), Dead(J1), after)
 

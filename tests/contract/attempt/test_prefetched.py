@@ -33,7 +33,7 @@ def test_expiry_is_neither_an_attempt_nor_a_crash(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=-2, max_attempts=1, prefetched=1)
     case.given(seed.active(J2, 3, expires=-1, unspent=1, crashes=1, prefetched=3))
     assert case.body.run(reap(case.keys, max_crashes=2)) == Reaped((J1, J2), (), (), more=False)
-    case.assert_state(seed.copy().pending(J1, unspent=1).pending(J2, unspent=2).wake_tokens(2))
+    case.assert_state(seed.copy().pending(J1, unspent=1).pending(J2, unspent=2).queued_wakeups(2))
 
 
 @pytest.mark.parametrize("is_suspended", [False, True])
@@ -69,4 +69,4 @@ def test_lane_reaper_does_not_count_the_expiry_either(case: Case) -> None:
     seed = case.seed().active(J1, 3, expires=-1, prefetched=3, group=RED.encode()).in_flight(RED, 1)
     case.given(seed)
     assert case.body.run(greap_group(case.keys, RED, max_attempts=3)) == 1
-    case.assert_state(seed.copy().pending(J1, unspent=1).in_flight(RED, None).wake_tokens(1))
+    case.assert_state(seed.copy().pending(J1, unspent=1).in_flight(RED, None).queued_wakeups(1))

@@ -111,14 +111,14 @@ def test_rejects_invalid_lease(case: Case, lease_ms: int) -> None:
 def test_moves_misplaced_job_to_lane_and_claims_next(case: Case) -> None:
     seed = case.seed().row(J1, state=b"pending", group=red).pending(J2)
     case.given(seed.copy().member(case.keys.pending, J1, 0))
-    after = seed.copy().pending(J1).active(J2, 1, expires=1).wake_tokens(1)
+    after = seed.copy().pending(J1).active(J2, 1, expires=1).queued_wakeups(1)
     case.assert_step(claim(case.keys, lease_ms=HOUR), Claimed(J2, b"p", Token(1)), after)
 
 
 def test_empty_when_all_jobs_are_misplaced(case: Case) -> None:
     seed = case.seed().row(J1, state=b"pending", group=red).row(J2, state=b"pending", group=red).limit(RED, 1)
     case.given(seed.copy().member(case.keys.pending, J1, 0).member(case.keys.pending, J2, 0))
-    case.assert_step(claim(case.keys, lease_ms=HOUR), Empty(), seed.copy().pending(J1).pending(J2).wake_tokens(1))
+    case.assert_step(claim(case.keys, lease_ms=HOUR), Empty(), seed.copy().pending(J1).pending(J2).queued_wakeups(1))
 
 
 def test_misplaced_job_does_not_put_full_lane_on_ring(case: Case) -> None:

@@ -186,7 +186,7 @@ def test_moves_misplaced_jobs_to_their_own_sets(case: Case, make_call: ClaimFact
     lane = case.keys.lane(RED)
     seed = case.seed().row(J1, state=b"pending", group=blue).row(J2, state=b"pending").pending(J3, group=red)
     case.given(seed.copy().member(lane, J1, 0).member(lane, J2, 0))
-    after = seed.copy().pending(J1).pending(J2).active(J3, 1, expires=1).in_flight(RED, 1).wake_tokens(1, 1)
+    after = seed.copy().pending(J1).pending(J2).active(J3, 1, expires=1).in_flight(RED, 1).queued_wakeups(1, 1)
     assert_claims(case, make_call, Claimed(J3, b"p", ONE, RED))
     case.assert_state(after)
 

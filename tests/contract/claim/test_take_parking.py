@@ -1,4 +1,4 @@
-"""`take`: how long an idle worker may park, and which one (the watcher) wakes up for the next deadline."""
+"""`take`: how long an idle worker may park, and which one (the timekeeper) wakes up for the next deadline."""
 
 import pytest
 
@@ -30,7 +30,7 @@ def due_in(case: Case, job: object, span_ms: int) -> None:
 
 def test_parks_for_full_duration_without_deadlines(case: Case) -> None:
     for park_ms in (1, 1000, HOUR):
-        verdict = take_one(case, park_ms=park_ms, watcher="me")
+        verdict = take_one(case, park_ms=park_ms, timekeeper="me")
         assert (verdict.due, verdict.wait_ms) == (False, park_ms)
     case.assert_state(case.seed())
     assert take_one(case).wait_ms == 1000
@@ -40,7 +40,7 @@ def test_parks_for_full_duration_without_deadlines(case: Case) -> None:
 def test_past_deadline_reports_due(case: Case, kind: str) -> None:
     seed = case.seed().scheduled(J1, due=-1) if kind == "scheduled" else case.seed().active(J1, 1, expires=-1)
     case.given(seed)
-    verdict = take_one(case, park_ms=HOUR, watcher="me")
+    verdict = take_one(case, park_ms=HOUR, timekeeper="me")
     assert (verdict.jobs, verdict.due, verdict.wait_ms) == ((), True, 0)
     case.assert_state(seed)
 
@@ -49,14 +49,14 @@ def test_past_deadline_reports_due(case: Case, kind: str) -> None:
 def test_deadline_beyond_park_duration_is_not_watched(case: Case, kind: str) -> None:
     seed = case.seed().scheduled(J1, due=2) if kind == "scheduled" else case.seed().active(J1, 1, expires=2)
     case.given(seed)
-    verdict = take_one(case, park_ms=HOUR, watcher="me")
+    verdict = take_one(case, park_ms=HOUR, timekeeper="me")
     assert (verdict.due, verdict.wait_ms) == (False, HOUR)
     case.assert_state(seed)
 
 
-def test_first_named_caller_becomes_watcher(case: Case) -> None:
+def test_first_named_caller_becomes_timekeeper(case: Case) -> None:
     due_in(case, J1, 10 * MINUTE)
-    verdict = take_one(case, park_ms=HOUR, watcher="me")
+    verdict = take_one(case, park_ms=HOUR, timekeeper="me")
     assert not verdict.due
     assert 9 * MINUTE < verdict.wait_ms <= 10 * MINUTE
     case.assert_state(case.seed().scheduled(J1, due=0).watched("me", until=0))
@@ -65,7 +65,7 @@ def test_first_named_caller_becomes_watcher(case: Case) -> None:
 def test_watch_expires_after_deadline(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1)
     case.given(seed)
-    verdict = take_one(case, park_ms=HOUR, watcher="me")
+    verdict = take_one(case, park_ms=HOUR, timekeeper="me")
     assert HOUR - MINUTE < verdict.wait_ms <= HOUR
     case.assert_state(seed.copy().watched("me", until=1))
     case.body.advance(2)
@@ -75,32 +75,32 @@ def test_watch_expires_after_deadline(case: Case) -> None:
 def test_waits_for_earlier_of_due_time_and_lease_expiry(case: Case) -> None:
     case.given(case.seed().active(J2, 1, expires=1))
     due_in(case, J1, 5 * MINUTE)
-    assert 4 * MINUTE < take_one(case, park_ms=HOUR, watcher="me").wait_ms <= 5 * MINUTE
+    assert 4 * MINUTE < take_one(case, park_ms=HOUR, timekeeper="me").wait_ms <= 5 * MINUTE
 
 
 def test_other_workers_park_for_full_duration(case: Case) -> None:
     due_in(case, J1, 10 * MINUTE)
-    take_one(case, park_ms=HOUR, watcher="me")
+    take_one(case, park_ms=HOUR, timekeeper="me")
     before = case.body.dump()
-    verdict = take_one(case, park_ms=HOUR, watcher="you")
+    verdict = take_one(case, park_ms=HOUR, timekeeper="you")
     assert (verdict.due, verdict.wait_ms) == (False, HOUR)
     assert case.body.dump() == before
 
 
-def test_watcher_keeps_its_watch(case: Case) -> None:
+def test_timekeeper_keeps_its_watch(case: Case) -> None:
     due_in(case, J1, 10 * MINUTE)
-    take_one(case, park_ms=HOUR, watcher="me")
-    assert take_one(case, park_ms=HOUR, watcher="me").wait_ms <= 10 * MINUTE
+    take_one(case, park_ms=HOUR, timekeeper="me")
+    assert take_one(case, park_ms=HOUR, timekeeper="me").wait_ms <= 10 * MINUTE
     case.assert_state(case.seed().scheduled(J1, due=0).watched("me", until=0))
 
 
 def test_released_watch_is_taken_over(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=1)
     case.given(seed)
-    take_one(case, park_ms=HOUR, watcher="me")
-    case.body.run(wake(case.keys, wakeups=1, watcher="me"))
-    case.assert_state(seed.copy().wake_tokens(1))
-    assert take_one(case, park_ms=HOUR, watcher="you").wait_ms <= HOUR
+    take_one(case, park_ms=HOUR, timekeeper="me")
+    case.body.run(wake(case.keys, wakeups=1, timekeeper="me"))
+    case.assert_state(seed.copy().queued_wakeups(1))
+    assert take_one(case, park_ms=HOUR, timekeeper="you").wait_ms <= HOUR
     case.assert_state(seed.copy().watched("you", until=1))
 
 
@@ -108,7 +108,7 @@ def test_expired_watch_is_taken_over(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=3)
     case.given(seed.copy().watched("me", until=1))
     case.body.advance(2)
-    take_one(case, park_ms=HOUR, watcher="you")
+    take_one(case, park_ms=HOUR, timekeeper="you")
     case.assert_state(seed.copy().watched("you", until=3, ttl=1))
 
 
@@ -116,15 +116,15 @@ def test_watch_with_past_deadline_is_taken_over(case: Case) -> None:
     """The key outlives its deadline by a second, but its owner is no longer waiting."""
     seed = case.seed().active(J1, 1, expires=1)
     case.given(seed.copy().watched("me", until=-1, ttl=1))
-    take_one(case, park_ms=HOUR, watcher="you")
+    take_one(case, park_ms=HOUR, timekeeper="you")
     case.assert_state(seed.copy().watched("you", until=1))
 
 
 def test_earlier_deadline_replaces_watch(case: Case) -> None:
     due_in(case, J1, 20 * MINUTE)
-    assert take_one(case, park_ms=HOUR, watcher="me").wait_ms > 19 * MINUTE
+    assert take_one(case, park_ms=HOUR, timekeeper="me").wait_ms > 19 * MINUTE
     due_in(case, J2, 5 * MINUTE)
-    assert take_one(case, park_ms=HOUR, watcher="you").wait_ms <= 5 * MINUTE
+    assert take_one(case, park_ms=HOUR, timekeeper="you").wait_ms <= 5 * MINUTE
     case.assert_state(case.seed().scheduled(J1, due=0).scheduled(J2, due=0).watched("you", until=0))
 
 
@@ -138,18 +138,18 @@ def test_anonymous_caller_waits_for_deadline_without_watching(case: Case) -> Non
 def test_no_parking_after_full_batch_or_with_more_work(case: Case) -> None:
     seed = case.seed().pending(J1, group=red).scheduled(J3, due=-1)
     case.given(seed)
-    verdict = run_take(case, 1, watcher="me", park_ms=HOUR)
+    verdict = run_take(case, 1, timekeeper="me", park_ms=HOUR)
     assert (verdict.due, verdict.wait_ms) == (False, 0)
     case.assert_state(mark_leased(seed.copy(), verdict.jobs))
     case.given(case.seed().scheduled(J3, due=-1).ring(*[f"s{number}" for number in range(150)]))
-    verdict = run_take(case, 1, watcher="me", park_ms=HOUR)
+    verdict = run_take(case, 1, timekeeper="me", park_ms=HOUR)
     assert (verdict.more, verdict.due, verdict.wait_ms) == (True, False, 0)
 
 
 def test_parks_after_short_batch(case: Case) -> None:
     seed = case.seed().pending(J1, group=red)
     case.given(seed)
-    verdict = case.body.run_exact(take(case.keys, lease_ms=MINUTE, size=2, watcher="me", park_ms=HOUR))
+    verdict = case.body.run_exact(take(case.keys, lease_ms=MINUTE, size=2, timekeeper="me", park_ms=HOUR))
     assert isinstance(verdict, Taken)
     assert len(verdict.jobs) == 1
     assert 0 < verdict.wait_ms <= MINUTE, "the new lease is the next deadline"
@@ -158,26 +158,26 @@ def test_parks_after_short_batch(case: Case) -> None:
 def test_parks_at_concurrency_limit(case: Case) -> None:
     seed = case.seed().concurrency(1).active(J1, 1, expires=1).pending(J2)
     case.given(seed)
-    verdict = take_one(case, watcher="me", park_ms=HOUR)
+    verdict = take_one(case, timekeeper="me", park_ms=HOUR)
     assert (verdict.full, verdict.due) == (True, False)
     assert HOUR - MINUTE < verdict.wait_ms <= HOUR
     case.assert_state(seed.copy().watched("me", until=1))
     case.body.advance(1)
-    assert take_one(case, watcher="me", park_ms=HOUR).due
+    assert take_one(case, timekeeper="me", park_ms=HOUR).due
 
 
 @pytest.mark.parametrize("garbage", [b"", b"me", b"me soon", b"me 1.5", b" 5"])
 def test_malformed_watch_is_taken_over(case: Case, garbage: bytes) -> None:
     seed = case.seed().active(J1, 1, expires=1)
     case.given(seed.copy().string(case.keys.watch, garbage))
-    assert take_one(case, watcher="you", park_ms=HOUR).wait_ms <= HOUR
+    assert take_one(case, timekeeper="you", park_ms=HOUR).wait_ms <= HOUR
     case.assert_state(seed.copy().watched("you", until=1))
 
 
-@pytest.mark.parametrize("watcher", ["", "a b", "x" * 65, "a\n", "é" * 40], ids=repr)
-def test_rejects_invalid_watcher_name(case: Case, watcher: str) -> None:
+@pytest.mark.parametrize("timekeeper", ["", "a b", "x" * 65, "a\n", "é" * 40], ids=repr)
+def test_rejects_invalid_timekeeper_name(case: Case, timekeeper: str) -> None:
     with pytest.raises(ValidationError):
-        take(case.keys, lease_ms=HOUR, size=1, watcher=watcher)
+        take(case.keys, lease_ms=HOUR, size=1, timekeeper=timekeeper)
 
 
 @pytest.mark.parametrize("park_ms", [0, HOUR + 1])
@@ -209,19 +209,19 @@ def add_recurring(seed: Seed, kind: str, due: int) -> Seed:
 def test_next_run_is_watched(case: Case, kind: str) -> None:
     seed = add_recurring(case.seed(), kind, 1)
     case.given(seed)
-    verdict = take_one(case, park_ms=HOUR, watcher="me")
+    verdict = take_one(case, park_ms=HOUR, timekeeper="me")
     assert not verdict.due
     assert HOUR - MINUTE < verdict.wait_ms <= HOUR
     case.assert_state(seed.copy().watched("me", until=1))
     due_in(case, J1, 10 * MINUTE)
-    assert take_one(case, park_ms=HOUR, watcher="me").wait_ms <= 10 * MINUTE
+    assert take_one(case, park_ms=HOUR, timekeeper="me").wait_ms <= 10 * MINUTE
 
 
 @pytest.mark.parametrize("kind", ["schedule", "repeatable"])
 def test_current_run_reports_due(case: Case, kind: str) -> None:
     seed = add_recurring(case.seed(), kind, 0).active(J1, 1, expires=1)
     case.given(seed)
-    verdict = take_one(case, park_ms=HOUR, watcher="me")
+    verdict = take_one(case, park_ms=HOUR, timekeeper="me")
     assert (verdict.due, verdict.wait_ms) == (True, 0)
     case.assert_state(seed)
 
@@ -230,10 +230,10 @@ def test_current_run_reports_due(case: Case, kind: str) -> None:
 @pytest.mark.parametrize("due", [-1, NEVER])
 def test_long_overdue_or_paused_schedule_does_not_prevent_parking(case: Case, kind: str, due: int) -> None:
     case.given(add_recurring(case.seed(), kind, due))
-    verdict = take_one(case, park_ms=HOUR, watcher="me")
+    verdict = take_one(case, park_ms=HOUR, timekeeper="me")
     assert (verdict.due, verdict.wait_ms) == (False, HOUR)
     case.given(add_recurring(case.seed(), kind, due).schedule("t", due=1))
-    verdict = take_one(case, park_ms=HOUR, watcher="me")
+    verdict = take_one(case, park_ms=HOUR, timekeeper="me")
     assert (verdict.due, verdict.wait_ms <= HOUR) == (False, True)
     assert case.keys.watch in case.body.dump()
 
@@ -242,7 +242,7 @@ def test_long_overdue_or_paused_schedule_does_not_prevent_parking(case: Case, ki
 def test_corrupt_schedule_index_is_ignored(case: Case, key: str) -> None:
     seed = case.seed().string(getattr(case.keys, key), b"foreign data").active(J1, 1, expires=1)
     case.given(seed.copy().pending(J2))
-    verdict = case.body.run_exact(take(case.keys, lease_ms=2 * HOUR, size=2, watcher="me", park_ms=HOUR))
+    verdict = case.body.run_exact(take(case.keys, lease_ms=2 * HOUR, size=2, timekeeper="me", park_ms=HOUR))
     assert isinstance(verdict, Taken)
     assert ([item.job_id for item in verdict.jobs], verdict.due) == ([J2], False)
     assert HOUR - MINUTE < verdict.wait_ms <= HOUR

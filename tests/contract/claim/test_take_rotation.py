@@ -51,8 +51,8 @@ def test_raw_replies(case: Case) -> None:
 
 
 def test_paused_queue_is_unchanged(case: Case) -> None:
-    case.given(two_lanes_and_a_flat_job(case).paused().wake_tokens(1).ring(BLUE, "stale", RED))
-    call = take(case.keys, lease_ms=HOUR, size=5, wakeups=b"beat", watcher="me")
+    case.given(two_lanes_and_a_flat_job(case).paused().queued_wakeups(1).ring(BLUE, "stale", RED))
+    call = take(case.keys, lease_ms=HOUR, size=5, wakeups=b"beat", timekeeper="me")
     case.assert_no_change(call, Paused())
 
 
@@ -90,9 +90,9 @@ def test_rotation_resumes_across_calls(case: Case) -> None:
     after = mark_leased(seed.copy(), verdict.jobs).ring(BLUE, RED).rotation(flat=1)
     case.assert_state(after)
     assert take_jobs(case, 1) == [J2]
-    assert case.body.dump()[case.keys.rota].value == {b"flat": b"0"}
+    assert case.body.dump()[case.keys.rotation].value == {b"flat": b"0"}
     assert take_jobs(case, 1) == [J5]
-    assert case.keys.rota not in case.body.dump(), "the flat set is empty"
+    assert case.keys.rotation not in case.body.dump(), "the flat set is empty"
     assert [take_jobs(case, 1) for _ in range(3)] == [[J3], [J4], []]
     case.assert_state(
         mark_leased(seed.copy(), (*verdict.jobs, *(Claimed(j, b"p", ONE, BLUE) for j in (J2, J4))))
@@ -112,7 +112,9 @@ def test_flat_set_gets_one_turn_per_round(case: Case) -> None:
     order = "".join(lanes_served(case, 1) for _ in range(9))
     assert order == "rb-" * 3
     assert "".join(lanes_served(case, 4) for _ in range(3)) == "rb-" * 4
-    assert case.body.dump()[case.keys.rota].value == {b"flat": b"2"}, "the flat set moves to the back after its turn"
+    assert case.body.dump()[case.keys.rotation].value == {b"flat": b"2"}, (
+        "the flat set moves to the back after its turn"
+    )
 
 
 def test_flat_set_gets_all_turns_without_lanes(case: Case) -> None:
@@ -137,7 +139,7 @@ def test_flat_set_keeps_position_when_ring_empties(case: Case) -> None:
     assert taken_ids(verdict) == [J2]
     case.assert_state(mark_leased(again.copy(), verdict.jobs).rotation(flat=1))
     assert take_jobs(case, 1) == [J4]
-    assert case.body.dump()[case.keys.rota].value == {b"flat": b"0"}
+    assert case.body.dump()[case.keys.rotation].value == {b"flat": b"0"}
 
 
 def test_flat_position_is_kept_until_flat_set_is_empty(case: Case) -> None:
@@ -146,9 +148,9 @@ def test_flat_position_is_kept_until_flat_set_is_empty(case: Case) -> None:
     verdict = run_take(case, 1)
     case.assert_state(mark_leased(seed.copy(), verdict.jobs).rotation(flat=0))
     assert take_jobs(case, 1) == [J2]
-    assert case.body.dump()[case.keys.rota].value == {b"flat": b"0"}
+    assert case.body.dump()[case.keys.rotation].value == {b"flat": b"0"}
     assert take_jobs(case, 1) == [J3]
-    assert case.keys.rota not in case.body.dump()
+    assert case.keys.rotation not in case.body.dump()
     case.given(case.seed().rotation(flat=0))
     assert run_take(case, 1).jobs == ()
     case.assert_state(case.seed())
@@ -188,7 +190,7 @@ def _with_green(case: Case) -> Seed:
 def test_invalid_flat_position_means_tail(case: Case) -> None:
     for invalid in (b"99", b"many", b"-1", b"", b"1.5"):
         seed = fill_lane(fill_lane(case.seed(), RED, 1, 2), BLUE, 11, 2).pending(J6)
-        case.given(seed.fields(case.keys.rota, flat=invalid))
+        case.given(seed.fields(case.keys.rotation, flat=invalid))
         assert lanes_served(case, 3) == "rb-", invalid
 
 
@@ -216,7 +218,7 @@ def test_weight_and_partial_turn_are_clamped_to_1000(case: Case) -> None:
     verdict = run_take(case, 1)
     case.assert_state(mark_leased(seed.copy(), verdict.jobs).rotation(turn=RED, left=999))
     assert lanes_served(case, 1000) == "r" * 999 + "b"
-    case.given(seed.copy().fields(case.keys.rota, turn=red, left=b"900000000000000"))
+    case.given(seed.copy().fields(case.keys.rotation, turn=red, left=b"900000000000000"))
     verdict = run_take(case, 1)
     case.assert_state(mark_leased(seed.copy(), verdict.jobs).rotation(turn=RED, left=999))
 
@@ -228,7 +230,7 @@ def test_partial_turn_resumes_in_next_call(case: Case) -> None:
     assert taken_ids(verdict) == [make_job_id(1), make_job_id(2)]
     case.assert_state(mark_leased(seed.copy(), verdict.jobs).ring(RED, BLUE).rotation(flat=2, turn=RED, left=1))
     assert lanes_served(case, 2) == "rb"
-    assert case.body.dump()[case.keys.rota].value == {b"flat": b"0"}
+    assert case.body.dump()[case.keys.rotation].value == {b"flat": b"0"}
     assert lanes_served(case, 4) == "-rrr"
 
 
@@ -255,9 +257,9 @@ def test_empty_or_full_lane_leaves_no_partial_turn(case: Case) -> None:
 )
 def test_outdated_or_invalid_partial_turn_is_discarded(case: Case, turn: str, left: bytes) -> None:
     seed = fill_lane(fill_lane(case.seed(), RED, 1, 9), BLUE, 11, 9).weight(RED, 3)
-    case.given(seed.fields(case.keys.rota, turn=turn.encode(), left=left))
+    case.given(seed.fields(case.keys.rotation, turn=turn.encode(), left=left))
     assert lanes_served(case, 4) == "rrrb"
-    assert case.keys.rota not in case.body.dump()
+    assert case.keys.rotation not in case.body.dump()
 
 
 def test_resumed_turn_serves_only_its_remainder(case: Case) -> None:
@@ -402,7 +404,7 @@ def test_visited_lanes_enter_ring_before_relocation_targets(case: Case) -> None:
     assert taken_ids(verdict) == [J3, J4]
     assert verdict.more
     case.assert_state(
-        mark_leased(seed.copy().pending(J1).pending(J2), verdict.jobs).ring(BLUE, GREEN).wake_tokens(1, 1)
+        mark_leased(seed.copy().pending(J1).pending(J2), verdict.jobs).ring(BLUE, GREEN).queued_wakeups(1, 1)
     )
 
 
@@ -458,7 +460,7 @@ def test_corrupt_lane_moves_to_tail_once(case: Case, corruption: str) -> None:
 
 def test_wrong_key_type_consumes_nothing(case: Case) -> None:
     keys = case.keys
-    for key in (keys.ring, keys.active, keys.pending, keys.meta, keys.rota, keys.fresh_next):
+    for key in (keys.ring, keys.active, keys.pending, keys.meta, keys.rotation, keys.fresh_next):
         case.given(two_lanes_and_a_flat_job(case).delete_key(key).string(key, b"x"))
         case.assert_wrong_type(take(case.keys, lease_ms=HOUR, size=2))
 

@@ -1,4 +1,4 @@
-"""`take`: forwarding the unused part of a wake-up token.
+"""`take`: forwarding the unused part of a wake-up.
 
 A token's value is the number of workers to wake. The value `beat` means that the caller polled without being woken.
 """
@@ -42,13 +42,13 @@ def test_remainder_is_forwarded_as_two_tokens(case: Case, wakeups: bytes, size: 
     verdict = run_take(case, size, wakeups=wakeups)
     assert len(verdict.jobs) == size
     assert verdict.more
-    case.assert_state(mark_leased(seed.copy(), verdict.jobs).wake_tokens(*left))
+    case.assert_state(mark_leased(seed.copy(), verdict.jobs).queued_wakeups(*left))
 
 
 @pytest.mark.parametrize("wakeups", [b"", b"9", b"beat"])
 def test_nothing_is_forwarded_if_token_is_queued(case: Case, wakeups: bytes) -> None:
     """A queued token means that no worker is parked."""
-    seed = backlog(case).wake_tokens(3, 1)
+    seed = backlog(case).queued_wakeups(3, 1)
     case.given(seed)
     verdict = run_take(case, 1, wakeups=wakeups)
     case.assert_state(mark_leased(seed.copy(), verdict.jobs))
@@ -57,24 +57,24 @@ def test_nothing_is_forwarded_if_token_is_queued(case: Case, wakeups: bytes) -> 
 @pytest.mark.parametrize("wakeups", [b"", b"9", b"beat"])
 def test_tokens_are_cleared_when_no_work_remains(case: Case, wakeups: bytes) -> None:
     seed = backlog(case, 2)
-    case.given(seed.copy().wake_tokens(3, 1))
+    case.given(seed.copy().queued_wakeups(3, 1))
     verdict = run_take(case, 5, wakeups=wakeups)
     assert not verdict.more
     case.assert_state(mark_leased(seed.copy(), verdict.jobs))
-    case.body.load(case.seed().wake_tokens(1).state())
+    case.body.load(case.seed().queued_wakeups(1).state())
     assert run_take(case, 5, wakeups=wakeups).jobs == ()
-    assert case.wake_tokens() == ()
+    assert case.queued_wakeups() == ()
 
 
 def test_tokens_are_cleared_at_concurrency_limit(case: Case) -> None:
     seed = backlog(case).concurrency(2)
-    case.given(seed.copy().wake_tokens(1))
+    case.given(seed.copy().queued_wakeups(1))
     verdict = run_take(case, 2, wakeups=b"9")
     assert not verdict.more
     case.assert_state(mark_leased(seed.copy(), verdict.jobs))
-    case.body.load(case.seed().wake_tokens(1).state())
+    case.body.load(case.seed().queued_wakeups(1).state())
     assert run_take(case, 2).full
-    assert case.wake_tokens() == ()
+    assert case.queued_wakeups() == ()
 
 
 def test_successful_poll_wakes_for_known_backlog(case: Case) -> None:
@@ -88,8 +88,8 @@ def test_successful_poll_wakes_for_known_backlog(case: Case) -> None:
     case.given(seed)
     verdict = run_take(case, 1, wakeups=b"beat")
     assert [claimed.lane for claimed in verdict.jobs] == [RED]
-    assert sum(case.wake_tokens()) == 8 + 4 + 2
-    assert case.wake_tokens() == (7, 7)
+    assert sum(case.queued_wakeups()) == 8 + 4 + 2
+    assert case.queued_wakeups() == (7, 7)
 
 
 def test_poll_wakeups_respect_lane_limit(case: Case) -> None:
@@ -98,20 +98,20 @@ def test_poll_wakeups_respect_lane_limit(case: Case) -> None:
         seed.pending(make_job_id(number), group=red)
     case.given(seed)
     verdict = run_take(case, 1, wakeups=b"beat")
-    case.assert_state(mark_leased(seed.copy(), verdict.jobs).wake_tokens(1, 1))
+    case.assert_state(mark_leased(seed.copy(), verdict.jobs).queued_wakeups(1, 1))
 
 
 def test_poll_wakes_at_most_1000(case: Case) -> None:
     case.given(backlog(case, 1500))
     run_take(case, 1, wakeups=b"beat")
-    assert case.wake_tokens() == (500, 500)
+    assert case.queued_wakeups() == (500, 500)
 
 
 def test_empty_poll_pushes_no_tokens(case: Case) -> None:
     case.given(case.seed().ring(*[f"s{number}" for number in range(150)]))
     verdict = run_take(case, 1, wakeups=b"beat")
     assert (verdict.jobs, verdict.more) == ((), True)
-    assert case.wake_tokens() == (), "the caller retries by itself"
+    assert case.queued_wakeups() == (), "the caller retries by itself"
 
 
 def test_caller_without_token_forwards_nothing(case: Case) -> None:
@@ -123,7 +123,7 @@ def test_caller_without_token_forwards_nothing(case: Case) -> None:
 
 
 def test_paused_queue_keeps_tokens(case: Case) -> None:
-    seed = backlog(case, 2).paused().wake_tokens(2)
+    seed = backlog(case, 2).paused().queued_wakeups(2)
     case.given(seed)
     case.assert_no_change(take(case.keys, lease_ms=1, size=1, wakeups=b"2"), Paused())
 
@@ -139,19 +139,19 @@ def test_invalid_token_counts_as_one(case: Case, wakeups: bytes) -> None:
 @pytest.mark.parametrize("size", [1, 3])
 def test_wakeups_cover_all_jobs_without_excess(case: Case, size: int) -> None:
     """Simulates parked workers: each token is popped immediately and triggers one `take`."""
-    case.given(backlog(case, 40).wake_tokens(40))
+    case.given(backlog(case, 40).queued_wakeups(40))
     woken, served = 0, 0
-    delivered = pop_tokens(case)
+    delivered = pop_wakeups(case)
     while delivered:
         woken += 1
         served += len(run_take(case, size, wakeups=b"%d" % delivered.pop(0)).jobs)
-        delivered += pop_tokens(case)
+        delivered += pop_wakeups(case)
     assert served == 40, "every job was taken by a woken worker"
     assert woken <= 40
 
 
-def pop_tokens(case: Case) -> list[int]:
-    found = list(case.wake_tokens())
+def pop_wakeups(case: Case) -> list[int]:
+    found = list(case.queued_wakeups())
     case.body.delete([case.keys.wake])
     return found
 
@@ -160,10 +160,10 @@ def test_paused_or_full_lanes_cause_no_wakeups(case: Case) -> None:
     seed = (
         case.seed().pending(J1, group=red).pending(J2, group=blue).paused_lanes(RED).limit(BLUE, 1).in_flight(BLUE, 1)
     )
-    case.given(seed.wake_tokens(1))
+    case.given(seed.queued_wakeups(1))
     verdict = run_take(case, 3, wakeups=b"5")
     assert (verdict.jobs, verdict.more) == ((), False)
-    assert case.wake_tokens() == ()
+    assert case.queued_wakeups() == ()
 
 
 def test_wrong_type_of_wake_raises(case: Case) -> None:

@@ -1,4 +1,4 @@
-"""`wake`: forward a wake-up token and release the watch when a worker stops parking."""
+"""`wake`: forward a wake-up and release the watch when a worker stops parking."""
 
 from collections.abc import Callable
 
@@ -26,12 +26,12 @@ def lane(seed: Seed) -> Seed:
 def test_forwards_token_when_jobs_are_servable(case: Case, add_job: Callable[[Seed], Seed], wakeups: int) -> None:
     seed = add_job(case.seed())
     case.given(seed)
-    case.assert_step(wake(case.keys, wakeups=wakeups), verdict=True, after=seed.copy().wake_tokens(wakeups))
+    case.assert_step(wake(case.keys, wakeups=wakeups), verdict=True, after=seed.copy().queued_wakeups(wakeups))
 
 
 @pytest.mark.parametrize("add_job", [flat, lane])
 def test_pushes_nothing_if_token_is_queued(case: Case, add_job: Callable[[Seed], Seed]) -> None:
-    case.given(add_job(case.seed()).wake_tokens(1))
+    case.given(add_job(case.seed()).queued_wakeups(1))
     case.assert_no_change(wake(case.keys, wakeups=5), verdict=False)
 
 
@@ -47,14 +47,16 @@ def test_only_owner_releases_watch(case: Case) -> None:
     seed = flat(case.seed())
     case.given(seed.copy().watched("me", until=1))
     case.assert_step(
-        wake(case.keys, wakeups=1, watcher="you"), verdict=True, after=seed.copy().wake_tokens(1).watched("me", until=1)
+        wake(case.keys, wakeups=1, timekeeper="you"),
+        verdict=True,
+        after=seed.copy().queued_wakeups(1).watched("me", until=1),
     )
-    case.assert_step(wake(case.keys, wakeups=1, watcher="me"), verdict=False, after=seed.copy().wake_tokens(1))
+    case.assert_step(wake(case.keys, wakeups=1, timekeeper="me"), verdict=False, after=seed.copy().queued_wakeups(1))
 
 
-def test_watcher_name_must_match_exactly(case: Case) -> None:
+def test_timekeeper_name_must_match_exactly(case: Case) -> None:
     case.given(case.seed().watched("me2", until=1))
-    case.assert_no_change(wake(case.keys, wakeups=1, watcher="me"), verdict=False)
+    case.assert_no_change(wake(case.keys, wakeups=1, timekeeper="me"), verdict=False)
 
 
 def test_raw_replies(case: Case) -> None:
@@ -79,23 +81,25 @@ def test_any_departing_worker_wakes_another_for_scheduled_jobs(case: Case) -> No
     seed = case.seed().scheduled(J1, due=1).watched("you", until=2)
     case.given(seed)
     case.assert_no_change(wake(case.keys, wakeups=9), verdict=False)
-    case.assert_step(wake(case.keys, wakeups=9, watcher="me"), verdict=True, after=seed.copy().wake_tokens(1))
+    case.assert_step(wake(case.keys, wakeups=9, timekeeper="me"), verdict=True, after=seed.copy().queued_wakeups(1))
 
 
-def test_departing_watcher_wakes_a_replacement(case: Case) -> None:
+def test_departing_timekeeper_wakes_a_replacement(case: Case) -> None:
     repeating = (case.seed().schedule("s", due=1), case.seed().repeat("s", due=1))
     for seed in (case.seed().scheduled(J1, due=1), case.seed().active(J1, 1, expires=1), *repeating):
         case.given(seed.copy().watched("me", until=1))
-        case.assert_step(wake(case.keys, wakeups=9, watcher="me"), verdict=True, after=seed.copy().wake_tokens(1))
+        case.assert_step(wake(case.keys, wakeups=9, timekeeper="me"), verdict=True, after=seed.copy().queued_wakeups(1))
     for seed in (case.seed().active(J1, 1, expires=1), *repeating):
         case.given(seed.copy().watched("you", until=1))
-        case.assert_no_change(wake(case.keys, wakeups=9, watcher="me"), verdict=False)
-        case.given(seed.copy().watched("me", until=1).wake_tokens(2))
-        case.assert_step(wake(case.keys, wakeups=9, watcher="me"), verdict=False, after=seed.copy().wake_tokens(2))
+        case.assert_no_change(wake(case.keys, wakeups=9, timekeeper="me"), verdict=False)
+        case.given(seed.copy().watched("me", until=1).queued_wakeups(2))
+        case.assert_step(
+            wake(case.keys, wakeups=9, timekeeper="me"), verdict=False, after=seed.copy().queued_wakeups(2)
+        )
 
 
 @pytest.mark.parametrize("key", ["schedules", "repeat"])
 def test_corrupt_schedule_index_is_ignored(case: Case, key: str) -> None:
     seed = case.seed().string(getattr(case.keys, key), b"foreign data")
     case.given(seed.copy().watched("me", until=1))
-    case.assert_step(wake(case.keys, wakeups=9, watcher="me"), verdict=False, after=seed)
+    case.assert_step(wake(case.keys, wakeups=9, timekeeper="me"), verdict=False, after=seed)

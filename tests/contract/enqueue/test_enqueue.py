@@ -11,12 +11,12 @@ from tests.support.jobs import J1, J2
 
 
 def test_new_row_has_exactly_three_fields(case: Case) -> None:
-    after = case.seed().pending(J1, 0, payload=b"hello").wake_tokens(1)
+    after = case.seed().pending(J1, 0, payload=b"hello").queued_wakeups(1)
     case.assert_step(enqueue(case.keys, J1, b"hello"), Enqueued(J1), after)
 
 
 def test_stores_max_attempts(case: Case) -> None:
-    after = case.seed().pending(J1, 0, payload=b"hello", max_attempts=7).wake_tokens(1)
+    after = case.seed().pending(J1, 0, payload=b"hello", max_attempts=7).queued_wakeups(1)
     case.assert_step(enqueue(case.keys, J1, b"hello", max_attempts=7), Enqueued(J1), after)
 
 
@@ -50,27 +50,27 @@ def test_base_protocol_form(case: Case) -> None:
 
 def test_empty_max_attempts_is_not_stored(case: Case) -> None:
     case.assert_reply(with_args(enqueue(case.keys, J1, b"x"), J1, b"x", b""), 1)
-    case.assert_state(case.seed().pending(J1, 0, payload=b"x").wake_tokens(1))
+    case.assert_state(case.seed().pending(J1, 0, payload=b"x").queued_wakeups(1))
 
 
 def test_replaces_partial_row(case: Case) -> None:
     case.given(case.seed().fields(case.keys.job(J1), state=b"pending", parent_policy=b"fp"))
     case.assert_step(
-        enqueue(case.keys, J1, b"new"), Enqueued(J1), case.seed().pending(J1, 0, payload=b"new").wake_tokens(1)
+        enqueue(case.keys, J1, b"new"), Enqueued(J1), case.seed().pending(J1, 0, payload=b"new").queued_wakeups(1)
     )
 
 
 def test_replaces_row_with_only_a_lock(case: Case) -> None:
     case.given(case.seed().fields(case.keys.job(J1), lock=b"1"))
     case.assert_step(
-        enqueue(case.keys, J1, b"new"), Enqueued(J1), case.seed().pending(J1, 0, payload=b"new").wake_tokens(1)
+        enqueue(case.keys, J1, b"new"), Enqueued(J1), case.seed().pending(J1, 0, payload=b"new").queued_wakeups(1)
     )
 
 
 def test_leaves_other_jobs_unchanged(case: Case) -> None:
     seed = case.seed().pending(J2, payload=b"later")
     case.given(seed)
-    after = seed.copy().pending(J1, payload=b"x").wake_tokens(1)
+    after = seed.copy().pending(J1, payload=b"x").queued_wakeups(1)
     case.assert_step(enqueue(case.keys, J1, b"x"), Enqueued(J1), after)
 
 

@@ -15,7 +15,7 @@ red, blue = RED.encode(), BLUE.encode()
 
 def test_adds_all_jobs(case: Case) -> None:
     jobs = [NewJob(J2, b"two"), NewJob(J1, b"one", max_attempts=5)]
-    after = case.seed().pending(J1, payload=b"one", max_attempts=5).pending(J2, payload=b"two").wake_tokens(2)
+    after = case.seed().pending(J1, payload=b"one", max_attempts=5).pending(J2, payload=b"two").queued_wakeups(2)
     case.assert_step(enqueue_many(case.keys, jobs), (Enqueued(J2), Enqueued(J1)), after)
 
 
@@ -23,13 +23,13 @@ def test_reports_duplicates_in_input_order(case: Case) -> None:
     seed = case.seed().active(J2, 1, expires=1)
     case.given(seed)
     jobs = [NewJob(J3, b"3"), NewJob(J2, b"other"), NewJob(J1, b"1")]
-    after = seed.pending(J3, payload=b"3").pending(J1, payload=b"1").wake_tokens(2)
+    after = seed.pending(J3, payload=b"3").pending(J1, payload=b"1").queued_wakeups(2)
     case.assert_step(enqueue_many(case.keys, jobs), (Enqueued(J3), Duplicate(J2), Enqueued(J1)), after)
 
 
 def test_repeated_id_is_duplicate(case: Case) -> None:
     jobs = [NewJob(J1, b"first"), NewJob(J1, b"second")]
-    after = case.seed().pending(J1, payload=b"first").wake_tokens(1)
+    after = case.seed().pending(J1, payload=b"first").queued_wakeups(1)
     case.assert_step(enqueue_many(case.keys, jobs), (Enqueued(J1), Duplicate(J1)), after)
 
 
@@ -45,7 +45,7 @@ def test_replaces_partial_row(case: Case) -> None:
     case.assert_step(
         enqueue_many(case.keys, [NewJob(J1, b"x")]),
         (Enqueued(J1),),
-        case.seed().pending(J1, payload=b"x").wake_tokens(1),
+        case.seed().pending(J1, payload=b"x").queued_wakeups(1),
     )
 
 
@@ -56,7 +56,7 @@ def test_corrupt_row_rejects_batch(case: Case) -> None:
 
 def test_batch_is_limited_to_1000(case: Case) -> None:
     jobs = [NewJob(make_job_id(n), b"x") for n in range(1, 1001)]
-    after = case.seed().wake_tokens(1000)
+    after = case.seed().queued_wakeups(1000)
     for job in jobs:
         after.pending(job.job_id, payload=b"x")
     case.assert_step(enqueue_many(case.keys, jobs), tuple(Enqueued(job.job_id) for job in jobs), after)
@@ -72,7 +72,9 @@ def test_routes_each_job_to_its_lane(case: Case) -> None:
     case.given(seed)
     jobs = [NewJob(J3, b"3", lane=RED), NewJob(J2, b"2"), NewJob(J1, b"1", 5, RED), NewJob(J5, b"5", lane=BLUE)]
     after = seed.copy().pending(J3, payload=b"3", group=red).pending(J2, payload=b"2")
-    after.pending(J1, payload=b"1", group=red, max_attempts=5).pending(J5, payload=b"5", group=blue).wake_tokens(3, 1)
+    after.pending(J1, payload=b"1", group=red, max_attempts=5).pending(J5, payload=b"5", group=blue).queued_wakeups(
+        3, 1
+    )
     case.assert_step(enqueue_many(case.keys, jobs), tuple(Enqueued(job.job_id) for job in jobs), after)
 
 

@@ -13,12 +13,12 @@ red, blue = RED.encode(), BLUE.encode()
 
 
 def test_new_row_has_exactly_four_fields(case: Case) -> None:
-    after = case.seed().pending(J1, 0, payload=b"hello", group=red).wake_tokens(1)
+    after = case.seed().pending(J1, 0, payload=b"hello", group=red).queued_wakeups(1)
     case.assert_step(genqueue(case.keys, J1, b"hello", lane=RED), Enqueued(J1), after)
 
 
 def test_stores_max_attempts(case: Case) -> None:
-    after = case.seed().pending(J1, 0, payload=b"x", group=red, max_attempts=7).wake_tokens(1)
+    after = case.seed().pending(J1, 0, payload=b"x", group=red, max_attempts=7).queued_wakeups(1)
     case.assert_step(genqueue(case.keys, J1, b"x", lane=RED, max_attempts=7), Enqueued(J1), after)
 
 
@@ -46,7 +46,9 @@ def test_base_protocol_form(case: Case) -> None:
 def test_lane_enters_ring_once_at_tail(case: Case) -> None:
     seed = case.seed().pending(J3, group=blue)
     case.given(seed)
-    case.assert_step(genqueue(case.keys, J2, b"p", lane=RED), Enqueued(J2), seed.pending(J2, group=red).wake_tokens(1))
+    case.assert_step(
+        genqueue(case.keys, J2, b"p", lane=RED), Enqueued(J2), seed.pending(J2, group=red).queued_wakeups(1)
+    )
     case.assert_step(genqueue(case.keys, J1, b"p", lane=RED), Enqueued(J1), seed.pending(J1, group=red))
 
 
@@ -61,15 +63,15 @@ def test_lane_already_on_ring_wakes_unless_token_is_queued(case: Case) -> None:
     seed = case.seed().pending(J1, group=red)
     case.given(seed)
     case.assert_step(
-        genqueue(case.keys, J2, b"p", lane=RED), Enqueued(J2), seed.copy().pending(J2, group=red).wake_tokens(1)
+        genqueue(case.keys, J2, b"p", lane=RED), Enqueued(J2), seed.copy().pending(J2, group=red).queued_wakeups(1)
     )
-    case.given(seed.wake_tokens(5))
+    case.given(seed.queued_wakeups(5))
     case.assert_step(genqueue(case.keys, J2, b"p", lane=RED), Enqueued(J2), seed.copy().pending(J2, group=red))
 
 
 def test_wake_list_is_capped_at_64(case: Case) -> None:
-    case.given(case.seed().wake_tokens(3, *[1] * 63))
-    after = case.seed().pending(J1, group=red).wake_tokens(1, 3, *[1] * 62)
+    case.given(case.seed().queued_wakeups(3, *[1] * 63))
+    after = case.seed().pending(J1, group=red).queued_wakeups(1, 3, *[1] * 62)
     case.assert_step(genqueue(case.keys, J1, b"p", lane=RED), Enqueued(J1), after)
 
 
@@ -95,7 +97,7 @@ def test_rejects_non_job_id(case: Case) -> None:
 
 def test_replaces_partial_row(case: Case) -> None:
     case.given(case.seed().fields(case.keys.job(J1), state=b"pending", parent_policy=b"fp"))
-    after = case.seed().pending(J1, payload=b"new", group=red).wake_tokens(1)
+    after = case.seed().pending(J1, payload=b"new", group=red).queued_wakeups(1)
     case.assert_step(genqueue(case.keys, J1, b"new", lane=RED), Enqueued(J1), after)
 
 
@@ -106,7 +108,7 @@ def test_corrupt_row_raises(case: Case) -> None:
 
 @pytest.mark.parametrize("lane", ["acme-eu", "a@b.example", "x+y_z", "q" * 128, "1"])
 def test_accepts_arbitrary_lane_names(case: Case, lane: str) -> None:
-    after = case.seed().pending(J1, payload=b"x", group=lane.encode()).wake_tokens(1)
+    after = case.seed().pending(J1, payload=b"x", group=lane.encode()).queued_wakeups(1)
     case.assert_step(genqueue(case.keys, J1, b"x", lane=lane), Enqueued(J1), after)
 
 

@@ -40,12 +40,14 @@ def with_key(seed: Seed, job: JobId, *, check_at: int = 0, period: int | None = 
 
 
 def test_new_job_acquires_the_key(case: Case) -> None:
-    after = case.seed().pending(J1, payload=b"x", max_attempts=3, unique=b"k", unique_rule=b"finished").wake_tokens(1)
+    after = (
+        case.seed().pending(J1, payload=b"x", max_attempts=3, unique=b"k", unique_rule=b"finished").queued_wakeups(1)
+    )
     case.assert_step(enqueue_unique(case.keys, J1, b"x", FINISHED, max_attempts=3), Enqueued(J1), with_key(after, J1))
 
 
 def test_new_job_joins_its_lane_at_its_priority(case: Case) -> None:
-    after = case.seed().pending(J1, group=LANE, priority=5, unique=b"k", unique_rule=b"finished").wake_tokens(1)
+    after = case.seed().pending(J1, group=LANE, priority=5, unique=b"k", unique_rule=b"finished").queued_wakeups(1)
     with_key(after.member(case.keys.lane(RED), J1, -5), J1, check_at=2, period=2)
     case.assert_step(enqueue_unique(case.keys, J1, b"p", PERIODIC, lane=RED, priority=5), Enqueued(J1), after)
 
@@ -129,7 +131,7 @@ def test_deleting_a_job_releases_only_its_own_key(case: Case, deletion: str) -> 
 def test_debounce_replaces_the_payload_and_postpones_up_to_the_limit(case: Case) -> None:
     key = UniqueKey("k", UniqueRule.DEBOUNCE, max_delay_ms=4 * HOUR)
     after = case.seed().scheduled(J1, due=2, max_attempts=2, unique=b"k", unique_rule=b"debounce", debounce_until=4)
-    with_key(after, J1, check_at=2).wake_tokens(1)
+    with_key(after, J1, check_at=2).queued_wakeups(1)
     case.assert_step(enqueue_unique(case.keys, J1, b"p", key, delay_ms=2 * HOUR, max_attempts=2), Scheduled(J1), after)
     after.without(case.keys.job(J1), b"max_attempts")
     for count, (advance, due) in enumerate([(1, 3), (2, 4)], start=1):
@@ -141,7 +143,7 @@ def test_debounce_replaces_the_payload_and_postpones_up_to_the_limit(case: Case)
 def test_debounce_to_an_earlier_time_wakes_a_worker(case: Case) -> None:
     seed = with_key(case.seed().scheduled(J1, due=5), J1)
     case.given(seed)
-    seed.scheduled(J1, due=1, duplicates=1).wake_tokens(1)
+    seed.scheduled(J1, due=1, duplicates=1).queued_wakeups(1)
     case.assert_step(enqueue_unique(case.keys, J2, b"p", DEBOUNCED, delay_ms=HOUR), Duplicate(J1), seed)
 
 
@@ -157,13 +159,15 @@ def test_debounce_after_the_start_creates_another_job(case: Case) -> None:
     case.given(seed)
     with_key(seed.scheduled(J2, due=1, payload=b"x", unique=b"k", unique_rule=b"debounce"), J2, check_at=1)
     seed.row(J2, wait=b"0 follow " + J1.encode())
-    case.assert_step(enqueue_unique(case.keys, J2, b"x", DEBOUNCED, delay_ms=HOUR), Scheduled(J2), seed.wake_tokens(1))
+    case.assert_step(
+        enqueue_unique(case.keys, J2, b"x", DEBOUNCED, delay_ms=HOUR), Scheduled(J2), seed.queued_wakeups(1)
+    )
 
 
 def test_earlier_duplicate_brings_a_delayed_job_forward(case: Case) -> None:
     seed = with_key(case.seed().scheduled(J1, due=5), J1)
     case.given(seed)
-    seed.scheduled(J1, due=1, duplicates=1, priority=3).wake_tokens(1)
+    seed.scheduled(J1, due=1, duplicates=1, priority=3).queued_wakeups(1)
     case.assert_step(enqueue_unique(case.keys, J2, b"x", FINISHED, delay_ms=HOUR, priority=3), Duplicate(J1), seed)
 
 

@@ -21,14 +21,14 @@ def test_fires_due_entries_and_keeps_phase(case: Case) -> None:
     case.given(seed)
     after = seed.copy().pending(J1, payload=b"x").pending(J2).repeat("a", due=3, every_ms=4 * HOUR, template=b"x")
     verdict = RepeatsFired(((b"a", J1), (b"b", J2)), more=False)
-    case.assert_step(fire(case, J1, J2, J3), verdict, after.repeat("b", due=1).wake_tokens(2))
+    case.assert_step(fire(case, J1, J2, J3), verdict, after.repeat("b", due=1).queued_wakeups(2))
     case.assert_no_change(fire(case, J1, J2, J3), RepeatsFired((), more=False))
 
 
 def test_remainder_stays_due_when_ids_run_out(case: Case) -> None:
     seed = case.seed().repeat("a", due=-2).repeat("b", due=-1)
     case.given(seed)
-    after = seed.copy().pending(J1).repeat("a", due=1).wake_tokens(1)
+    after = seed.copy().pending(J1).repeat("a", due=1).queued_wakeups(1)
     case.assert_step(fire(case, J1), RepeatsFired(((b"a", J1),), more=True), after)
     case.assert_no_change(fire(case, J1), RepeatsFired((), more=True))
 
@@ -36,7 +36,7 @@ def test_remainder_stays_due_when_ids_run_out(case: Case) -> None:
 def test_skips_ids_already_in_use(case: Case) -> None:
     seed = case.seed().repeat("a", due=-1).repeat("b", due=0).active(J1, 1, expires=4).corrupt_row(J2)
     case.given(seed)
-    after = seed.copy().pending(J3).pending(J4).repeat("a", due=1).repeat("b", due=1).wake_tokens(2)
+    after = seed.copy().pending(J3).pending(J4).repeat("a", due=1).repeat("b", due=1).queued_wakeups(2)
     case.assert_step(fire(case, J1, J2, J3, J3, J4), RepeatsFired(((b"a", J3), (b"b", J4)), more=False), after)
 
 
@@ -51,7 +51,7 @@ def test_invalid_entries_are_reported_and_kept(case: Case) -> None:
     seed.repeat("d", due=-9).without(case.keys.repeatable(b"d"), b"every_ms")
     seed.member(case.keys.repeat, b"e", -9).string(case.keys.repeatable(b"e"), b"x").repeat("f", due=-1)
     case.given(seed)
-    after = seed.copy().pending(J1).repeat("f", due=1).wake_tokens(1)
+    after = seed.copy().pending(J1).repeat("f", due=1).queued_wakeups(1)
     case.assert_step(fire(case, J1), RepeatsFired(((b"f", J1),), False, (b"a", b"b", b"c", b"d", b"e")), after)
     case.assert_no_change(fire(case, J2), RepeatsFired((), False, (b"a", b"b", b"c", b"d", b"e")))
 

@@ -54,14 +54,14 @@ def test_enqueues_tick_and_advances_one_interval(case: Case) -> None:
     seed = case.seed().schedule("s", due=0, every_ms=4 * HOUR)
     case.given(seed)
     verdict = ScheduleFired("s", (Occurrence(J1, 0),), 0, 4)
-    case.assert_step(fire_interval(case, 0, J1), verdict, fired(case, seed, [(J1, 0)], 4).wake_tokens(1))
+    case.assert_step(fire_interval(case, 0, J1), verdict, fired(case, seed, [(J1, 0)], 4).queued_wakeups(1))
 
 
 def test_late_firing_keeps_phase(case: Case) -> None:
     seed = case.seed().schedule("s", due=-3, every_ms=4 * HOUR, phase_ms=1)
     case.given(seed)
     verdict = ScheduleFired("s", (Occurrence(J1, -3),), 0, 1)
-    case.assert_step(fire_interval(case, -3, J1), verdict, fired(case, seed, [(J1, -3)], 1).wake_tokens(1))
+    case.assert_step(fire_interval(case, -3, J1), verdict, fired(case, seed, [(J1, -3)], 1).queued_wakeups(1))
 
 
 def test_tick_fires_only_once(case: Case) -> None:
@@ -78,7 +78,7 @@ def test_default_policy_fires_last_missed_tick(case: Case) -> None:
     case.given(seed)
     verdict = ScheduleFired("s", (Occurrence(J1, -1),), 4, 1)
     case.assert_step(
-        fire_interval(case, -9, J1, J2), verdict, fired(case, seed, [(J1, -1)], 1, dropped=4).wake_tokens(1)
+        fire_interval(case, -9, J1, J2), verdict, fired(case, seed, [(J1, -1)], 1, dropped=4).queued_wakeups(1)
     )
 
 
@@ -93,7 +93,9 @@ def test_skip_policy_fires_tick_within_grace(case: Case) -> None:
     seed = case.seed().schedule("s", due=-9, every_ms=4 * HOUR, missed=b"skip", grace_ms=3 * HOUR // 2)
     case.given(seed)
     verdict = ScheduleFired("s", (Occurrence(J1, -1),), 2, 3)
-    case.assert_step(fire_interval(case, -9, J1), verdict, fired(case, seed, [(J1, -1)], 3, dropped=2).wake_tokens(1))
+    case.assert_step(
+        fire_interval(case, -9, J1), verdict, fired(case, seed, [(J1, -1)], 3, dropped=2).queued_wakeups(1)
+    )
 
 
 def test_all_policy_catches_up_to_limit(case: Case) -> None:
@@ -102,7 +104,7 @@ def test_all_policy_catches_up_to_limit(case: Case) -> None:
     planned = [(J1, -5), (J2, -3), (J3, -1)]
     verdict = ScheduleFired("s", tuple(Occurrence(job, tick) for job, tick in planned), 2, 1)
     case.assert_step(
-        fire_interval(case, -9, J1, J2, J3, J4), verdict, fired(case, seed, planned, 1, dropped=2).wake_tokens(3)
+        fire_interval(case, -9, J1, J2, J3, J4), verdict, fired(case, seed, planned, 1, dropped=2).queued_wakeups(3)
     )
 
 
@@ -110,7 +112,7 @@ def test_remainder_stays_due_when_ids_run_out(case: Case) -> None:
     seed = case.seed().schedule("s", due=-9, every_ms=2 * HOUR, missed=b"all", most=3)
     case.given(seed)
     verdict = ScheduleFired("s", (Occurrence(J1, -5),), 2, -3)
-    after = fired(case, seed, [(J1, -5)], -3, dropped=2).wake_tokens(1)
+    after = fired(case, seed, [(J1, -5)], -3, dropped=2).queued_wakeups(1)
     case.assert_step(fire_interval(case, -9, J1), verdict, after)
     verdict = ScheduleFired("s", (Occurrence(J2, -3), Occurrence(J3, -1)), 0, 1)
     case.assert_step(fire_interval(case, -3, J2, J3), verdict, fired(case, after, [(J2, -3), (J3, -1)], 1))
@@ -138,7 +140,7 @@ def test_cron_uses_ticks_from_client(case: Case) -> None:
     planned = [(J1, -5), (J2, -2)]
     verdict = ScheduleFired("s", tuple(Occurrence(job, tick) for job, tick in planned), 3, 7)
     call = fire_cron(case, -5, [J1, J2], [-5, -2], 7, 3)
-    case.assert_step(call, verdict, fired(case, seed, planned, 7, dropped=3).wake_tokens(2))
+    case.assert_step(call, verdict, fired(case, seed, planned, 7, dropped=3).queued_wakeups(2))
     case.assert_no_change(call, ScheduleMoved("s"))
 
 
@@ -209,7 +211,7 @@ def test_occurrences_inherit_lane_and_max_attempts(case: Case) -> None:
     case.given(seed)
     planned = [(J1, -1), (J2, 0)]
     verdict = ScheduleFired("s", tuple(Occurrence(job, tick) for job, tick in planned), 0, 1)
-    case.assert_step(fire_interval(case, -1, J1, J2), verdict, fired(case, seed, planned, 1).wake_tokens(1, 1))
+    case.assert_step(fire_interval(case, -1, J1, J2), verdict, fired(case, seed, planned, 1).queued_wakeups(1, 1))
 
 
 def test_full_lane_pushes_no_wakeup(case: Case) -> None:
@@ -240,7 +242,7 @@ def test_existing_id_is_duplicate(case: Case) -> None:
     case.assert_step(
         fire_interval(case, -1, J1, J2),
         ScheduleFired("s", occurrences[:2], 0, 1),
-        fired(case, seed, [(J2, 0)], 1, dropped=1).wake_tokens(1),
+        fired(case, seed, [(J2, 0)], 1, dropped=1).queued_wakeups(1),
     )
     case.body.advance(1)
     case.body.delete([case.keys.wake])
@@ -260,7 +262,7 @@ def test_repeated_id_is_duplicate(case: Case) -> None:
     case.given(seed)
     verdict = ScheduleFired("s", (Occurrence(J1, -1), Occurrence(J1, 0, DUPLICATE)), 0, 1)
     case.assert_step(
-        fire_interval(case, -1, J1, J1), verdict, fired(case, seed, [(J1, -1)], 1, dropped=1).wake_tokens(1)
+        fire_interval(case, -1, J1, J1), verdict, fired(case, seed, [(J1, -1)], 1, dropped=1).queued_wakeups(1)
     )
 
 
@@ -277,14 +279,14 @@ def test_fires_again_once_previous_job_finished(case: Case) -> None:
         seed = last.schedule("s", due=0, overlap=b"skip", last_id=J1, fires=1)
         case.given(seed)
         verdict = ScheduleFired("s", (Occurrence(J2, 0),), 0, 1)
-        case.assert_step(fire_interval(case, 0, J2), verdict, fired(case, seed, [(J2, 0)], 1).wake_tokens(1))
+        case.assert_step(fire_interval(case, 0, J2), verdict, fired(case, seed, [(J2, 0)], 1).queued_wakeups(1))
 
 
 def test_catch_up_without_overlap_fires_one_tick(case: Case) -> None:
     seed = case.seed().schedule("s", due=-2, overlap=b"skip", missed=b"all")
     case.given(seed)
     occurrences = (Occurrence(J1, -2), Occurrence(J2, -1, OVERLAP), Occurrence(J3, 0, OVERLAP))
-    after = fired(case, seed, [(J1, -2)], 1, dropped=2).wake_tokens(1)
+    after = fired(case, seed, [(J1, -2)], 1, dropped=2).queued_wakeups(1)
     case.assert_step(fire_interval(case, -2, J1, J2, J3), ScheduleFired("s", occurrences, 0, 1), after)
 
 
@@ -292,7 +294,7 @@ def test_replaces_partial_row(case: Case) -> None:
     seed = case.seed().schedule("s", due=0)
     case.given(seed.copy().fields(case.keys.job(J1), lock=b"1"))
     verdict = ScheduleFired("s", (Occurrence(J1, 0),), 0, 1)
-    case.assert_step(fire_interval(case, 0, J1), verdict, fired(case, seed, [(J1, 0)], 1).wake_tokens(1))
+    case.assert_step(fire_interval(case, 0, J1), verdict, fired(case, seed, [(J1, 0)], 1).queued_wakeups(1))
 
 
 # --- invalid input ----------------------------------------------------------------------------------------------------
@@ -317,7 +319,7 @@ def test_invalid_counter_restarts_at_zero(case: Case) -> None:
     seed = case.seed().schedule("s", due=-1, fires=b"abc", dropped=b"-")
     case.given(seed)
     verdict = ScheduleFired("s", (Occurrence(J1, 0),), 1, 1)
-    after = fired(case, seed.schedule("s", due=-1, fires=0), [(J1, 0)], 1, dropped=1).wake_tokens(1)
+    after = fired(case, seed.schedule("s", due=-1, fires=0), [(J1, 0)], 1, dropped=1).queued_wakeups(1)
     case.assert_step(fire_interval(case, -1, J1), verdict, after)
 
 

@@ -11,7 +11,7 @@ from echomq.protocol.call import Call
 from echomq.protocol.claim.calls import take
 from echomq.protocol.enqueue.calls import enqueue_job, enqueue_unique
 from echomq.protocol.gates.calls import admit, advance_gates, block, get_blocker, set_task_rule, sweep_gates
-from echomq.protocol.gates.records import Admitted, Blocker, GateMode, GateRule, Refused
+from echomq.protocol.gates.records import Admitted, Blocker, LimiterMode, LimiterRule, Refused
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, promote_now, remove, reprocess, reschedule
 from echomq.protocol.keys import QueueKeys
@@ -30,13 +30,13 @@ from tests.support.state import HOUR
 
 GATE = "ship:key"
 NEW_GATE = "ship:new"
-IN_ORDER = GateRule(1, mode=GateMode.BLOCK)
+IN_ORDER = LimiterRule(1, mode=LimiterMode.BLOCK)
 
 
 class Consumer:
     """Does what a worker does for the jobs of one key."""
 
-    def __init__(self, case: Case, rule: GateRule | None) -> None:
+    def __init__(self, case: Case, rule: LimiterRule | None) -> None:
         case.given(case.seed())
         self.keys, self.run, self.rule = case.keys, case.body.run, rule
         self.tokens: dict[JobId, Token] = {}
@@ -44,9 +44,9 @@ class Consumer:
         self.gate = GATE
 
     def enqueue(self, *ids: JobId, lane: str | None = None) -> None:
-        is_ordered = self.rule is not None and self.rule.mode is not GateMode.ANY
+        is_ordered = self.rule is not None and self.rule.mode is not LimiterMode.ANY
         for job_id in ids:
-            self.run(enqueue_job(self.keys, NewJob(job_id, b"p", lane=lane, gate=self.gate, is_ordered=is_ordered)))
+            self.run(enqueue_job(self.keys, NewJob(job_id, b"p", lane=lane, limiter=self.gate, is_ordered=is_ordered)))
 
     def claim(self) -> tuple[Claimed, ...]:
         taken = self.run(take(self.keys, lease_ms=HOUR, size=10))
@@ -65,7 +65,7 @@ class Consumer:
         while jobs := self.claim():
             for job in jobs:
                 if isinstance(verdict := self.ask(job.job_id), Refused):
-                    assert self.run(block(self.keys, job.job_id, job.token, verdict.gate)) == Delayed(job.job_id)
+                    assert self.run(block(self.keys, job.job_id, job.token, verdict.limiter)) == Delayed(job.job_id)
                 else:
                     started.append(job.job_id)
             self.advance()
@@ -88,7 +88,7 @@ class Consumer:
 
 
 def test_jobs_beyond_the_limit_are_blocked_and_run_by_age(case: Case) -> None:
-    worker = Consumer(case, GateRule(2))
+    worker = Consumer(case, LimiterRule(2))
     worker.enqueue(J1, J2, J3, J4)
     assert worker.start() == [J1, J2]
     counts = worker.run(overview(case.keys))
@@ -99,7 +99,7 @@ def test_jobs_beyond_the_limit_are_blocked_and_run_by_age(case: Case) -> None:
 
 
 def test_repeated_calls_free_a_slot_once(case: Case) -> None:
-    worker = Consumer(case, GateRule(1))
+    worker = Consumer(case, LimiterRule(1))
     worker.enqueue(J1, J2, J3)
     worker.start()
     assert (worker.advance(J1), worker.ask(J1)) == (0, Admitted(needs_advance=False))
@@ -109,7 +109,7 @@ def test_repeated_calls_free_a_slot_once(case: Case) -> None:
 
 
 def test_expired_lease_frees_the_slot_and_fences_its_worker(case: Case) -> None:
-    worker = Consumer(case, GateRule(1))
+    worker = Consumer(case, LimiterRule(1))
     worker.enqueue(J1, J2)
     worker.start()
     case.body.advance(2)
@@ -120,7 +120,7 @@ def test_expired_lease_frees_the_slot_and_fences_its_worker(case: Case) -> None:
 
 
 def test_released_job_rejoins_by_age(case: Case) -> None:
-    worker = Consumer(case, GateRule(1))
+    worker = Consumer(case, LimiterRule(1))
     worker.enqueue(J1, J2, J3)
     worker.start()
     worker.run(release(case.keys, J1, worker.tokens[J1]))
@@ -128,7 +128,7 @@ def test_released_job_rejoins_by_age(case: Case) -> None:
 
 
 def test_newcomer_does_not_take_the_slot_of_an_unblocked_job(case: Case) -> None:
-    worker = Consumer(case, GateRule(1))
+    worker = Consumer(case, LimiterRule(1))
     worker.enqueue(J1, J2)
     worker.start()
     worker.run(complete(case.keys, J1, worker.tokens[J1]))
@@ -139,7 +139,7 @@ def test_newcomer_does_not_take_the_slot_of_an_unblocked_job(case: Case) -> None
 
 
 def test_unblocked_job_that_is_claimed_late_takes_a_free_slot(case: Case) -> None:
-    worker = Consumer(case, GateRule(1))
+    worker = Consumer(case, LimiterRule(1))
     worker.enqueue(J1, J2, J3, J4)
     worker.start()
     worker.run(complete(case.keys, J1, worker.tokens[J1]))
@@ -149,7 +149,7 @@ def test_unblocked_job_that_is_claimed_late_takes_a_free_slot(case: Case) -> Non
 
 
 def test_job_in_a_paused_lane_does_not_hold_up_other_lanes(case: Case) -> None:
-    worker = Consumer(case, GateRule(1))
+    worker = Consumer(case, LimiterRule(1))
     worker.enqueue(J1)
     worker.start()
     worker.enqueue(J2, lane=RED)
@@ -192,7 +192,7 @@ def test_dead_job_blocks_its_successors_until_it_is_retried_or_removed(
 
 
 def test_dead_job_can_be_skipped(case: Case) -> None:
-    worker = Consumer(case, GateRule(1, mode=GateMode.SKIP))
+    worker = Consumer(case, LimiterRule(1, mode=LimiterMode.SKIP))
     worker.enqueue(J1, J2)
     worker.start()
     worker.run(bury(case.keys, J1, worker.tokens[J1], error="e"))
@@ -200,7 +200,7 @@ def test_dead_job_can_be_skipped(case: Case) -> None:
 
 
 def test_jobs_that_were_blocked_before_a_gate_became_ordered_go_first(case: Case) -> None:
-    worker = Consumer(case, GateRule(1))
+    worker = Consumer(case, LimiterRule(1))
     worker.enqueue(J1, J2, J3)
     worker.start()
     worker.rule = IN_ORDER
@@ -220,7 +220,7 @@ def test_jobs_that_were_pending_before_a_gate_became_ordered_go_first(case: Case
 
 
 def test_newcomer_does_not_overtake_jobs_that_were_blocked_by_a_former_rule(case: Case) -> None:
-    worker = Consumer(case, GateRule(1))
+    worker = Consumer(case, LimiterRule(1))
     worker.enqueue(J1, J2, J3)
     worker.start()
     worker.rule = IN_ORDER
@@ -255,8 +255,8 @@ def test_releases_with_different_keys_do_not_block_each_other(case: Case) -> Non
     assert worker.start() == [J1]
 
 
-@pytest.mark.parametrize("rule", [GateRule(1), IN_ORDER])
-def test_blocked_jobs_follow_a_changed_key_without_a_sweep(case: Case, rule: GateRule) -> None:
+@pytest.mark.parametrize("rule", [LimiterRule(1), IN_ORDER])
+def test_blocked_jobs_follow_a_changed_key_without_a_sweep(case: Case, rule: LimiterRule) -> None:
     worker = Consumer(case, rule)
     worker.enqueue(J1, J2, J3, J4)
     worker.start()
@@ -278,7 +278,7 @@ def test_pause_reaches_the_next_claim_and_resume_frees_all_jobs(case: Case) -> N
 
 
 def test_job_keeps_its_key_while_it_waits_for_an_operators_limit(case: Case) -> None:
-    worker = Consumer(case, GateRule(2))
+    worker = Consumer(case, LimiterRule(2))
     worker.run(set_task_rule(case.keys, "ship", concurrency=1))
     worker.enqueue(J1, J2, J3)
     assert worker.start() == [J1]
@@ -287,7 +287,7 @@ def test_job_keeps_its_key_while_it_waits_for_an_operators_limit(case: Case) -> 
 
 
 def test_blocked_job_returns_the_token_of_the_queues_rate_limit(case: Case) -> None:
-    worker = Consumer(case, GateRule(1))
+    worker = Consumer(case, LimiterRule(1))
     worker.run(set_limits(case.keys, rate=RateLimit(1, HOUR, 2)))
     worker.enqueue(J1, J2, J3, J4)
     worker.start()
@@ -295,7 +295,7 @@ def test_blocked_job_returns_the_token_of_the_queues_rate_limit(case: Case) -> N
 
 
 def test_job_that_is_cancelled_after_its_refusal_is_not_blocked(case: Case) -> None:
-    worker = Consumer(case, GateRule(1))
+    worker = Consumer(case, LimiterRule(1))
     worker.enqueue(J1, J2)
     worker.claim()
     assert [worker.ask(J1), worker.ask(J2)][1] == Refused(GATE)
@@ -347,7 +347,7 @@ def test_repair_cancel_and_obliterate_see_blocked_jobs(case: Case) -> None:
 
 
 def test_corrupt_gate_does_not_stop_the_sweep(case: Case) -> None:
-    worker = Consumer(case, GateRule(1))
+    worker = Consumer(case, LimiterRule(1))
     worker.enqueue(J1, J2)
     worker.start()
     worker.run(complete(case.keys, J1, worker.tokens[J1]))
@@ -357,7 +357,7 @@ def test_corrupt_gate_does_not_stop_the_sweep(case: Case) -> None:
 
 @pytest.mark.parametrize("rule", UniqueRule)
 def test_duplicate_leaves_a_job_blocked_and_raises_its_priority_at_the_gate(case: Case, rule: UniqueRule) -> None:
-    consumer, key = Consumer(case, GateRule(1)), UniqueKey("k", rule)
+    consumer, key = Consumer(case, LimiterRule(1)), UniqueKey("k", rule)
     consumer.enqueue(J1, J2)
     consumer.run(enqueue_unique(case.keys, J3, b"old", key))
     assert consumer.start() == [J1]
@@ -370,7 +370,7 @@ def test_duplicate_leaves_a_job_blocked_and_raises_its_priority_at_the_gate(case
 
 
 def test_rescheduled_job_gives_up_the_start_that_was_reserved_for_it(case: Case) -> None:
-    consumer = Consumer(case, GateRule(rate=RateLimit(1, HOUR, 1)))
+    consumer = Consumer(case, LimiterRule(rate=RateLimit(1, HOUR, 1)))
     consumer.enqueue(J1, J2, J3)
     assert consumer.start() == [J1]
     assert [consumer.state(job) for job in (J2, J3)] == [StoredState.SCHEDULED, StoredState.BLOCKED]
@@ -387,17 +387,17 @@ def test_releases_with_different_rates_share_their_tokens(case: Case, new: RateL
     consumer.claim()
     verdicts = []
     for job_id, rate in zip(ids, (old, new, old, new), strict=True):
-        consumer.rule = GateRule(rate=rate)
+        consumer.rule = LimiterRule(rate=rate)
         verdicts.append(type(consumer.ask(job_id)))
     assert verdicts == [Admitted, Admitted, Refused, Refused]
 
 
 @pytest.mark.parametrize("is_blocked", [True, False])
 def test_empty_bucket_fills_at_a_raised_rate(case: Case, *, is_blocked: bool) -> None:
-    consumer = Consumer(case, GateRule(rate=RateLimit(1, 24 * HOUR, 1)))
+    consumer = Consumer(case, LimiterRule(rate=RateLimit(1, 24 * HOUR, 1)))
     consumer.enqueue(J1, *[J2] if is_blocked else [])
     assert consumer.start() == [J1]
-    consumer.rule = GateRule(rate=RateLimit(2, HOUR, 1))
+    consumer.rule = LimiterRule(rate=RateLimit(2, HOUR, 1))
     consumer.sweep()
     consumer.enqueue(J2)
     assert consumer.start() == []
@@ -409,7 +409,7 @@ def test_empty_bucket_fills_at_a_raised_rate(case: Case, *, is_blocked: bool) ->
 @pytest.mark.parametrize("is_unblocked", [True, False])
 def test_newcomer_waits_its_turn_while_a_gate_moves_to_its_other_name(case: Case, *, is_unblocked: bool) -> None:
     old, new, pair = "ship:aa", "ship:bb", "ship:bb+aa"
-    worker = Consumer(case, GateRule(1))
+    worker = Consumer(case, LimiterRule(1))
     worker.gate = old
     worker.enqueue(J1, J2, J3)
     worker.claim()

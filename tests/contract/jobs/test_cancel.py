@@ -99,8 +99,8 @@ def test_request_survives_reap_and_second_cancel_deletes_job(case: Case) -> None
     case.given(case.seed().active(J1, 1, expires=-1))
     case.body.run(cancel(case.keys, J1, reason="r"))
     case.body.run(reap(case.keys))
-    case.assert_state(case.seed().pending(J1, 1, cancel=b"r").wake_tokens(1))
-    case.assert_step(cancel(case.keys, J1), Cancelled(J1), case.seed().wake_tokens(1))
+    case.assert_state(case.seed().pending(J1, 1, cancel=b"r").queued_wakeups(1))
+    case.assert_step(cancel(case.keys, J1), Cancelled(J1), case.seed().queued_wakeups(1))
 
 
 def test_worker_can_bury_cancelled_job(case: Case) -> None:
@@ -112,7 +112,7 @@ def test_worker_can_bury_cancelled_job(case: Case) -> None:
 def test_reprocess_clears_cancellation_request(case: Case) -> None:
     case.given(case.seed().dead(J1, 1, cancel=b"r", last_error=b"cancelled: r", died_at=0))
     assert case.body.run(reprocess(case.keys, J1)) == Reprocessed(J1)
-    case.assert_state(case.seed().pending(J1, 1, ready_at=0, revived_after=1).wake_tokens(1))
+    case.assert_state(case.seed().pending(J1, 1, ready_at=0, revived_after=1).queued_wakeups(1))
 
 
 # --- dead, missing and locked jobs ------------------------------------------------------------------------------------
@@ -171,7 +171,7 @@ def test_cancelled_child_fails_parent(case: Case) -> None:
 def test_last_ignored_child_releases_parent(case: Case) -> None:
     row, family = case.keys.job(PARENT), case.seed().awaiting_children(PARENT, 1)
     case.given(family.copy().scheduled(J1, due=1, parent=PARENT, parent_policy=b"id"))
-    after = family.copy().pending(PARENT).remaining_children(PARENT, 0).wake_tokens(1)
+    after = family.copy().pending(PARENT).remaining_children(PARENT, 0).queued_wakeups(1)
     after.fields(row + b":unsuccessful", **{J1: b"cancelled: "})
     case.assert_step(cancel(case.keys, J1), Cancelled(J1), after)
 

@@ -42,7 +42,7 @@ def begin(case: Case, state: StoredState = StoredState.PENDING, copy_id: JobId =
 
 
 def assert_jobs(case: Case, *seeds: Seed) -> None:
-    """Compare everything except wake-up tokens and what finished moves leave behind."""
+    """Compare everything except wake-ups and what finished moves leave behind."""
     found = {key: entry for key, entry in case.body.dump().items() if not re.search(b":(moved_|wake|expiries)", key)}
     assert found == {key: entry for seed in seeds for key, entry in seed.state().items()}
 

@@ -10,13 +10,13 @@ from tests.support.jobs import J1, J2, J3, J4, RED
 def test_makes_scheduled_job_ready(case: Case) -> None:
     seed = case.seed().scheduled(J1, 2, due=9).scheduled(J2, due=9)
     case.given(seed)
-    case.assert_step(promote_now(case.keys, J1), Promoted(J1), seed.copy().ready(J1).wake_tokens(1))
+    case.assert_step(promote_now(case.keys, J1), Promoted(J1), seed.copy().ready(J1).queued_wakeups(1))
 
 
 def test_job_goes_to_its_lane(case: Case) -> None:
     seed = case.seed().scheduled(J1, due=9, group=RED.encode())
     case.given(seed)
-    case.assert_step(promote_now(case.keys, J1), Promoted(J1), seed.copy().ready(J1).wake_tokens(1))
+    case.assert_step(promote_now(case.keys, J1), Promoted(J1), seed.copy().ready(J1).queued_wakeups(1))
 
 
 def test_other_states_are_not_scheduled(case: Case) -> None:

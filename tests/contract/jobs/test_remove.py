@@ -67,7 +67,7 @@ def test_removed_job_can_be_enqueued_again(case: Case) -> None:
     assert case.body.run(remove(case.keys, J1, dedup_id="nightly")) == Removed(J1)
     case.assert_state(case.seed())
     assert case.body.run(enqueue(case.keys, J1, b"x")).job_id == J1
-    case.assert_state(case.seed().pending(J1, payload=b"x").wake_tokens(1))
+    case.assert_state(case.seed().pending(J1, payload=b"x").queued_wakeups(1))
 
 
 def test_lock_key_blocks_removal_until_it_expires(case: Case) -> None:
@@ -120,7 +120,7 @@ def test_active_job_frees_lane_slot_once_its_lease_has_expired(case: Case) -> No
     case.given(seed)
     case.assert_no_change(remove(case.keys, J1), Locked(J1))
     case.given(seed.member(case.keys.active, J1, -1))
-    after = seed.copy().delete_job(J1).in_flight(RED, None).wake_tokens(1)
+    after = seed.copy().delete_job(J1).in_flight(RED, None).queued_wakeups(1)
     case.assert_step(remove(case.keys, J1), Removed(J1), after)
 
 

@@ -15,7 +15,9 @@ from tests.support.jobs import J1, J2, J3, RED
 def test_requeues_job_and_clears_error(case: Case) -> None:
     seed = case.seed().dead(J1, 3, last_error=b"boom", died_at=-2, stalled=1, extra=b"kept").failed(1)
     case.given(seed)
-    after = seed.copy().ready(J1, revived_after=3).without(case.keys.job(J1), b"last_error", b"died_at").wake_tokens(1)
+    after = (
+        seed.copy().ready(J1, revived_after=3).without(case.keys.job(J1), b"last_error", b"died_at").queued_wakeups(1)
+    )
     case.assert_step(reprocess(case.keys, J1), Reprocessed(J1), after)
 
 
@@ -26,7 +28,7 @@ def test_can_reset_attempt_count(case: Case) -> None:
         seed.copy()
         .ready(J1, unspent=3, revived_after=3)
         .without(case.keys.job(J1), b"last_error", b"died_at", b"stalled")
-        .wake_tokens(1)
+        .queued_wakeups(1)
     )
     case.assert_step(reprocess(case.keys, J1, reset_attempts=True), Reprocessed(J1), after)
 
@@ -47,14 +49,16 @@ def test_base_protocol_form(case: Case) -> None:
     case.assert_reply(call, 1)
     case.assert_error_code(call, "EMQSTATE")
     case.assert_reply(with_args(reprocess(case.keys, J2), J2), -1)
-    after = case.seed().ready(J1, 3, revived_after=3).wake_tokens(1)
+    after = case.seed().ready(J1, 3, revived_after=3).queued_wakeups(1)
     case.assert_state(after)
 
 
 def test_job_returns_to_its_lane(case: Case) -> None:
     seed = case.seed().dead(J1, 3, group=RED.encode())
     case.given(seed)
-    case.assert_step(reprocess(case.keys, J1), Reprocessed(J1), seed.copy().ready(J1, revived_after=3).wake_tokens(1))
+    case.assert_step(
+        reprocess(case.keys, J1), Reprocessed(J1), seed.copy().ready(J1, revived_after=3).queued_wakeups(1)
+    )
 
 
 def test_ghost_is_gone(case: Case) -> None:
@@ -72,7 +76,7 @@ def test_corrupt_row_raises_with_job_id(case: Case) -> None:
 def test_expired_job_is_marked_as_started_so_that_it_does_not_expire_again(case: Case) -> None:
     case.given(case.seed().dead(J1, 2, last_error=b"expired: missed its start deadline"))
     case.body.run(reprocess(case.keys, J1))
-    case.assert_state(case.seed().pending(J1, 2, ready_at=0, started=2, revived_after=2).wake_tokens(1))
+    case.assert_state(case.seed().pending(J1, 2, ready_at=0, started=2, revived_after=2).queued_wakeups(1))
 
 
 def test_late_attempt_does_not_postpone_a_reprocessed_job(case: Case) -> None:

@@ -14,7 +14,7 @@ from tests.support.state import HOUR
 def test_changes_due_time(case: Case) -> None:
     seed = case.seed().scheduled(J1, 2, due=9).scheduled(J2, due=9)
     case.given(seed)
-    after = seed.copy().scheduled(J1, due=2).wake_tokens(1)
+    after = seed.copy().scheduled(J1, due=2).queued_wakeups(1)
     case.assert_step(reschedule(case.keys, J1, delay_ms=2 * HOUR), Rescheduled(J1, 2), after)
     call = reschedule(case.keys, J1, at_ms=case.body.at_ms(30))
     case.assert_step(call, Rescheduled(J1, 30), after.copy().scheduled(J1, due=30))
@@ -24,9 +24,9 @@ def test_no_wakeup_if_not_earliest_or_token_is_queued(case: Case) -> None:
     seed = case.seed().scheduled(J1, due=9).scheduled(J2, due=5)
     case.given(seed)
     case.assert_step(reschedule(case.keys, J1, delay_ms=6 * HOUR), Rescheduled(J1, 6), seed.copy().scheduled(J1, due=6))
-    case.given(seed.copy().wake_tokens(3))
+    case.given(seed.copy().queued_wakeups(3))
     case.assert_step(
-        reschedule(case.keys, J1, delay_ms=HOUR), Rescheduled(J1, 1), seed.copy().scheduled(J1, due=1).wake_tokens(3)
+        reschedule(case.keys, J1, delay_ms=HOUR), Rescheduled(J1, 1), seed.copy().scheduled(J1, due=1).queued_wakeups(3)
     )
 
 

@@ -40,11 +40,11 @@ def test_raising_limit_wakes_for_each_free_slot(case: Case) -> None:
     seed = busy(case)
     case.given(seed.copy().limit(RED, 2))
     case.assert_step(
-        glimit(case.keys, RED, 3), LaneUpdated(RED), seed.copy().limit(RED, 3).ring(BLUE, RED).wake_tokens(1)
+        glimit(case.keys, RED, 3), LaneUpdated(RED), seed.copy().limit(RED, 3).ring(BLUE, RED).queued_wakeups(1)
     )
     case.given(seed.copy().limit(RED, 2))
     case.assert_step(
-        glimit(case.keys, RED, 9), LaneUpdated(RED), seed.copy().limit(RED, 9).ring(BLUE, RED).wake_tokens(2, 1)
+        glimit(case.keys, RED, 9), LaneUpdated(RED), seed.copy().limit(RED, 9).ring(BLUE, RED).queued_wakeups(2, 1)
     )
 
 
@@ -52,7 +52,7 @@ def test_clearing_limit_returns_lane_to_ring(case: Case) -> None:
     seed = busy(case)
     case.given(seed.copy().limit(RED, 2).limit(BLUE, 5))
     case.assert_step(
-        glimit(case.keys, RED, None), LaneUpdated(RED), seed.copy().limit(BLUE, 5).ring(BLUE, RED).wake_tokens(2, 1)
+        glimit(case.keys, RED, None), LaneUpdated(RED), seed.copy().limit(BLUE, 5).ring(BLUE, RED).queued_wakeups(2, 1)
     )
     case.assert_no_change(glimit(case.keys, RED, None), LaneUpdated(RED))
 

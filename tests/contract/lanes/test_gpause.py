@@ -41,20 +41,20 @@ def test_empty_lane_can_be_paused(case: Case) -> None:
 def test_resume_wakes_for_each_servable_job(case: Case) -> None:
     seed = red_and_blue(case)
     case.given(seed.copy().paused_lanes(RED))
-    case.assert_step(gresume(case.keys, RED), LaneUpdated(RED), seed.copy().ring(BLUE, RED).wake_tokens(1, 1))
+    case.assert_step(gresume(case.keys, RED), LaneUpdated(RED), seed.copy().ring(BLUE, RED).queued_wakeups(1, 1))
     case.assert_no_change(gresume(case.keys, RED), LaneUpdated(RED))
 
 
 def test_resume_pushes_one_token_if_tokens_are_queued(case: Case) -> None:
     seed = red_and_blue(case)
-    case.given(seed.copy().paused_lanes(RED).wake_tokens(4))
-    case.assert_step(gresume(case.keys, RED), LaneUpdated(RED), seed.copy().ring(BLUE, RED).wake_tokens(1, 4))
+    case.given(seed.copy().paused_lanes(RED).queued_wakeups(4))
+    case.assert_step(gresume(case.keys, RED), LaneUpdated(RED), seed.copy().ring(BLUE, RED).queued_wakeups(1, 4))
 
 
 def test_resume_wakeups_are_bounded_by_limit(case: Case) -> None:
     seed = red_and_blue(case).limit(RED, 2)
     case.given(seed.copy().paused_lanes(RED))
-    case.assert_step(gresume(case.keys, RED), LaneUpdated(RED), seed.copy().ring(BLUE, RED).wake_tokens(1))
+    case.assert_step(gresume(case.keys, RED), LaneUpdated(RED), seed.copy().ring(BLUE, RED).queued_wakeups(1))
 
 
 @pytest.mark.parametrize("reason", ["empty", "full"])

@@ -17,14 +17,14 @@ def test_moves_waiting_job(case: Case) -> None:
     seed = case.seed().pending(J1, 2, group=red, last_error=b"kept").pending(J2, group=red)
     case.given(seed)
     case.assert_step(
-        greassign(case.keys, J1, BLUE), Reassigned(J1, BLUE), seed.copy().pending(J1, group=blue).wake_tokens(1)
+        greassign(case.keys, J1, BLUE), Reassigned(J1, BLUE), seed.copy().pending(J1, group=blue).queued_wakeups(1)
     )
 
 
 def test_emptied_source_lane_leaves_ring(case: Case) -> None:
     seed = case.seed().pending(J1, group=red).pending(J3, group=b"x").pending(J2, group=blue)
     case.given(seed)
-    after = seed.copy().pending(J1, group=blue).ring("x", BLUE).wake_tokens(1)
+    after = seed.copy().pending(J1, group=blue).ring("x", BLUE).queued_wakeups(1)
     case.assert_step(greassign(case.keys, J1, BLUE), Reassigned(J1, BLUE), after)
 
 
@@ -78,7 +78,7 @@ def test_validates_destination_name(case: Case) -> None:
     case.assert_step(
         greassign(case.keys, J1, "acme@eu"),
         Reassigned(J1, "acme@eu"),
-        case.seed().pending(J1, group=b"acme@eu").wake_tokens(1),
+        case.seed().pending(J1, group=b"acme@eu").queued_wakeups(1),
     )
     with pytest.raises(InvalidNameError):
         greassign(case.keys, J1, "a b")

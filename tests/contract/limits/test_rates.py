@@ -206,7 +206,7 @@ def test_worker_waits_for_the_earliest_reason_to_wake(case: Case, lane: str | No
     case.body.run(set_limits(case.keys, lane_rate=rate) if lane else set_limits(case.keys, rate=rate))
     case.body.run(take(case.keys, lease_ms=9 * HOUR, size=1))
     case.body.advance(expected - 1)
-    assert not run_take(case, 1, watcher="w", park_ms=HOUR).jobs
+    assert not run_take(case, 1, timekeeper="w", park_ms=HOUR).jobs
     assert case.body.dump()[case.keys.watch].value == b"w %d" % expected
 
 
@@ -216,12 +216,12 @@ def test_worker_that_will_not_park_wakes_another_to_watch(case: Case, lane: str 
         case.given(backlog(case, lane))
         case.body.run(set_limits(case.keys, lane_rate=HOURLY) if lane else set_limits(case.keys, rate=HOURLY))
         assert take_jobs(case, 1, park_ms=park_ms) == [J1]
-        assert case.wake_tokens() == tokens
+        assert case.queued_wakeups() == tokens
 
 
 def test_empty_queue_does_not_wake_for_its_next_token(case: Case) -> None:
     case.given(backlog(case, None, 1).fields(case.keys.meta, rate=HOURLY.encode()))
-    case.body.run(take(case.keys, lease_ms=9 * HOUR, size=5, watcher="w", park_ms=HOUR))
+    case.body.run(take(case.keys, lease_ms=9 * HOUR, size=5, timekeeper="w", park_ms=HOUR))
     assert case.keys.watch not in case.body.dump()
 
 
@@ -230,28 +230,28 @@ def test_due_lane_does_not_make_workers_spin_while_the_queue_is_full(case: Case)
     taken = run_take(case, 1, park_ms=HOUR)
     assert (taken.full, taken.due, taken.wait_ms) == (True, False, 1)
     case.body.run(complete(case.keys, J6, Token(1)))
-    assert case.wake_tokens() == (1,)
+    assert case.queued_wakeups() == (1,)
 
 
 def test_only_the_first_job_in_a_limited_lane_wakes_a_worker(case: Case) -> None:
     case.given(limited(case, count=0).bucket(HOURLY, full_at=1, group=RED))
     case.body.run(genqueue(case.keys, J1, b"", lane=RED))
-    assert case.wake_tokens() == (1,)
+    assert case.queued_wakeups() == (1,)
     assert not take_jobs(case, 1)
     case.body.run(genqueue(case.keys, J2, b"", lane=RED))
-    assert case.wake_tokens() == ()
+    assert case.queued_wakeups() == ()
 
 
 def test_watcher_role_is_passed_on_for_a_throttled_lane(case: Case) -> None:
     case.given(backlog(case).throttled(RED, until=1).watched("w", until=1))
-    assert case.body.run(wake(case.keys, wakeups=1, watcher="w"))
+    assert case.body.run(wake(case.keys, wakeups=1, timekeeper="w"))
 
 
 def test_resuming_the_queue_wakes_a_worker_for_a_throttled_lane(case: Case) -> None:
     case.given(backlog(case).throttled(RED, until=1))
     case.body.run(pause(case.keys))
     case.body.run(resume(case.keys))
-    assert case.wake_tokens() == (1,)
+    assert case.queued_wakeups() == (1,)
 
 
 def test_idle_lanes_leave_no_state(case: Case) -> None:

@@ -32,7 +32,7 @@ def test_default_concurrency_holds_each_lane_until_a_job_ends(case: Case) -> Non
     jobs = run_take(case, 9).jobs
     case.assert_state(mark_leased(seed, jobs).throttled(RED, until=NEVER).throttled(BLUE, until=NEVER))
     case.body.run(complete(case.keys, J1, jobs[0].token))
-    assert case.wake_tokens() == (1,)
+    assert case.queued_wakeups() == (1,)
     assert take_jobs(case, 9) == [J2]
     case.body.advance(1)
     case.body.run(reap(case.keys))
@@ -44,7 +44,7 @@ def test_lane_at_its_concurrency_limit_then_waits_for_its_rate(case: Case) -> No
     jobs = run_take(case, 9).jobs
     case.body.run(complete(case.keys, J1, jobs[0].token))
     assert case.body.dump()[case.keys.throttled].value == {RED.encode(): 1, BLUE.encode(): NEVER}
-    assert case.wake_tokens() == (1,)
+    assert case.queued_wakeups() == (1,)
 
 
 def test_own_limits_replace_the_defaults_until_they_are_removed(case: Case) -> None:
@@ -81,7 +81,7 @@ def test_looser_default_reopens_lanes_in_resumable_batches(case: Case, limit: st
     case.assert_no_change(strict, DONE)
     assert case.body.run(removal) == PENDING
     assert case.body.run(recheck_lanes(case.keys, limit=1)) == PENDING
-    assert sum(case.wake_tokens()) == 2
+    assert sum(case.queued_wakeups()) == 2
     assert take_jobs(case, 9) == [J2, J3]
     case.assert_no_change(removal, PENDING)
     assert case.body.run(recheck_lanes(case.keys, limit=2)) == DONE
@@ -93,7 +93,7 @@ def test_removing_the_queue_rate_wakes_workers(case: Case) -> None:
     case.given(two_lanes(case).fields(case.keys.meta, rate=HOURLY.encode()).bucket(HOURLY, full_at=1))
     case.assert_no_change(set_limits(case.keys, rate=HOURLY), DONE)
     case.body.run(set_limits(case.keys, rate=None))
-    assert case.wake_tokens() == (6,)
+    assert case.queued_wakeups() == (6,)
     assert len(take_jobs(case, 9)) == 6
 
 
@@ -104,7 +104,7 @@ def test_timed_pause_is_extended_but_only_ended_explicitly(case: Case, lane: str
         assert case.body.run(pause_for(case.keys, duration_ms=hours * HOUR, lane=lane)) == PausedUntil(until)
     assert take_jobs(case, 9) == ([J4, J5, J6] if lane else [])
     assert case.body.run(pause_for(case.keys, duration_ms=0, lane=lane)) == PausedUntil(None)
-    assert case.wake_tokens()
+    assert case.queued_wakeups()
     assert J1 in take_jobs(case, 9)
 
 

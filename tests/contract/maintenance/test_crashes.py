@@ -22,14 +22,14 @@ def test_ordinary_failures_are_not_crashes(case: Case, fields: dict[str, bytes])
     seed = case.seed().active(J1, 6, expires=-1).fields(case.keys.job(J1), **fields)
     case.given(seed)
     assert run_reap(case).recovered == (J1,)
-    case.assert_state(seed.copy().pending(J1, crashes=1).wake_tokens(1))
+    case.assert_state(seed.copy().pending(J1, crashes=1).queued_wakeups(1))
 
 
 def test_job_with_one_crash_left_runs_again(case: Case) -> None:
     seed = case.seed().active(J1, 7, expires=-1, crashes=1, group=RED.encode()).in_flight(RED, 1)
     case.given(seed)
     assert run_reap(case).recovered == (J1,)
-    case.assert_state(seed.copy().pending(J1, crashes=2).in_flight(RED, None).wake_tokens(1))
+    case.assert_state(seed.copy().pending(J1, crashes=2).in_flight(RED, None).queued_wakeups(1))
     assert case.body.run(get_attempt_info(case.keys, [J1])) == (AttemptInfo(J1, 0, crashes=2),)
 
 
@@ -49,14 +49,14 @@ def test_crash_before_suspect_started_is_not_counted(case: Case) -> None:
     seed = case.seed().active(J1, 3, expires=-1, crashes=2, prefetched=3)
     case.given(seed)
     assert run_reap(case).recovered == (J1,)
-    case.assert_state(seed.copy().pending(J1, unspent=1).wake_tokens(1))
+    case.assert_state(seed.copy().pending(J1, unspent=1).queued_wakeups(1))
 
 
 def test_count_is_ignored_without_a_limit(case: Case) -> None:
     seed = case.seed().active(J1, 9, expires=-1, crashes=8)
     case.given(seed)
     assert case.body.run(reap(case.keys, max_attempts=20)).recovered == (J1,)
-    case.assert_state(seed.copy().pending(J1).wake_tokens(1))
+    case.assert_state(seed.copy().pending(J1).queued_wakeups(1))
 
 
 @pytest.mark.parametrize(("crashed", "expected"), [(False, 1), (True, 2)])
@@ -74,7 +74,7 @@ def test_release_counts_a_crash_once_but_no_attempt(case: Case) -> None:
     case.given(seed)
     for _ in range(2):
         case.body.run(release(case.keys, J1, Token(1), crashed=True))
-    case.assert_state(seed.copy().pending(J1, unspent=1, crashes=3).wake_tokens(1))
+    case.assert_state(seed.copy().pending(J1, unspent=1, crashes=3).queued_wakeups(1))
 
 
 @pytest.mark.parametrize("reset_attempts", [False, True])

@@ -17,7 +17,7 @@ def test_recovers_only_named_lane(case: Case) -> None:
     )
     seed.active(J4, 1, expires=2, group=red).in_flight(RED, 2).in_flight(BLUE, 1)
     case.given(seed)
-    after = seed.copy().pending(J1).in_flight(RED, 1).wake_tokens(1)
+    after = seed.copy().pending(J1).in_flight(RED, 1).queued_wakeups(1)
     case.assert_step(greap_group(case.keys, RED), 1, after)
     case.assert_no_change(greap_group(case.keys, RED), 0)
 
@@ -27,7 +27,7 @@ def test_wakes_for_each_recovered_job(case: Case) -> None:
     for job in (J1, J2, J3):
         seed.active(job, 1, expires=-1, group=red)
     case.given(seed)
-    after = seed.copy().pending(J1).pending(J2).pending(J3).in_flight(RED, None).wake_tokens(2, 1)
+    after = seed.copy().pending(J1).pending(J2).pending(J3).in_flight(RED, None).queued_wakeups(2, 1)
     case.assert_step(greap_group(case.keys, RED), 3, after)
 
 
@@ -40,7 +40,7 @@ def test_dead_letters_exhausted_job(case: Case) -> None:
         .pending(J2)
         .in_flight(RED, None)
         .failed(1)
-        .wake_tokens(1)
+        .queued_wakeups(1)
     )
     case.assert_step(greap_group(case.keys, RED, max_attempts=3), 2, after)
 
@@ -63,7 +63,9 @@ def test_limit_counts_expired_leases_of_all_lanes(case: Case) -> None:
     seed.active(J3, 1, expires=-3, group=red).in_flight(RED, 2).in_flight(BLUE, 1)
     case.given(seed)
     case.assert_no_change(greap_group(case.keys, RED, limit=1), 0)
-    case.assert_step(greap_group(case.keys, RED, limit=2), 1, seed.copy().pending(J2).in_flight(RED, 1).wake_tokens(1))
+    case.assert_step(
+        greap_group(case.keys, RED, limit=2), 1, seed.copy().pending(J2).in_flight(RED, 1).queued_wakeups(1)
+    )
 
 
 def test_dead_letters_job_of_corrupt_lane(case: Case) -> None:
@@ -78,7 +80,7 @@ def test_accepts_arbitrary_lane_names(case: Case) -> None:
     seed = case.seed().active(J5, 1, expires=-1, group=b"acme@eu").in_flight("acme@eu", 1)
     case.given(seed)
     case.assert_step(
-        greap_group(case.keys, "acme@eu"), 1, seed.copy().pending(J5).in_flight("acme@eu", None).wake_tokens(1)
+        greap_group(case.keys, "acme@eu"), 1, seed.copy().pending(J5).in_flight("acme@eu", None).queued_wakeups(1)
     )
 
 

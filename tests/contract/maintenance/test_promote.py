@@ -13,7 +13,7 @@ from tests.support.state import make_job_id
 def test_promotes_only_due_jobs(case: Case) -> None:
     seed = case.seed().scheduled(J1, 2, due=-1, last_error=b"kept").scheduled(J2, due=0).scheduled(J3, due=1)
     case.given(seed)
-    case.assert_step(promote(case.keys), PromotedMany(2, more=False), seed.copy().ready(J1).ready(J2).wake_tokens(2))
+    case.assert_step(promote(case.keys), PromotedMany(2, more=False), seed.copy().ready(J1).ready(J2).queued_wakeups(2))
 
 
 def test_job_becomes_due_as_time_passes(case: Case) -> None:
@@ -22,13 +22,17 @@ def test_job_becomes_due_as_time_passes(case: Case) -> None:
     case.body.advance(1)
     case.assert_no_change(promote(case.keys), PromotedMany(0, more=False))
     case.body.advance(1)
-    case.assert_step(promote(case.keys), PromotedMany(1, more=False), seed.copy().ready(J1, ready_at=2).wake_tokens(1))
+    case.assert_step(
+        promote(case.keys), PromotedMany(1, more=False), seed.copy().ready(J1, ready_at=2).queued_wakeups(1)
+    )
 
 
 def test_limit_takes_earliest_and_reports_more(case: Case) -> None:
     seed = case.seed().scheduled(J1, due=-1).scheduled(J2, due=-3).scheduled(J3, due=-2)
     case.given(seed)
-    case.assert_step(promote(case.keys, limit=2), PromotedMany(2, more=True), seed.ready(J2).ready(J3).wake_tokens(2))
+    case.assert_step(
+        promote(case.keys, limit=2), PromotedMany(2, more=True), seed.ready(J2).ready(J3).queued_wakeups(2)
+    )
     case.assert_step(promote(case.keys, limit=2), PromotedMany(1, more=False), seed.copy().ready(J1))
 
 
@@ -37,7 +41,7 @@ def test_base_protocol_form(case: Case) -> None:
     case.assert_reply(with_args(promote(case.keys), case.keys.base, 1), 1)
     case.assert_reply(with_args(promote(case.keys), case.keys.base, 10), 1)
     case.assert_reply(with_args(promote(case.keys), case.keys.base, 10), 0)
-    case.assert_state(case.seed().ready(J1).ready(J2).wake_tokens(1))
+    case.assert_state(case.seed().ready(J1).ready(J2).queued_wakeups(1))
 
 
 def test_default_limit_is_100(case: Case) -> None:
@@ -51,13 +55,13 @@ def test_default_limit_is_100(case: Case) -> None:
 def test_drops_ghosts_and_partial_rows(case: Case) -> None:
     seed = case.seed().scheduled(J1, due=-1).fields(case.keys.job(J3), lock=b"1")
     case.given(seed.copy().member(case.keys.schedule, J2, -1).member(case.keys.schedule, J3, -1))
-    case.assert_step(promote(case.keys), PromotedMany(3, more=False), seed.copy().ready(J1).wake_tokens(1))
+    case.assert_step(promote(case.keys), PromotedMany(3, more=False), seed.copy().ready(J1).queued_wakeups(1))
 
 
 def test_dead_letters_corrupt_row_and_promotes_rest(case: Case) -> None:
     seed = case.seed().scheduled(J1, due=-1).corrupt_row(J1).scheduled(J2, due=-1)
     case.given(seed)
-    after = seed.copy().remove_from_sets(J1).member(case.keys.dead, J1, 0).ready(J2).wake_tokens(1)
+    after = seed.copy().remove_from_sets(J1).member(case.keys.dead, J1, 0).ready(J2).queued_wakeups(1)
     case.assert_step(promote(case.keys), PromotedMany(2, more=False), after)
 
 
@@ -66,7 +70,7 @@ def test_lane_enters_ring_once(case: Case) -> None:
     seed = case.seed().scheduled(J1, due=-1, group=red).scheduled(J2, due=-1, group=red)
     seed.scheduled(J3, due=-1, group=blue).scheduled(J4, due=-1)
     case.given(seed)
-    after = seed.copy().ready(J1).ready(J2).ready(J3).ready(J4).ring(RED, BLUE).wake_tokens(2, 1, 1)
+    after = seed.copy().ready(J1).ready(J2).ready(J3).ready(J4).ring(RED, BLUE).queued_wakeups(2, 1, 1)
     case.assert_step(promote(case.keys), PromotedMany(4, more=False), after)
 
 

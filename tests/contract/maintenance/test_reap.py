@@ -19,7 +19,7 @@ def expiry_error(attempt: int) -> bytes:
 def test_requeues_expired_job_with_same_token(case: Case) -> None:
     seed = case.seed().active(J1, 2, expires=-1, payload=b"kept").active(J2, 1, expires=1).pending(J3)
     case.given(seed)
-    case.assert_step(reap(case.keys), Reaped((J1,), (), (), more=False), seed.copy().pending(J1).wake_tokens(1))
+    case.assert_step(reap(case.keys), Reaped((J1,), (), (), more=False), seed.copy().pending(J1).queued_wakeups(1))
 
 
 def test_lease_expires_as_time_passes(case: Case) -> None:
@@ -28,14 +28,14 @@ def test_lease_expires_as_time_passes(case: Case) -> None:
     case.body.advance(1)
     case.assert_no_change(reap(case.keys), NOTHING)
     case.body.advance(1)
-    case.assert_step(reap(case.keys), Reaped((J1,), (), (), more=False), seed.copy().pending(J1).wake_tokens(1))
+    case.assert_step(reap(case.keys), Reaped((J1,), (), (), more=False), seed.copy().pending(J1).queued_wakeups(1))
 
 
 def test_limit_takes_earliest_and_reports_more(case: Case) -> None:
     seed = case.seed().active(J1, 1, expires=-1).active(J2, 1, expires=-3).active(J3, 1, expires=-2)
     case.given(seed)
     case.assert_step(
-        reap(case.keys, limit=2), Reaped((J2, J3), (), (), more=True), seed.pending(J2).pending(J3).wake_tokens(2)
+        reap(case.keys, limit=2), Reaped((J2, J3), (), (), more=True), seed.pending(J2).pending(J3).queued_wakeups(2)
     )
     case.assert_step(reap(case.keys, limit=2), Reaped((J1,), (), (), more=False), seed.copy().pending(J1))
 
@@ -45,7 +45,7 @@ def test_base_protocol_form(case: Case) -> None:
     call = with_args(reap(case.keys), case.keys.base)
     case.assert_reply(call, 2)
     case.assert_reply(call, 0)
-    case.assert_state(case.seed().pending(J1, 50).pending(J2, 1).wake_tokens(2))
+    case.assert_state(case.seed().pending(J1, 50).pending(J2, 1).queued_wakeups(2))
 
 
 def test_default_limit_is_100(case: Case) -> None:
@@ -65,14 +65,14 @@ def test_raw_reply_with_ids(case: Case) -> None:
 def test_dead_letters_job_at_max_attempts(case: Case) -> None:
     seed = case.seed().active(J1, 3, expires=-2).active(J2, 2, expires=-1).failed(1)
     case.given(seed)
-    after = seed.copy().dead(J1, last_error=expiry_error(3), died_at=0).pending(J2).failed(2).wake_tokens(1)
+    after = seed.copy().dead(J1, last_error=expiry_error(3), died_at=0).pending(J2).failed(2).queued_wakeups(1)
     case.assert_step(reap(case.keys, max_attempts=3), Reaped((J2,), (J1,), (), more=False), after)
 
 
 def test_job_max_attempts_overrides_default(case: Case) -> None:
     seed = case.seed().active(J1, 3, expires=-2, max_attempts=9).active(J2, 2, expires=-1, max_attempts=2)
     case.given(seed)
-    after = seed.copy().pending(J1).dead(J2, last_error=expiry_error(2), died_at=0).failed(1).wake_tokens(1)
+    after = seed.copy().pending(J1).dead(J2, last_error=expiry_error(2), died_at=0).failed(1).queued_wakeups(1)
     case.assert_step(reap(case.keys, max_attempts=3), Reaped((J1,), (J2,), (), more=False), after)
     case.given(seed)
     case.assert_step(reap(case.keys), Reaped((J1,), (J2,), (), more=False), after)
@@ -80,14 +80,16 @@ def test_job_max_attempts_overrides_default(case: Case) -> None:
 
 def test_attempts_are_unlimited_without_max_attempts(case: Case) -> None:
     case.given(case.seed().active(J1, 1000, expires=-1))
-    case.assert_step(reap(case.keys), Reaped((J1,), (), (), more=False), case.seed().pending(J1, 1000).wake_tokens(1))
+    case.assert_step(
+        reap(case.keys), Reaped((J1,), (), (), more=False), case.seed().pending(J1, 1000).queued_wakeups(1)
+    )
 
 
 def test_uncounted_attempts_are_excluded(case: Case) -> None:
     seed = case.seed().active(J1, 4, expires=-1, unspent=2)
     case.given(seed)
     case.assert_step(
-        reap(case.keys, max_attempts=3), Reaped((J1,), (), (), more=False), seed.copy().pending(J1).wake_tokens(1)
+        reap(case.keys, max_attempts=3), Reaped((J1,), (), (), more=False), seed.copy().pending(J1).queued_wakeups(1)
     )
 
 
@@ -102,7 +104,7 @@ def test_dead_letters_corrupt_row_and_recovers_rest(case: Case) -> None:
     case.given(seed)
     actual = case.body.run(reap(case.keys, max_attempts=3))
     assert actual == Reaped((J2,), (J1,), (), more=False)
-    after = seed.copy().remove_from_sets(J1).member(case.keys.dead, J1, 0).pending(J2).wake_tokens(1)
+    after = seed.copy().remove_from_sets(J1).member(case.keys.dead, J1, 0).pending(J2).queued_wakeups(1)
     case.assert_state(after)
 
 
@@ -116,7 +118,7 @@ def test_returns_jobs_to_lane_and_frees_slots(case: Case) -> None:
     )
     seed.in_flight(RED, 2).limit(RED, 2)
     case.given(seed)
-    after = seed.copy().pending(J1).pending(J2).in_flight(RED, None).wake_tokens(1, 1)
+    after = seed.copy().pending(J1).pending(J2).in_flight(RED, None).queued_wakeups(1, 1)
     case.assert_step(reap(case.keys), Reaped((J1, J2), (), (), more=False), after)
 
 
@@ -124,7 +126,7 @@ def test_dead_lettering_frees_lane_slot(case: Case) -> None:
     red = RED.encode()
     seed = case.seed().active(J1, 3, expires=-1, group=red).pending(J2, group=red).in_flight(RED, 1).limit(RED, 1)
     case.given(seed)
-    after = seed.copy().dead(J1, last_error=expiry_error(3), died_at=0).failed(1).in_flight(RED, None).wake_tokens(1)
+    after = seed.copy().dead(J1, last_error=expiry_error(3), died_at=0).failed(1).in_flight(RED, None).queued_wakeups(1)
     case.assert_step(reap(case.keys, max_attempts=3), Reaped((), (J1,), (), more=False), after)
 
 
@@ -153,7 +155,7 @@ def test_exhausted_ignored_child_releases_parent(case: Case) -> None:
     seed = case.seed().awaiting_children(PARENT, 1)
     seed.active(J1, 3, expires=-1, parent=PARENT, parent_policy=b"id")
     case.given(seed)
-    after = seed.copy().dead(J1, last_error=expiry_error(3), died_at=0).failed(1).pending(PARENT).wake_tokens(1)
+    after = seed.copy().dead(J1, last_error=expiry_error(3), died_at=0).failed(1).pending(PARENT).queued_wakeups(1)
     after.remaining_children(PARENT, 0).fields(row + b":unsuccessful", **{J1: expiry_error(3)})
     case.assert_step(reap(case.keys, max_attempts=3), Reaped((), (J1,), (), more=False), after)
 
@@ -171,7 +173,7 @@ def test_remote_parent_gets_outbox_failure_entry(case: Case) -> None:
 def test_leaves_stalled_counter_unchanged(case: Case) -> None:
     seed = case.seed().active(J5, 1, expires=-1, stalled=2)
     case.given(seed)
-    case.assert_step(reap(case.keys), Reaped((J5,), (), (), more=False), seed.copy().pending(J5).wake_tokens(1))
+    case.assert_step(reap(case.keys), Reaped((J5,), (), (), more=False), seed.copy().pending(J5).queued_wakeups(1))
 
 
 @pytest.mark.parametrize("limit", [0, 1001])

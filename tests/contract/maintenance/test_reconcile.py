@@ -50,7 +50,7 @@ def test_recount_corrects_the_count_and_the_ring(case: Case, stored: int, actual
     case.assert_no_change(recount_lanes(case.keys, max_active=3, dry_run=True), wrong)
     assert case.body.run(recount_lanes(case.keys, max_active=3)) == wrong
     case.assert_state_except_wakeups(_limited(case, actual))
-    assert bool(case.wake_tokens()) or not stored >= 2 > actual
+    assert bool(case.queued_wakeups()) or not stored >= 2 > actual
     case.assert_no_change(recount_lanes(case.keys, max_active=3), ())
 
 

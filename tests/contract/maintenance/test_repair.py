@@ -40,7 +40,7 @@ def test_orphaned_job_is_made_ready(case: Case, state: str) -> None:
     seed = one_job_per_state(case)
     case.given(seed.copy().row(J6, state=state.encode(), attempts=2))
     assert repair_all(case) == {J6}
-    case.assert_state(seed.copy().pending(J6, 2).wake_tokens(1))
+    case.assert_state(seed.copy().pending(J6, 2).queued_wakeups(1))
 
 
 def test_orphaned_dead_job_returns_to_dead(case: Case) -> None:
@@ -52,7 +52,7 @@ def test_orphaned_dead_job_returns_to_dead(case: Case) -> None:
 def test_job_returns_to_its_lane(case: Case) -> None:
     case.given(case.seed().row(J6, state=b"active", attempts=1, group=RED.encode()))
     assert repair_all(case) == {J6}
-    case.assert_state(case.seed().pending(J6, 1, group=RED.encode()).wake_tokens(1))
+    case.assert_state(case.seed().pending(J6, 1, group=RED.encode()).queued_wakeups(1))
 
 
 def test_ignores_partial_rows_subkeys_and_corrupt_rows(case: Case) -> None:

@@ -124,7 +124,7 @@ def test_pause_and_resume_do_not_move_jobs(case: Case) -> None:
     case.given(seed)
     case.assert_step(pause(case.keys), Paused(), seed.copy().paused())
     case.assert_no_change(pause(case.keys), Paused())
-    case.assert_step(resume(case.keys), Resumed(), seed.wake_tokens(1))
+    case.assert_step(resume(case.keys), Resumed(), seed.queued_wakeups(1))
     case.assert_no_change(resume(case.keys), Resumed())
     case.assert_reply(pause(case.keys), 1)
     case.assert_reply(resume(case.keys), 1)

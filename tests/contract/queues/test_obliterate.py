@@ -20,7 +20,7 @@ def everything(case: Case) -> Seed:
     """Every kind of key that a queue can have."""
     keys, row = case.keys, case.keys.job(J1)
     seed = case.seed().paused().pending(J1).scheduled(J2, due=1).dead(J3).pending(J4, group=RED.encode())
-    seed.pending(J5, group=BLUE.encode()).wake_tokens(1, 3).paused_lanes("PRT00000000009").limit(BLUE, 1).in_flight(
+    seed.pending(J5, group=BLUE.encode()).queued_wakeups(1, 3).paused_lanes("PRT00000000009").limit(BLUE, 1).in_flight(
         BLUE, 1
     )
     seed.awaiting_children(PARENT, 1)

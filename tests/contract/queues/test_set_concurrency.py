@@ -64,24 +64,26 @@ def test_wakes_for_servable_jobs_up_to_free_slots(
     case.assert_step(
         set_concurrency(case.keys, maximum),
         ConcurrencyUpdated(maximum),
-        after.wake_tokens(wakeups) if wakeups else after,
+        after.queued_wakeups(wakeups) if wakeups else after,
     )
 
 
 def test_lane_limit_bounds_wakeups(case: Case) -> None:
     seed = waiting(case, lanes={RED: 9}).limit(RED, 3).in_flight(RED, 1)
     case.given(seed)
-    case.assert_step(set_concurrency(case.keys, 50), ConcurrencyUpdated(50), seed.copy().concurrency(50).wake_tokens(2))
+    case.assert_step(
+        set_concurrency(case.keys, 50), ConcurrencyUpdated(50), seed.copy().concurrency(50).queued_wakeups(2)
+    )
 
 
 def test_counts_only_first_64_lanes(case: Case) -> None:
     seed = waiting(case, lanes={f"l{number}": 2 for number in range(70)})
     case.given(seed)
-    case.assert_step(set_concurrency(case.keys, None), ConcurrencyUpdated(None), seed.copy().wake_tokens(128))
+    case.assert_step(set_concurrency(case.keys, None), ConcurrencyUpdated(None), seed.copy().queued_wakeups(128))
 
 
 def test_no_wakeup_if_token_is_queued(case: Case) -> None:
-    seed = waiting(case, flat=9).wake_tokens(2)
+    seed = waiting(case, flat=9).queued_wakeups(2)
     case.given(seed)
     case.assert_step(set_concurrency(case.keys, 5), ConcurrencyUpdated(5), seed.copy().concurrency(5))
 
@@ -89,19 +91,19 @@ def test_no_wakeup_if_token_is_queued(case: Case) -> None:
 def test_resume_wakes_for_each_servable_job(case: Case) -> None:
     seed = waiting(case, flat=3, lanes={RED: 2})
     case.given(seed.copy().paused())
-    case.assert_step(resume(case.keys), Resumed(), seed.copy().wake_tokens(5))
+    case.assert_step(resume(case.keys), Resumed(), seed.copy().queued_wakeups(5))
 
 
 def test_resume_wakeups_are_bounded_by_concurrency_limit(case: Case) -> None:
     seed = waiting(case, flat=3, lanes={RED: 2}, active=2).concurrency(4)
     case.given(seed.copy().paused())
-    case.assert_step(resume(case.keys), Resumed(), seed.copy().wake_tokens(2))
+    case.assert_step(resume(case.keys), Resumed(), seed.copy().queued_wakeups(2))
 
 
 def test_resume_skips_unnecessary_wakeups(case: Case) -> None:
     case.given(case.seed().paused())
     case.assert_step(resume(case.keys), Resumed(), case.seed())
-    seed = waiting(case, flat=3).wake_tokens(1)
+    seed = waiting(case, flat=3).queued_wakeups(1)
     case.given(seed.copy().paused())
     case.assert_step(resume(case.keys), Resumed(), seed)
 
@@ -125,7 +127,9 @@ def test_corrupt_keys_count_as_empty(case: Case) -> None:
         corrupted = seed.copy().delete_key(key).string(key, b"x")
         case.given(corrupted)
         case.assert_step(
-            set_concurrency(case.keys, 9), ConcurrencyUpdated(9), corrupted.copy().concurrency(9).wake_tokens(wakeups)
+            set_concurrency(case.keys, 9),
+            ConcurrencyUpdated(9),
+            corrupted.copy().concurrency(9).queued_wakeups(wakeups),
         )
 
 

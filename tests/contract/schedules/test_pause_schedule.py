@@ -45,7 +45,7 @@ def test_resumed_interval_keeps_phase_without_catch_up(case: Case) -> None:
     seed = case.seed().schedule("s", due=NEVER, every_ms=4 * HOUR, phase_ms=1, paused=b"1")
     case.given(seed)
     case.body.advance(10)
-    after = case.seed().schedule("s", due=13, every_ms=4 * HOUR, phase_ms=1).wake_tokens(1)
+    after = case.seed().schedule("s", due=13, every_ms=4 * HOUR, phase_ms=1).queued_wakeups(1)
     case.assert_step(resume_schedule(case.keys, "s"), ScheduleResumed("s", 13), after)
 
 
@@ -54,7 +54,7 @@ def test_resumed_cron_requires_current_reference_time(case: Case) -> None:
     case.assert_no_change(resume_cron(case, 1, 3), StaleReferenceTime("s", 0))
     case.assert_no_change(resume_cron(case, -3, -1), StaleReferenceTime("s", 0))
     case.assert_no_change(resume_schedule(case.keys, "s"), StaleReferenceTime("s", 0))
-    case.assert_step(resume_cron(case, -1, 3), ScheduleResumed("s", 3), case.seed().cron("s", due=3).wake_tokens(1))
+    case.assert_step(resume_cron(case, -1, 3), ScheduleResumed("s", 3), case.seed().cron("s", due=3).queued_wakeups(1))
 
 
 def test_resuming_unpaused_schedule_changes_nothing(case: Case) -> None:
@@ -66,7 +66,7 @@ def test_resuming_unpaused_schedule_changes_nothing(case: Case) -> None:
 @pytest.mark.parametrize("due", [NEVER, None])
 def test_resume_restores_missing_next_run(case: Case, due: int | None) -> None:
     case.given(case.seed().schedule("s", due=due, phase_ms=2, every_ms=4 * HOUR))
-    after = case.seed().schedule("s", due=2, phase_ms=2, every_ms=4 * HOUR).wake_tokens(1)
+    after = case.seed().schedule("s", due=2, phase_ms=2, every_ms=4 * HOUR).queued_wakeups(1)
     case.assert_step(resume_schedule(case.keys, "s"), ScheduleResumed("s", 2), after)
 
 
@@ -91,7 +91,7 @@ def test_run_enqueues_now_and_keeps_next_run(case: Case, paused: bool) -> None:
     if paused:
         seed.schedule("s", due=NEVER, paused=b"1")
     case.given(seed)
-    after = seed.copy().pending(J2, schedule=b"s", tick=0).wake_tokens(1)
+    after = seed.copy().pending(J2, schedule=b"s", tick=0).queued_wakeups(1)
     after.schedule("s", due=NEVER if paused else 3, fires=5, last_id=J2, last_tick=0, last_at=0)
     case.assert_step(run_schedule(case.keys, "s", J2), Occurrence(J2, 0), after)
     case.assert_no_change(run_schedule(case.keys, "s", J2), Duplicate(J2))
@@ -100,7 +100,7 @@ def test_run_enqueues_now_and_keeps_next_run(case: Case, paused: bool) -> None:
 def test_run_uses_given_tick_and_schedule_lane(case: Case) -> None:
     seed = case.seed().schedule("s", due=3, group=red, max_attempts=2)
     case.given(seed)
-    after = seed.copy().pending(J1, schedule=b"s", tick=-7, group=red, max_attempts=2).wake_tokens(1)
+    after = seed.copy().pending(J1, schedule=b"s", tick=-7, group=red, max_attempts=2).queued_wakeups(1)
     after.schedule("s", due=3, fires=1, last_id=J1, last_tick=-7, last_at=0)
     call = run_schedule(case.keys, "s", J1, tick_ms=case.body.at_ms(-7))
     case.assert_step(call, Occurrence(J1, -7), after)

@@ -45,14 +45,14 @@ def test_interval_first_runs_one_period_from_now(case: Case) -> None:
         overlaps=False,
     )
     after = case.seed().schedule("s", due=5, every_ms=2 * HOUR, phase_ms=5, group=RED.encode(), max_attempts=4)
-    after.schedule("s", due=5, missed=b"all", most=7, overlap=b"skip").wake_tokens(1)
+    after.schedule("s", due=5, missed=b"all", most=7, overlap=b"skip").queued_wakeups(1)
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", CREATED, 5), after)
 
 
 def test_phase_aligns_ticks(case: Case) -> None:
     case.body.advance(9)
     new = replace(hourly, trigger=Every.from_ms(5 * HOUR, case.body.at_ms(2)))
-    after = case.seed().schedule("s", due=12, every_ms=5 * HOUR, phase_ms=2).wake_tokens(1)
+    after = case.seed().schedule("s", due=12, every_ms=5 * HOUR, phase_ms=2).queued_wakeups(1)
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", CREATED, 12), after)
 
 
@@ -61,7 +61,7 @@ def test_future_phase_extends_backward(case: Case) -> None:
     case.assert_step(
         register_schedule(case.keys, new),
         ScheduleRegistered("s", CREATED, 2),
-        case.seed().schedule("s", due=2, every_ms=5 * HOUR, phase_ms=17).wake_tokens(1),
+        case.seed().schedule("s", due=2, every_ms=5 * HOUR, phase_ms=17).queued_wakeups(1),
     )
 
 
@@ -90,40 +90,40 @@ def test_updating_other_fields_keeps_next_run(case: Case) -> None:
 def test_new_interval_recomputes_next_run(case: Case, due: int) -> None:
     case.given(case.seed().schedule("s", due=due, fires=7))
     new = replace(hourly, trigger=Every.from_ms(3 * HOUR))
-    after = case.seed().schedule("s", due=3, every_ms=3 * HOUR, phase_ms=3, fires=7).wake_tokens(1)
+    after = case.seed().schedule("s", due=3, every_ms=3 * HOUR, phase_ms=3, fires=7).queued_wakeups(1)
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", RETIMED, 3), after)
 
 
 def test_new_phase_recomputes_next_run(case: Case) -> None:
     case.given(case.seed().schedule("s", due=2, every_ms=4 * HOUR, phase_ms=2))
     new = replace(hourly, trigger=Every.from_ms(4 * HOUR, case.body.at_ms(3)))
-    after = case.seed().schedule("s", due=3, every_ms=4 * HOUR, phase_ms=3).wake_tokens(1)
+    after = case.seed().schedule("s", due=3, every_ms=4 * HOUR, phase_ms=3).queued_wakeups(1)
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", RETIMED, 3), after)
 
 
 def test_next_run_is_corrected_after_clock_moves_back(case: Case) -> None:
     case.given(case.seed().schedule("s", due=1000, every_ms=4 * HOUR, phase_ms=2))
-    after = case.seed().schedule("s", due=2, every_ms=4 * HOUR, phase_ms=2).wake_tokens(1)
+    after = case.seed().schedule("s", due=2, every_ms=4 * HOUR, phase_ms=2).queued_wakeups(1)
     new = replace(hourly, trigger=Every.from_ms(4 * HOUR))
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", RETIMED, 2), after)
 
 
 def test_restores_missing_index_entry(case: Case) -> None:
     case.given(case.seed().schedule("s", due=None, every_ms=4 * HOUR, phase_ms=3, fires=7))
-    after = case.seed().schedule("s", due=3, every_ms=4 * HOUR, phase_ms=3, fires=7).wake_tokens(1)
+    after = case.seed().schedule("s", due=3, every_ms=4 * HOUR, phase_ms=3, fires=7).queued_wakeups(1)
     new = replace(hourly, trigger=Every.from_ms(4 * HOUR))
     case.assert_step(register_schedule(case.keys, new), ScheduleRegistered("s", RETIMED, 3), after)
 
 
 def test_index_entry_without_record_counts_as_new(case: Case) -> None:
     case.given(case.seed().member(case.keys.schedules, b"s", 40))
-    after = case.seed().schedule("s", due=1, phase_ms=1).wake_tokens(1)
+    after = case.seed().schedule("s", due=1, phase_ms=1).queued_wakeups(1)
     case.assert_step(register_schedule(case.keys, hourly), ScheduleRegistered("s", CREATED, 1), after)
 
 
 def test_repairs_corrupt_record(case: Case) -> None:
     case.given(case.seed().schedule("s", due=NEVER, phase_ms=b"abc", missed=b"often", most=b"many"))
-    after = case.seed().schedule("s", due=1, phase_ms=1).wake_tokens(1)
+    after = case.seed().schedule("s", due=1, phase_ms=1).queued_wakeups(1)
     case.assert_step(register_schedule(case.keys, hourly), ScheduleRegistered("s", RETIMED, 1), after)
     case.given(case.seed().schedule("s", due=1, phase_ms=1).without(case.keys.schedule_record("s"), b"template"))
     empty = replace(hourly, payload=b"")
@@ -138,7 +138,7 @@ def test_cron_first_runs_at_tick_from_client(case: Case) -> None:
     trigger = Cron("30 2 * * *", "Europe/Berlin", DstGapPolicy.SKIP, DstFoldPolicy.BOTH)
     after = case.seed().cron("s", due=4, cron=b"30 2 * * *", zone=b"Europe/Berlin", skipped=b"skip", repeated=b"both")
     call = register_cron(case, replace(hourly_cron, trigger=trigger), -1, 4)
-    case.assert_step(call, ScheduleRegistered("s", CREATED, 4), after.wake_tokens(1))
+    case.assert_step(call, ScheduleRegistered("s", CREATED, 4), after.queued_wakeups(1))
 
 
 @pytest.mark.parametrize(("after", "tick"), [(1, 4), (-5, -1)], ids=["ahead", "behind"])
@@ -163,7 +163,7 @@ def test_unchanged_cron_keeps_next_run(case: Case) -> None:
 
 def test_changed_timezone_rules_move_next_run(case: Case) -> None:
     case.given(case.seed().cron("s", due=4))
-    after = case.seed().cron("s", due=3).wake_tokens(1)
+    after = case.seed().cron("s", due=3).queued_wakeups(1)
     case.assert_step(register_cron(case, hourly_cron, -1, 3), ScheduleRegistered("s", RETIMED, 3), after)
     case.assert_no_change(register_cron(case, hourly_cron, 1, 3), StaleReferenceTime("s", 0))
 
@@ -185,12 +185,12 @@ def test_switches_between_cron_and_interval(case: Case) -> None:
     case.assert_step(
         register_schedule(case.keys, hourly),
         ScheduleRegistered("s", RETIMED, 1),
-        case.seed().schedule("s", due=1, phase_ms=1).wake_tokens(1),
+        case.seed().schedule("s", due=1, phase_ms=1).queued_wakeups(1),
     )
     case.assert_step(
         register_cron(case, hourly_cron, -1, 3),
         ScheduleRegistered("s", RETIMED, 3),
-        case.seed().cron("s", due=3).wake_tokens(1),
+        case.seed().cron("s", due=3).queued_wakeups(1),
     )
 
 
@@ -223,8 +223,8 @@ def test_no_wakeup_unless_schedule_is_earliest(case: Case) -> None:
 
 
 def test_no_wakeup_if_token_is_queued(case: Case) -> None:
-    case.given(case.seed().wake_tokens(1))
-    after = case.seed().schedule("s", due=1, phase_ms=1).wake_tokens(1)
+    case.given(case.seed().queued_wakeups(1))
+    after = case.seed().schedule("s", due=1, phase_ms=1).queued_wakeups(1)
     case.assert_step(register_schedule(case.keys, hourly), ScheduleRegistered("s", CREATED, 1), after)
 
 
@@ -233,7 +233,7 @@ def test_no_wakeup_if_token_is_queued(case: Case) -> None:
 
 def test_stores_source_and_declaration_time(case: Case) -> None:
     declared = replace(hourly, source="myapp.tasks")
-    after = case.seed().schedule("s", due=1, phase_ms=1, source=b"myapp.tasks", declared_at=0).wake_tokens(1)
+    after = case.seed().schedule("s", due=1, phase_ms=1, source=b"myapp.tasks", declared_at=0).queued_wakeups(1)
     case.assert_step(register_schedule(case.keys, declared), ScheduleRegistered("s", CREATED, 1), after)
     case.body.advance(1)
     after.schedule("s", due=1, declared_at=1)
@@ -345,11 +345,11 @@ def test_resume_does_not_repeat_a_tick_after_clock_steps_back(case: Case) -> Non
     seed = case.seed().schedule("s", due=4, last_at=3)
     case.given(seed)
     case.body.run(pause_schedule(case.keys, "s"))
-    case.assert_step(resume_schedule(case.keys, "s"), ScheduleResumed("s", 4), seed.copy().wake_tokens(1))
+    case.assert_step(resume_schedule(case.keys, "s"), ScheduleResumed("s", 4), seed.copy().queued_wakeups(1))
 
 
 def test_run_under_a_clock_that_was_days_ahead_does_not_hold_up_the_schedule(case: Case) -> None:
     seed = case.seed().schedule("s", due=50, last_at=49)
     case.given(seed)
-    after = seed.copy().schedule("s", due=1).wake_tokens(1)
+    after = seed.copy().schedule("s", due=1).queued_wakeups(1)
     case.assert_step(register_schedule(case.keys, hourly), ScheduleRegistered("s", RETIMED, 1), after)

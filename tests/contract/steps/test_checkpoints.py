@@ -42,10 +42,12 @@ def test_survives_delay_reap_and_retry(case: Case) -> None:
     case.assert_state(case.seed().scheduled(J1, 1, due=0, checkpoint=b"half"))
     case.given(case.seed().active(J1, 2, expires=-1, checkpoint=b"half"))
     case.body.run_exact(reap(case.keys))
-    case.assert_state(case.seed().pending(J1, 2, checkpoint=b"half").wake_tokens(1))
+    case.assert_state(case.seed().pending(J1, 2, checkpoint=b"half").queued_wakeups(1))
     case.body.run_exact(claim(case.keys, lease_ms=HOUR))
     case.body.run_exact(retry(case.keys, J1, Token(3), delay_ms=HOUR, max_attempts=0, error="e"))
-    case.assert_state(case.seed().dead(J1, 3, checkpoint=b"half", last_error=b"e", died_at=0).failed(1).wake_tokens(1))
+    case.assert_state(
+        case.seed().dead(J1, 3, checkpoint=b"half", last_error=b"e", died_at=0).failed(1).queued_wakeups(1)
+    )
 
 
 @pytest.mark.parametrize("group", [None, RED.encode()])

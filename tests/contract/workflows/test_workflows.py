@@ -250,7 +250,7 @@ def test_uncommitted_workflow_is_invisible_and_expires(driver: Driver) -> None:
 
 
 def test_later_submission_replaces_an_abandoned_one(driver: Driver) -> None:
-    driver.run(*draft(driver.keys, [node(2), node(3), node(4)], token=b"abandoned"))
+    driver.run(*draft(driver.keys, [node(2), node(3), node(4)], submission_id=b"abandoned"))
     driver.run(*draft(driver.keys, [node(1)]))
     assert driver.run(commit_workflow(driver.keys, WORKFLOW, b"abandoned")) is Submission.INTERRUPTED
     driver.submit([node(1)])
@@ -261,9 +261,9 @@ def test_submitting_again_never_reruns_or_waits_for_finished_nodes(driver: Drive
     driver.submit(CHORD)
     for job_id in (J1, J2, J3):
         driver.finish(job_id)
-        for token, verdict in ((b"t", Submission.ACCEPTED), (b"second", Submission.DUPLICATE)):
-            case.assert_no_change(draft(case.keys, CHORD, token=token)[0], verdict)
-            case.assert_no_change(commit_workflow(case.keys, WORKFLOW, token), verdict)
+        for submission_id, verdict in ((b"t", Submission.ACCEPTED), (b"second", Submission.DUPLICATE)):
+            case.assert_no_change(draft(case.keys, CHORD, submission_id=submission_id)[0], verdict)
+            case.assert_no_change(commit_workflow(case.keys, WORKFLOW, submission_id), verdict)
     assert driver.info().state is WorkflowState.COMPLETED
 
 

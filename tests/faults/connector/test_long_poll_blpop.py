@@ -1,4 +1,4 @@
-"""Waiting for wake-up tokens with `LongPollConnection.park`."""
+"""Waiting for wake-ups with `LongPollConnection.park`."""
 
 import asyncio
 import os
@@ -50,7 +50,7 @@ async def leave_blpop_outstanding(poller: LongPollConnection, blpop_received: th
         assert await poller.park(20) is None
 
 
-async def test_returns_pushed_token(client: AsyncConnector) -> None:
+async def test_returns_pushed_wakeup(client: AsyncConnector) -> None:
     poller = client.long_poll(KEY)
     waiting = await start_parking(client, poller)
     await client.command("LPUSH", KEY, "17")
@@ -91,18 +91,18 @@ async def test_reuses_outstanding_blpop() -> None:
             assert await waiting == b"3"
 
 
-async def test_token_arriving_after_wake_is_buffered(client: AsyncConnector) -> None:
+async def test_wakeup_arriving_after_wake_is_buffered(client: AsyncConnector) -> None:
     poller = client.long_poll(KEY)
     buffered = asyncio.Event()
-    poller.set_token_callback(buffered.set)
+    poller.set_wakeup_callback(buffered.set)
     waiting = await start_parking(client, poller)
     poller.wake()
     assert await waiting is None
-    assert poller.take_token() is None
+    assert poller.take_wakeup() is None
     await client.command("LPUSH", KEY, "4")
     await buffered.wait()
-    assert poller.take_token() == b"4"
-    assert poller.take_token() is None
+    assert poller.take_wakeup() == b"4"
+    assert poller.take_wakeup() is None
     poller.wake()  # A no-op when nothing is waiting.
 
 
@@ -205,7 +205,7 @@ async def test_unexpected_reply_is_raised() -> None:
 
 
 @pytest.mark.usefixtures("long_close_timeout")
-async def test_no_token_is_consumed_after_close(client: AsyncConnector) -> None:
+async def test_no_wakeup_is_consumed_after_close(client: AsyncConnector) -> None:
     for _ in range(50):
         poller = client.long_poll(KEY)
         waiting = await start_parking(client, poller)
@@ -220,7 +220,7 @@ async def test_no_token_is_consumed_after_close(client: AsyncConnector) -> None:
 
 
 @pytest.mark.usefixtures("long_close_timeout")
-async def test_close_returns_token_in_transit() -> None:
+async def test_close_returns_wakeup_in_transit() -> None:
     blpop_received = threading.Event()
 
     def late(conn: ScriptedConnection) -> None:
@@ -336,7 +336,7 @@ async def test_forked_child_does_not_disturb_parent(client: AsyncConnector) -> N
 
 
 async def test_forked_child_releases_socket(client: AsyncConnector) -> None:
-    """Otherwise the connection would keep consuming tokens after the parent exits."""
+    """Otherwise the connection would keep consuming wake-ups after the parent exits."""
     poller = client.long_poll(KEY)
     waiting = await start_parking(client, poller)
     connections = list(poller._node._open_connections)

@@ -48,7 +48,7 @@ def take_call() -> Call[Taken | Paused]:
 
 async def start_take(client: AsyncConnector, poller: LongPollConnection) -> "asyncio.Task[Taken | Paused | None]":
     """Start a long poll and wait until it is blocked on the server."""
-    poller.take_token()
+    poller.take_wakeup()
     assert await poller.wait_until_ready(60_000)
     take = asyncio.ensure_future(poller.run_blocking(take_call(), HOUR_MS))
     await wait_for_blocked_clients(client, 1)
@@ -75,7 +75,7 @@ async def test_timeout_returns_no_jobs(client: AsyncConnector) -> None:
     poller = client.long_poll(KEYS.wake)
     assert await poller.wait_until_ready(60_000)
     result = await poller.run_blocking(take_call(), 20)
-    assert (claimed_ids(result), poller.take_token()) == ([], None)
+    assert (claimed_ids(result), poller.take_wakeup()) == ([], None)
 
 
 async def test_reports_paused_queue_after_timeout(client: AsyncConnector) -> None:

@@ -323,18 +323,18 @@ async def test_only_one_worker_watches_for_delayed_job(
             await app.ajobs(queue).enqueue_in(b"", delay_ms=300)
             await fleet.wait_until_all_running()
     assert sorted(worker.stats.promoted for worker in fleet.workers) == [0, 0, 1]
-    assert fleet.woken <= 2  # the watcher and the worker that runs the job
-    # The watcher runs maintenance once. On a stalled machine, its next fetch may still report the job as due.
+    assert fleet.woken <= 2  # the timekeeper and the worker that runs the job
+    # The timekeeper runs maintenance once. On a stalled machine, its next fetch may still report the job as due.
     assert (sent.count("reap"), sent.count("promote")) in {(1, 1), (2, 2)}
     extra = sent.count("promote") - 1
-    # The watcher fetches when woken, at the due time and after promoting. The promotion may wake another worker,
+    # The timekeeper fetches when woken, at the due time and after promoting. The promotion may wake another worker,
     # and the worker that ran the job fetches once more. Each may park again.
     assert sent.count("take") <= 5 + extra
     assert sent.count("BLPOP") <= 4 + extra
 
 
 @pytest.mark.slow
-async def test_all_delayed_jobs_run_as_watcher_role_moves(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
+async def test_all_delayed_jobs_run_as_timekeeper_role_moves(app: EchoMQ, queue: str, probe: ServerProbe) -> None:
     total, started, all_started = 300, 0, asyncio.Event()
 
     async def handler(ctx: Context) -> None:
@@ -353,7 +353,9 @@ async def test_all_delayed_jobs_run_as_watcher_role_moves(app: EchoMQ, queue: st
         for number in range(total):
             delay_ms = rng.choice([1, 7, 40, 200, 700])
             await jobs.enqueue_in(b"", delay_ms=delay_ms, lane="a" if number % 2 else None)
-            await asyncio.sleep(rng.random() / 150)  # spread the jobs out so that different workers become the watcher
+            await asyncio.sleep(
+                rng.random() / 150
+            )  # spread the jobs out so that different workers become the timekeeper
         async with asyncio.timeout(WAIT_TIMEOUT_S):
             await all_started.wait()
     assert sum(worker.stats.promoted for worker in workers) == total

@@ -14,7 +14,7 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.workflows.records import NewNode, NodeState, WorkflowState
 from tests.support.state import HOUR, make_job_id
 from tests.support.topologies import ClusterDeployment
-from tests.support.workflows import HOME, WORKFLOW, join, node, pump_all
+from tests.support.workflows import HOME, WORKFLOW, advance_all, join, node
 
 WIDE = "wide"
 
@@ -37,7 +37,7 @@ def run_ready_jobs(app: EchoMQ, queue: str) -> list[Claimed]:
             for job in taken.jobs:
                 jobs.consumer.complete(job.job_id, job.token, result=job.payload or b"")
             ran += taken.jobs
-        pump_all(app.workflows(queue).shard(index))
+        advance_all(app.workflows(queue).shard(index))
     return ran
 
 
@@ -85,7 +85,7 @@ def test_why_describes_a_workflow_rather_than_its_row(app: EchoMQ) -> None:
         assert details.status.workflow.state is state
         assert [reason.code for reason in inspector.why(WORKFLOW, queue=HOME)] == ["workflow"]
         app.jobs(HOME).cancel(make_job_id(1))
-        pump_all(app.workflows(HOME))
+        advance_all(app.workflows(HOME))
 
 
 def test_unavailable_queue_delays_only_its_own_jobs(app: EchoMQ, cluster: ClusterDeployment) -> None:
@@ -93,12 +93,12 @@ def test_unavailable_queue_delays_only_its_own_jobs(app: EchoMQ, cluster: Cluste
     cluster.owner(broken).call("SET", broken, "x")
     assert submit(app, [node(1, queue="broken"), node(2, queue="healthy")])
     with pytest.raises(WrongTypeError):
-        pump_all(app.workflows(HOME))
+        advance_all(app.workflows(HOME))
     assert app.jobs("healthy").counts()["pending"] == 1
     cluster.owner(broken).call("DEL", broken)
-    assert pump_all(app.workflows(HOME)) > 0
+    assert advance_all(app.workflows(HOME)) > 0
     assert app.jobs("broken").counts()["pending"] == 1
-    assert pump_all(app.workflows(HOME)) == 0
+    assert advance_all(app.workflows(HOME)) == 0
 
 
 @pytest.mark.parametrize("namespace", ["victim", None])
@@ -113,7 +113,7 @@ def test_pump_does_not_carry_jobs_out_of_the_namespace(
         b"\0".join([b"enqueue", WORKFLOW.encode(), make_job_id(1).encode(), b"", b"", b"0", b"0", b"forged"]),
     )
     server.call("ZADD", source.base + b"workflows:targets", 0, target.wire_name)
-    pump_all(app.workflows("source"))
+    advance_all(app.workflows("source"))
     assert cluster.owner(target.base).call("EXISTS", target.pending) == 0
     assert server.call("EXISTS", dispatch) == 0
 

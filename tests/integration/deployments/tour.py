@@ -31,7 +31,7 @@ from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
 from echomq.protocol.timing import Every
 from echomq.protocol.workflows.calls import start_child
 from echomq.protocol.workflows.records import NewNode, NodeJob
-from echomq.queues.pump_aio import AsyncPump
+from echomq.queues.advance_aio import AsyncFlowAdvancer
 from echomq.workflows.queue_aio import store_draft
 from tests.support.workers import WAIT_TIMEOUT_S, fast_options, running_worker
 from tests.support.workflows import child_step
@@ -348,8 +348,8 @@ class Tour:
         await workflows.submit(workflow_id, nodes, name="chain", retention_ms=HOUR_MS)
         claimed = await self.jobs.consumer.claim(lease_ms=LEASE_MS)
         await self.jobs.consumer.complete(claimed.job_id, claimed.token, result=b"r")
-        pump = AsyncPump(router.runner, router.keys)
-        for call in (pump.pump, pump.sweep, workflows.list):
+        advancer = AsyncFlowAdvancer(router.runner, router.keys)
+        for call in (advancer.advance, advancer.sweep, workflows.list):
             await call()
         await workflows.nodes(workflow_id, [0, 1])
         await self.inspector.workflow(workflow_id)
@@ -360,7 +360,7 @@ class Tour:
     async def _shared_state(self) -> None:
         await self.shared.add_markers("seen", ["a"])
         assert list(await self.shared.get_markers("seen", ["a", "b"])) == ["a"]
-        assert await self.shared.reserve_token("api", "1/s") >= 0
+        assert await self.shared.reserve_permit("api", "1/s") >= 0
         await self.shared.campaign("boss", "a", ttl=3600)
         assert (await self.shared.get_election("boss")).leader == "a"
 

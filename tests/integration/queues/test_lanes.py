@@ -319,7 +319,7 @@ def test_wake_adds_token_only_if_needed(app: EchoMQ) -> None:
     mail.enqueue_many([b"x"] * 3, lane="acme")
     with state_of(app).session.create_sync_connector() as client:
         client.command("DEL", mail.keys.wake)
-        assert mail._router.run_on_only_shard(wake, wakeups=3, watcher="w") is True
+        assert mail._router.run_on_only_shard(wake, wakeups=3, timekeeper="w") is True
         assert mail._router.run_on_only_shard(wake, wakeups=3) is False, "a token already exists"
         assert client.command("LRANGE", mail.keys.wake, 0, -1) == [b"3"]
 
@@ -327,7 +327,7 @@ def test_wake_adds_token_only_if_needed(app: EchoMQ) -> None:
 @pytest.mark.parametrize("name", ["", "a b", "{x}", "x" * 129])
 def test_invalid_lane_name_is_rejected_before_sending(name: str) -> None:
     app = EchoMQ("unix:///nowhere")
-    state_of(app).session.node_lease.proceed_unleased()
+    state_of(app).session.node_id_lease.proceed_unleased()
     mail, lanes = app.jobs("mail"), app.lanes("mail")
     for call in (
         lambda: mail.enqueue(b"", lane=name),

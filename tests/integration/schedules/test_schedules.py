@@ -148,7 +148,7 @@ def test_register_and_resume_ignore_client_clock_skew(app: EchoMQ, time: LuaBody
     schedules = Schedules(
         jobs,
         state_of(app).backend.sync.runner,
-        lambda: state_of(app).session.node_lease,
+        lambda: state_of(app).session.node_id_lease,
         max_payload_bytes=10,
         clock=SkewedClock(skew_ms, time),
     )

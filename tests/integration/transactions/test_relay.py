@@ -46,7 +46,7 @@ from tests.support.handles import shard_of
 from tests.support.servers import RealServer, valkey_server
 from tests.support.subprocesses import wait_until
 from tests.support.topologies import cluster_deployment
-from tests.support.workflows import pump_all
+from tests.support.workflows import advance_all
 
 
 def marker_expiries(server: RealServer) -> list[Any]:
@@ -195,9 +195,9 @@ def test_workflow_runs_once_even_after_it_has_been_deleted(shop: Shop) -> None:
     with shop.crashing_transaction():
         chain(shop.ship.node(3)).enqueue()
     assert shop.complete_jobs() == [1]
-    pump_all(shop.app.workflows("default"))
+    advance_all(shop.app.workflows("default"))
     assert shop.complete_jobs() == [2]
-    pump_all(shop.app.workflows("default"))
+    advance_all(shop.app.workflows("default"))
     assert shop.app.workflows("default").delete(workflow.workflow_id)
 
     shop.relay()

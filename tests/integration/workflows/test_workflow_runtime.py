@@ -15,7 +15,7 @@ from echomq.workflows.queue_sync import store_draft
 from tests.integration.engine.worker.helpers import wait_for_result
 from tests.support.servers import valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
-from tests.support.workflows import WORKFLOW, node, pump_all
+from tests.support.workflows import WORKFLOW, advance_all, node
 
 
 def define_add(app: EchoMQ, queue: str, **options: Any) -> Task[[int, int], int]:
@@ -177,7 +177,7 @@ async def test_release_of_a_resumed_job_does_not_retry_its_failed_workflow(app: 
         await jobs.consumer.release(job.job_id, taken.jobs[0].token, unstarted=True)
 
     async def is_resumed() -> bool:
-        await asyncio.to_thread(pump_all, app.workflows(queue))
+        await asyncio.to_thread(advance_all, app.workflows(queue))
         return await jobs.get_state(job.job_id) is StoredState.PENDING
 
     async def is_waiting() -> bool:

@@ -112,11 +112,12 @@ long long policy_wakeups_to_forward(const char *wakeups, size_t len, long long c
     return emq_wakeups_to_forward((struct emq_span){wakeups, len}, claimed, left);
 }
 
-void policy_park(double next, long long now_ms, long long max_wait_ms, const char *watcher, size_t watcher_len,
+void policy_park(double next, long long now_ms, long long max_wait_ms, const char *timekeeper, size_t timekeeper_len,
                  const char *watch, size_t watch_len, long long *outcome);
-void policy_park(double next, long long now_ms, long long max_wait_ms, const char *watcher, size_t watcher_len,
+void policy_park(double next, long long now_ms, long long max_wait_ms, const char *timekeeper, size_t timekeeper_len,
                  const char *watch, size_t watch_len, long long *outcome) {
-    struct emq_parking result = emq_plan_parking(next, now_ms, max_wait_ms, (struct emq_span){watcher, watcher_len},
+    struct emq_span name = {timekeeper, timekeeper_len};
+    struct emq_parking result = emq_plan_parking(next, now_ms, max_wait_ms, name,
                                                  (struct emq_span){watch, watch_len});
     outcome[0] = result.due;
     outcome[1] = result.wait_ms;

@@ -223,33 +223,33 @@ MALFORMED_WATCHES = [f"you  {NOW}", f" you {NOW}", f"you {NOW} ", f"you {NOW}x",
 WATCHES = st.sampled_from([*EDGE_WATCHES, *MALFORMED_WATCHES, *(f"you {NOW + after}" for after in (0, 1, 8, 2000))])
 
 
-def park(watcher: bytes, watch: str, due_ms: float, max_wait_ms: int) -> tuple[int, int, str]:
-    """Return whether something is due, how long to park, and the new watch. Only the watcher wakes up for `due_ms`."""
+def park(timekeeper: bytes, watch: str, due_ms: float, max_wait_ms: int) -> tuple[int, int, str]:
+    """Return whether something is due, how long to park, and the new watch. Only the timekeeper wakes for `due_ms`."""
     if due_ms <= NOW:
         return 1, 0, watch
     if due_ms - NOW > max_wait_ms:
         return 0, max_wait_ms, watch
     until_ms = ceil(due_ms)
-    if not watcher:
+    if not timekeeper:
         return 0, until_ms - NOW, watch
     held = re.fullmatch(r"(\S+) ([0-9]+)", watch)
-    if held and held[1] != watcher.decode() and NOW < int(held[2]) <= until_ms:
+    if held and held[1] != timekeeper.decode() and NOW < int(held[2]) <= until_ms:
         return 0, max_wait_ms, watch
-    return 0, until_ms - NOW, f"{watcher.decode()} {until_ms}"
+    return 0, until_ms - NOW, f"{timekeeper.decode()} {until_ms}"
 
 
 @pytest.mark.slow
 @given(
     after=DUE_OFFSETS,
-    watcher=st.sampled_from([b"", b"me"]),
+    timekeeper=st.sampled_from([b"", b"me"]),
     watch=WATCHES,
     max_wait_ms=st.sampled_from([1, 1000, 3_600_000]),
 )
 def test_parking_matches_oracle(
-    policy: ctypes.CDLL, after: float, watcher: bytes, watch: str, max_wait_ms: int
+    policy: ctypes.CDLL, after: float, timekeeper: bytes, watch: str, max_wait_ms: int
 ) -> None:
     due_ms = NOW + after
-    due, wait_ms, written = park(watcher, watch, due_ms, max_wait_ms)
+    due, wait_ms, written = park(timekeeper, watch, due_ms, max_wait_ms)
     outcome = (ctypes.c_longlong * 3)()
     text = watch.encode()
     span_types = (ctypes.c_char_p, ctypes.c_size_t)
@@ -261,6 +261,6 @@ def test_parking_matches_oracle(
         *span_types,
         ctypes.c_void_p,
     )
-    policy.policy_park(due_ms, NOW, max_wait_ms, watcher, len(watcher), text, len(text), outcome)
+    policy.policy_park(due_ms, NOW, max_wait_ms, timekeeper, len(timekeeper), text, len(text), outcome)
     assert tuple(outcome)[:2] == (due, wait_ms)
     assert (f"me {outcome[2]}" if outcome[2] else watch) == written

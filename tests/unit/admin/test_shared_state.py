@@ -24,8 +24,8 @@ def test_markers_span_batches_and_age(test: MemoryApp) -> None:
 
 
 async def test_both_clients_draw_from_one_rate_limit(test: MemoryApp) -> None:
-    assert test.app.shared().reserve_token("api", "30/m") == 0
-    assert await test.app.ashared().reserve_token("api", "30/m") == 2
+    assert test.app.shared().reserve_permit("api", "30/m") == 0
+    assert await test.app.ashared().reserve_permit("api", "30/m") == 2
 
 
 async def test_term_ends(test: MemoryApp) -> None:

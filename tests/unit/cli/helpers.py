@@ -14,7 +14,7 @@ from echomq.admin.inspection.merged_sync import SyncMergedQueue
 from echomq.admin.inspection.status_sync import SyncStatusReader
 from echomq.admin.workers.activity_sync import read_namespaces
 from echomq.audit.sync import AuditLog
-from echomq.engine.session.node_lease import NodeIdLease
+from echomq.engine.session.node_id_lease import NodeIdLease
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.history.lookup_sync import History
 from echomq.limits.references_sync import SyncReferenceChecker
@@ -57,7 +57,7 @@ class FakeApp:
     def __init__(self) -> None:
         self.body = MemoryBody(audit=False)  # It would copy the database for each call.
         self.database = self.body.database
-        self.node_lease: NodeIdLease = OfflineLease()
+        self.node_id_lease: NodeIdLease = OfflineLease()
         self.round_trips: list[str] = []  # The transition or command name of each request.
         self.lose_replies_to: set[str] = set()
         self.denied: set[str] = set()
@@ -87,7 +87,7 @@ class FakeApp:
         pass
 
     def jobs(self, queue: str) -> Jobs:
-        return Jobs(queue, self, lambda: self.node_lease, max_payload_bytes=MAX_PAYLOAD_BYTES)
+        return Jobs(queue, self, lambda: self.node_id_lease, max_payload_bytes=MAX_PAYLOAD_BYTES)
 
     def audit_log(self) -> AuditLog:
         return AuditLog(self, None)
@@ -96,7 +96,7 @@ class FakeApp:
         return Lanes(queue, self)
 
     def schedules(self, queue: str) -> Schedules:
-        return Schedules(self.jobs(queue), self, lambda: self.node_lease, max_payload_bytes=MAX_PAYLOAD_BYTES)
+        return Schedules(self.jobs(queue), self, lambda: self.node_id_lease, max_payload_bytes=MAX_PAYLOAD_BYTES)
 
     def inspector(self) -> Inspector:
         return Inspector(

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from echomq.cli.exit_codes import ExitCode
-from echomq.engine.session.node_lease import NodeIdLease
+from echomq.engine.session.node_id_lease import NodeIdLease
 from echomq.protocol import StoredState, UniqueKey
 from echomq.protocol.attempt.calls import get_attempt_info
 from echomq.protocol.attempt.records import AttemptInfo
@@ -64,7 +64,7 @@ def test_add_with_lost_reply_suggests_idempotent_retry(app: FakeApp, flags: str)
 
 
 def test_add_sends_nothing_if_node_id_lease_fails(app: FakeApp, jobs: Jobs) -> None:
-    app.node_lease, app.lose_replies_to = NodeIdLease(), {"lease_node"}
+    app.node_id_lease, app.lose_replies_to = NodeIdLease(), {"lease_node"}
     assert "may or may not" not in cli("job add mail x", code=ExitCode.FAILED).stderr
     assert jobs.counts()["pending"] == 0
 

@@ -16,7 +16,7 @@ from examples.demo.worker import (
     JournalEntry,
     JournalReader,
     JournalWriter,
-    KillGate,
+    KillBarrier,
     decode_digest,
     digest_file,
     encode_job,
@@ -173,8 +173,8 @@ def test_payload_preserves_non_utf8_path() -> None:
 
 
 def test_gate_does_not_block_other_jobs_or_after_release() -> None:
-    gate = KillGate(2)
+    gate = KillBarrier(2)
     gate(1)
     gate.release()
     gate(2)
-    KillGate(None)(1)
+    KillBarrier(None)(1)

@@ -267,7 +267,7 @@ def test_key_does_not_depend_on_the_encoding(test: MemoryApp, key: object) -> No
 
 def test_key_is_not_stored_in_clear(test: MemoryApp) -> None:
     ship = define(test, Limit(concurrency=1, key="step"), [])
-    assert "hunter2" not in str(build_job(ship.message(1, "hunter2"), test.app.jobs("default").mint(), b"").gate)
+    assert "hunter2" not in str(build_job(ship.message(1, "hunter2"), test.app.jobs("default").mint(), b"").limiter)
 
 
 @pytest.mark.parametrize(

@@ -238,7 +238,7 @@ def test_dead_job_keeps_its_output_and_cannot_be_moved(test: MemoryApp) -> None:
 
 
 @pytest.mark.parametrize("loss", ["expired", "dropped"])
-def test_reader_is_told_of_lost_output(test: MemoryApp, loss: str) -> None:
+def test_reader_reports_lost_output(test: MemoryApp, loss: str) -> None:
     def task(ctx: Context) -> None:
         ctx.emit("a")
 

@@ -60,7 +60,7 @@ FIXED_KEYS = {
     "barrier": b"barrier",
     "workflows": b"workflows",
     "lanes": b"lanes",
-    "rota": b"rota",
+    "rotation": b"rota",
     "fresh_next": b"fresh_next",
     "watch": b"watch",
     "group_rate": b"grate",

@@ -424,15 +424,15 @@ def test_rejects_invalid_listener_name(listener: object) -> None:
         watch_job(KEYS, cast("str", listener), JOB)
 
 
-@pytest.mark.parametrize("watcher", ["", "a b", "a\n", "é", "x" * 65, b"me", 7], ids=repr)
-def test_rejects_invalid_watcher_name(watcher: object) -> None:
+@pytest.mark.parametrize("timekeeper", ["", "a b", "a\n", "é", "x" * 65, b"me", 7], ids=repr)
+def test_rejects_invalid_timekeeper_name(timekeeper: object) -> None:
     for build in (
-        lambda name: take(KEYS, lease_ms=1, size=1, watcher=name),
-        lambda name: wake(KEYS, wakeups=1, watcher=name),
+        lambda name: take(KEYS, lease_ms=1, size=1, timekeeper=name),
+        lambda name: wake(KEYS, wakeups=1, timekeeper=name),
     ):
         build("x" * 64)
-        with pytest.raises(InvalidOptionError, match="watcher"):
-            build(cast("str", watcher))
+        with pytest.raises(InvalidOptionError, match="timekeeper"):
+            build(cast("str", timekeeper))
 
 
 @pytest.mark.parametrize("wakeups", ["1", 1, None, bytearray(b"1")], ids=repr)

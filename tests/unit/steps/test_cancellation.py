@@ -53,7 +53,7 @@ def test_undo_is_retried_beyond_the_end_of_the_sleep(jobs: MemoryApp, start: Sta
 
 
 @pytest.mark.parametrize("has_undo", [False, True])
-def test_job_that_is_cancelled_during_its_backoff_runs_no_plain_code(
+def test_job_that_is_cancelled_during_its_backoff_runs_no_code_outside_steps(
     jobs: MemoryApp, start: Start, has_undo: bool
 ) -> None:
     service, calls = Service(plain=1), []

@@ -45,7 +45,7 @@ def compute() -> int:
 
 @cpu_app.lifespan
 @asynccontextmanager
-async def greeting() -> AsyncIterator[str]:
+async def salutation() -> AsyncIterator[str]:
     yield "hello"
 
 

@@ -163,10 +163,10 @@ def test_close_is_ignored_under_test(test: MemoryApp) -> None:
 
 def test_original_session_is_restored() -> None:
     other_app = EchoMQ(NOWHERE)
-    node_lease = state_of(other_app).session.node_lease
+    node_id_lease = state_of(other_app).session.node_id_lease
     with memory_app(other_app):
         other_app.jobs("mail").mint()
-    assert state_of(other_app).session.node_lease is node_lease
+    assert state_of(other_app).session.node_id_lease is node_id_lease
     assert state_of(other_app).session.server_clock.cached_ms() is None
 
 

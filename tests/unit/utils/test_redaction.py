@@ -119,7 +119,7 @@ def test_async_hook_is_rejected() -> None:
         "https://host:8080/users/a@b.example?page=2 ssh://git@host ('name', 'password', 'email') key=1",
     ],
 )
-def test_exactly_the_marked_parts_of_a_text_are_hidden(marked: str) -> None:
+def test_exactly_the_marked_parts_of_a_string_are_hidden(marked: str) -> None:
     text, expected = re.sub("[«»]", "", marked), re.sub("«[^»]*»", REDACTED, marked)
     assert redact(text) == redact(expected) == expected
     assert redact({"a": [text.encode()]}) == {"a": [expected.encode()]}

@@ -89,7 +89,7 @@ def evaluate(workflow: Workflow[Any]) -> Any:
             request = app.registry.decode(bind_inputs(node.job.payload, finished, {}))
             args, kwargs = request.to_call_args({})
             value = request.definition.function(*args, **kwargs)
-            result = request.definition.schema.results.encode(value, is_node=True)
+            result = request.definition.schema.results.encode(value, is_workflow_node=True)
             finished[index] = NodeInfo(index, node.name, NodeState.COMPLETED, node.trigger, (), result=result)
     return value
 

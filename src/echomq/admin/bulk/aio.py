@@ -48,10 +48,10 @@ from echomq.protocol.jobs.records import StateChanged
 from echomq.protocol.keys import QueueKeys, is_lane_name
 from echomq.protocol.moves.calls import MOVABLE, begin_move
 from echomq.protocol.states import StoredState
+from echomq.queues.advance_aio import apply_change
 from echomq.queues.base_aio import router_of
 from echomq.queues.jobs_aio import AsyncJobs
 from echomq.queues.moves_aio import move_jobs
-from echomq.queues.pump_aio import pump_change
 from echomq.sharding.directory_aio import AsyncShardDirectory
 
 _BATCH_SIZE: Final = 250
@@ -218,7 +218,7 @@ class AsyncBulkRunner:
                     progress = after_changes(progress, reasons)
                     report(progress)
                 if deletes:  # Workflows may have lost nodes.
-                    await pump_change(self._runner, route.source, len(job_ids))
+                    await apply_change(self._runner, route.source, len(job_ids))
             action.message, action.outcome = f"{progress.summary}.", "done" if progress.changed else "no effect"
         return replace(progress, phase=BulkPhase.DONE)
 

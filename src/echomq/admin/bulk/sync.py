@@ -49,10 +49,10 @@ from echomq.protocol.jobs.records import StateChanged
 from echomq.protocol.keys import QueueKeys, is_lane_name
 from echomq.protocol.moves.calls import MOVABLE, begin_move
 from echomq.protocol.states import StoredState
+from echomq.queues.advance_sync import apply_change
 from echomq.queues.base_sync import router_of
 from echomq.queues.jobs_sync import Jobs
 from echomq.queues.moves_sync import move_jobs
-from echomq.queues.pump_sync import pump_change
 from echomq.sharding.directory_sync import SyncShardDirectory
 
 _BATCH_SIZE: Final = 250
@@ -217,7 +217,7 @@ class SyncBulkRunner:
                     progress = after_changes(progress, reasons)
                     report(progress)
                 if deletes:  # Workflows may have lost nodes.
-                    pump_change(self._runner, route.source, len(job_ids))
+                    apply_change(self._runner, route.source, len(job_ids))
             action.message, action.outcome = f"{progress.summary}.", "done" if progress.changed else "no effect"
         return replace(progress, phase=BulkPhase.DONE)
 

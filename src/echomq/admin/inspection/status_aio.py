@@ -13,7 +13,7 @@ from echomq.history.lookup_aio import find_completed
 from echomq.protocol import Absent, Failed, Finished
 from echomq.protocol.call import Reply
 from echomq.protocol.gates.calls import get_blocker, get_task_rules
-from echomq.protocol.gates.records import GateMode
+from echomq.protocol.gates.records import LimiterMode
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys, is_lane_name
 from echomq.protocol.lanes.calls import get_lane
@@ -66,7 +66,7 @@ class AsyncStatusReader:
     async def _add_task_state(self, keys: QueueKeys, status: JobStatus, *, has_waited: bool) -> JobStatus:
         """Add whether the job's task is paused, and the limit that holds the job back."""
         rules = await self._runner.run(get_task_rules(keys))
-        is_paused = any(each.name == status.task and each.rule.mode is GateMode.PAUSED for each in rules)
+        is_paused = any(each.name == status.task and each.rule.mode is LimiterMode.PAUSED for each in rules)
         blocker = await self._runner.run(get_blocker(keys, status.job_id)) if has_waited else None
         return replace(status, task_paused=is_paused, blocker=blocker)
 
@@ -130,7 +130,7 @@ class AsyncStatusReader:
         """Count the subscribers of the cancellation channel, one per worker. None if the ACL forbids it.
 
         Unlike the worker registry, this is cheap enough for every status and does not depend on another cluster node.
-        The node that owns the queue is queried, because workers subscribe there.
+        The cluster node that owns the queue is queried, because workers subscribe there.
         """
         with suppress(NoPermissionError):
             match await self._numsub(keys.cancels):

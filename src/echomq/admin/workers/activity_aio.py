@@ -157,7 +157,7 @@ async def read_namespaces(runner: AsyncCallRunner) -> list[str]:
 
 
 async def read_marks(runner: AsyncCallRunner, namespace: str | None) -> list[Mark]:
-    """Return the latest deploys and losses of data, oldest first, or none if their node has failed."""
+    """Return the latest deploys and losses of data, oldest first, or none if their cluster node has failed."""
     try:
         return await runner.run(list_marks(namespace))
     except (ConnectionFailedError, OutcomeUnknownError):

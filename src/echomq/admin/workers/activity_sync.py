@@ -154,7 +154,7 @@ def read_namespaces(runner: SyncCallRunner) -> list[str]:
 
 
 def read_marks(runner: SyncCallRunner, namespace: str | None) -> list[Mark]:
-    """Return the latest deploys and losses of data, oldest first, or none if their node has failed."""
+    """Return the latest deploys and losses of data, oldest first, or none if their cluster node has failed."""
     try:
         return runner.run(list_marks(namespace))
     except (ConnectionFailedError, OutcomeUnknownError):

@@ -69,7 +69,7 @@ def _explain_silence(app: EchoMQ, queues: Sequence[str]) -> None:
     for queue in queues:
         try:
             workers = app.inspector().workers(queue)
-        except EchoMQError as error:  # The registry's node may be down while the queue's is up.
+        except EchoMQError as error:  # The registry's cluster node may be down while the queue's is up.
             notice(f"cannot check whether workers publish events ({error}); to enable them, {_HOW_TO_ENABLE}")
             return
         silent = sum(not worker.publishes_events for worker in workers)

@@ -174,7 +174,7 @@ class AsyncConnector:
         return pubsub
 
     def long_poll(self, key: bytes) -> LongPollConnection:
-        """Return a dedicated connection that waits for wake-up tokens in the list `key`."""
+        """Return a dedicated connection that waits for wake-ups in the list `key`."""
         self._bind()
         connection = LongPollConnection(
             partial(self._follow, key), self._options, key, on_close=self._forget, commands=self

@@ -2,9 +2,9 @@
 
 There are two ways to wait:
 
-- `park` waits for a wake-up token with BLPOP. The server checks blocking timeouts only about ten times per second, so
-  the timeout is enforced locally and the BLPOP may outlive it. The next `park` reuses that BLPOP. A token that arrives
-  in between is buffered and reported through a callback.
+- `park` waits for a wake-up with BLPOP. The server checks blocking timeouts only about ten times per second, so
+  the timeout is enforced locally and the BLPOP may outlive it. The next `park` reuses that BLPOP. A wake-up that
+  arrives in between is buffered and reported through a callback.
 - `run_blocking` pipelines a call behind the BLPOP, so the server runs it at the end of the wait. Its reply may contain
   claimed jobs, so the wait is never abandoned. `wake` makes the server reply early. It pushes to a private list that
   each BLPOP also waits for, which needs no rights over other clients.
@@ -51,11 +51,11 @@ _REDIRECT_PAUSE_S: Final = 0.2
 
 
 class LongPollConnection:
-    """Waits for wake-up tokens, for one task at a time. Connects lazily and reconnects.
+    """Waits for wake-ups, for one task at a time. Connects lazily and reconnects.
 
     Attributes:
-        token_key: The list that the latest token came from.
-        disconnects: How often the connection was lost, and possibly a token with it.
+        wakeup_key: The list that the latest wake-up came from.
+        disconnects: How often the connection was lost, and possibly a wake-up with it.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class LongPollConnection:
         on_close: "Callable[[LongPollConnection], None]",
         commands: CommandRunner,
     ) -> None:
-        self.token_key = key
+        self.wakeup_key = key
         self.disconnects = 0
         self._keys: tuple[bytes, ...] = (key,)
         self._blpop_keys: tuple[bytes, ...] = ()
@@ -78,8 +78,8 @@ class LongPollConnection:
         self._interrupt_task: asyncio.Task[None] | None = None
         self._reply_timeout = options.reply_timeout_s
         self._on_close = on_close
-        self._on_token: Callable[[], None] | None = None
-        self._token: bytes | None = None
+        self._on_wakeup: Callable[[], None] | None = None
+        self._wakeup: bytes | None = None
         self._error: EchoMQError | None = None
         self._blpop_connection: AsyncConnection | None = None  # It has a BLPOP outstanding.
         self._blpop_deadline_s = 0.0
@@ -90,29 +90,29 @@ class LongPollConnection:
         self._is_redirected = False
         self._node = new_connection(on_disconnect=self._handle_disconnect)
 
-    def set_token_callback(self, callback: Callable[[], None]) -> None:
-        """Set the callback that runs when a wake-up token is buffered."""
-        self._on_token = callback
+    def set_wakeup_callback(self, callback: Callable[[], None]) -> None:
+        """Set the callback that runs when a wake-up is buffered."""
+        self._on_wakeup = callback
 
     def watch(self, keys: Collection[bytes]) -> None:
         """Make `park` wait on these lists, which must be on one standalone server. Not for use with `run_blocking`.
 
-        An outstanding BLPOP is replaced if it lacks one of them, but may still return a token from any other.
+        An outstanding BLPOP is replaced if it lacks one of them, but may still return a wake-up from any other.
         """
         self._keys = tuple(keys)
         if self._interrupt_task is None and self._lacks_keys():
             self._interrupt_task = asyncio.ensure_future(self._replace_blpop())
 
-    def take_token(self) -> bytes | None:
-        """Remove and return the buffered wake-up token, if any."""
-        token, self._token = self._token, None
-        return token
+    def take_wakeup(self) -> bytes | None:
+        """Remove and return the buffered wake-up, if any."""
+        wakeup, self._wakeup = self._wakeup, None
+        return wakeup
 
     async def park(self, wait_ms: float) -> bytes | None:
-        """Wait up to `wait_ms` for a wake-up token, including any time spent connecting.
+        """Wait up to `wait_ms` for a wake-up, including any time spent connecting.
 
         Returns:
-            The token, or None after a timeout, `wake`, a redirect or a disconnect. A disconnect may lose a token.
+            The wake-up, or None after a timeout, `wake`, a redirect or a disconnect. A disconnect may lose a wake-up.
 
         Raises:
             ServerError: The server rejected BLPOP.
@@ -130,12 +130,12 @@ class LongPollConnection:
         if error is not None:
             raise error
         self._check_open()
-        return self.take_token()
+        return self.take_wakeup()
 
     async def wait_until_ready(self, wait_ms: float) -> bool:
         """Wait up to `wait_ms` for a connection, and return whether `run_blocking` can use it.
 
-        Returns False if `wake` interrupts the wait, or if `park` has a token or an error to return.
+        Returns False if `wake` interrupts the wait, or if `park` has a wake-up or an error to return.
         """
         self._check_open()
         if self._node.connection is None:
@@ -146,10 +146,10 @@ class LongPollConnection:
                 return False
             finally:
                 self._timeout = None
-        return self._token is None and self._error is None
+        return self._wakeup is None and self._error is None
 
     async def run_blocking(self, call: Call[T], block_ms: int) -> T | None:
-        """Run a call after a BLPOP of up to `block_ms`. `take_token` then returns the token, if any.
+        """Run a call after a BLPOP of up to `block_ms`. `take_wakeup` then returns the wake-up, if any.
 
         Returns:
             The verdict, or None if the node is not serving the queue.
@@ -190,17 +190,17 @@ class LongPollConnection:
     async def close(self) -> bytes | None:
         """Close the connection within about a second. Idempotent, and does nothing in a forked child.
 
-        An outstanding BLPOP is ended by a half-close, so that a token already in transit is still received.
+        An outstanding BLPOP is ended by a half-close, so that a wake-up already in transit is still received.
 
         Returns:
-            The unconsumed wake-up token, if any. A token can still be lost, so None does not prove that none was
+            The unconsumed wake-up, if any. A wake-up can still be lost, so None does not prove that none was
             popped.
         """
         was_open, self._is_closed = not self._is_closed, True
         if self._pid != os.getpid():
             return None
         if was_open:
-            self._on_token = None
+            self._on_wakeup = None
             self.wake()
             self._on_close(self)
             if self._interrupt_task is not None:
@@ -208,7 +208,7 @@ class LongPollConnection:
             if self._blpop_connection is not None:
                 await _half_close(self._blpop_connection)
             await self._node.close()
-        return self.take_token()
+        return self.take_wakeup()
 
     @property
     def address(self) -> Address:
@@ -228,7 +228,7 @@ class LongPollConnection:
         assert self._timeout is not None
         until_s = self._timeout.when()
         assert until_s is not None
-        while self._token is None and self._error is None:
+        while self._wakeup is None and self._error is None:
             connection = await self._node.wait_connected(None)
             self._changed.clear()
             if self._blpop_connection is None:
@@ -263,16 +263,16 @@ class LongPollConnection:
         match reply:
             case [self._interrupt_key, _]:
                 pass
-            case [bytes(key), bytes(token)]:
-                self.token_key, self._token = key, token
-                if self._timeout is None and self._on_token is not None:
-                    self._on_token()
+            case [bytes(key), bytes(wakeup)]:
+                self.wakeup_key, self._wakeup = key, wakeup
+                if self._timeout is None and self._on_wakeup is not None:
+                    self._on_wakeup()
             case None | ErrorReply(code="UNBLOCKED"):
                 pass  # Timed out, or unblocked by an operator or a failover.
             case ErrorReply(code=code) if code in CLUSTER_CODES:
                 self._is_redirected = True
             case _:
-                self._error = _reply_error(command_call((b"BLPOP", self.token_key)), reply)
+                self._error = _reply_error(command_call((b"BLPOP", self.wakeup_key)), reply)
 
     async def _end_blpop(self) -> bool:
         """Return whether the BLPOP was blocked. Both commands go in one write, so that the list is not left behind."""

@@ -201,13 +201,13 @@ class _Runner(Middleware):
     async def _wait_for_turn(self, ctx: Context, rate: Rate) -> None:
         """Return when a rate limit lets the job start, or snooze it so that other tasks can use its slot.
 
-        One bucket spaces out the starts. A second one hands out the times at which waiting jobs return, one per token,
-        so that they do not all compete for each token.
+        One bucket spaces out the starts. A second one hands out the times at which waiting jobs return, one per permit,
+        so that they do not all compete for each permit.
         """
         shared, bucket = self._app.ashared(), f"{ctx.task}{self._rate_scope}"
         max_wait = _MAX_RATE_WAIT_AFTER_SNOOZE_S if ctx.attempt > 1 else _MAX_RATE_WAIT_S
-        if (wait := await shared.reserve_token(f"celery.start.{bucket}", rate, max_wait=max_wait)) > max_wait:
-            turn = await shared.reserve_token(f"celery.turn.{bucket}", rate)
+        if (wait := await shared.reserve_permit(f"celery.start.{bucket}", rate, max_wait=max_wait)) > max_wait:
+            turn = await shared.reserve_permit(f"celery.turn.{bucket}", rate)
             raise Snooze(turn + rate.period_ms / rate.count / 1000 if turn else wait)
         await asyncio.sleep(wait)
 

@@ -61,7 +61,7 @@ def dashboard_urls(
         app or get_app(), auth=_identified_user, read_only=read_only, redact=redact, trusted_proxies=trusted_proxies
     )
 
-    # The dashboard checks a token of its own, so it does not depend on the project's CSRF settings.
+    # The dashboard checks its own CSRF token, so it does not depend on the project's CSRF settings.
     @csrf_exempt
     def view(request: HttpRequest, rest: str = "", **_: object) -> HttpResponseBase:
         request.get_host()  # Enforces ALLOWED_HOSTS.

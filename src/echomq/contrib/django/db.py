@@ -237,7 +237,7 @@ def _add_callback(connection: BaseDatabaseWrapper, function: Callable[[], object
 
 
 class _Hooks(list[Any]):
-    """A list that supports weak references. A rollback must free its callbacks, which is how handles notice it."""
+    """A list that supports weak references. A rollback must free its callbacks, which is how job handles notice it."""
 
 
 class _CommitCallback:

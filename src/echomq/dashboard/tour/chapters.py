@@ -39,19 +39,19 @@ async def _enqueue(queue: ScratchQueue, *, payload: str) -> AsyncIterator[Step]:
         next four steps therefore show this same call again, one move at a time.""",
         exchange,
         [
-            Mark("enqueue.lua", "local reply, fields", "Moves 1 and 2: the kind gate and the duplicate check."),
+            Mark("enqueue.lua", "local reply, fields", "Moves 1 and 2: the kind check and the duplicate check."),
             Mark("enqueue.lua", "'ZADD', pending_key", "Moves 3 and 4: the row and the pending entry.", "create_job("),
         ],
     )
     yield Step(
-        "Move 1: the kind gate",
+        "Move 1: the kind check",
         f"""The producer minted the id `{job_id}` itself. The first three letters say what kind of thing it names, and
         the rest encodes the time, a node id and a counter.
 
         The script accepts only ids that start with `JOB`. This one does, so it continues. Nothing has been written
         yet.""",
         exchange,
-        [marks.KIND_GATE, marks.CHECK_RESULT],
+        [marks.KIND_CHECK, marks.CHECK_RESULT],
     )
     yield Step(
         "Move 2: the duplicate check",
@@ -117,18 +117,20 @@ async def _verdicts(queue: ScratchQueue, *, kind: str) -> AsyncIterator[Step]:
     other_id = JobId.from_server((kind + queue.mint()[3:]).encode())
     exchange = await queue.run(enqueue, other_id, _OTHER_PAYLOAD)
     if isinstance(exchange.verdict, Enqueued):
-        text = "You chose `JOB`, the one kind that the gate accepts. Run the chapter with other letters to see it fail."
-        yield Step("The right kind after all", text, exchange, [marks.KIND_GATE])
+        text = (
+            "You chose `JOB`, the one kind that the check accepts. Run the chapter with other letters to see it fail."
+        )
+        yield Step("The right kind after all", text, exchange, [marks.KIND_CHECK])
         return
     yield Step(
         "Wrong kind",
         f"""`{other_id}` is a well-formed id, but not the id of a job. Python would normally reject it before sending
         anything, so the tour skips that check, as a client in another language might.
 
-        The server stops it at the kind gate with the error `EMQKIND`. This one is a bug in the caller, so the handle
+        The server stops it at the kind check with the error `EMQKIND`. This one is a bug in the caller, so the handle
         raises an exception. Again, no key changes.""",
         exchange,
-        [marks.KIND_GATE, marks.CHECK_RESULT],
+        [marks.KIND_CHECK, marks.CHECK_RESULT],
         focus=["pending"],
     )
 
@@ -187,7 +189,7 @@ async def _paused(queue: ScratchQueue) -> AsyncIterator[Step]:
         sets=_PENDING_AND_ACTIVE,
     )
     yield Step(
-        "The pause gate",
+        "The pause check",
         """The `claim` script never reads that field. A client has to ask first, and this is the call that
         `jobs.consumer.claim()` starts with. The queue is paused, so the method returns `Paused` without sending the
         claim. The job stays in `pending`.""",
@@ -201,14 +203,14 @@ async def _paused(queue: ScratchQueue) -> AsyncIterator[Step]:
         """Asking first leaves a gap: the queue could be paused between the two calls. Workers therefore claim with
         `take`, which checks inside the script. A job is waiting, but the verdict is `Paused` and no key changes.""",
         await queue.run(take, lease_ms=_LEASE_MS, size=1),
-        [Mark("take.lua", "'HMGET', meta_key, 'paused'", "The gate and the claim are one atomic step.", last="end")],
+        [Mark("take.lua", "'HMGET', meta_key, 'paused'", "The check and the claim are one atomic step.", last="end")],
         focus=["meta", "pending"],
         sets=_PENDING_AND_ACTIVE,
     )
     await queue.run(resume)
     yield Step(
         "Resume and claim",
-        """`resume` has deleted the field. The same `take` now passes the gate and leases the job. The rest of its reply
+        """`resume` has deleted the field. The same `take` passes the check and leases the job. The rest of its reply
         tells the worker whether more jobs are ready, and how long it may sleep if not.""",
         await queue.run(take, lease_ms=_LEASE_MS, size=1),
         [

@@ -53,7 +53,7 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True)
-class RingNode:
+class RingEntry:
     """A lane's position in a drawing of the ring, relative to the center. The head is at the top."""
 
     lane: str
@@ -100,12 +100,12 @@ def members(exchange: Exchange[object], key: str) -> list[Member]:
     return sorted(found, key=lambda member: (member.score, member.job_id))
 
 
-def ring_nodes(snapshot: Snapshot) -> list[RingNode]:
+def ring_entries(snapshot: Snapshot) -> list[RingEntry]:
     """Place the lanes of the ring clockwise, from head to tail."""
     lanes = [lane for lane, _ in snapshot["ring"].entries] if "ring" in snapshot else []
     angles = [math.tau * index / len(lanes) for index in range(len(lanes))]
     return [
-        RingNode(lane, round(_RING_RADIUS * math.sin(angle)), round(-_RING_RADIUS * math.cos(angle)))
+        RingEntry(lane, round(_RING_RADIUS * math.sin(angle)), round(-_RING_RADIUS * math.cos(angle)))
         for lane, angle in zip(lanes, angles, strict=True)
     ]
 

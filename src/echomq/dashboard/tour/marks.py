@@ -4,7 +4,7 @@ from typing import Final
 
 from echomq.dashboard.tour.listing import Mark
 
-KIND_GATE: Final = Mark(
+KIND_CHECK: Final = Mark(
     "lib/create_job.lua", "string.sub(id, 1, 3)", "Any other kind of id is rejected here.", last="end"
 )
 DUPLICATE_CHECK: Final = Mark(

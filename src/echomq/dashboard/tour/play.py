@@ -86,9 +86,9 @@ async def _enqueue_again(queue: ScratchQueue, state: PlayState) -> Step:
 
 async def _wrong_kind(queue: ScratchQueue, state: PlayState) -> Step:
     user_id = JobId.from_server(f"USR{queue.mint()[3:]}".encode())
-    text = f"`{user_id}` does not start with `JOB`. The kind gate rejected it with `EMQKIND`, before any write."
+    text = f"`{user_id}` does not start with `JOB`. The kind check rejected it with `EMQKIND`, before any write."
     exchange = await queue.run(enqueue, user_id, _payload(state))
-    return Step("Wrong kind", text, exchange, [marks.KIND_GATE, marks.CHECK_RESULT])
+    return Step("Wrong kind", text, exchange, [marks.KIND_CHECK, marks.CHECK_RESULT])
 
 
 async def _claim(queue: ScratchQueue, state: PlayState) -> Step:

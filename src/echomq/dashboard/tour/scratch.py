@@ -41,7 +41,7 @@ _QUEUE_KEYS: Final = {
     "lanes": ("sorted set", "lanes that have jobs"),
     "metrics:completed": ("hash", "lifetime counter"),
     "metrics:failed": ("hash", "lifetime counter"),
-    "wake": ("list", "wake-up tokens for idle workers"),
+    "wake": ("list", "wake-ups for idle workers"),
 }
 _KEY_FAMILIES: Final = {"job": ("hash", "a job's row"), "g": ("sorted set", "a lane's ready jobs")}
 
@@ -78,7 +78,7 @@ class Exchange(Generic[Verdict_co]):
 
     Attributes:
         transition: None for a raw command.
-        python: The call of the handle. None for a raw command.
+        python: The call of the transition's handle. None for a raw command.
         command: The words before the keys and arguments, such as `EVALSHA <sha> 3`.
         verdict: The decoded reply, or the exception that the handle raised.
         now_ms: The server's clock just after the command.
@@ -126,7 +126,7 @@ class _RecordingDispatcher(ModuleDispatcher):
 class ScratchQueue:
     """A queue with a random name that nothing else uses. Create one with `open_scratch_queue`.
 
-    It calls the handles directly, so it is never registered and leases no node id.
+    It calls the transitions' handles directly, so it is never registered and leases no node id.
 
     Attributes:
         exchanges: Every command so far, in order.

@@ -159,7 +159,7 @@ class AsyncProducer(AsyncJobWriter):
         runner: Runs the calls.
         minter: Mints the ids.
         middleware: The application's middleware.
-        backend: Serves the handles.
+        backend: Serves the job handles.
         router: Finds the keys of queues.
         deferrer: Is offered the jobs that have been through `on_enqueue`.
         declarer: Prepares their queues.
@@ -266,7 +266,7 @@ class AsyncProducer(AsyncJobWriter):
         return handles
 
     async def subscribe_to_discards(self, queues: Iterable[str]) -> None:
-        """Have queues keep notices of discarded jobs even before a worker has started. Errors are only logged."""
+        """Have queues keep hook requests for discarded jobs even before a worker starts. Errors are only logged."""
         subscription = Subscription(discards=True)
         for queue in queues:
             try:
@@ -290,7 +290,7 @@ class AsyncProducer(AsyncJobWriter):
         if len(payload) > self._max_payload_bytes:
             raise PayloadTooLargeError("payload", len(payload), self._max_payload_bytes)
         session, queue = self._sessions.current, message.definition.queue
-        job_id = options.job_id or session.node_lease.try_mint() or await self.minter.mint()
+        job_id = options.job_id or session.node_id_lease.try_mint() or await self.minter.mint()
         job = build_job(message, job_id, payload, expires_at)
         destination = session.queue_keys.get(queue) or await self._router.find_destination(queue, job)
         keys, verdict = await self.write(destination, job, is_minted=options.job_id is None)
@@ -326,7 +326,7 @@ class AsyncProducer(AsyncJobWriter):
     async def _try_queue(
         self, queue: str, messages: Sequence[Message[R]], jobs: list[NewJob]
     ) -> tuple[list[JobHandle[R] | None], list[NewJob], EchoMQError | None]:
-        """Return a handle or None per job, the jobs with the ids that they were last sent under, and any error."""
+        """Return a job handle or None per job, the jobs with the ids that they were last sent under, and any error."""
         minted = {index for index, message in enumerate(messages) if message.options.job_id is None}
         known, failure = self._sessions.current.queue_keys.get(queue), None
         verdicts: Sequence[_Verdict | None]

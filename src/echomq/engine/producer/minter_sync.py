@@ -7,7 +7,7 @@ from typing import Final, TypeVar
 
 from echomq._utils.errors import NodeLeaseExpiredError, OutOfMemoryError
 from echomq._utils.validation import check_number
-from echomq.engine.session.node_lease import LeaseRequest, LeaseUnreachableError, NodeIdLease
+from echomq.engine.session.node_id_lease import LeaseRequest, LeaseUnreachableError, NodeIdLease
 from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.errors import DisconnectedError, OutcomeUnknownError
 from echomq.protocol.ids import JobId
@@ -24,11 +24,11 @@ _MAX_LEASE_ATTEMPTS: Final = 8
 
 
 class SyncMinter:
-    """Mints ascending job ids. `node_lease` returns the node id lease of the current session."""
+    """Mints ascending job ids. `node_id_lease` returns the node id lease of the current session."""
 
-    def __init__(self, runner: SyncCallRunner, node_lease: Callable[[], NodeIdLease]) -> None:
+    def __init__(self, runner: SyncCallRunner, node_id_lease: Callable[[], NodeIdLease]) -> None:
         self._runner = runner
-        self._node_lease = node_lease
+        self._node_id_lease = node_id_lease
 
     def mint(self) -> JobId:
         """Return a new job id, leasing a node id from the server first if necessary."""
@@ -36,7 +36,7 @@ class SyncMinter:
 
     def try_mint(self) -> JobId | None:
         """Like `mint`, but return None if that would need the server."""
-        return self._node_lease().try_mint()
+        return self._node_id_lease().try_mint()
 
     def mint_many(self, count: int) -> list[JobId]:
         """Return `count` ascending job ids. Faster than calling `mint` repeatedly."""
@@ -49,11 +49,11 @@ class SyncMinter:
     def mint_after_collision(self, job_id: JobId) -> JobId:
         """Return an id from another node id, because this new one belongs to another process's job."""
         parsed = JobId.parse(job_id)
-        self._node_lease().report_collision(parsed)
+        self._node_id_lease().report_collision(parsed)
         return self.mint()
 
     def _mint_with_lease(self, mint: Callable[[NodeIdLease], T]) -> T:
-        lease = self._node_lease()
+        lease = self._node_id_lease()
         for _ in range(_MAX_LEASE_ATTEMPTS):
             request = lease.prepare()
             if isinstance(request, LeaseRequest):

@@ -156,7 +156,7 @@ class SyncProducer(SyncJobWriter):
         runner: Runs the calls.
         minter: Mints the ids.
         middleware: The application's middleware.
-        backend: Serves the handles.
+        backend: Serves the job handles.
         router: Finds the keys of queues.
         deferrer: Is offered the jobs that have been through `on_enqueue`.
         declarer: Prepares their queues.
@@ -259,7 +259,7 @@ class SyncProducer(SyncJobWriter):
         return handles
 
     def subscribe_to_discards(self, queues: Iterable[str]) -> None:
-        """Have queues keep notices of discarded jobs even before a worker has started. Errors are only logged."""
+        """Have queues keep hook requests for discarded jobs even before a worker starts. Errors are only logged."""
         subscription = Subscription(discards=True)
         for queue in queues:
             try:
@@ -283,7 +283,7 @@ class SyncProducer(SyncJobWriter):
         if len(payload) > self._max_payload_bytes:
             raise PayloadTooLargeError("payload", len(payload), self._max_payload_bytes)
         session, queue = self._sessions.current, message.definition.queue
-        job_id = options.job_id or session.node_lease.try_mint() or self.minter.mint()
+        job_id = options.job_id or session.node_id_lease.try_mint() or self.minter.mint()
         job = build_job(message, job_id, payload, expires_at)
         destination = session.queue_keys.get(queue) or self._router.find_destination(queue, job)
         keys, verdict = self.write(destination, job, is_minted=options.job_id is None)
@@ -319,7 +319,7 @@ class SyncProducer(SyncJobWriter):
     def _try_queue(
         self, queue: str, messages: Sequence[Message[R]], jobs: list[NewJob]
     ) -> tuple[list[JobHandle[R] | None], list[NewJob], EchoMQError | None]:
-        """Return a handle or None per job, the jobs with the ids that they were last sent under, and any error."""
+        """Return a job handle or None per job, the jobs with the ids that they were last sent under, and any error."""
         minted = {index for index, message in enumerate(messages) if message.options.job_id is None}
         known, failure = self._sessions.current.queue_keys.get(queue), None
         verdicts: Sequence[_Verdict | None]

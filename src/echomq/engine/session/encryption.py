@@ -47,7 +47,7 @@ def _encrypt_template(keyring: Keyring, payload: bytes) -> bytes:
     return encrypt_payload(keyring, payload, is_repeatable=True)
 
 
-def _encrypt_node_job(keyring: Keyring, job: bytes) -> bytes:
+def _encrypt_workflow_job(keyring: Keyring, job: bytes) -> bytes:
     *settings, payload = job.split(b"\0", 4)
     return b"\0".join([*settings, encrypt_payload(keyring, payload)])
 
@@ -84,7 +84,7 @@ ENCRYPTED_ARGS: Final[Mapping[str, Mapping[str, Callable[[Keyring, bytes], bytes
     "complete": _RESULT,
     "complete_many": _RESULT,
     "complete_recorded": _RESULT,
-    "draft_workflow": {"job": _encrypt_node_job},
+    "draft_workflow": {"job": _encrypt_workflow_job},
     "enqueue": _PAYLOAD,
     "enqueue_flow": _PAYLOAD,
     "enqueue_many": _PAYLOAD,

@@ -2,8 +2,8 @@
 
 A write cannot tell that its queue was obliterated or that the server lost its data, so each queue is registered again
 by the first write after every second. With one primary, the registration is pipelined with that write. In a cluster the
-registry is on another node, which may be down, so a short-lived thread sends it on a connection of its own. The thread
-is not a daemon, which lets a script enqueue one job and exit.
+registry is on another cluster node, which may be down, so a short-lived thread sends it on a connection of its own. The
+thread is not a daemon, which lets a script enqueue one job and exit.
 """
 
 import logging

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from echomq._utils.backoff import ExponentialBackoff
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
-from echomq.engine.tasks.message import Message, ordered_gate
+from echomq.engine.tasks.message import Message, ordered_limiter
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.protocol.call import Call
 
@@ -44,7 +44,7 @@ class UnsentJobs:
 
     def __init__(self, messages: Sequence[Message[Any]]) -> None:
         self._lane_of = [
-            (message.definition.queue, ordered_gate(message) or message.options.lane) for message in messages
+            (message.definition.queue, ordered_limiter(message) or message.options.lane) for message in messages
         ]
         self._lanes: dict[tuple[str, str | None], deque[int]] = {}
 

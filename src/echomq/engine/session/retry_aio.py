@@ -15,7 +15,7 @@ from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import ConnectTimeoutError, OutOfMemoryError, OverloadedError
 from echomq.connector.handshake import ServerNotReadyError
 from echomq.engine.session.connections import AsyncConnectionManager
-from echomq.engine.session.node_lease import CLUSTER_LEASE_TIMEOUT_MS, LeaseUnreachableError
+from echomq.engine.session.node_id_lease import CLUSTER_LEASE_TIMEOUT_MS, LeaseUnreachableError
 from echomq.engine.session.registrar import QueueCheck
 from echomq.engine.session.retries import PendingEnqueue, Presence
 from echomq.engine.session.session import Session

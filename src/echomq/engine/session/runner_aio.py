@@ -13,7 +13,7 @@ from echomq.engine.session.waits import AsyncWaits
 from echomq.errors import EchoMQError
 from echomq.protocol.call import Call, Reply
 from echomq.protocol.sizes import MAX_BATCH_SIZE, verdicts_or_raise
-from echomq.protocol.workflows.records import Pumped
+from echomq.protocol.workflows.records import FlowsAdvanced
 
 T = TypeVar("T")
 
@@ -96,7 +96,7 @@ class AsyncSessionRunner:
         if calls and (calls[0].transition.registry == "adds" or calls[0].transition.confirm == "always"):
             return await AsyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic()).write(calls)
         if calls and calls[0].transition.confirm == "instructions" and session.aio_writer is not session.aio:
-            return await self._run_pumps(calls)
+            return await self._run_advances(calls)
         return await session.aio.run_all(calls)
 
     async def command(self, *parts: bytes | str | int, **options: Unpack[CommandOptions]) -> Reply:
@@ -120,19 +120,21 @@ class AsyncSessionRunner:
         """Wait a limited time for another caller's node id lease request, and raise its error if it fails."""
         await AsyncWaits.for_lease(future)
 
-    async def _run_pumps(self, calls: Sequence[Call[Any]]) -> list[Any]:
-        """Pipeline pumps, and repeat at the durability level those that have instructions for other queues.
+    async def _run_advances(self, calls: Sequence[Call[Any]]) -> list[Any]:
+        """Advance flows in a pipeline, and repeat at the durability level the calls that instruct other queues.
 
         If a failover undid an instruction that had been delivered, its queue would enqueue the job again, or give the
-        number to another instruction, which the target would ignore. Other pumps need not wait for a confirmation.
+        number to another instruction, which the target would ignore. Other calls need not wait for a confirmation.
         """
         session = self._sessions.current
         results = await session.aio.run_all(calls)
-        sending = {i: result for i, result in enumerate(results) if isinstance(result, Pumped) and result.batches}
+        sending = {
+            i: result for i, result in enumerate(results) if isinstance(result, FlowsAdvanced) and result.batches
+        }
         retrier = AsyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic())
         confirmed = await retrier.send([calls[index] for index in sending])
         for (index, first), second in zip(sending.items(), confirmed, strict=True):
             results[index] = second
-            if isinstance(second, Pumped):
-                results[index] = Pumped(first.count + second.count, second.more, second.batches)
+            if isinstance(second, FlowsAdvanced):
+                results[index] = FlowsAdvanced(first.count + second.count, second.more, second.batches)
         return results

@@ -14,7 +14,7 @@ from echomq.engine.session.waits import SyncWaits
 from echomq.errors import EchoMQError
 from echomq.protocol.call import Call, Reply
 from echomq.protocol.sizes import MAX_BATCH_SIZE, verdicts_or_raise
-from echomq.protocol.workflows.records import Pumped
+from echomq.protocol.workflows.records import FlowsAdvanced
 
 T = TypeVar("T")
 
@@ -95,7 +95,7 @@ class SyncSessionRunner:
         if calls and (calls[0].transition.registry == "adds" or calls[0].transition.confirm == "always"):
             return SyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic()).write(calls)
         if calls and calls[0].transition.confirm == "instructions" and session.sync_writer is not session.sync:
-            return self._run_pumps(calls)
+            return self._run_advances(calls)
         return session.sync.run_all(calls)
 
     def command(self, *parts: bytes | str | int, **options: Unpack[CommandOptions]) -> Reply:
@@ -119,19 +119,21 @@ class SyncSessionRunner:
         """Wait a limited time for another caller's node id lease request, and raise its error if it fails."""
         SyncWaits.for_lease(future)
 
-    def _run_pumps(self, calls: Sequence[Call[Any]]) -> list[Any]:
-        """Pipeline pumps, and repeat at the durability level those that have instructions for other queues.
+    def _run_advances(self, calls: Sequence[Call[Any]]) -> list[Any]:
+        """Advance flows in a pipeline, and repeat at the durability level the calls that instruct other queues.
 
         If a failover undid an instruction that had been delivered, its queue would enqueue the job again, or give the
-        number to another instruction, which the target would ignore. Other pumps need not wait for a confirmation.
+        number to another instruction, which the target would ignore. Other calls need not wait for a confirmation.
         """
         session = self._sessions.current
         results = session.sync.run_all(calls)
-        sending = {i: result for i, result in enumerate(results) if isinstance(result, Pumped) and result.batches}
+        sending = {
+            i: result for i, result in enumerate(results) if isinstance(result, FlowsAdvanced) and result.batches
+        }
         retrier = SyncRetrier(session, self._hooks, SYSTEM_CLOCK.monotonic())
         confirmed = retrier.send([calls[index] for index in sending])
         for (index, first), second in zip(sending.items(), confirmed, strict=True):
             results[index] = second
-            if isinstance(second, Pumped):
-                results[index] = Pumped(first.count + second.count, second.more, second.batches)
+            if isinstance(second, FlowsAdvanced):
+                results[index] = FlowsAdvanced(first.count + second.count, second.more, second.batches)
         return results

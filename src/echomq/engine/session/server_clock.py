@@ -98,7 +98,7 @@ class ServerClock:
         return self._store_reading(reply, sent_at_ms)
 
     def _candidates(self, primaries: list[Address]) -> list[Address]:
-        """Return the nodes to query with a short timeout, starting with the one that replied last."""
+        """Return the cluster nodes to query with a short timeout, starting with the one that replied last."""
         return sorted(primaries, key=lambda node: node != self._node) if len(primaries) > 1 else []
 
     def _store_reading(self, reply: Reply, sent_at_ms: int) -> int:

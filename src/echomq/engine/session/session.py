@@ -36,7 +36,7 @@ from echomq.engine.session.connections import (
     ServerAddress,
     SyncConnectionManager,
 )
-from echomq.engine.session.node_lease import NodeIdLease
+from echomq.engine.session.node_id_lease import NodeIdLease
 from echomq.engine.session.registrar import QueueRegistrar
 from echomq.engine.session.results.async_waiter import AsyncResultWaiter
 from echomq.engine.session.results.sync_waiter import SyncResultWaiter
@@ -85,7 +85,7 @@ class Session:
         self,
         address: ServerAddress,
         options: ConnectionOptions,
-        node_lease: NodeIdLease,
+        node_id_lease: NodeIdLease,
         policy: EnqueuePolicy,
         *,
         clock: Clock = SYSTEM_CLOCK,
@@ -93,7 +93,7 @@ class Session:
     ) -> None:
         async_fake, sync_fake = fakes or (None, None)
         self.address = address
-        self.node_lease = node_lease
+        self.node_id_lease = node_id_lease
         self.options = options
         self.aio = AsyncConnectionManager(address, options, async_fake)
         self.sync = SyncConnectionManager(address, options, sync_fake)
@@ -111,7 +111,7 @@ class Session:
         self.queue_keys: dict[str, QueueKeys] = {}
         # By queue, the monotonic time at which a producer next stores the declared limits. Infinite once it has.
         self.limits_due_at: dict[str, float] = {}
-        # By queue, the monotonic time at which a producer next subscribes to notices of discarded jobs.
+        # By queue, the monotonic time at which a producer next subscribes to hook requests for discarded jobs.
         self.subscribed_until: dict[str, float] = {}
         # By task and queue, the monotonic time at which a producer next checks that it may enqueue by name.
         self.references_due_at: dict[tuple[str, str], float] = {}
@@ -180,7 +180,7 @@ class Session:
         return (await self.aio.connector()).pubsub(key)
 
     async def aresult_waiter(self, keys: QueueKeys) -> AsyncResultWaiter:
-        """Return the running event loop's result waiter for the node that owns a queue."""
+        """Return the running event loop's result waiter for the cluster node that owns a queue."""
         connector = await self.aio.connector()
         loop = asyncio.get_running_loop()
         waiters = self._waiters_by_loop.get(loop)
@@ -190,7 +190,7 @@ class Session:
                     self._waiters_by_loop.pop(other_loop, None)
             waiters = self._waiters_by_loop[loop] = []
         for followed, waiter in waiters:  # Includes those that other tasks add during the awaits.
-            with suppress(EchoMQError):  # If no node is reachable, any waiter will do. It retries.
+            with suppress(EchoMQError):  # If no cluster node is reachable, any waiter will do. It retries.
                 if followed != keys.base and await connector.node_for(followed) != await connector.node_for(keys.base):
                     continue
             return waiter
@@ -199,7 +199,7 @@ class Session:
         return waiter
 
     def result_waiter(self, keys: QueueKeys) -> SyncResultWaiter:
-        """Return this process's result waiter for the node that owns a queue."""
+        """Return this process's result waiter for the cluster node that owns a queue."""
         waiters = self._waiters_by_pid.setdefault(os.getpid(), [])
         for followed, waiter in waiters:
             with suppress(EchoMQError):
@@ -212,7 +212,7 @@ class Session:
     async def aclose(self) -> None:
         """Release the node id, wait for in-flight calls and disconnect. Idempotent."""
         try:
-            if (release := self.node_lease.release()) is not None:
+            if (release := self.node_id_lease.release()) is not None:
                 with suppress(EchoMQError):  # The lease expires by itself.
                     if self.aio.existing_connector is not None:
                         await self.aio.run(release)
@@ -226,7 +226,7 @@ class Session:
 
     def close(self) -> None:
         """Release the node id and disconnect. Idempotent."""
-        if (release := self.node_lease.release()) is not None:
+        if (release := self.node_id_lease.release()) is not None:
             with suppress(EchoMQError):
                 self.sync.run(release)
         self.disconnect()
@@ -275,9 +275,9 @@ class SessionManager:
         """Whether a test has replaced the server."""
         return self._is_overridden
 
-    def node_lease(self) -> NodeIdLease:
+    def node_id_lease(self) -> NodeIdLease:
         """Return the node id lease of the current session."""
-        return self.current.node_lease
+        return self.current.node_id_lease
 
     def now_ms(self) -> int:
         """Return the current server's time in Unix milliseconds."""
@@ -377,9 +377,9 @@ class SessionManager:
         its assertions. Applications that are not overridden raise `ValidationError`.
         """
         address = ServerAddress(url, home=None, environ={})
-        node_lease = NodeIdLease(clock=clock)
+        node_id_lease = NodeIdLease(clock=clock)
         policy = replace(self._policy, durability=None)  # Test servers have no disk or replicas.
-        session = Session(address, ConnectionOptions(), node_lease, policy, clock=clock, fakes=fakes)
+        session = Session(address, ConnectionOptions(), node_id_lease, policy, clock=clock, fakes=fakes)
         previous = self.current, self._is_overridden
         self.current, self._is_overridden = session, True
         try:
@@ -393,7 +393,7 @@ class SessionManager:
         with self._lock:
             if self.current.is_closed:
                 # The lease object remembers the last id it minted, which keeps later ones in order.
-                self.current = Session(self._address_factory(), self._options, self.current.node_lease, self._policy)
+                self.current = Session(self._address_factory(), self._options, self.current.node_id_lease, self._policy)
             return self.current
 
     def _add_scope(self) -> threading.Event | None:

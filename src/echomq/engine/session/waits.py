@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import run_coroutine, run_in_thread
 from echomq._utils.interrupts import interruptible, limit_wait
-from echomq.engine.session.node_lease import LEASE_WAIT_MS, LeaseFuture
+from echomq.engine.session.node_id_lease import LEASE_WAIT_MS, LeaseFuture
 from echomq.engine.session.registrar import QueueRegistrar
 
 T = TypeVar("T")

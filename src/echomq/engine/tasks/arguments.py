@@ -114,7 +114,8 @@ class ArgumentCodec:
             for param in parameters
         }
         self._untyped = ValueCodec(Any, encoding, types)
-        # Equal arguments need equal keys, even if a producer by name or another release uses the other encoding.
+        # Equal arguments need equal keys, even if a producer by name or another deployed release uses the other
+        # encoding.
         self._key_codec = self._untyped if encoding == "json" else ValueCodec(Any, "json", types)
         self._struct = _build_struct(task, parameters, self._codecs)
         self._binder = _build_binder(parameters)
@@ -213,7 +214,7 @@ class ArgumentCodec:
         """Deserialize and validate stored arguments.
 
         Raises:
-            SignatureMismatchError: The arguments appear to be meant for another release of the task.
+            SignatureMismatchError: The arguments appear to be meant for another deployed release of the task.
             DecodeError: The arguments are invalid.
         """
         needs_check = self._may_have_slow_keys and len(encoded) >= MIN_CHECKED_BYTES

@@ -18,7 +18,7 @@ from echomq._utils.validation import Duration, check_number, check_parameter_nam
 from echomq.engine.tasks.arguments import ArgumentCodec, Arguments
 from echomq.engine.tasks.batch import BATCH_OPTIONS, BatchPolicy
 from echomq.engine.tasks.options.job_tags import check_tag_templates, template_parameters
-from echomq.engine.tasks.options.limit import Limit, gate_name, key_parameters
+from echomq.engine.tasks.options.limit import Limit, key_parameters, limiter_name
 from echomq.engine.tasks.options.naming import check_aliases, check_task_name, default_task_name
 from echomq.engine.tasks.options.on_commit import OnCommit, check_on_commit
 from echomq.engine.tasks.options.unique import Unique, check_unique
@@ -318,11 +318,11 @@ class TaskDefinition:
             return self
         return self.by_queue.get(queue) or self.by_queue.setdefault(queue, replace(self, queue=queue))
 
-    def gate(self, codec: ArgumentCodec, arguments: Arguments, lane: str | None) -> str:
-        """Return the gate of a call under the task's limit, or raise a `ValidationError` if it has no key."""
+    def limiter(self, codec: ArgumentCodec, arguments: Arguments, lane: str | None) -> str:
+        """Return the limiter of a call under the task's limit, or raise a `ValidationError` if it has no key."""
         assert self.limit is not None
         check_parameter_names("key", (path[0] for path in self.limit.paths), self.name, codec.names)
-        return gate_name(self.limit, self.name, lane, codec.select(arguments, self.limit.paths))
+        return limiter_name(self.limit, self.name, lane, codec.select(arguments, self.limit.paths))
 
     def is_same_task(self, other: "TaskDefinition") -> bool:
         """Return whether the definitions differ at most in their queue."""
@@ -516,8 +516,8 @@ def _check_batch_limit(limit: Limit, batch: BatchPolicy) -> None:
     if limit.ordered:
         hint = "An ordered key runs one job at a time. Use `@app.task`, and pass several items to each job."
         raise InvalidOptionError("ordered", limit.ordered, "omitted for a batch task", hint=hint)
-    has_one_gate = limit.key is None and (batch.per_lane or not limit.per_lane)
-    if has_one_gate and limit.concurrency is not None and limit.concurrency < batch.max_size:
+    has_one_limiter = limit.key is None and (batch.per_lane or not limit.per_lane)
+    if has_one_limiter and limit.concurrency is not None and limit.concurrency < batch.max_size:
         hint = "The limit counts jobs, not batches. Raise it, or lower `max_size`."
         raise InvalidOptionError("concurrency", limit.concurrency, f"at least `max_size` ({batch.max_size})", hint=hint)
 

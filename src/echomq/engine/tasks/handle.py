@@ -112,7 +112,8 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         Returns:
             `Cancelled` if a waiting job was removed or will not be sent at the commit, `CancelRequested` if a worker
             will stop it or run its undos, `AlreadyDead`, `Gone` if the job does not exist, `Locked` if another
-            client implementation has locked it, or `Deferred` if the call waits for a commit or in the outbox.
+            client implementation has locked it, or `Deferred` if the call waits for a commit or in the transactional
+            outbox.
         """
         return self._require_backend().sync.cancel(self, reason, on_commit)
 
@@ -133,8 +134,8 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             on_commit: The database transaction to wait for, as in `Task.options`.
 
         Returns:
-            `SignalSent`, `Deferred` if it waits for a commit or in the outbox, or `Duplicate` if the job already has
-            a signal with this name and key. The signal was not stored if the verdict
+            `SignalSent`, `Deferred` if it waits for a commit or in the transactional outbox, or `Duplicate` if the job
+            already has a signal with this name and key. The signal was not stored if the verdict
             is `Gone` (the job has completed or does not exist), `JournalFull` (it has 2,000 signals or 1 MiB of them)
             or `Locked` (it cannot leave the outbox yet). If the job is waiting for signals of other names,
             `SignalSent.awaited_instead` lists them.

@@ -12,7 +12,7 @@ from echomq._utils.text import closest_name, did_you_mean
 from echomq._utils.validation import MAX_SAFE_INTEGER, Duration, check_parameter_names, to_ms, to_unix_ms
 from echomq.engine.tasks.definition import TaskDefinition, TaskOptions, timeouts_ms
 from echomq.engine.tasks.options.job_tags import render_tags, template_parameters
-from echomq.engine.tasks.options.limit import Limit, hash_gate, key_parameters
+from echomq.engine.tasks.options.limit import Limit, hash_limiter, key_parameters
 from echomq.engine.tasks.options.on_commit import OnCommit, check_on_commit
 from echomq.engine.tasks.options.unique import Unique, build_unique_key, check_unique, check_unique_key
 from echomq.errors import InvalidArgumentsError, InvalidOptionError
@@ -177,7 +177,7 @@ def build_job(message: Message[Any], job_id: JobId, payload: bytes, expires_at: 
     delay_ms, key = options.delay_ms, None
     if options.unique is not None:
         delay_ms, key = options.effective_delay_ms, message.unique_key()
-        key = key and msgspec.structs.replace(key, expires_at_ms=expires_at, spans_gates=_spans_gates(message))
+        key = key and msgspec.structs.replace(key, expires_at_ms=expires_at, spans_limiters=_spans_limiters(message))
     job = NewJob(
         job_id,
         payload,
@@ -191,24 +191,28 @@ def build_job(message: Message[Any], job_id: JobId, payload: bytes, expires_at: 
     )
     if (limit := message.definition.limit) is None:
         return job
-    plain = _gate(message, limit)
-    gate = hash_gate(message.definition.keyring, plain)
-    return msgspec.structs.replace(job, gate=gate, is_ordered=limit.ordered, plain_gate=plain)
+    plain = _limiter(message, limit)
+    limiter = hash_limiter(message.definition.keyring, plain)
+    return msgspec.structs.replace(job, limiter=limiter, is_ordered=limit.ordered, plain_limiter=plain)
 
 
-def ordered_gate(message: Message[Any]) -> str | None:
-    """Return the gate whose line the job joins, or None if its task is not ordered."""
+def ordered_limiter(message: Message[Any]) -> str | None:
+    """Return the limiter whose line the job joins, or None if its task is not ordered."""
     limit = message.definition.limit
-    return hash_gate(message.definition.keyring, _gate(message, limit)) if limit is not None and limit.ordered else None
+    return (
+        hash_limiter(message.definition.keyring, _limiter(message, limit))
+        if limit is not None and limit.ordered
+        else None
+    )
 
 
-def _gate(message: Message[Any], limit: Limit) -> str:
+def _limiter(message: Message[Any], limit: Limit) -> str:
     definition = message.definition
     codec = definition.schema.codec
-    return definition.gate(codec, codec.decode_some(message.arguments, key_parameters(limit)), message.options.lane)
+    return definition.limiter(codec, codec.decode_some(message.arguments, key_parameters(limit)), message.options.lane)
 
 
-def _spans_gates(message: Message[Any]) -> bool:
+def _spans_limiters(message: Message[Any]) -> bool:
     """Return whether a duplicate of the job can have another key of the task's limit."""
     limit, unique = message.definition.limit, message.options.unique
     if limit is None or unique is None:

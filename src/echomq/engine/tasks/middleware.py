@@ -143,7 +143,7 @@ class EnqueueRequest:
         Args:
             schedule: Called once, after all hooks have run, with a sync function that sends the jobs. That function
                 raises the same errors as `enqueue`. If it is never called, nothing is enqueued. After a rollback, drop
-                all references to it: until then, the handles report that the jobs are waiting for a commit.
+                all references to it: until then, the job handles report that the jobs are waiting for a commit.
             schedule_async: Awaited in place of `schedule` if the caller awaits `aenqueue` or `aenqueue_many`.
         """
         self._deferral = self._deferral or Deferral(schedule, schedule_async)
@@ -280,7 +280,7 @@ class MiddlewareStack:
         self.has_producer_hooks = False
         self._has_integration = False
         self.subscription = Subscription()
-        """The notices that the server has to keep for the hooks."""
+        """The hook requests that the server has to keep for this middleware."""
 
     def __iter__(self) -> Iterator[Middleware]:
         return (middleware for middleware, _ in self._items)
@@ -416,7 +416,7 @@ class MiddlewareStack:
 
     @contextmanager
     def run_tick_hooks(self, request: EnqueueRequest) -> Iterator[None]:
-        """Run `on_enqueue` for the job of a schedule, and wrap its release in `around_send`."""
+        """Run `on_enqueue` for the job of a schedule, and wrap its promotion in `around_send`."""
         interested = self._for_ticks()
         for middleware in interested:
             middleware.on_enqueue(request)

@@ -420,7 +420,7 @@ def _task_obstacles(status: JobStatus) -> Iterator[WaitReason]:
     elif blocker.head is not None:
         hint = f"see `echomq job why {blocker.head}`"
         yield WaitReason("behind_job", f"behind the job {blocker.head}, which has to finish first", hint)
-    _, is_declared, key = blocker.gate.partition(":")
+    _, is_declared, key = blocker.limiter.partition(":")
     scope = "key" if key else "task"
     hint = (
         "wait, or raise the task's `Limit`" if is_declared else f"wait, or raise it with `echomq queue limit {target}`"

@@ -1,6 +1,6 @@
 """Delivers cancellation requests from clients to the jobs that this worker holds.
 
-One pub/sub connection per primary serves the queues that it owns, so a failed node affects no others.
+One pub/sub connection per primary serves the queues that it owns, so a failed cluster node affects no others.
 The listener polls once after each reconnect for requests that it missed. If pub/sub is unavailable (RESP2, or no ACL
 permission for the channel), it polls periodically. Notifications for a `ChannelListener` take the same path.
 """

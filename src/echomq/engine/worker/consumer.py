@@ -44,9 +44,9 @@ from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.engine.worker.leases.heartbeat import Heartbeat, failover_grace_ms
 from echomq.engine.worker.leases.lease_keeper import LeaseKeeper
 from echomq.engine.worker.log import LOG
+from echomq.engine.worker.maintenance.hook_requests import HookRequestReader, HookRequestService
 from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.maintenance.maintenance import Maintenance
-from echomq.engine.worker.maintenance.notices import NoticeReader, NoticeService
 from echomq.engine.worker.maintenance.reaper import Reaper, RecoveryWindow
 from echomq.engine.worker.maintenance.recovery import JobRecovery
 from echomq.engine.worker.metrics import MetricsRecorder
@@ -188,10 +188,12 @@ class QueueConsumer:
     def _create_maintenance(self, context: ServiceContext) -> Maintenance:
         queue, options, shared = self.queue, self._options, self._shared
         due_work = [work for feature in self._features for work in feature.due_work]
-        if (reader := NoticeReader(queue, self.executor.hooks)).is_enabled:
-            notices = NoticeService(reader, queue.fetch, context, shared.leadership, options.poll_interval_ms)
-            self._features.append(notices)
-            due_work = [notices.hold_ticks(work) for work in due_work]
+        if (reader := HookRequestReader(queue, self.executor.hooks)).is_enabled:
+            hook_requests = HookRequestService(
+                reader, queue.fetch, context, shared.leadership, options.poll_interval_ms
+            )
+            self._features.append(hook_requests)
+            due_work = [hook_requests.hold_ticks(work) for work in due_work]
         window = RecoveryWindow(
             options.lease_ms,
             shared.clock,

@@ -43,7 +43,7 @@ def complete(
     result_ttl_ms: int | None = None,
     superseded: bool = False,
 ) -> Call[Completed | Gone | Stale]:
-    """Complete a job, deleting it and notifying its watchers and flow parent.
+    """Complete a job, deleting it and notifying its listeners and flow parent.
 
     Safe to retry: the second call returns `Gone`.
 
@@ -248,7 +248,7 @@ def release(
 
     Set `unstarted` if the handler never ran, or `crashed` if it may have crashed its process. `get_attempt_info`
     reports both to later attempts. With `held_ms`, the time since the claim, an unstarted job returns its rate limit
-    tokens. Safe to retry: the second call returns `Stale`.
+    permits. Safe to retry: the second call returns `Stale`.
     """
     held = check_number("held_ms", held_ms) if unstarted and held_ms is not None else b""
     flags = _optional_args(unstarted, crashed, held)

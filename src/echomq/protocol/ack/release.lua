@@ -9,7 +9,7 @@
 --   token        fencing token from the claim
 --   [unstarted]  1 if the handler never started
 --   [crashed]    1 if it was one of several jobs that were running when their process crashed; increments `crashes`
---   [held_ms]    time since the claim, to return the rate limit tokens of a job that never started
+--   [held_ms]    time since the claim, to return the rate limit permits of a job that never started
 -- Reply:
 --   `["released"]`: the job is ready
 --   `["stale"]`: wrong token, or the job is not active
@@ -29,7 +29,7 @@
 --@use parse_int
 --@use try_read
 --@use load_queue_throttle
---@use return_token
+--@use return_permit
 
 local job, status, rejection = load_attempt(job_key, token, 'group', 'unspent', 'unstarted_claims', 'crashes')
 if not job then
@@ -57,11 +57,11 @@ if crashed == '1' then
   redis.call('HSET', job_key, 'crashes', (parse_counter(job.crashes or '0') or 0) + 1)
 end
 if throttle then
-  return_token(throttle, held)
+  return_permit(throttle, held)
   throttle.save()
 end
 if held and lane then
-  return_token(lane.throttle, held)
+  return_permit(lane.throttle, held)
 end
 make_ready(base_key, id, job_key, group, lane)
 flush_lanes(base_key)

@@ -23,7 +23,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Paused, Token
 from echomq.protocol.sizes import MAX_BATCH_SIZE
-from echomq.protocol.validation import check_lease, check_watcher
+from echomq.protocol.validation import check_lease, check_timekeeper
 
 CLAIM = Transition(
     name="claim",
@@ -112,7 +112,7 @@ def gbclaim(keys: QueueKeys, *, lease_ms: int, size: int = 100) -> Call[tuple[Cl
 TAKE = Transition(
     name="take",
     keys=("ring", "pending", "active", "meta", "wake", "dead", "base"),
-    args=("lease_ms", "size", "worth", "watcher", "park_ms", "prefetch"),
+    args=("lease_ms", "size", "wakeups", "timekeeper", "park_ms", "prefetch"),
     optional_args=4,
     idempotent=False,
 )
@@ -128,7 +128,7 @@ def take(
     lease_ms: int,
     size: int,
     wakeups: bytes = b"",
-    watcher: str | None = None,
+    timekeeper: str | None = None,
     park_ms: int = 1000,
     prefetch: bool = False,
 ) -> Call[Taken | Paused]:
@@ -140,10 +140,10 @@ def take(
         keys: The queue's keys.
         lease_ms: Lease duration.
         size: Maximum number of jobs.
-        wakeups: The wake-up token the caller received, `b"beat"` if its wait timed out, or empty. Unused wake-ups are
+        wakeups: The wake-up the caller received, `b"beat"` if its wait timed out, or empty. Unused wake-ups are
             forwarded to other workers.
-        watcher: A unique name for the caller. Among named callers, only one gets a shorter `wait_ms` to cover the next
-            due time. Call `wake` to give up that role.
+        timekeeper: A unique name for the caller. Among named callers, only one gets a shorter `wait_ms` to cover the
+            next due time. Call `wake` to give up that role.
         park_ms: The longest the caller is willing to wait when there are no jobs.
         prefetch: Whether the jobs may wait in the caller before they start. An expired lease then counts neither as an
             attempt nor as a crash, unless the caller has called `mark_started`.
@@ -152,7 +152,7 @@ def take(
         check_lease(lease_ms),
         check_number("size", size, minimum=1, maximum=MAX_BATCH_SIZE),
         _check_wakeups(wakeups),
-        check_watcher(watcher),
+        check_timekeeper(timekeeper),
         check_number("park_ms", park_ms, minimum=1, maximum=MAX_PARK_MS),
     )
     if prefetch:
@@ -163,7 +163,7 @@ def take(
 
 def _check_wakeups(wakeups: bytes) -> bytes:
     if not isinstance(wakeups, bytes):
-        raise InvalidOptionError("wakeups", wakeups, "a wake-up token, b'beat' or b''")
+        raise InvalidOptionError("wakeups", wakeups, "a wake-up, b'beat' or b''")
     return wakeups
 
 
@@ -189,20 +189,20 @@ def _decode_take(reply: Reply) -> Taken | Paused:
 WAKE = Transition(
     name="wake",
     keys=("wake", "ring", "pending", "base"),
-    args=("worth", "watcher"),
+    args=("wakeups", "timekeeper"),
     optional_args=1,
     idempotent=True,
 )
 
 
-def wake(keys: QueueKeys, *, wakeups: int, watcher: str | None = None) -> Call[bool]:
-    """Pass wake-ups and the watcher role on to another worker when the caller stops waiting.
+def wake(keys: QueueKeys, *, wakeups: int, timekeeper: str | None = None) -> Call[bool]:
+    """Pass wake-ups and the timekeeper role on to another worker when the caller stops waiting.
 
-    The verdict is True if a token was pushed, and False if one is already queued or there is no work. Safe to retry.
+    The verdict is True if a wake-up was pushed, and False if one is already queued or there is no work. Safe to retry.
     """
     return WAKE.for_queue(
         keys,
-        (check_number("wakeups", wakeups, minimum=1, maximum=MAX_BATCH_SIZE), check_watcher(watcher)),
+        (check_number("wakeups", wakeups, minimum=1, maximum=MAX_BATCH_SIZE), check_timekeeper(timekeeper)),
         fixed_decoder((0, False), (1, True)),
     )
 

@@ -5,16 +5,16 @@
 --   pending    ready jobs without a lane (zset)
 --   active     active jobs by lease deadline (zset)
 --   meta       queue settings (hash)
---   wake       wake-up tokens (list)
+--   wake       wake-ups (list)
 --   dead       dead jobs (zset)
 --   base       the queue's key prefix
 -- Args:
---   lease_ms    lease duration from now
---   size        maximum jobs, 1 to 1000
---   [worth]     the wake-up token the caller received, `beat` after a timeout, or empty
---   [watcher]   unique name of the calling worker, or empty
---   [park_ms]   longest the caller is willing to park, 1 to 3600000 (default 1000)
---   [prefetch]  1 if the jobs may wait in the worker. Until `mark_started`, a lease expiry is then not counted.
+--   lease_ms      lease duration from now
+--   size          maximum jobs, 1 to 1000
+--   [wakeups]     the wake-up the caller received, `beat` after a timeout, or empty
+--   [timekeeper]  unique name of the calling worker, or empty
+--   [park_ms]     longest the caller is willing to park, 1 to 3600000 (default 1000)
+--   [prefetch]    1 if the jobs may wait in the worker. Until `mark_started`, a lease expiry is then not counted.
 -- Reply:
 --   `[status, more, due, wait_ms, [corrupt ids], [[id, payload, token, group], ...]]`: group is empty for the flat set
 --   `["paused"]`: the queue is paused
@@ -35,9 +35,9 @@ local call, base = redis.call, base_key
 local lease = parse_int('lease_ms', lease_ms, 1)
 local max_count = parse_limit('size', size, 1)
 local max_park_ms = park_ms and park_ms ~= '' and parse_int('park_ms', park_ms, 1, 3600000) or 1000
-local watcher_name = watcher and watcher ~= '' and watcher or nil
-if watcher_name and (#watcher_name > 64 or not string.find(watcher_name, '^[!-~]*$')) then
-  return redis.error_reply('ERR watcher must be 1 to 64 printable ASCII characters without spaces')
+local timekeeper_name = timekeeper and timekeeper ~= '' and timekeeper or nil
+if timekeeper_name and (#timekeeper_name > 64 or not string.find(timekeeper_name, '^[!-~]*$')) then
+  return redis.error_reply('ERR timekeeper must be 1 to 64 printable ASCII characters without spaces')
 end
 
 -- Work out how many jobs may be claimed. docs/protocol/claiming.md describes the full algorithm.
@@ -61,7 +61,7 @@ local capacity = math.min(max_count, free_slots)
 
 -- Read the front of the flat set and of the ring, with one entry to spare, which tells whether more are waiting.
 -- One EXISTS counts every key that could matter, and each of the two that is found is subtracted. If none is left, the
--- queue is plain: it has no wake-up tokens, saved rotation, lane settings, scheduled jobs or watcher to read.
+-- queue is plain: it has no wake-ups, saved rotation, lane settings, scheduled jobs or timekeeper to read.
 local unread_keys = call('EXISTS', pending_key, ring_key, wake_key,
   base .. 'rota', base .. 'fresh_next', base .. 'throttled', base .. 'glimit', base .. 'gweight', base .. 'paused',
   base .. 'schedule', base .. 'schedules', base .. 'repeat', base .. 'watch')
@@ -72,10 +72,10 @@ unread_keys = unread_keys - (groups[1] and 1 or 0)
 local is_plain = unread_keys == 0
 
 -- The fronts show the order of the turns, unless a throttled lane is returning or an earlier take saved its position.
-local may_have_tokens, reopened, is_in_order = false, nil, true
+local may_have_wakeups, reopened, is_in_order = false, nil, true
 if not is_plain then
   --@use or_raise
-  may_have_tokens = or_raise(try_read('LLEN', wake_key)) > 0
+  may_have_wakeups = or_raise(try_read('LLEN', wake_key)) > 0
   if capacity > 0 then
     --@use plan_reopen
     reopened = plan_reopen(base, now)
@@ -96,7 +96,7 @@ end
 if not jobs then
   --@use plan_any_turns
   jobs, has_backlog, commit, corrupt = plan_any_turns(base, ring_key, pending_key, capacity, reopened)
-  may_have_tokens = true -- Its cleanup can push some.
+  may_have_wakeups = true -- Its cleanup can push some.
 end
 
 -- Find how long the caller may park, if it is going to. This reads, so it has to precede the writes.
@@ -104,8 +104,8 @@ local has_room = #jobs < free_slots
 local due, wait_ms, watch_until, watch, due_ms, watching = 0, 0, nil, nil, nil, nil
 if #jobs < max_count and not (has_room and has_backlog) then
   due_ms = find_next_due(base, active_key, jobs[1] and now + lease, now, is_plain)
-  watching = watcher_name and not is_plain and call('GET', base .. 'watch')
-  due, wait_ms, watch_until, watch = plan_parking(watching, due_ms, watcher_name, now, max_park_ms)
+  watching = timekeeper_name and not is_plain and call('GET', base .. 'watch')
+  due, wait_ms, watch_until, watch = plan_parking(watching, due_ms, timekeeper_name, now, max_park_ms)
 else
   call('ZCARD', active_key) -- type check
 end
@@ -127,9 +127,9 @@ end
 -- If jobs are left, wake other workers for them.
 local status = capacity <= 0 and 'full' or jobs[1] and 'taken' or 'empty'
 if has_room and has_backlog then
-  if worth and worth ~= '' then
+  if wakeups and wakeups ~= '' then
     --@use forward_wakeups
-    forward_wakeups(base, worth, #jobs, count_lane_jobs)
+    forward_wakeups(base, wakeups, #jobs, count_lane_jobs)
   end
   return { status, 1, 0, 0, corrupt or {}, jobs, ruled_tasks or nil }
 end
@@ -142,9 +142,9 @@ elseif lane_limits and has_room then
   opening_ms = tonumber(call('ZRANGE', base .. 'throttled', 0, 0, 'WITHSCORES')[2] or 'inf')
 end
 if due_ms and opening_ms < due_ms then
-  due, wait_ms, watch_until, watch = plan_parking(watching, opening_ms, watcher_name, now, max_park_ms)
+  due, wait_ms, watch_until, watch = plan_parking(watching, opening_ms, timekeeper_name, now, max_park_ms)
 end
-if may_have_tokens or watch then
+if may_have_wakeups or watch then
   call('DEL', wake_key) -- If nothing was claimed, this is the first write, which lets the SET succeed at maxmemory.
 end
 if watch then

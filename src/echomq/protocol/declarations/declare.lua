@@ -14,9 +14,10 @@
 -- Reply:
 --   `[[version, epoch, location, previous location], ...]`: one per subject; empty if no live release holds it
 --
--- A new release takes over all its subjects. After that, it only takes those whose release is no longer live, so
--- overlapping releases do not alternate. A release is new if it has not been live for a minute, which a restart of its
--- workers does not take. The epoch rises whenever the version changes. No argument but a subject may contain a space.
+-- A newly deployed release takes over all its subjects. After that, it only takes those whose release is no longer
+-- live, so overlapping releases do not alternate. A release is new if it has not been live for a minute, which a
+-- restart of its workers does not take. The epoch rises whenever the version changes. No argument but a subject may
+-- contain a space.
 --@use parse_int
 --@use now_ms
 --@use format_int

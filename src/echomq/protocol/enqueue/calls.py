@@ -155,7 +155,7 @@ def enqueue_job(keys: QueueKeys, job: NewJob) -> Call[Enqueued | Scheduled | Dup
     return Call(transition, call_keys, args, decode, job.job_id, needs_script=b"\n" in options)
 
 
-def encode_options(payload: bytes, priority: int = 0, gate: str | None = None, *, is_ordered: bool = False) -> bytes:
+def encode_options(payload: bytes, priority: int = 0, limiter: str | None = None, *, is_ordered: bool = False) -> bytes:
     """Return a job's priority, followed by a line `<name> <value>` for each other option. The defaults are empty.
 
     Every transition that creates a job takes this argument. The native commands only implement the priority.
@@ -163,8 +163,8 @@ def encode_options(payload: bytes, priority: int = 0, gate: str | None = None, *
     options = b"%d" % priority if check_priority(priority) else b""
     if has_tags(payload) and (tags := read_tags(payload)):
         options += b"\ntags " + b" ".join(tags)
-    if gate is not None:
-        options += b"\ngate " + check_gate(gate) + (b"\nordered 1" if is_ordered else b"")
+    if limiter is not None:
+        options += b"\ngate " + check_gate(limiter) + (b"\nordered 1" if is_ordered else b"")
     return options
 
 
@@ -175,7 +175,7 @@ def _encode_job(job: NewJob) -> tuple[JobId, bytes, Arg, bytes, bytes]:
         check_bytes("payload", job.payload),
         b"" if job.max_attempts is None else check_max_attempts(job.max_attempts),
         b"" if job.lane is None else check_lane(job.lane),
-        encode_options(job.payload, job.priority, job.gate, is_ordered=job.is_ordered),
+        encode_options(job.payload, job.priority, job.limiter, is_ordered=job.is_ordered),
     )
 
 

@@ -3,7 +3,7 @@
 -- Keys:
 --   job             job row (hash)
 --   pending         ready jobs without a lane (zset)
---   [wake]          wake-up tokens (list)
+--   [wake]          wake-ups (list)
 -- Args:
 --   id              job id
 --   payload         opaque bytes
@@ -21,7 +21,7 @@
 --@use create_job
 
 local base = string.sub(pending_key, 1, -#'pending' - 1)
--- The same command shows whether there can be wake-up tokens. A worker that is waiting has left none.
+-- The same command shows whether there can be wake-ups. A worker that is waiting has left none.
 local found_keys = count_enqueue_keys(base, job_key, wake_key or job_key)
 local wake_length = wake_key and (found_keys == 0 and 0 or redis.pcall('LLEN', wake_key))
 local may_be_limited = found_keys > (wake_key and wake_length ~= 0 and 1 or 0)

@@ -7,7 +7,7 @@
 --   paused          paused lanes (set)
 --   glimit          concurrency limit per lane (hash)
 --   gactive         active job count per lane (hash)
---   wake            wake-up tokens (list)
+--   wake            wake-ups (list)
 --   [lanes]         registry of lanes with jobs (zset)
 -- Args:
 --   id              job id

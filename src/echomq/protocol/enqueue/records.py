@@ -28,7 +28,7 @@ class UniqueKey(Struct, frozen=True, gc=False):
         period_ms: The key is also held for this long after the enqueue, unless its job is dead or was deleted.
         max_delay_ms: How long debouncing may postpone the job in total.
         expires_at_ms: The Unix time at which the job stops blocking duplicates unless it has started.
-        spans_gates: Whether jobs with this key can have different gates. It is not sent to the server.
+        spans_limiters: Whether jobs with this key can have different limiters. It is not sent to the server.
         plain_id: The name that the key has without encryption. It only routes the job, and defaults to `dedup_id`.
     """
 
@@ -37,7 +37,7 @@ class UniqueKey(Struct, frozen=True, gc=False):
     period_ms: int = 0
     max_delay_ms: int | None = None
     expires_at_ms: int | None = None
-    spans_gates: bool = False
+    spans_limiters: bool = False
     plain_id: str | None = None
 
 
@@ -62,9 +62,10 @@ class NewJob(Struct, frozen=True, gc=False):
         at_ms: Schedule the job for this Unix time instead. A past time is due immediately.
         unique: Drop the job if another one holds this key.
         last_error: For a scheduled job that retries a failed one, that job's error. It is then listed as retrying.
-        gate: The gate of its task's limit. The jobs of a gate are routed together.
-        is_ordered: Whether the job joins the line of that gate.
-        plain_gate: The name that the gate has without encryption. It only routes the job, and defaults to `gate`.
+        limiter: The limiter of its task's limit. The jobs of a limiter are routed together.
+        is_ordered: Whether the job joins the line of that limiter.
+        plain_limiter: The name that the limiter has without encryption. It only routes the job, and defaults to
+            `limiter`.
     """
 
     job_id: JobId
@@ -76,9 +77,9 @@ class NewJob(Struct, frozen=True, gc=False):
     at_ms: int | None = None
     unique: UniqueKey | None = None
     last_error: str | None = None
-    gate: str | None = None
+    limiter: str | None = None
     is_ordered: bool = False
-    plain_gate: str | None = None
+    plain_limiter: str | None = None
 
     @property
     def is_batchable(self) -> bool:
@@ -90,7 +91,7 @@ class NewJob(Struct, frozen=True, gc=False):
         """A name shared by the jobs that have to reach the server in order, or None if their ids order them."""
         if self.unique is not None and self.unique.rule is UniqueRule.DEBOUNCE:  # The last arguments win.
             return self.unique.dedup_id
-        return self.gate if self.is_ordered else None
+        return self.limiter if self.is_ordered else None
 
 
 class Enqueued(Struct, frozen=True, gc=False):

@@ -1,4 +1,4 @@
--- admit: Ask whether a claimed job may start, and if so, take a slot and a token at each of its gates.
+-- admit: Ask whether a claimed job may start, and if so, take a slot and a permit at each of its gates.
 --
 -- Keys:
 --   job         job row (hash)

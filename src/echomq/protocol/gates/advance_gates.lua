@@ -6,7 +6,7 @@
 --   {gate}  gate name, which may repeat, or empty for the gate in the job's row
 --   {id}    a job whose attempt has ended and that gives up any reservation there, or empty
 -- Reply:
---   `[released, due_in_ms, more, has_gates]`: `due_in_ms` is when a job that waits for a token is due, or -1
+--   `[released, due_in_ms, more, has_gates]`: `due_in_ms` is when a job that waits for a permit is due, or -1
 --   `WRONGTYPE`: a key of the queue has the wrong type
 --
 -- If `more` is 1, a gate has room for more jobs and is due for `sweep_gates`. Calling this at any time is harmless.

@@ -11,7 +11,7 @@
 --   id        job id
 --   token     fencing token from the claim
 --   gate      the gate that refused the job
---   held_ms   time since the claim, to return the tokens that it took from the queue's and the lane's rate limits
+--   held_ms   time since the claim, to return the permits that it took from the queue's and the lane's rate limits
 -- Reply:
 --   `["blocked"]`: the job is in `schedule` with an infinite score; call `advance_gates`
 --   `["stale"]`: wrong token, or the job is not active
@@ -32,7 +32,7 @@
 --@use parse_int
 --@use try_read
 --@use load_queue_throttle
---@use return_token
+--@use return_permit
 --@use count_waiting
 --@use lane_score
 --@use defer_job
@@ -62,10 +62,10 @@ end
 
 end_lease(active_key, base_key, id, job.group, lane)
 if lane then
-  return_token(lane.throttle, held)
+  return_permit(lane.throttle, held)
 end
 if throttle then
-  return_token(throttle, held)
+  return_permit(throttle, held)
   throttle.save()
 end
 call('HSET', job_key, 'unspent', format_int(uncounted + 1),
@@ -82,7 +82,7 @@ else
 end
 call('ZADD', gates_key, 0, gate)
 flush_lanes(base_key)
--- The watcher expects the next job or token later, so a worker has to plan again.
+-- The timekeeper expects the next job or permit later, so a worker has to plan again.
 if is_due or (throttle and throttle.rate) or (lane and lane.throttle and lane.throttle.rate) then
   call('DEL', base_key .. 'watch')
   push_wakeups(base_key, 0, 1)

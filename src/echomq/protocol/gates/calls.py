@@ -18,12 +18,12 @@ from echomq.protocol.decoding import (
     status_decoder,
 )
 from echomq.protocol.gates.records import (
-    MAX_GATE_CONCURRENCY,
+    MAX_LIMITER_CONCURRENCY,
     Admitted,
     Blocker,
-    GateMode,
-    GateRule,
-    GatesAdvanced,
+    LimiterMode,
+    LimiterRule,
+    LimitersAdvanced,
     Refused,
     StoredRule,
 )
@@ -33,7 +33,7 @@ from echomq.protocol.limits.records import KEEP, Keep, RateLimit
 from echomq.protocol.records import Gone, Stale, Token
 from echomq.protocol.validation import check_token
 
-MAX_GATES_PER_CALL: Final = 100
+MAX_LIMITERS_PER_CALL: Final = 100
 
 
 ADMIT = Transition(
@@ -49,10 +49,10 @@ def admit(
     job_id: JobId,
     token: Token,
     *,
-    declared: tuple[str, GateRule] | None = None,
+    declared: tuple[str, LimiterRule] | None = None,
     task: str | None = None,
 ) -> Call[Admitted | Refused | Stale]:
-    """Ask whether a claimed job may start. Safe to retry, although that takes another token of a rate limit.
+    """Ask whether a claimed job may start. Safe to retry, although that takes another permit of a rate limit.
 
     Call `advance_gates` after the job has been acknowledged, whatever the verdict was.
 
@@ -60,7 +60,7 @@ def admit(
         keys: The queue's keys.
         job_id: The job.
         token: The fencing token from the claim.
-        declared: The gate and the rule of the task's own limit. The name of the gate is `<limit>:<key>`.
+        declared: The limiter and the rule of the task's own limit. The name of the limiter is `<limit>:<key>`.
         task: The name of the task, if `take` has listed it among those that an operator has set a rule for.
     """
     own = (b"", b"") if declared is None else (check_gate(declared[0]), _encode_rule(declared[1]))
@@ -68,14 +68,14 @@ def admit(
     return ADMIT.for_job(keys, job_id, args, partial(_decode_admit, job_id))
 
 
-def _encode_rule(rule: GateRule) -> bytes:
+def _encode_rule(rule: LimiterRule) -> bytes:
     return b"|".join([_encode_concurrency(rule.concurrency), _encode_rate(rule.rate), rule.mode.encode()])
 
 
 def _encode_concurrency(count: int | Keep | None) -> bytes:
     if count is None or count == KEEP:
         return (count or "").encode()
-    return b"%d" % check_number("concurrency", count, minimum=1, maximum=MAX_GATE_CONCURRENCY)
+    return b"%d" % check_number("concurrency", count, minimum=1, maximum=MAX_LIMITER_CONCURRENCY)
 
 
 def _encode_rate(rate: RateLimit | Keep | None) -> bytes:
@@ -86,8 +86,8 @@ def _decode_admit(job_id: JobId, reply: Reply) -> Admitted | Refused | Stale:
     match reply:
         case [b"admitted", 0 | 1 as advance, 0 | 1 | 2 as late]:
             return Admitted(needs_advance=advance == 1, joined_late=late == 1, has_other_hash=late == 2)
-        case [b"refused", gate]:
-            return Refused(decode_text(gate))
+        case [b"refused", limiter]:
+            return Refused(decode_text(limiter))
         case [b"stale"]:
             return Stale(job_id)
     raise MalformedReplyError
@@ -101,42 +101,46 @@ BLOCK = Transition(
 )
 
 
-def block(keys: QueueKeys, job_id: JobId, token: Token, gate: str, *, held_ms: int = 0) -> Call[Delayed | Gone | Stale]:
-    """Make a job wait at the gate that refused it, without counting the attempt.
+def block(
+    keys: QueueKeys, job_id: JobId, token: Token, limiter: str, *, held_ms: int = 0
+) -> Call[Delayed | Gone | Stale]:
+    """Make a job wait at the limiter that refused it, without counting the attempt.
 
-    The rate limits of the queue and the lane get back the tokens that the claim took `held_ms` ago. Safe to retry: the
+    The rate limits of the queue and the lane get back the permits that the claim took `held_ms` ago. Safe to retry: the
     second call returns `Stale`.
     """
     return BLOCK.for_job(
         keys,
         job_id,
-        (job_id, check_token(token), check_gate(gate), check_number("held_ms", held_ms)),
+        (job_id, check_token(token), check_gate(limiter), check_number("held_ms", held_ms)),
         status_decoder(job_id, {b"blocked": Delayed, b"gone": Gone, b"stale": Stale}),
-        waiting=keys.gate("waiting", gate),
+        waiting=keys.gate("waiting", limiter),
     )
 
 
 ADVANCE_GATES = Transition(name="advance_gates", keys=("base",), args=(), more_args=("gate", "id"), idempotent=True)
 
 
-def advance_gates(keys: QueueKeys, gates: Sequence[tuple[str | None, JobId | None]]) -> Call[GatesAdvanced]:
-    """Unblock the jobs that these gates have room for. Safe to retry.
+def advance_gates(keys: QueueKeys, limiters: Sequence[tuple[str | None, JobId | None]]) -> Call[LimitersAdvanced]:
+    """Unblock the jobs that these limiters have room for. Safe to retry.
 
     Args:
         keys: The queue's keys.
-        gates: Up to 100 gates, each with the job whose attempt has ended there, if any. None stands for the gate
-            that the job last asked or was enqueued for.
+        limiters: Up to 100 limiters, each with the job whose attempt has ended there, if any. None stands for the
+            limiter that the job last asked or was enqueued for.
     """
-    if len(gates) > MAX_GATES_PER_CALL:
-        raise InvalidOptionError("the number of gates", len(gates), f"at most {MAX_GATES_PER_CALL}")
-    args: list[Arg] = [arg for gate, job_id in gates for arg in (check_gate(gate) if gate else b"", job_id or b"")]
+    if len(limiters) > MAX_LIMITERS_PER_CALL:
+        raise InvalidOptionError("the number of limiters", len(limiters), f"at most {MAX_LIMITERS_PER_CALL}")
+    args: list[Arg] = [
+        arg for limiter, job_id in limiters for arg in (check_gate(limiter) if limiter else b"", job_id or b"")
+    ]
     return ADVANCE_GATES.for_queue(keys, args, _decode_advanced)
 
 
-def _decode_advanced(reply: Reply) -> GatesAdvanced:
+def _decode_advanced(reply: Reply) -> LimitersAdvanced:
     match reply:
-        case [int(released), int(due_in_ms), 0 | 1 as more, 0 | 1 as has_gates]:
-            return GatesAdvanced(released, due_in_ms if due_in_ms >= 0 else None, more == 1, has_gates == 1)
+        case [int(released), int(due_in_ms), 0 | 1 as more, 0 | 1 as has_limiters]:
+            return LimitersAdvanced(released, due_in_ms if due_in_ms >= 0 else None, more == 1, has_limiters == 1)
     raise MalformedReplyError
 
 
@@ -145,8 +149,8 @@ SWEEP_GATES = Transition(
 )
 
 
-def sweep_gates(keys: QueueKeys, declared: Mapping[str, GateRule]) -> Call[GatesAdvanced]:
-    """Advance a batch of the gates that are due for a check. Safe to retry.
+def sweep_gates(keys: QueueKeys, declared: Mapping[str, LimiterRule]) -> Call[LimitersAdvanced]:
+    """Advance a batch of the limiters that are due for a check. Safe to retry.
 
     Args:
         keys: The queue's keys.
@@ -195,7 +199,7 @@ def _decode_rule(reply: Reply) -> StoredRule:
         case [bytes(name), concurrency, bytes(rate), bytes(mode), int(waiting)]:
             try:
                 bucket = RateLimit(*map(int, rate.split())) if rate else None
-                rule = GateRule(decode_optional_int(concurrency), bucket, GateMode(mode.decode()))
+                rule = LimiterRule(decode_optional_int(concurrency), bucket, LimiterMode(mode.decode()))
             except (ValueError, TypeError):
                 raise MalformedReplyError from None
             return StoredRule(decode_text(name).removesuffix(":"), name.endswith(b":"), rule, waiting)
@@ -206,7 +210,7 @@ GET_BLOCKER = Transition(name="get_blocker", keys=("job", "base"), args=("id",),
 
 
 def get_blocker(keys: QueueKeys, job_id: JobId) -> Call[Blocker | None]:
-    """Find out what keeps a job at a gate. None means that it does not wait at one. Read-only."""
+    """Find out what keeps a job at a limiter. None means that it does not wait at one. Read-only."""
     return GET_BLOCKER.for_job(keys, job_id, (job_id,), _decode_blocker)
 
 
@@ -214,8 +218,8 @@ def _decode_blocker(reply: Reply) -> Blocker | None:
     match reply:
         case []:
             return None
-        case [gate, slots, opens_at, head, state]:
+        case [limiter, slots, opens_at, head, state]:
             first = None if head == b"" else decode_job_id(head)
             limits = decode_optional_int(slots), decode_optional_int(opens_at)
-            return Blocker(decode_text(gate), *limits, first, is_head_dead=state == b"dead")
+            return Blocker(decode_text(limiter), *limits, first, is_head_dead=state == b"dead")
     raise MalformedReplyError

@@ -1,4 +1,4 @@
--- get_blocker: Describe the gate at which a job is blocked, or waits for a token.
+-- get_blocker: Describe the gate at which a job is blocked, or waits for a permit.
 --
 -- Keys:
 --   job   job row (hash)
@@ -10,7 +10,8 @@
 --   `[]`: the job does not wait at a gate
 --   `WRONGTYPE`: a key has the wrong type
 --
--- `slots` is the concurrency limit, `opens_at` the time of the next token, and `head` the first job of an ordered gate.
+-- `slots` is the concurrency limit, `opens_at` the time of the next permit, and `head` the first job of an ordered
+-- gate.
 --@use read_row
 --@use now_ms
 --@use load_gate

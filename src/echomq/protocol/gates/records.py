@@ -1,4 +1,4 @@
-"""Records for gates."""
+"""Records for limiters."""
 
 from enum import StrEnum
 from typing import Final
@@ -8,12 +8,12 @@ from msgspec import Struct
 from echomq.protocol.ids import JobId
 from echomq.protocol.limits.records import RateLimit
 
-MAX_GATE_CONCURRENCY: Final = 1_000
-"""The highest concurrency limit of a gate, all of whose holders are validated in one call."""
+MAX_LIMITER_CONCURRENCY: Final = 1_000
+"""The highest concurrency limit of a limiter, all of whose holders are validated in one call."""
 
 
-class GateMode(StrEnum):
-    """Which of its jobs a gate may admit."""
+class LimiterMode(StrEnum):
+    """Which of its jobs a limiter may admit."""
 
     ANY = ""
     PAUSED = "paused"
@@ -23,12 +23,12 @@ class GateMode(StrEnum):
     """Only the first of its line that is not dead."""
 
 
-class GateRule(Struct, frozen=True):
-    """What a gate enforces. None means no limit."""
+class LimiterRule(Struct, frozen=True):
+    """What a limiter enforces. None means no limit."""
 
     concurrency: int | None = None
     rate: RateLimit | None = None
-    mode: GateMode = GateMode.ANY
+    mode: LimiterMode = LimiterMode.ANY
 
 
 class StoredRule(Struct, frozen=True):
@@ -37,12 +37,12 @@ class StoredRule(Struct, frozen=True):
     Attributes:
         name: The name of the task, or of the declared limit.
         is_declared: Whether workers have declared the rule. Otherwise an operator has set it.
-        waiting: The number of jobs that it blocks, over all its gates.
+        waiting: The number of jobs that it blocks, over all its limiters.
     """
 
     name: str
     is_declared: bool
-    rule: GateRule
+    rule: LimiterRule
     waiting: int
 
 
@@ -50,9 +50,9 @@ class Admitted(Struct, frozen=True):
     """The job may start.
 
     Attributes:
-        needs_advance: Other jobs wait for the next token: call `advance_gates`.
-        joined_late: The job was enqueued without its ordered gate, so it may be out of order.
-        has_other_hash: The job was enqueued for another gate, and one of the two has a hashed key.
+        needs_advance: Other jobs wait for the next permit: call `advance_gates`.
+        joined_late: The job was enqueued without its ordered limiter, so it may be out of order.
+        has_other_hash: The job was enqueued for another limiter, and one of the two has a hashed key.
     """
 
     needs_advance: bool
@@ -63,37 +63,37 @@ class Admitted(Struct, frozen=True):
 class Refused(Struct, frozen=True):
     """The job must not start. Acknowledge it with `block`."""
 
-    gate: str
+    limiter: str
 
 
-class GatesAdvanced(Struct, frozen=True):
+class LimitersAdvanced(Struct, frozen=True):
     """The verdict of `advance_gates` and `sweep_gates`.
 
     Attributes:
         released: The number of jobs that became pending.
-        due_in_ms: When the earliest job that was scheduled for a rate limit's next token is due.
-        more: Whether more gates or jobs are due.
-        has_gates: Whether any gate of the queue has jobs.
+        due_in_ms: When the earliest job that was scheduled for a rate limit's next permit is due.
+        more: Whether more limiters or jobs are due.
+        has_limiters: Whether any limiter of the queue has jobs.
     """
 
     released: int
     due_in_ms: int | None
     more: bool
-    has_gates: bool
+    has_limiters: bool
 
 
 class Blocker(Struct, frozen=True):
-    """What keeps a job at a gate. Fields that do not are None.
+    """What keeps a job at a limiter. Fields that do not are None.
 
     Attributes:
-        gate: The name of the gate. That of a declared limit contains a colon.
+        limiter: The name of the limiter. That of a declared limit contains a colon.
         concurrency: The concurrency limit.
-        opens_at_ms: When the rate limit next has a token.
-        head: The unfinished job that is first in the line of an ordered gate.
+        opens_at_ms: When the rate limit next has a permit.
+        head: The unfinished job that is first in the line of an ordered limiter.
         is_head_dead: Whether that job is dead.
     """
 
-    gate: str
+    limiter: str
     concurrency: int | None = None
     opens_at_ms: int | None = None
     head: JobId | None = None

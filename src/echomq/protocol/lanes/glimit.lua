@@ -5,7 +5,7 @@
 --   gactive  active job count per lane (hash)
 --   ring     serviceable lanes in turn order (list)
 --   paused   paused lanes (set)
---   wake     wake-up tokens (list)
+--   wake     wake-ups (list)
 -- Args:
 --   base     the queue's key prefix
 --   group    lane name

@@ -7,7 +7,7 @@
 --   paused       paused lanes (set)
 --   glimit       concurrency limit per lane (hash)
 --   gactive      active job count per lane (hash)
---   wake         wake-up tokens (list)
+--   wake         wake-ups (list)
 -- Args:
 --   id           job id
 --   destination  name of the destination lane

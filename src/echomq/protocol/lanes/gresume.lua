@@ -5,7 +5,7 @@
 --   ring     serviceable lanes in turn order (list)
 --   glimit   concurrency limit per lane (hash)
 --   gactive  active job count per lane (hash)
---   wake     wake-up tokens (list)
+--   wake     wake-ups (list)
 -- Args:
 --   base     the queue's key prefix
 --   group    lane name

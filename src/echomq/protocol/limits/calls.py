@@ -56,7 +56,7 @@ def set_limits(
     """Set the queue's rate limit and the defaults for its lanes. None removes a limit. Safe to retry.
 
     Stricter limits apply from the next claim. Lanes that already wait for a default only benefit from a looser one
-    after `recheck_lanes`, or when their wait ends. A changed rate starts with at least one token.
+    after `recheck_lanes`, or when their wait ends. A changed rate starts with at least one permit.
 
     Args:
         keys: The queue's keys.
@@ -164,7 +164,7 @@ def reserve_start(keys: QueueKeys, job_id: JobId, token: Token, *, held_ms: int)
     """Count a job that was claimed `held_ms` ago against the rate limits as of now instead.
 
     The verdict is how many milliseconds the job must wait before it starts, or None if neither the queue nor any lane
-    has a rate limit. Not safe to retry: a second call may take another token.
+    has a rate limit. Not safe to retry: a second call may take another permit.
     """
     args = (check_token(token), check_number("held_ms", held_ms))
     return RESERVE_START.for_job(keys, job_id, args, _decode_reserve_start)

@@ -23,7 +23,7 @@ _MAX_BUCKET_SIZE: Final = 5 * 10**14
 
 
 class RateLimit(Struct, frozen=True):
-    """A token bucket that holds `burst` tokens and gains `count` tokens per `period_ms`. Each claimed job takes one.
+    """A token bucket that holds `burst` permits and gains `count` permits per `period_ms`. Each claimed job takes one.
 
     At most `burst + t * count / period_ms` jobs start in any `t` milliseconds. A full bucket gains nothing, so with a
     burst of 1 any delay in claiming a job is lost. To reach the rate, the burst must cover that delay.

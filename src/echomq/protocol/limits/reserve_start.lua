@@ -1,4 +1,4 @@
--- reserve_start: Exchange the rate limit tokens of a job that is starting late for current ones.
+-- reserve_start: Exchange the rate limit permits of a job that is starting late for current ones.
 --
 -- Keys:
 --   job      job row (hash)
@@ -18,7 +18,7 @@
 --@use now_ms
 --@use load_throttle
 --@use load_lane_limits
---@use return_token
+--@use return_permit
 
 local held, now = parse_int('held_ms', held_ms, 0), now_ms()
 local job, status, rejection = load_attempt(job_key, token, 'group')
@@ -37,7 +37,7 @@ end
 local wait_ms = 0
 for _, throttle in pairs({ queue_throttle, lane.throttle }) do
   if throttle.rate then
-    return_token(throttle, held)
+    return_permit(throttle, held)
     wait_ms = math.max(wait_ms, (throttle.refill_at() or now) - now)
     throttle.spend(1)
     redis.call('DEL', throttle.key) -- It is allowed at maxmemory, and so is every write after the first.

@@ -1,1 +1,4 @@
-"""Notices, which tell workers about jobs that their middleware would not see. See docs/protocol/notices.md."""
+"""A *notice* is a hook request: it reports a job that the middleware would not see otherwise.
+
+See docs/protocol/notices.md.
+"""

@@ -55,7 +55,7 @@ elseif reply == 1 then
 elseif type(reply) == 'string' then
   --@use delete_at
   duplicate_of = reply
-  -- A handle knows only the job id, and cannot find the marker once the row is deleted.
+  -- A job handle knows only the job id, and cannot find the marker once the row is deleted.
   local job_marker = string.match(marker_key, '^.*:') .. inner_args[1]
   redis.call('SET', job_marker, duplicate_of)
   delete_at(job_marker, now_ms() + 600000)

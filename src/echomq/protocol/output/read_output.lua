@@ -11,9 +11,10 @@
 --   `[state, watched, restarted, missing, [chunk id, chunk, ...]]`: the state is "waiting", "ended" or "gone"
 --   `WRONGTYPE`: the row is not a hash
 --
--- `watched` is 1 if the job's own id is among its watchers. `restarted` is 1 if the stream does not continue from
+-- `watched` is 1 if the job's own id is among its listeners. `restarted` is 1 if the stream does not continue from
 -- `after`, so that the chunks are its first ones. `missing` is 1 if chunks that came before those have been lost.
--- If neither the job nor its stream is left, nothing is restarted, and `missing` is 0 only if `after` is known to be the end.
+-- If neither the job nor its stream is left, nothing is restarted, and `missing` is 0 only if `after` is known to be
+-- the end.
 --@use read_row
 --@use read_fields
 --@use output_span

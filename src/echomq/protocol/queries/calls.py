@@ -245,11 +245,11 @@ def decode_row(job_id: JobId, fields: dict[bytes, bytes]) -> StoredJob:
         tick_ms=_optional_int(fields.pop(b"tick", None)),
         checkpoint=fields.pop(b"checkpoint", None),
         cancel_reason=_optional_str(fields.pop(b"cancel", None)),
-        watchers=tuple((_optional_str(fields.pop(b"watchers", None)) or "").split()),
+        listeners=tuple((_optional_str(fields.pop(b"watchers", None)) or "").split()),
         dedup_id=_optional_str(fields.pop(b"unique", None)),
         unique_rule=_optional_str(fields.pop(b"unique_rule", None)),
         duplicates=_optional_int(fields.pop(b"duplicates", None)) or 0,
-        gate=_optional_str(fields.pop(b"gate", None)),
+        limiter=_optional_str(fields.pop(b"gate", None)),
         wait=wait,
         extra=fields,
     )

@@ -31,11 +31,11 @@ class StoredJob(Struct, frozen=True, kw_only=True):
         schedule: The name of the schedule that created the job.
         tick_ms: The scheduled time that the job represents.
         cancel_reason: The reason of a pending cancellation request.
-        watchers: The listeners to notify when the job finishes.
+        listeners: The names of the clients to notify when the job finishes.
         dedup_id: The key that a unique job was enqueued with.
         unique_rule: How long it holds that key, as a `UniqueRule` value.
         duplicates: How many enqueues have returned this job instead of creating one.
-        gate: The gate of its task's limit, if the server knows it.
+        limiter: The limiter of its task's limit, if the server knows it.
         wait: Why the job waits, or has waited since it was last claimed.
         extra: All other fields of the row, undecoded.
     """
@@ -57,11 +57,11 @@ class StoredJob(Struct, frozen=True, kw_only=True):
     tick_ms: int | None = None
     checkpoint: bytes | None = None
     cancel_reason: str | None = None
-    watchers: tuple[str, ...] = ()
+    listeners: tuple[str, ...] = ()
     dedup_id: str | None = None
     unique_rule: str | None = None
     duplicates: int = 0
-    gate: str | None = None
+    limiter: str | None = None
     wait: Wait | None = None
     extra: Mapping[bytes, bytes] = {}
 
@@ -133,8 +133,8 @@ class Overview(Struct, frozen=True):
         expired: The part of `active` whose leases have expired.
         due: The part of `scheduled` that is due.
         lanes: The number of lanes with waiting or active jobs.
-        due_maintenance: The number of schedules, repeatable jobs and gates that are due.
-        blocked: The number of jobs that wait at a gate. They are not part of `scheduled`.
+        due_maintenance: The number of schedules, repeatable jobs and limiters that are due.
+        blocked: The number of jobs that wait at a limiter. They are not part of `scheduled`.
         startable: The number of jobs that the queue's rate limit or timed pause lets start within a second, and at
             least 1. None if it has neither.
     """

@@ -141,7 +141,7 @@ def obliterate(
 
     Args:
         keys: The queue's keys.
-        force: Also delete active jobs. Their workers get `Gone` when they acknowledge. Running jobs with a gate or a
+        force: Also delete active jobs. Their workers get `Gone` when they acknowledge. Running jobs with a limiter or a
             unique key must be cancelled first.
         budget: Approximate number of jobs and keys to process.
         cursor: The cursor of the previous `MoreToObliterate` verdict.

@@ -116,7 +116,7 @@ def register_schedule(
             check_bytes("payload", schedule.payload),
             b"" if schedule.lane is None else check_lane(schedule.lane),
             b"" if schedule.max_attempts is None else check_max_attempts(schedule.max_attempts),
-            encode_options(schedule.payload, schedule.priority, schedule.ordered_gate, is_ordered=True),
+            encode_options(schedule.payload, schedule.priority, schedule.ordered_limiter, is_ordered=True),
             schedule.misfire.mode.encode(),
             schedule.misfire.grace_ms,
             schedule.misfire.max_catch_up,

@@ -7,7 +7,7 @@ from enum import StrEnum
 from itertools import islice, takewhile
 from typing import Final, Literal
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from echomq.errors import ServerError
 from echomq.protocol.enqueue.records import UniqueKey
@@ -41,7 +41,7 @@ class NewSchedule(Struct, frozen=True, kw_only=True):
         source: The application that declares the schedule in code, if any: 1 to 128 printable ASCII characters without
             spaces.
         unique: The key of each occurrence. Ticks are skipped while a job holds it.
-        ordered_gate: The gate whose line each occurrence joins.
+        ordered_limiter: The limiter whose line each occurrence joins.
         version: Set by workers for the schedules that they declare.
     """
 
@@ -55,7 +55,7 @@ class NewSchedule(Struct, frozen=True, kw_only=True):
     overlaps: bool = True
     source: str | None = None
     unique: UniqueKey | None = None
-    ordered_gate: str | None = None
+    ordered_limiter: str | None = field(default=None, name="ordered_gate")  # Its name in a transactional outbox.
     version: ScheduleVersion | None = None
 
 

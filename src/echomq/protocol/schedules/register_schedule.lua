@@ -3,7 +3,7 @@
 -- Keys:
 --   record        schedule record (hash)
 --   schedules     schedule names by next run (zset)
---   wake          wake-up tokens (list)
+--   wake          wake-ups (list)
 --   [handover]    see `hand_over_schedule` (string)
 -- Args:
 --   name          schedule name
@@ -33,8 +33,8 @@
 --   `["now", now]`: recompute after_ms and next_ms from this server time
 --   `["superseded", ""]`: a later declaration has moved the schedule elsewhere
 --
--- An unchanged trigger keeps its next run, so restarting workers does not shift schedules. Settings that were registered
--- without a source over those of a version stay until another version is registered.
+-- An unchanged trigger keeps its next run, so restarting workers does not shift schedules. Settings that were
+-- registered without a source over those of a version stay until another version is registered.
 --@use parse_counter
 --@use now_ms
 --@use schedule_time

@@ -62,9 +62,9 @@ RESERVE_TOKEN = Transition(name="reserve_token", keys=("bucket",), args=("rate",
 
 
 def reserve_token(namespace: str | None, name: str, rate: RateLimit, *, max_wait_ms: int) -> Call[int]:
-    """Return the milliseconds until the next token, and take it if that is at most `max_wait_ms`.
+    """Return the milliseconds until the next permit, and take it if that is at most `max_wait_ms`.
 
-    Not safe to retry: a second call may take another token.
+    Not safe to retry: a second call may take another permit.
     """
     args = (rate.encode(), check_number("max_wait_ms", max_wait_ms))
     return Call(RESERVE_TOKEN, (shared_key("bucket", namespace, name),), args, decode_count_reply, name)

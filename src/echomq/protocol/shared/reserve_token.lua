@@ -1,12 +1,12 @@
--- reserve_token: Take the next token of a named rate limit, unless it is too far off.
+-- reserve_token: Take the next permit of a named rate limit, unless it is too far off.
 --
 -- Keys:
 --   bucket       state of the rate limit (string)
 -- Args:
 --   rate         `<count> <period_ms> <burst>`
---   max_wait_ms  take the token only if it is due within this time
+--   max_wait_ms  take the permit only if it is due within this time
 -- Reply:
---   `wait_ms`: time until the next token is due
+--   `wait_ms`: time until the next permit is due
 --@use parse_int
 --@use now_ms
 --@use load_throttle

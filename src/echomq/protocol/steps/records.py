@@ -116,7 +116,7 @@ class NewRecord(Struct, frozen=True):
         revival: See `Record`. A record with a due time has none.
         duration_ms: How long a new step has taken.
         is_progress: Whether the write restores the job's attempts.
-        submission: The token that starts the draft workflow whose id is the value.
+        submission: The submission id that starts the draft workflow whose id is the value.
         undo: What changes along with the record.
     """
 
@@ -284,7 +284,7 @@ class JournalFull(Struct, frozen=True):
 
 
 def parse_record(name: str, stored: bytes) -> Record | None:
-    """Parse the value of a row field. Returns None if it is malformed, or of a kind that a later release has added."""
+    """Parse the value of a row field. Returns None if it is malformed, or of a kind from a later echomq release."""
     if (header := _HEADER.match(stored)) is None:
         return None
     number, kind_name, saved_at, due, duration = header.groups(b"0")

@@ -34,12 +34,12 @@ from echomq.protocol.validation import (
     truncate_utf8,
 )
 from echomq.protocol.workflows.records import (
+    FlowsAdvanced,
     InstructionBatch,
     NewNode,
     NodeInfo,
     NodeJob,
     NodeState,
-    Pumped,
     Submission,
     Trigger,
     WorkflowInfo,
@@ -64,7 +64,7 @@ _SUBMISSIONS: Final[dict[object, Submission]] = {
 DRAFT_WORKFLOW = Transition(
     name="draft_workflow",
     keys=("base",),
-    args=("id", "token", "first", "size", "jobs", "retention_ms", "success_ms", "name", "output", "roots"),
+    args=("id", "submission_id", "first", "size", "jobs", "retention_ms", "success_ms", "name", "output", "roots"),
     more_args=("definition", "job", "dependencies", "dependents"),
     idempotent=True,
     retry="resend",
@@ -78,7 +78,7 @@ def draft_workflow(
     workflow_id: JobId,
     nodes: Sequence[NewNode],
     *,
-    token: bytes,
+    submission_id: bytes,
     route: Callable[[NodeJob], QueueKeys],
     name: str,
     retention_ms: int,
@@ -91,7 +91,7 @@ def draft_workflow(
         keys: The keys of the workflow's home queue.
         workflow_id: The id of the workflow.
         nodes: The nodes, each after its dependencies. The last one decides the outcome.
-        token: Unique to this submission, so that concurrent ones with the same id are not mixed up.
+        submission_id: Unique to this submission, so that concurrent ones with the same id are not mixed up.
         route: Returns the keys of the queue that receives a node's job.
         name: A display name.
         retention_ms: How long to keep the workflow after it has finished.
@@ -112,7 +112,14 @@ def draft_workflow(
     calls: list[Call[Submission]] = []
     first = 0
     for batch in split_batches(encoded, lambda parts: sum(map(len, parts))):
-        args: list[Arg] = [workflow_id, token, first, *counts, *retentions, *(header if first == 0 else [b""] * 3)]
+        args: list[Arg] = [
+            workflow_id,
+            submission_id,
+            first,
+            *counts,
+            *retentions,
+            *(header if first == 0 else [b""] * 3),
+        ]
         args += [part for parts in batch for part in parts]
         calls.append(DRAFT_WORKFLOW.for_queue(keys, args, _decode_submission, workflow_id))
         first += len(batch)
@@ -154,7 +161,7 @@ def _encode_job(job: NodeJob) -> bytes:
     return b"%b\0%b\0%b\0%d\0%b" % (
         b"" if job.lane is None else check_lane(job.lane),
         b"" if job.max_attempts is None else b"%d" % check_max_attempts(job.max_attempts),
-        encode_options(payload, job.priority, job.ordered_gate, is_ordered=True),
+        encode_options(payload, job.priority, job.ordered_limiter, is_ordered=True),
         check_number("delay_ms", job.delay_ms, maximum=MAX_TIMESTAMP_MS),
         payload,
     )
@@ -173,7 +180,7 @@ def _decode_submission(reply: Reply) -> Submission:
 COMMIT_WORKFLOW = Transition(
     name="commit_workflow",
     keys=("base",),
-    args=("id", "token", "reason"),
+    args=("id", "submission_id", "reason"),
     optional_args=1,
     idempotent=True,
     retry="resend",
@@ -183,14 +190,14 @@ COMMIT_WORKFLOW = Transition(
 
 
 def commit_workflow(
-    keys: QueueKeys, workflow_id: JobId, token: bytes, *, cancel_reason: str | None = None
+    keys: QueueKeys, workflow_id: JobId, submission_id: bytes, *, cancel_reason: str | None = None
 ) -> Call[Submission]:
-    """Start a workflow that was drafted with `token`. The next `pump` enqueues its roots. Safe to retry.
+    """Start a workflow that was drafted with `submission_id`. The next `pump` enqueues its roots. Safe to retry.
 
     With `cancel_reason`, the workflow is cancelled in the same step.
     """
     reason = () if cancel_reason is None else (truncate_utf8("reason", cancel_reason, _MAX_REASON_BYTES),)
-    return COMMIT_WORKFLOW.for_queue(keys, (workflow_id, token, *reason), _decode_submission, workflow_id)
+    return COMMIT_WORKFLOW.for_queue(keys, (workflow_id, submission_id, *reason), _decode_submission, workflow_id)
 
 
 START_CHILD = Transition(
@@ -215,7 +222,7 @@ CANCEL_WORKFLOW = Transition(name="cancel_workflow", keys=("base",), args=("id",
 
 
 def cancel_workflow(keys: QueueKeys, workflow_id: JobId, reason: str = "") -> Call[bool]:
-    """Have the pump cancel a workflow and its jobs. The verdict is whether it was running. Safe to retry."""
+    """Have the next `pump` cancel a workflow and its jobs. The verdict is whether it was running. Safe to retry."""
     return _change(CANCEL_WORKFLOW, keys, workflow_id, truncate_utf8("reason", reason, _MAX_REASON_BYTES))
 
 
@@ -223,7 +230,7 @@ RETRY_WORKFLOW = Transition(name="retry_workflow", keys=("base",), args=("id",),
 
 
 def retry_workflow(keys: QueueKeys, workflow_id: JobId) -> Call[bool]:
-    """Have the pump rerun the nodes that did not complete.
+    """Have the next `pump` rerun the nodes that did not complete.
 
     The verdict is False unless the workflow has failed or was cancelled. Safe to retry.
     """
@@ -265,7 +272,9 @@ PUMP = Transition(
 )
 
 
-def pump(keys: QueueKeys, *, delivered: Sequence[InstructionBatch] = (), limit: int = PUMP_BATCH_SIZE) -> Call[Pumped]:
+def pump(
+    keys: QueueKeys, *, delivered: Sequence[InstructionBatch] = (), limit: int = PUMP_BATCH_SIZE
+) -> Call[FlowsAdvanced]:
     """Deliver one batch of a queue's flow outbox and advance its workflows. Safe to retry and to run concurrently.
 
     Pass each batch of the verdict to `deliver`, and then to the next `pump` as `delivered`. Until then it is returned
@@ -277,10 +286,10 @@ def pump(keys: QueueKeys, *, delivered: Sequence[InstructionBatch] = (), limit: 
     return Call(PUMP, (keys.base,), args, _decode_pump, keys.queue)
 
 
-def _decode_pump(reply: Reply) -> Pumped:
+def _decode_pump(reply: Reply) -> FlowsAdvanced:
     match reply:
         case [int(count), int(more), list(batches)]:
-            return Pumped(count, bool(more), tuple(map(_decode_batch, batches)))
+            return FlowsAdvanced(count, bool(more), tuple(map(_decode_batch, batches)))
     raise MalformedReplyError
 
 

@@ -3,13 +3,13 @@
 -- Keys:
 --   base      the queue's key prefix
 -- Args:
---   id        workflow id
---   token     the token that the nodes were drafted with
---   [reason]  cancel the workflow at once, with this reason of at most 4096 bytes
+--   id             workflow id
+--   submission_id  the submission id that the nodes were drafted with
+--   [reason]       cancel the workflow at once, with this reason of at most 4096 bytes
 -- Reply:
---   `1`: committed, by this call or by an earlier one with this token
+--   `1`: committed, by this call or by an earlier one with this submission id
 --   `0`: another workflow or a job has this id
---   `-1`: the nodes are not all drafted with this token; start again
+--   `-1`: the nodes are not all drafted with this submission id; start again
 --
 -- The next `pump` enqueues the roots.
 --@use or_raise
@@ -27,8 +27,8 @@ check_workflow_keys(base_key)
 if not workflow or workflow.fields.state == 'deleted' then
   return -1
 elseif workflow.fields.state ~= 'draft' then
-  return workflow.fields.token == token and 1 or 0
-elseif not is_complete_draft(workflow, token) then
+  return workflow.fields.token == submission_id and 1 or 0
+elseif not is_complete_draft(workflow, submission_id) then
   return -1
 elseif is_row_taken(workflow) then
   return 0

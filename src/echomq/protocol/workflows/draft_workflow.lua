@@ -4,7 +4,7 @@
 --   base            the queue's key prefix
 -- Args:
 --   id              workflow id
---   token           identifies this submission
+--   submission_id   identifies this submission
 --   first           index of the first node in this call
 --   size            number of nodes in the workflow, 1 to 999999
 --   jobs            number of nodes that have a job
@@ -18,7 +18,7 @@
 --   {dependencies}  indexes of the nodes that this one depends on
 --   {dependents}    indexes of the nodes that depend on this one
 -- Reply:
---   `1`: stored, or already committed with this token
+--   `1`: stored, or already committed with this submission id
 --   `0`: a workflow with this id has been committed
 --   `-1`: another submission has taken over the id, or the earlier nodes are missing; start again
 --   `EMQKIND`: the id does not start with JOB
@@ -45,7 +45,7 @@ if count > 1000 or from + count > total then
 end
 local workflow = or_raise(load_workflow(base_key, id))
 check_workflow_keys(base_key)
-local state, is_own = workflow and workflow.fields.state, workflow and workflow.fields.token == token
+local state, is_own = workflow and workflow.fields.state, workflow and workflow.fields.token == submission_id
 if state == 'deleted' then
   return -1
 elseif state and state ~= 'draft' then
@@ -80,7 +80,7 @@ end
 local key = base_key .. 'workflow:' .. id
 redis.call('ZADD', base_key .. 'workflows:due', now_ms() + 3600000, id)
 if from == 0 then
-  redis.call('HSET', key, 'state', 'draft', 'token', token, 'size', total, 'waiting', jobs, 'retention_ms',
+  redis.call('HSET', key, 'state', 'draft', 'token', submission_id, 'size', total, 'waiting', jobs, 'retention_ms',
     retention_ms, 'success_ms', success_ms, 'name', name, 'output', output, 'e-1', roots)
   redis.call('HDEL', key, 'awaits_stop') -- It may be left from a draft that this one replaces.
 end

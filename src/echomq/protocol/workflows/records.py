@@ -53,7 +53,7 @@ class WorkflowState(StrEnum):
 
 
 class NodeJob(Struct, frozen=True, gc=False):
-    """The job of a node. When the node is enqueued, `delay_ms` starts and it joins the line of `ordered_gate`."""
+    """The job of a node. When the node is enqueued, `delay_ms` starts and it joins the line of `ordered_limiter`."""
 
     job_id: JobId
     queue: str
@@ -62,7 +62,7 @@ class NodeJob(Struct, frozen=True, gc=False):
     max_attempts: int | None = None
     priority: int = 0
     delay_ms: int = 0
-    ordered_gate: str | None = None
+    ordered_limiter: str | None = None
 
 
 class NewNode(Struct, frozen=True, gc=False):
@@ -160,7 +160,7 @@ class InstructionBatch(Struct, frozen=True, gc=False):
     instructions: tuple[bytes, ...]
 
 
-class Pumped(Struct, frozen=True, gc=False):
+class FlowsAdvanced(Struct, frozen=True, gc=False):
     """The verdict of `pump`.
 
     Attributes:

@@ -9,7 +9,7 @@
 --   token       fencing token from the claim
 --   step        step name
 --   workflow    workflow id
---   submission  the token that the workflow was drafted with
+--   submission  the submission id that the workflow was drafted with
 -- Reply:
 --   `["saved", record]`: the workflow was started, by this call or an earlier one; the record lacks its value
 --   `["full"]`: the journal would exceed its limit

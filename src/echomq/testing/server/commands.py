@@ -193,10 +193,10 @@ def _scan(store: Store, cursor: bytes, *args: bytes) -> Reply:
 
 
 def _compile_glob(pattern: bytes) -> re.Pattern[bytes]:
-    tokens = re.findall(rb"\\?.", pattern, re.DOTALL)
-    if b"[" in tokens or b"?" in tokens:
+    symbols = re.findall(rb"\\?.", pattern, re.DOTALL)
+    if b"[" in symbols or b"?" in symbols:
         raise _unsupported(b"MATCH", pattern)
-    return re.compile(b"".join(b".*" if token == b"*" else re.escape(token[-1:]) for token in tokens), re.DOTALL)
+    return re.compile(b"".join(b".*" if symbol == b"*" else re.escape(symbol[-1:]) for symbol in symbols), re.DOTALL)
 
 
 # --- strings ----------------------------------------------------------------------------------------------------------

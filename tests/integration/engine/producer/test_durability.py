@@ -16,7 +16,7 @@ from echomq.engine.session import registrar
 from echomq.errors import DurabilityError, InvalidOptionError
 from echomq.protocol import Completed, Finished, Gone, Stale
 from echomq.protocol.queries.records import StoredJob
-from echomq.queues.pump_aio import AsyncPump
+from echomq.queues.advance_aio import AsyncFlowAdvancer
 from echomq.testing import memory_app, server_app
 from tests.integration.engine.helpers import LEASE_MS, claim_one, define_double
 from tests.integration.engine.producer.test_enqueue_retry import PATIENT, both, call
@@ -24,7 +24,7 @@ from tests.support.connection import RawConnection, execute
 from tests.support.servers import RealServer, valkey_server
 from tests.support.topologies import wait_until
 from tests.support.workers import eventually, fast_options, running_worker, wait_for_counts
-from tests.support.workflows import WORKFLOW, node, pump_all
+from tests.support.workflows import WORKFLOW, advance_all, node
 
 REPLICATED = Durability("replicated", timeout=PATIENT)
 IMPATIENT = Durability("replicated", timeout=0.1)
@@ -149,9 +149,9 @@ async def test_node_is_not_sent_to_another_queue_before_its_release_is_confirmed
             claimed = claim_one(plain, queue)
             await plain.ajobs(queue).consumer.complete(claimed.job_id, claimed.token)
             await (
-                asyncio.to_thread(pump_all, app.workflows(queue))
+                asyncio.to_thread(advance_all, app.workflows(queue))
                 if is_sync
-                else AsyncPump(state_of(app).backend.aio.runner, app.ajobs(queue).keys).pump()
+                else AsyncFlowAdvancer(state_of(app).backend.aio.runner, app.ajobs(queue).keys).advance()
             )
 
         with pair.lagging():

@@ -137,7 +137,7 @@ def test_reopening_never_repeats_job_ids(server: RealServer) -> None:
         first_session, first_id = state_of(app).session, app.jobs("q").mint()
     with app:
         assert state_of(app).session is not first_session
-        assert state_of(app).session.node_lease is first_session.node_lease, (
+        assert state_of(app).session.node_id_lease is first_session.node_id_lease, (
             "a new minter could repeat ids within a millisecond"
         )
         assert app.jobs("q").mint() > first_id

@@ -230,7 +230,7 @@ def test_server_has_neither_keys_nor_their_digests(start: Start, server: RealSer
     ]
     for task in (plain.unique, plain.debounced, plain.paced, plain.ordered):
         job = build_job(task.message("Ada"), plain.app.jobs("default").mint(), b"")
-        digests.append(job.unique.dedup_id if job.unique else str(job.gate).split(":")[1])
+        digests.append(job.unique.dedup_id if job.unique else str(job.limiter).split(":")[1])
     without, hashed = store(plain), store(start("on"))
 
     assert all(text.encode() in without for text in digests)

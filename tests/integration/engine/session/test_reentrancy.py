@@ -10,7 +10,7 @@ from echomq.app import state_of
 from echomq.connector.sync.connection import SyncConnection
 from echomq.engine.session import waits
 from echomq.engine.session.connections import ServerAddress
-from echomq.engine.session.node_lease import NodeIdLease
+from echomq.engine.session.node_id_lease import NodeIdLease
 from echomq.errors import UsageError
 from echomq.protocol import Enqueued
 from echomq.protocol.ids import Minter
@@ -94,7 +94,7 @@ async def test_sync_call_does_not_wait_for_lease_request_on_its_own_loop(
     monkeypatch.setattr(waits, "LEASE_WAIT_MS", 1)
     async with EchoMQ(server.url) as app:
         leasing = asyncio.create_task(app.ajobs("interrupted").enqueue(b"x"))
-        while state_of(app).session.node_lease._state._in_flight is None:  # noqa: ASYNC110 - no event to wait for
+        while state_of(app).session.node_id_lease._state._in_flight is None:  # noqa: ASYNC110 - no event to wait for
             await asyncio.sleep(0)
         assert isinstance(app.jobs("interrupted").enqueue(b"x"), Enqueued)
         assert isinstance(await leasing, Enqueued)

@@ -46,7 +46,7 @@ def define_large_result(app: EchoMQ, queue: str) -> Task[[], str]:
 def is_watched(app: EchoMQ, handle: JobHandle[Any]) -> bool:
     """Return whether a waiter has registered on the job's row."""
     row = app.jobs(handle.definition.queue).get_job(handle.job_id)
-    return isinstance(row, StoredJob) and bool(row.watchers)
+    return isinstance(row, StoredJob) and bool(row.listeners)
 
 
 async def until_watched(app: EchoMQ, *handles: JobHandle[Any]) -> None:

@@ -12,7 +12,7 @@ from echomq import BatchItem, Context, DiscardedJob, EchoMQ, EnqueueRequest, Fai
 from echomq.app import state_of
 from echomq.engine.producer.aio import AsyncProducer
 from echomq.engine.producer.minter_aio import AsyncMinter
-from echomq.engine.worker.maintenance.notices import NoticeReader
+from echomq.engine.worker.maintenance.hook_requests import HookRequestReader
 from echomq.engine.worker.stats import WorkerStats
 from echomq.errors import (
     DisconnectedError,
@@ -190,15 +190,15 @@ def test_later_hook_rejects_a_batch(test: MemoryApp, rows: Tracking, echo: Echo)
 
 
 @pytest.mark.parametrize("is_deferred", [False, True])
-@pytest.mark.parametrize("is_node", [False, True])
+@pytest.mark.parametrize("is_workflow_node", [False, True])
 def test_oversized_job_is_not_sent(
-    test: MemoryApp, rows: Tracking, echo: Echo, is_deferred: bool, is_node: bool
+    test: MemoryApp, rows: Tracking, echo: Echo, is_deferred: bool, is_workflow_node: bool
 ) -> None:
     if is_deferred:
         defer_sends(test)
     text = "x" * 2_000_000
     with pytest.raises(PayloadTooLargeError):
-        chain(echo.node(text)).enqueue() if is_node else echo.enqueue(text)
+        chain(echo.node(text)).enqueue() if is_workflow_node else echo.enqueue(text)
     assert rows.outcomes == ["not_sent"]
 
 
@@ -229,13 +229,13 @@ def test_failed_send(
     assert rows.outcomes == [outcome]
 
 
-@pytest.mark.parametrize("is_node", [False, True])
+@pytest.mark.parametrize("is_workflow_node", [False, True])
 def test_server_is_down_before_there_is_an_id(
-    test: MemoryApp, rows: Tracking, echo: Echo, monkeypatch: pytest.MonkeyPatch, is_node: bool
+    test: MemoryApp, rows: Tracking, echo: Echo, monkeypatch: pytest.MonkeyPatch, is_workflow_node: bool
 ) -> None:
     sends = defer_sends(test)
     monkeypatch.setattr(AsyncMinter, "mint_many", AsyncMock(side_effect=DisconnectedError("down")))
-    call = chain(echo.node("a"), echo.node()).aenqueue() if is_node else echo.aenqueue_many([("a",), ("b",)])
+    call = chain(echo.node("a"), echo.node()).aenqueue() if is_workflow_node else echo.aenqueue_many([("a",), ("b",)])
     with pytest.raises(DisconnectedError):
         asyncio.run(call)
     assert (rows.outcomes, sends) == (["not_sent", "not_sent"], [])
@@ -336,7 +336,7 @@ async def test_ticks_are_held_again_after_an_outage_ends_the_subscription(
 ) -> None:
     await test.app.aschedule("beat", echo.message("a"), every=100)
     shards, hooks = await test.app.ajobs("default").shards(), Mock(middleware=state_of(test.app).middleware)
-    readers = [NoticeReader(make_resources(test.app, shard.keys), hooks) for shard in shards]
+    readers = [HookRequestReader(make_resources(test.app, shard.keys), hooks) for shard in shards]
     for _ in range(2):
         test.clock.advance(100)
         for index, reader in enumerate(readers):

@@ -54,10 +54,10 @@ class FakeLongPoll:
         self.calls: list[Call[Taken | Paused]] = []
         self._poll_result: asyncio.Future[object] | None = None
         self.waits_ms: list[float] = []
-        self.last_token: bytes | None = None
+        self.last_wakeup: bytes | None = None
         self.is_closed = False
-        self._token: bytes | None = None
-        self._on_token: Callable[[], None] = lambda: None
+        self._wakeup: bytes | None = None
+        self._on_wakeup: Callable[[], None] = lambda: None
         self._park_result: asyncio.Future[bytes | None] | None = None
 
     @property
@@ -82,7 +82,7 @@ class FakeLongPoll:
         if isinstance(verdict, EchoMQError):
             self._poll_result.set_exception(verdict)
         else:
-            self._token = token
+            self._wakeup = token
             self._poll_result.set_result(verdict)
 
     def reject(self) -> None:
@@ -94,22 +94,22 @@ class FakeLongPoll:
     def deliver_wakeup(self, token: bytes) -> None:
         """Deliver a token while the worker is not parked."""
         assert self._park_result is None
-        self._token = token
-        self._on_token()
+        self._wakeup = token
+        self._on_wakeup()
 
     # The LongPollConnection interface
 
-    def set_token_callback(self, on_token: Callable[[], None]) -> None:
-        self._on_token = on_token
+    def set_wakeup_callback(self, on_wakeup: Callable[[], None]) -> None:
+        self._on_wakeup = on_wakeup
 
-    def take_token(self) -> bytes | None:
-        token, self._token = self._token, None
+    def take_wakeup(self) -> bytes | None:
+        token, self._wakeup = self._wakeup, None
         return token
 
     async def park(self, wait_ms: float) -> bytes | None:
         self.waits_ms.append(wait_ms)
-        if self._token is not None:
-            return self.take_token()
+        if self._wakeup is not None:
+            return self.take_wakeup()
         self._park_result = asyncio.get_running_loop().create_future()
         try:
             return await self._park_result
@@ -117,7 +117,7 @@ class FakeLongPoll:
             self._park_result = None
 
     async def wait_until_ready(self, wait_ms: float) -> bool:
-        return self.can_long_poll and self._token is None
+        return self.can_long_poll and self._wakeup is None
 
     async def run_blocking(self, call: Call[Taken | Paused], block_ms: int) -> object:
         self.calls.append(call)
@@ -135,7 +135,7 @@ class FakeLongPoll:
 
     async def close(self) -> bytes | None:
         self.is_closed = True
-        return self.last_token
+        return self.last_wakeup
 
 
 def make_job_id(number: int = 1) -> JobId:

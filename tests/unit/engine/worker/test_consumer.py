@@ -89,10 +89,10 @@ class FakeApp:
     def ajobs(self, _queue: str) -> "FakeApp":
         return self
 
-    def create_pump(self, _keys: object) -> "FakeApp":
+    def create_advancer(self, _keys: object) -> "FakeApp":
         return self
 
-    async def pump(self) -> int:
+    async def advance(self) -> int:
         return 0
 
     async def sweep(self) -> int:
@@ -145,12 +145,12 @@ class FakeApp:
         self.long_polls.append(FakeLongPoll())
         return self.long_polls[-1]
 
-    async def wake(self, *, wakeups: int, watcher: str | None) -> bool:
-        self.wake_calls.append((wakeups, watcher))
+    async def wake(self, *, wakeups: int, timekeeper: str | None) -> bool:
+        self.wake_calls.append((wakeups, timekeeper))
         return False
 
     async def take(
-        self, *, lease_ms: int, size: int, wakeups: bytes, watcher: str, park_ms: int, prefetch: bool
+        self, *, lease_ms: int, size: int, wakeups: bytes, timekeeper: str, park_ms: int, prefetch: bool
     ) -> Taken:
         self.fetches += 1
         await self.fetch_gate.wait()

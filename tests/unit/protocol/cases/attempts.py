@@ -96,11 +96,11 @@ CASES: tuple[CallCase, ...] = (
         ([b"full", 0, 0, 7, [], []], Taken((), more=False, full=True, due=False, wait_ms=7)),
     ),
     call_case(
-        take(KEYS, lease_ms=5, size=2, wakeups=b"9", watcher="me", park_ms=77),
+        take(KEYS, lease_ms=5, size=2, wakeups=b"9", timekeeper="me", park_ms=77),
         "ring pending active meta wake dead .",
         (5, 2, b"9", b"me", 77),
     ),
-    call_case(wake(KEYS, wakeups=9, watcher="me"), "wake ring pending .", (9, b"me"), (1, True), (0, False)),
+    call_case(wake(KEYS, wakeups=9, timekeeper="me"), "wake ring pending .", (9, b"me"), (1, True), (0, False)),
     call_case(wake(KEYS, wakeups=9), "wake ring pending .", (9, b"")),
     call_case(
         release(KEYS, JOB, TOKEN),

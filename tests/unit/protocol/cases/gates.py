@@ -4,21 +4,29 @@ from echomq.protocol import Duplicate, Enqueued, Gone, NewJob, Stale
 from echomq.protocol.ack.records import Delayed
 from echomq.protocol.enqueue.calls import enqueue_job
 from echomq.protocol.gates import calls
-from echomq.protocol.gates.records import Admitted, Blocker, GateMode, GateRule, GatesAdvanced, Refused, StoredRule
+from echomq.protocol.gates.records import (
+    Admitted,
+    Blocker,
+    LimiterMode,
+    LimiterRule,
+    LimitersAdvanced,
+    Refused,
+    StoredRule,
+)
 from echomq.protocol.limits.records import RateLimit
 from tests.unit.protocol.cases.base import JOB, KEYS, OTHER_JOB, TOKEN, CallCase, call_case
 
 __all__ = ["CASES"]
 
-_RULE = GateRule(1, RateLimit(30, 60_000, 5), GateMode.SKIP)
+_RULE = LimiterRule(1, RateLimit(30, 60_000, 5), LimiterMode.SKIP)
 _ADVANCED = (
-    ([2, -1, 0, 1], GatesAdvanced(2, None, more=False, has_gates=True)),
-    ([0, 50, 1, 0], GatesAdvanced(0, 50, more=True, has_gates=False)),
+    ([2, -1, 0, 1], LimitersAdvanced(2, None, more=False, has_limiters=True)),
+    ([0, 50, 1, 0], LimitersAdvanced(0, 50, more=True, has_limiters=False)),
 )
 
 CASES: tuple[CallCase, ...] = (
     call_case(
-        enqueue_job(KEYS, NewJob(JOB, b"p", gate="t:k", is_ordered=True)),
+        enqueue_job(KEYS, NewJob(JOB, b"p", limiter="t:k", is_ordered=True)),
         "$ pending wake",
         (JOB, b"p", b"", b"\ngate t:k\nordered 1"),
         (1, Enqueued(JOB)),
@@ -42,7 +50,7 @@ CASES: tuple[CallCase, ...] = (
         ([b"stale"], Stale(JOB)),
     ),
     call_case(calls.advance_gates(KEYS, [("t:k", JOB), ("t", None)]), ".", (b"t:k", JOB, b"t", b""), *_ADVANCED),
-    call_case(calls.sweep_gates(KEYS, {"t": GateRule(2)}), "gates gate_rules .", (b"t:", b"2||"), *_ADVANCED),
+    call_case(calls.sweep_gates(KEYS, {"t": LimiterRule(2)}), "gates gate_rules .", (b"t:", b"2||"), *_ADVANCED),
     call_case(
         calls.set_task_rule(KEYS, "t", paused=True, concurrency=None),
         "gate_rules gates meta lua_only",

@@ -136,7 +136,7 @@ CASES: tuple[CallCase, ...] = (
                 payload=None,
                 checkpoint=b"\xff",
                 cancel_reason="\ufffd",
-                watchers=("me", "you"),
+                listeners=("me", "you"),
             ),
         ),
     ),

@@ -7,12 +7,12 @@ from echomq.protocol.keys import QueueKeys
 from echomq.protocol.steps.records import Journal, Record, RecordKind
 from echomq.protocol.workflows import calls as workflows
 from echomq.protocol.workflows.records import (
+    FlowsAdvanced,
     InstructionBatch,
     NewNode,
     NodeInfo,
     NodeJob,
     NodeState,
-    Pumped,
     Submission,
     Trigger,
     WorkflowInfo,
@@ -60,7 +60,7 @@ CASES: tuple[CallCase, ...] = (
     ),
     call_case(
         workflows.draft_workflow(
-            KEYS, JOB, _NODES, token=b"t", route=lambda _: KEYS, name="w", retention_ms=8, output=b"o"
+            KEYS, JOB, _NODES, submission_id=b"t", route=lambda _: KEYS, name="w", retention_ms=8, output=b"o"
         )[0],
         ".",
         (
@@ -87,8 +87,8 @@ CASES: tuple[CallCase, ...] = (
         workflows.pump(KEYS, delivered=[_BATCH], limit=5),
         ".",
         (5, b"sms", 9),
-        ([0, 0, []], Pumped(0, more=False)),
-        ([4, 1, [[b"sms", b"7", [b"a", b"b"]]]], Pumped(4, more=True, batches=(_BATCH,))),
+        ([0, 0, []], FlowsAdvanced(0, more=False)),
+        ([4, 1, [[b"sms", b"7", [b"a", b"b"]]]], FlowsAdvanced(4, more=True, batches=(_BATCH,))),
     ),
     call_case(workflows.deliver(KEYS, QueueKeys("home", "ns"), _BATCH), ".", (b"ns..home", 7, b"a", b"b"), (2, 2)),
     call_case(

@@ -1,7 +1,7 @@
 """Wait for job results on an event loop.
 
-There is one waiter per primary, so that a failed node does not delay the results of the others. One background task
-serves all its callers and runs only while there are any:
+There is one waiter per primary, so that a failed cluster node does not delay the results of the others. One background
+task serves all its callers and runs only while there are any:
 
 1. It subscribes to a private channel. This comes first so that no completion is missed.
 2. It calls `watch_many` in batches, which returns finished jobs and registers the channel with the others.

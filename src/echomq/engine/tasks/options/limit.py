@@ -11,7 +11,7 @@ from echomq._utils.text import DURATION_UNITS_MS
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.engine.tasks.options.naming import check_task_name
 from echomq.errors import InvalidOptionError
-from echomq.protocol.gates.records import MAX_GATE_CONCURRENCY
+from echomq.protocol.gates.records import MAX_LIMITER_CONCURRENCY
 from echomq.serialization.encryption import Keyring
 
 _UNIT_NAMES: Final = {"sec": "s", "second": "s", "min": "m", "minute": "m", "hour": "h", "day": "d"}
@@ -129,7 +129,7 @@ class Limit:
             hint = f"For example: Limit(concurrency=1{key})"
             raise InvalidOptionError("concurrency", None, "set unless the limit has `rate` or `ordered`", hint=hint)
         if self.concurrency is not None:
-            check_number("concurrency", self.concurrency, minimum=1, maximum=MAX_GATE_CONCURRENCY)
+            check_number("concurrency", self.concurrency, minimum=1, maximum=MAX_LIMITER_CONCURRENCY)
         if self.rate is not None:
             object.__setattr__(self, "rate", Rate.parse(self.rate))
         keys = [self.key] if isinstance(self.key, str) else [] if self.key is None else self.key
@@ -150,15 +150,15 @@ def key_parameters(limit: Limit) -> frozenset[str]:
     return frozenset(path[0] for path in limit.paths)
 
 
-def gate_name(limit: Limit, task: str, lane: str | None, key: bytes) -> str:
-    """Return the name of a job's gate, given its canonical key, which is hashed: it may be a secret."""
+def limiter_name(limit: Limit, task: str, lane: str | None, key: bytes) -> str:
+    """Return the name of a job's limiter, given its canonical key, which is hashed: it may be a secret."""
     name = f"{limit.name or task}:{hashlib.sha256(key).hexdigest()[:24] if limit.paths else ''}"
     return f"{name}:{lane}" if limit.per_lane and lane is not None else name
 
 
-def hash_gate(keyring: Keyring, gate: str) -> str:
-    """Return the name that the server gets for a gate from `gate_name`."""
+def hash_limiter(keyring: Keyring, limiter: str) -> str:
+    """Return the name that the server gets for a limiter from `limiter_name`."""
     if not keyring.key_ids:
-        return gate
-    name, digest, *lane = gate.split(":", 2)
+        return limiter
+    name, digest, *lane = limiter.split(":", 2)
     return ":".join([name, digest and keyring.hash(digest), *lane])

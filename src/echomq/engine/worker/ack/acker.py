@@ -405,8 +405,8 @@ async def _send_action(queue: QueueResources, ack: PendingAck, history: HistoryW
             )
         case DeferAction(wait=Suspension() as wait):
             return await queue.run(suspend, job_id, token, wait)
-        case BlockAction(gate):
-            return await queue.run(block, job_id, token, gate, held_ms=ack.job.lease.held_ms() or 0)
+        case BlockAction(limiter):
+            return await queue.run(block, job_id, token, limiter, held_ms=ack.job.lease.held_ms() or 0)
         case DeferAction(delay_ms, pauses_lane=True):
             await _pause(queue, ack.job.lane, delay_ms)
             return await queue.run(release, job_id, token)

@@ -69,9 +69,9 @@ class DeferAction(Struct, frozen=True, tag=True):
 
 
 class BlockAction(Struct, frozen=True):
-    """Make the job wait until the gate that refused it has room, without counting the attempt."""
+    """Make the job wait until the limiter that refused it has room, without counting the attempt."""
 
-    gate: str
+    limiter: str
 
 
 class BuryAction(Struct, frozen=True, tag=True):

@@ -63,7 +63,7 @@ def _overrule(job: ActiveJob, ending: _Ending) -> AckAction | None:
     if (reason := job.stop_reason) is None:
         return None
     outcomes = _OUTCOMES[ending]
-    outcome = outcomes.get(reason.event, outcomes[Event.RELEASE])  # A lost lease counts as a release.
+    outcome = outcomes.get(reason.event, outcomes[Event.RELEASE])  # A lost lease counts as releasing the job.
     if outcome is _Outcome.CANCEL and not job.may_need_cleanup:
         return BuryAction(reason.message)
     return None if outcome is _Outcome.OWN else ReleaseAction()

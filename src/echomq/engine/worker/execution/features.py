@@ -58,7 +58,7 @@ class AttemptFeatures:
         backend: Serves a job's `Context`.
         process_backend: Serves a process task that runs in a thread. It must not see more than in a subprocess.
         processes: If None, process tasks run in threads.
-        attach_node: Called, before it is decoded, for a job that is part of a workflow.
+        attach_workflow_node: Called, before it is decoded, for a job that is part of a workflow.
         attach_limits: Called for a decoded job whose task is unique or may be limited. Idempotent.
         may_block: Returns whether a limit may refuse the job that has this payload. Only `max_jobs` asks.
         end_steps: Called for a job with steps that has failed for good or was cancelled. Returns whether it has undos.
@@ -69,7 +69,7 @@ class AttemptFeatures:
     backend: JobBackend
     process_backend: JobBackend
     processes: ProcessRunner | None
-    attach_node: Callable[[ActiveJob, NodeLink], None]
+    attach_workflow_node: Callable[[ActiveJob, NodeLink], None]
     attach_limits: Callable[[ActiveJob], None]
     may_block: Callable[[bytes | None], bool]
     end_steps: Callable[[ActiveJob], Awaitable[bool]]

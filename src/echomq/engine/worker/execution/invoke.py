@@ -140,14 +140,14 @@ class TaskInvoker:
 
     def encode_result(self, job: ActiveJob, value: object) -> bytes | None:
         """Validate and encode the return value. Returns None if nothing stores it, not even a workflow."""
-        is_node = job.request is not None and job.request.envelope.workflow is not None
-        if self.result_ttl_ms is None and not (is_node and self.stores_result(job)):
+        is_workflow_node = job.request is not None and job.request.envelope.workflow is not None
+        if self.result_ttl_ms is None and not (is_workflow_node and self.stores_result(job)):
             if value is not None:
                 self._discard_result(value)
             return None
         codec = self._definition.schema.results
         try:
-            return codec.encode(value, is_node=is_node)
+            return codec.encode(value, is_workflow_node=is_workflow_node)
         except InvalidResultError as error:
             if not (codec.is_untyped or self._definition.schema.is_lenient) or inspect.isawaitable(value):
                 raise

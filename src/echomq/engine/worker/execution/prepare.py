@@ -55,7 +55,7 @@ T = TypeVar("T")
 _RUNNING, _WAITING = RecordState.RUNNING, RecordState.WAITING  # Looking up an enum member is slow in Python 3.11.
 _RETRY_DELAY_S: Final = 0.2
 _MAX_START_DELAY_S: Final = 0.05
-"""How long the rate limit token of a claim is valid. Prefetched jobs normally start well within this time."""
+"""How long the rate limit permit of a claim is valid. Prefetched jobs normally start well within this time."""
 _UNLIMITED_TTL_S: Final = 10
 """How long to rely on a reply that the queue has no rate limit. Asking for each late job would delay the next ones."""
 _SUSPECT_BACKOFF: Final = Backoff(initial=0.5, maximum=120)
@@ -98,7 +98,7 @@ class JobPreparer:
             if job.payload is not stored and self._keyring.has_one_key:
                 job.ciphertext = job.payload, stored
         if not job.attachments and (link := peek_node_link(job.payload)) is not None:
-            self._features.attach_node(job, link)
+            self._features.attach_workflow_node(job, link)
         if job.token != 1 or (job.attachments and _delays_start(job)):
             return None
         invoker = self._decode(job, None)
@@ -153,7 +153,7 @@ class JobPreparer:
         return self._is_late(job) or self._must_mark_started(job)
 
     def _is_late(self, job: ActiveJob) -> bool:
-        """Return whether the job needs a new rate limit token. Joining a batch is a start."""
+        """Return whether the job needs a new rate limit permit. Joining a batch is a start."""
         received_at = job.lease.received_at
         if received_at is None or received_at < self._unlimited_until:
             return False
@@ -215,7 +215,7 @@ class JobPreparer:
         await self._load_attempt_info(job)
         with contextlib.suppress(DecodeError, UnknownTaskError):  # The code has changed since it was claimed.
             if (link := peek_node_link(job.payload)) is not None:
-                self._features.attach_node(job, link)
+                self._features.attach_workflow_node(job, link)
             for attachment in job.attachments:
                 await attachment.before_decode(job)
             job.set_request(self._resolver.decode(job.payload))

@@ -34,7 +34,7 @@ class ProgramMonitor:
     """Tracks when programs end and when the stop signal arrives. The `record_*` methods are safe in any context."""
 
     def __init__(self) -> None:
-        self._watchers = 0
+        self._users = 0
         self._usage = reaped_usage()
         self._ended_at = -inf
         self._signalled_at = inf
@@ -43,12 +43,12 @@ class ProgramMonitor:
     @contextlib.asynccontextmanager
     async def watch(self) -> AsyncIterator[None]:
         """Enable the monitor for the duration of the block, whose signal handlers must report to it."""
-        self._watchers += 1
+        self._users += 1
         try:
             async with in_background(self._keep_sampling()):
                 yield
         finally:
-            self._watchers -= 1
+            self._users -= 1
             self._signalled_at, self._is_stopping = inf, False
 
     def record_signal(self) -> None:
@@ -65,7 +65,7 @@ class ProgramMonitor:
 
     def may_explain(self, error: BaseException, *, since: float) -> bool:
         """Return whether a program has ended since a time on the monotonic clock, and the error is open to doubt."""
-        if not self._watchers or (dictates_action(error) and not issubclass(type(error), Retry)):
+        if not self._users or (dictates_action(error) and not issubclass(type(error), Retry)):
             return False
         self._sample()
         if has_zombie():

@@ -2,9 +2,9 @@
 
 Each iteration waits for free slots and claims a batch of jobs, or waits for jobs if the last reply left none behind.
 
-A wake-up token reaches only one worker, so it must never be dropped. Its unused count goes with the next fetch, and the
+A wake-up reaches only one worker, so it must never be dropped. Its unused count goes with the next fetch, and the
 server wakes other workers for the jobs that remain. A worker that has no free slots or is shutting down returns the
-token instead. If a token is lost anyway, for example in a crash, `poll_interval` bounds the delay.
+wake-up instead. If a wake-up is lost anyway, for example in a crash, `poll_interval` bounds the delay.
 
 `fetch/idle.py` describes the two ways to wait. A long poll is the normal one. The loop parks instead if it has no slot
 to spare, or if a `BLPOP` would have to end at a due time, which the server's timer is too coarse for.
@@ -49,8 +49,8 @@ _MAX_BACKOFF_MS: Final = 2_000
 # How long a fetch may reserve slots that other queues could use, in case its server has stopped responding.
 _MAX_RESERVATION_S: Final = 0.2
 
-# How long a queue keeps a wake-up token while it waits for its turn.
-_MAX_TOKEN_HOLD_MS: Final = 50
+# How long a queue keeps a wake-up while it waits for its turn.
+_MAX_WAKEUP_HOLD_MS: Final = 50
 
 
 class _State(Enum):
@@ -120,7 +120,7 @@ class Fetcher(Service):
         self._wakeups = HeldWakeups(queue, clock)
         # A worker that keeps up sends the same few calls over and over.
         self._build_long_poll = lru_cache(maxsize=32)(
-            partial(take, queue.keys, lease_ms=options.lease_ms, watcher=self._wakeups.watcher_id, prefetch=True)
+            partial(take, queue.keys, lease_ms=options.lease_ms, timekeeper=self._wakeups.timekeeper_id, prefetch=True)
         )
         self._waiter = IdleWaiter(queue.keys, wakeups or session, stats, self._capacity)
         self._due_timer = DueTimer(self._on_due)
@@ -174,7 +174,7 @@ class Fetcher(Service):
             self._due_timer.cancel()
             self._wakeups.add(await self._waiter.close())
         if (self._waiter.has_waited or has_due_time) and not self._error_backoff.failures:
-            # Always wake another worker: a token may have been lost while closing, and the watcher role is now vacant.
+            # Always wake another worker: a wake-up may have been lost while closing, and the timekeeper role is vacant.
             await self._wakeups.hand_over(self._wakeups.count)
 
     # States and the due timer
@@ -218,7 +218,7 @@ class Fetcher(Service):
         return 0
 
     async def _wait_for_first_slot(self) -> None:
-        hold_until_ms = self._clock.monotonic_ms() + _MAX_TOKEN_HOLD_MS
+        hold_until_ms = self._clock.monotonic_ms() + _MAX_WAKEUP_HOLD_MS
         while not self.is_stopping:
             self._request_turn()
             if self._capacity.free() > 0:
@@ -254,7 +254,7 @@ class Fetcher(Service):
         if (
             not (wait.park_only or self._slots.is_shared)
             and await self._waiter.prepare_long_poll(wait.timeout_ms)
-            # No token marks the time when a rate limit admits a job, and a BLPOP would end too late.
+            # No wake-up marks the time when a rate limit admits a job, and a BLPOP would end too late.
             and not self._due_timer.fires_within(self._poll_interval_ms + SERVER_TIMER_RESOLUTION_MS)
         ):
             return await self._long_poll(min(free, self._capacity.max_batch), deadline_ms)
@@ -307,7 +307,7 @@ class Fetcher(Service):
                 lease_ms=self._options.lease_ms,
                 size=size,
                 wakeups=request.wakeups,
-                watcher=self._wakeups.watcher_id,
+                timekeeper=self._wakeups.timekeeper_id,
                 park_ms=request.park_ms,
                 prefetch=True,  # Any job may have to wait, or fail to arrive.
             )
@@ -338,7 +338,7 @@ class Fetcher(Service):
         return await self._handle_long_poll_reply(verdict, request)
 
     async def _handle_long_poll_reply(self, verdict: Taken | Paused, request: _FetchRequest) -> _IdleWait | None:
-        """Handle a fetch that ran behind a BLPOP, and so was told neither of the token nor of the time it waited."""
+        """Handle a fetch that ran behind a BLPOP, and so was told neither of the wake-up nor of the time it waited."""
         wakeups = request.wakeups = self._waiter.take_buffered_wakeup() or NOT_WOKEN
         if not (isinstance(verdict, Taken) and verdict.jobs):
             return await self._handle_reply(verdict, request)
@@ -394,8 +394,8 @@ class Fetcher(Service):
         if verdict.due:
             return await self._maintain()
         self.status.is_queue_empty = not verdict.jobs
-        is_watcher = verdict.wait_ms < request.park_ms
-        self._due_timer.fetch_finished(verdict.wait_ms if is_watcher else None)
+        is_timekeeper = verdict.wait_ms < request.park_ms
+        self._due_timer.fetch_finished(verdict.wait_ms if is_timekeeper else None)
         return _IdleWait(verdict.wait_ms)
 
     def _record_reply(self, verdict: Taken | Paused, request: _FetchRequest) -> None:
@@ -463,7 +463,7 @@ class Fetcher(Service):
             level = logging.ERROR if self._corrupt_lane_throttle.should_log() else logging.DEBUG
             LOG.log(level, "Queue %s: cannot claim pending jobs because their lane keys are corrupt", self._name)
             self._cancel_reservation()
-            # Parking would spin: the server pushes the unused token again, and this worker would receive it.
+            # Parking would spin: the server pushes the unused wake-up again, and this worker would receive it.
             await self._back_off(delay_ms)
 
     async def _handle_error(self, error: EchoMQError) -> None:

@@ -6,7 +6,7 @@ An idle worker blocks on the server, using a dedicated connection, in one of two
   pipelined behind a `BLPOP`.
 - **Parking** is only the `BLPOP`, after which the worker fetches. It needs no slot, and can end at an exact time.
 
-`BLPOP` waits for a wake-up token, which is pushed when jobs become claimable. The token's value is its *wake-up count*:
+`BLPOP` waits for a wake-up, which is pushed when jobs become claimable. Its value is the *wake-up count*:
 the number of jobs it stands for.
 
 The server sends no wake-up when a delayed job becomes due or a lease expires. `DueTimer` tracks those times.
@@ -37,20 +37,20 @@ from echomq.protocol.sizes import MAX_BATCH_SIZE
 T = TypeVar("T")
 
 NOT_WOKEN: Final = b"beat"
-"""Sent in place of a wake-up count after a wait that ended without a token."""
+"""Sent in place of a wake-up count after a wait in which the worker was not woken."""
 
 _FORWARD_TIMEOUT_S: Final = 1.0
 
-# How often a worker with a backlog has the server wake parked workers. This recovers from a lost token, and from
-# clients that push a single token for many jobs.
+# How often a worker with a backlog has the server wake parked workers. This recovers from a lost wake-up, and from
+# clients that push a single wake-up for many jobs.
 _BACKLOG_WAKEUP_INTERVAL_MS: Final = 100
 
 
 @lru_cache(maxsize=64)
-def parse_wakeup_count(token: bytes) -> int:
-    """Return a token's wake-up count. A non-numeric token counts as 1, as it does in other client implementations."""
-    is_number = token.isdigit() and len(token) <= len(str(MAX_BATCH_SIZE))
-    return min(max(int(token), 1), MAX_BATCH_SIZE) if is_number else 1
+def parse_wakeup_count(wakeup: bytes) -> int:
+    """Return the count of a wake-up. A non-numeric one counts as 1, as it does in other client implementations."""
+    is_number = wakeup.isdigit() and len(wakeup) <= len(str(MAX_BATCH_SIZE))
+    return min(max(int(wakeup), 1), MAX_BATCH_SIZE) if is_number else 1
 
 
 class HeldWakeups:
@@ -58,7 +58,8 @@ class HeldWakeups:
 
     Attributes:
         count: A wake-up count, `NOT_WOKEN` or empty bytes.
-        watcher_id: The server assigns the next due time to one idle worker, the watcher, and identifies it by this id.
+        timekeeper_id: The server assigns the next due time to one idle worker, the timekeeper, and identifies it by
+            this id.
     """
 
     def __init__(self, queue: QueueResources, clock: Clock) -> None:
@@ -66,7 +67,7 @@ class HeldWakeups:
         self._clock = clock
         self._backlog_since_ms: int | None = None
         self.count = b""
-        self.watcher_id = SYSTEM_RANDOM.token_hex(8)
+        self.timekeeper_id = SYSTEM_RANDOM.token_hex(8)
 
     def add(self, received: bytes) -> None:
         """Add a wake-up count, which may be empty."""
@@ -93,20 +94,20 @@ class HeldWakeups:
             self._backlog_since_ms = self._clock.monotonic_ms()
 
     async def forward(self) -> None:
-        """Pass the wake-ups on. With two tokens, the number of woken workers grows exponentially."""
+        """Pass the count on. Splitting it in two makes the number of woken workers grow exponentially."""
         count, self.count = parse_wakeup_count(self.count), b""
-        await self._push_tokens(count - count // 2, count // 2)
+        await self._push_wakeups(count - count // 2, count // 2)
 
     async def hand_over(self, wakeups: bytes = b"") -> None:
-        """Give up the watcher role, and wake at least one worker to take it."""
-        await self._push_tokens(parse_wakeup_count(wakeups), watcher=self.watcher_id)
+        """Give up the timekeeper role, and wake at least one worker to take it."""
+        await self._push_wakeups(parse_wakeup_count(wakeups), timekeeper=self.timekeeper_id)
 
-    async def _push_tokens(self, *counts: int, watcher: str | None = None) -> None:
-        """Push tokens for other workers. A failure delays jobs by at most one poll interval."""
+    async def _push_wakeups(self, *counts: int, timekeeper: str | None = None) -> None:
+        """Push wake-ups for other workers. A failure delays jobs by at most one poll interval."""
         try:
             async with asyncio.timeout(_FORWARD_TIMEOUT_S):
                 for count in filter(None, counts):
-                    await self._queue.run(wake, wakeups=count, watcher=watcher)
+                    await self._queue.run(wake, wakeups=count, timekeeper=timekeeper)
         except (EchoMQError, TimeoutError) as error:
             LOG.debug("Queue %s: failed to forward a wake-up: %r", self._queue.keys.label, error)
 
@@ -116,7 +117,7 @@ class IdleWaiter:
 
     If the connection fails, `park` degrades to a sleep, so the worker still finds jobs by polling.
 
-    A `BLPOP` can outlive the `park` call that sent it. A token that arrives afterwards is buffered, and `capacity` is
+    A `BLPOP` can outlive the `park` call that sent it. A wake-up that arrives afterwards is buffered, and `capacity` is
     notified so that the fetcher can use or forward it.
 
     Attributes:
@@ -137,8 +138,8 @@ class IdleWaiter:
         self.has_waited = False
 
     def take_buffered_wakeup(self) -> bytes:
-        """Remove the buffered token and return its wake-up count, or empty bytes if there is none."""
-        return b"" if self._connection is None else self._consume(self._connection.take_token())
+        """Remove the buffered wake-up and return its count, or empty bytes if there is none."""
+        return b"" if self._connection is None else self._consume(self._connection.take_wakeup())
 
     def interrupt(self) -> None:
         """End the current wait, or the next one if no task is waiting."""
@@ -160,7 +161,7 @@ class IdleWaiter:
     async def long_poll(self, call: Call[T], block_ms: int) -> T | None:
         """Fetch as soon as there are jobs. Must directly follow `prepare_long_poll`, or an interrupt could be missed.
 
-        The token that ended the wait is left for `take_buffered_wakeup`.
+        The wake-up that ended the wait is left for `take_buffered_wakeup`.
 
         Returns:
             None if the call could not be sent or was redirected. The caller must then `park`.
@@ -181,28 +182,28 @@ class IdleWaiter:
         return result
 
     async def park(self, timeout_ms: float) -> bytes:
-        """Wait for a token and return its wake-up count, or `NOT_WOKEN` after a timeout, interrupt or error."""
+        """Wait for a wake-up and return its count, or `NOT_WOKEN` after a timeout, interrupt or error."""
         deadline_s = asyncio.get_running_loop().time() + timeout_ms / 1000
         try:
             connection = self._connection or await self._open()
             self.has_waited = True
-            token = None if self._interrupted.is_set() else await connection.park(timeout_ms)
+            wakeup = None if self._interrupted.is_set() else await connection.park(timeout_ms)
         except EchoMQError as error:
             await self._sleep_after_error(error, deadline_s)
             return NOT_WOKEN
         finally:
             self._interrupted.clear()
         self._log_throttle.reset()
-        return self._consume(token) or NOT_WOKEN
+        return self._consume(wakeup) or NOT_WOKEN
 
     async def close(self) -> bytes:
-        """Close the connection and return the wake-up count of an unused token, or empty bytes if there is none."""
+        """Close the connection and return the count of an unused wake-up, or empty bytes if there is none."""
         connection, self._connection = self._connection, None
         return b"" if connection is None else self._consume(await connection.close())
 
     async def _open(self) -> LongPollConnection | QueueWakeups:
         self._connection = await self._connections.create_long_poll(self._keys)
-        self._connection.set_token_callback(self._capacity.notify)
+        self._connection.set_wakeup_callback(self._capacity.notify)
         return self._connection
 
     async def _sleep_after_error(self, error: EchoMQError, deadline_s: float) -> None:
@@ -215,11 +216,11 @@ class IdleWaiter:
         LOG.log(level, "Queue %s: cannot wait for wake-ups, falling back to polling: %s", self._queue, error)
         await wait_event(self._interrupted, deadline_s - asyncio.get_running_loop().time())
 
-    def _consume(self, token: bytes | None) -> bytes:
-        if token is None:
+    def _consume(self, wakeup: bytes | None) -> bytes:
+        if wakeup is None:
             return b""
         self._stats.woken += 1
-        return b"%d" % parse_wakeup_count(token)
+        return b"%d" % parse_wakeup_count(wakeup)
 
 
 class DueTimer:
@@ -237,7 +238,7 @@ class DueTimer:
         self._on_due = on_due
         self._loop = asyncio.get_running_loop()
         self._assigned_s = -inf
-        self._due_s = inf  # Not read from the handle: for very short delays, uvloop returns one that has no `when()`.
+        self._due_s = inf  # Not read from the timer: for very short delays, uvloop returns one that has no `when()`.
         self._added_since_fetch_s = inf
         self._handle: asyncio.Handle | None = None
 

@@ -170,7 +170,7 @@ class RunQueue:
         self._check_timer = self._loop.call_later(_CHECK_INTERVAL_S, self._check, checks, context=self._context_vars)
 
     def _check(self, previous: dict[ActiveJob, int]) -> None:
-        """Apply the release rule. `previous` has the number of checks at which each job has been waiting so far."""
+        """Decide which jobs to release. `previous` has the number of checks at which each has been waiting so far."""
         checks = {job: previous.get(job, 0) + 1 for job in (*self.waiting, *self.executor.awaiting_process)}
         if overdue := [job for job, count in checks.items() if count >= _MAX_CHECKS]:
             jobs = pluralize(sum(len(job.members) for job in overdue), "job")

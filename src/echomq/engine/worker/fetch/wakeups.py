@@ -1,8 +1,8 @@
 """One blocking connection for all queues of a worker.
 
 A single `BLPOP` waits on the wake-up lists of all of them. Adding a list means interrupting it, so a queue's list stays
-while the queue fetches: it will probably park again. It only leaves when it receives a token that it was not waiting
-for, which keeps a busy worker from taking the tokens of idle ones.
+while the queue fetches: it will probably park again. It only leaves when it receives a wake-up that it was not waiting
+for, which keeps a busy worker from taking the wake-ups of idle ones.
 
 A command cannot span the slots of a cluster, so there each queue has its own connection. The same applies if the server
 rejects the command, as a cluster proxy does.
@@ -47,53 +47,53 @@ class QueueWakeups:
     def __init__(self, dispatcher: "_Dispatcher", key: bytes) -> None:
         self._dispatcher = dispatcher
         self._key = key
-        self._token: bytes | None = None
-        self._on_token: Callable[[], None] = lambda: None
+        self._wakeup: bytes | None = None
+        self._on_wakeup: Callable[[], None] = lambda: None
         self._woken: asyncio.Event | None = None  # Set while the queue is parked.
 
-    def set_token_callback(self, callback: Callable[[], None]) -> None:
-        """Set the callback that runs when a token arrives while the queue is not parked."""
-        self._on_token = callback
+    def set_wakeup_callback(self, callback: Callable[[], None]) -> None:
+        """Set the callback that runs when a wake-up arrives while the queue is not parked."""
+        self._on_wakeup = callback
 
-    def take_token(self) -> bytes | None:
-        """Remove and return the buffered token, if any."""
-        token, self._token = self._token, None
-        return token
+    def take_wakeup(self) -> bytes | None:
+        """Remove and return the buffered wake-up, if any."""
+        wakeup, self._wakeup = self._wakeup, None
+        return wakeup
 
     async def park(self, wait_ms: float) -> bytes | None:
-        """Return a token, or None after the timeout, `wake` or a disconnect. Raises only errors that are fatal."""
-        if self._token is None and self._dispatcher.error is None:
+        """Return a wake-up, or None after the timeout, `wake` or a disconnect. Raises only errors that are fatal."""
+        if self._wakeup is None and self._dispatcher.error is None:
             self._woken = asyncio.Event()
             self._dispatcher.watch(self._key, self)
             try:
                 await wait_event(self._woken, wait_ms / 1000)
             finally:
                 self._woken = None
-        if self._token is None and self._dispatcher.error is not None:
+        if self._wakeup is None and self._dispatcher.error is not None:
             raise self._dispatcher.error
-        return self.take_token()
+        return self.take_wakeup()
 
     def wake(self) -> None:
         """Interrupt the current wait, if there is one."""
         if self._woken is not None:
             self._woken.set()
 
-    def deliver(self, token: bytes) -> bool:
-        """Take a token from the connection, and return whether the queue was waiting for one."""
-        self._token = token
+    def deliver(self, wakeup: bytes) -> bool:
+        """Take a wake-up from the connection, and return whether the queue was waiting for one."""
+        self._wakeup = wakeup
         if self._woken is None:
-            self._on_token()
+            self._on_wakeup()
         self.wake()
         return self._woken is not None
 
     async def close(self) -> bytes | None:
-        """Close the connection for all queues, since they stop together, and return this one's unused token."""
+        """Close the connection for all queues, since they stop together, and return this one's unused wake-up."""
         await self._dispatcher.close()
-        return self.take_token()
+        return self.take_wakeup()
 
 
 class _Dispatcher:
-    """Passes the tokens of one connection to their queues.
+    """Passes the wake-ups of one connection to their queues.
 
     Attributes:
         error: Why the connection can no longer be used. The queues then ask for a new one.
@@ -145,11 +145,11 @@ class _Dispatcher:
         if self._connection.disconnects != disconnects:
             self._wake_all()
 
-    def _dispatch(self, token: bytes | None) -> None:
-        if token is not None:
-            key = self._connection.token_key
-            if (queue := self._queues.pop(key)).deliver(token):
-                self._queues[key] = queue  # It goes last, because the server prefers the first list that has a token.
+    def _dispatch(self, wakeup: bytes | None) -> None:
+        if wakeup is not None:
+            key = self._connection.wakeup_key
+            if (queue := self._queues.pop(key)).deliver(wakeup):
+                self._queues[key] = queue  # It goes last, because the server prefers the first list that has a wake-up.
             self._connection.watch(self._queues)
 
     def _wake_all(self) -> None:

@@ -1,9 +1,9 @@
--- Forward the wake-ups that the caller did not use, unless tokens are already queued.
+-- Forward the wake-ups that the caller did not use, unless some are already queued.
 --
--- `wakeups` is the token that woke the caller, or `beat` after a timeout; an unrecognized token counts as 1. A `beat`
--- stands for the known backlog: the flat set, one job for each lane on the ring, and `count_lane_jobs()` further jobs
--- in the lanes just served. The remainder is split into two tokens, so workers wake exponentially while the list stays
--- short.
+-- `wakeups` is the wake-up that the caller received, or `beat` after a timeout; an unrecognized one counts as 1. A
+-- `beat` stands for the known backlog: the flat set, one job for each lane on the ring, and `count_lane_jobs()` further
+-- jobs in the lanes just served. The remainder is split into two wake-ups, so workers wake exponentially while the list
+-- stays short.
 --@use parse_counter
 local function forward_wakeups(base, wakeups, claimed, count_lane_jobs)
   local wake_key, rest = base .. 'wake', nil

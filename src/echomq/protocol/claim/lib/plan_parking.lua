@@ -18,22 +18,22 @@ end
 
 -- Decide how long an idle worker may park if something is due at `due_ms`, and return `due` and `wait_ms`.
 --
--- One parked worker, the watcher, wakes early for it. If that is the caller, this also returns the time and the `watch`
--- value. `watching` is the current one.
-local function plan_parking(watching, due_ms, watcher, now, max_park_ms)
+-- One parked worker, the timekeeper, wakes early for it. If that is the caller, this also returns the time and the
+-- `watch` value. `watching` is the current one.
+local function plan_parking(watching, due_ms, timekeeper, now, max_park_ms)
   local next_ms = math.ceil(due_ms)
   if next_ms <= now then
     return 1, 0
   elseif next_ms - now > max_park_ms then
     return 0, max_park_ms
-  elseif not watcher then
+  elseif not timekeeper then
     return 0, next_ms - now
   end
-  -- A malformed or expired value means there is no watcher.
+  -- A malformed or expired value means there is no timekeeper.
   local name, until_text = string.match(watching or '', '^(%S+) (%d+)$')
   local until_ms = tonumber(until_text)
-  if name and name ~= watcher and until_ms > now and until_ms <= next_ms then
+  if name and name ~= timekeeper and until_ms > now and until_ms <= next_ms then
     return 0, max_park_ms
   end
-  return 0, next_ms - now, next_ms, string.format('%s %.0f', watcher, next_ms)
+  return 0, next_ms - now, next_ms, string.format('%s %.0f', timekeeper, next_ms)
 end

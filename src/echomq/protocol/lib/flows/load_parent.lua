@@ -1,7 +1,7 @@
 -- load_parent reads and validates a flow parent before the first write. The result is cached for the script.
 --
 -- Returns nil if the parent's row is missing, partial or corrupt; such a row must not be written to. If the child
--- has a `parent_queue`, even this one, the parent is notified through the outbox and has only `id` and `queue`.
+-- has a `parent_queue`, even this one, the parent is notified through the flow outbox and has only `id` and `queue`.
 -- The second return value is an error message if a key to be written is corrupt.
 --@use read_fields
 --@use parse_counter

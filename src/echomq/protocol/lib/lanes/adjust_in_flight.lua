@@ -1,7 +1,7 @@
 -- Add n to a lane's buffered in-flight count. flush_lanes writes it.
 --
 -- Decrements stop at 0. Increments start from the stored value even if it is negative, as with HINCRBY. A corrupt count
--- is left unchanged. Only claims increment, so an increment also takes tokens from the lane's rate limit.
+-- is left unchanged. Only claims increment, so an increment also takes permits from the lane's rate limit.
 local function adjust_in_flight(lane, n)
   if lane.in_flight then
     local count = lane.in_flight + n

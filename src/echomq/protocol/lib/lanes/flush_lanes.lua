@@ -1,7 +1,7 @@
 -- Write the buffered lane changes. Call this once, after the script's other writes.
 --
 -- For each loaded lane, in load order, this updates the in-flight count, the ring, `throttled` and the `lanes`
--- registry. It then pushes wake-up tokens. With `base_only`, it follows the base protocol: no registry, and only tokens
+-- registry. It then pushes wake-ups. With `base_only`, it follows the base protocol: no registry, and only wake-ups
 -- of value 1.
 --
 -- LREM searches from the tail, where the most recently served lane is. Corrupt keys are left untouched.

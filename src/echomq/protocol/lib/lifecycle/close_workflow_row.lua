@@ -1,4 +1,4 @@
--- Delete the row of a workflow that has ended, and report its state to its watchers.
+-- Delete the row of a workflow that has ended, and report its state to its listeners.
 --@use read_fields
 --@use delete_job
 --@use notify_watchers

@@ -4,7 +4,7 @@
 --   last_error     the error to store, or nil to keep the row's
 --   cause          the error for the flow parent, if it differs
 --   is_counted     whether the job's own attempt has failed, which is all that the base protocol counts
---   notify_parent  from plan_child_failure; without it, the parent is notified through the outbox
+--   notify_parent  from plan_child_failure; without it, the parent is notified through the flow outbox
 --
 -- A dead job holds no unique key. It keeps its place in the line of an ordered gate, unless the rule skips dead jobs.
 --@use read_fields

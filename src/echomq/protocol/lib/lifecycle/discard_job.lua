@@ -4,7 +4,7 @@
 --   reason         'cancelled', 'removed' or 'superseded'
 --   detail         the reason of a cancellation, or the id of the successor
 --   payload        the payload for the notice; batches omit it, as they would copy what they are meant to free
---   notify_parent  from plan_child_failure; without it, the parent is notified through the outbox
+--   notify_parent  from plan_child_failure; without it, the parent is notified through the flow outbox
 --
 -- A dead job was reported when it died, so it leaves no notice.
 --@use read_fields

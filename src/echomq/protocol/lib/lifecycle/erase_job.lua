@@ -1,4 +1,4 @@
--- Delete a job and notify only its watchers. Use discard_job unless the job has moved or its queue is being deleted.
+-- Delete a job and notify only its listeners. Use discard_job unless the job has moved or its queue is being deleted.
 --
 -- A caller that has read `attempts`, `watchers` and `output_end` passes them as `job`.
 --@use read_fields

@@ -5,16 +5,17 @@
 --   rate            the stored rate, or nil if it is missing or invalid; `count` and `period` are its parts
 --   paused_until    the end of the timed pause, or nil if there is none at `now`
 --   is_converted    whether a bucket that `is_per_call` had another rate; it fills at that one until it is saved
---   spend(n)        takes the tokens for n jobs
+--   spend(n)        takes the permits for n jobs
 --   add_debt(d)     takes d units, or returns them if d is negative
---   refill_at()     when the bucket next has a token, or nil if it has one
+--   refill_at()     when the bucket next has a permit, or nil if it has one
 --   opens_at()      when the next job may start, given that `left` is 0
 --   save()          writes the bucket if it has changed
 --
--- The bucket is measured in units of 1/period tokens, so that all arithmetic is exact: a job adds `period` to the debt
+-- The bucket is measured in units of 1/period permits, so that all arithmetic is exact: a job adds `period` to the debt
 -- and each millisecond removes `count`. See docs/protocol/limits.md.
 --
--- `is_per_call` means that each caller brings its own rate. Two releases then alternate, which must not add tokens.
+-- `is_per_call` means that each caller brings its own rate. Two deployed releases then alternate, which must not add
+-- permits.
 --@use parse_counter
 --@use try_read
 local function load_throttle(bucket_key, rate, paused_until, now, is_per_call)
@@ -47,9 +48,9 @@ local function load_throttle(bucket_key, rate, paused_until, now, is_per_call)
       debt = math.max((full_at - now) * stored_count + rest, 0)
       debt = debt <= 1e15 and debt or 0
       if stored_rate ~= rate and is_per_call then
-        local tokens = math.min(stored_burst - debt / stored_period, burst)
-        debt, throttle.is_converted = math.min(math.ceil((burst - tokens) * period), 1e15), true
-      elseif stored_rate ~= rate then -- Keep one token: this debt only shrinks at the old rate until it is saved.
+        local permits = math.min(stored_burst - debt / stored_period, burst)
+        debt, throttle.is_converted = math.min(math.ceil((burst - permits) * period), 1e15), true
+      elseif stored_rate ~= rate then -- Keep one permit: this debt only shrinks at the old rate until it is saved.
         debt = math.min(math.ceil(debt / stored_period), burst - 1) * period
       end
     end

@@ -1,6 +1,6 @@
--- Return the number of queued wake-up tokens, or nil and an error message if the key has the wrong type.
+-- Return the number of queued wake-ups, or nil and an error message if the key has the wrong type.
 --
--- The result is cached, since tokens are only pushed at the end of a script.
+-- The result is cached, since wake-ups are only pushed at the end of a script.
 --@use try_read
 local cached_wake_length, cached_wake_err
 

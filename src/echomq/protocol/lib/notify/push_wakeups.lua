@@ -1,7 +1,7 @@
--- Push wake-up tokens for parked workers. The list holds at most 64.
+-- Push wake-ups for parked workers. The list holds at most 64.
 --
--- As in the base protocol, each lane that entered the ring adds a token `1`. If the list was empty, the remaining
--- wake-ups go into one more token, which is popped first.
+-- As in the base protocol, each lane that entered the ring adds a wake-up `1`. If the list was empty, the remaining
+-- count goes into one more wake-up, which is popped first.
 --@use load_wake_length
 local function push_wakeups(base, entered, wakeups)
   local wake_length = (entered > 0 or wakeups > 0) and load_wake_length(base)

@@ -39,7 +39,7 @@ local function set_field(workflow, name, value)
   workflow.fields[name], workflow.changed[name] = value, true
 end
 
--- Work is a stack of (kind, index, offset). The top is a flat list in memory, and the rest is in w1 to w<depth>.
+-- Work is a stack of (kind, index, offset). The top is a flat list in memory, and the rest is in the fields `w<n>`.
 -- An index is a decimal string, because it is mostly used in field names and formatting a number is slow.
 local function push_work(workflow, kind, index, offset)
   local stack, top = workflow.stack, workflow.top + 3

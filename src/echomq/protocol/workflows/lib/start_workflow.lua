@@ -8,7 +8,7 @@ local function start_workflow(workflow)
   push_work(workflow, 'notify', '-1')
 end
 
-local function is_complete_draft(workflow, token)
-  return workflow.fields.state == 'draft' and workflow.fields.token == token
+local function is_complete_draft(workflow, submission_id)
+  return workflow.fields.state == 'draft' and workflow.fields.token == submission_id
     and get_number(workflow, 'stored') == get_number(workflow, 'size')
 end

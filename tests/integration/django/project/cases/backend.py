@@ -165,7 +165,7 @@ class BackendTests(TestCase):
             with self.assertRaises(exceptions.TaskException):
                 add.using(**options)
 
-    def test_payload_cannot_name_a_plain_function(self):
+    def test_payload_cannot_name_an_undecorated_function(self):
         add.enqueue(1)
         (job,) = self.jobs.enqueued()
         for name in (b"demo.standard.not_a_task", b"os.abort"):

@@ -35,7 +35,7 @@ class FakeQueue(FakeResources):
         self.fetch = FetchStatus()
         self.sizes: list[int] = []
         self.wakeups: list[bytes] = []
-        self.watchers: set[str] = set()
+        self.timekeepers: set[str] = set()
         self.park_ms = 0
         self.wake_calls: list[tuple[int, str | None]] = []
         self.scripted: list[EchoMQError | Paused | Taken] = []
@@ -45,11 +45,11 @@ class FakeQueue(FakeResources):
         self.gate.set()
 
     async def take(
-        self, *, lease_ms: int, size: int, wakeups: bytes, watcher: str, park_ms: int, prefetch: bool
+        self, *, lease_ms: int, size: int, wakeups: bytes, timekeeper: str, park_ms: int, prefetch: bool
     ) -> Taken | Paused:
         self.sizes.append(size)
         self.wakeups.append(wakeups)
-        self.watchers.add(watcher)
+        self.timekeepers.add(timekeeper)
         self.park_ms = park_ms
         await self.gate.wait()
         if self.scripted:
@@ -67,8 +67,8 @@ class FakeQueue(FakeResources):
             raise self.extend_reply
         return self.extend_reply
 
-    async def wake(self, *, wakeups: int, watcher: str | None) -> bool:
-        self.wake_calls.append((wakeups, watcher))
+    async def wake(self, *, wakeups: int, timekeeper: str | None) -> bool:
+        self.wake_calls.append((wakeups, timekeeper))
         return True
 
 

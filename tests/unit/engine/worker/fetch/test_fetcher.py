@@ -123,7 +123,7 @@ async def test_parks_for_poll_interval_or_until_next_due_time(monkeypatch: pytes
     await wait_until(lambda: len(harness.connection.waits_ms) == 2)
     assert harness.connection.waits_ms[1] == pytest.approx(700, abs=100)
     assert harness.queue.wakeups == [b"", b"beat"]
-    assert len(harness.queue.watchers) == 1
+    assert len(harness.queue.timekeepers) == 1
     await harness.stop()
 
 
@@ -275,7 +275,7 @@ async def test_job_scheduled_after_stop_is_left_to_another_worker() -> None:
     harness.fetcher.job_scheduled(HOUR_MS)
     assert harness.fetcher._due_timer.remaining_ms is None
     await harness.fetcher.wait_for_handovers()
-    assert harness.queue.wake_calls == [(1, *harness.queue.watchers)] * 2
+    assert harness.queue.wake_calls == [(1, *harness.queue.timekeepers)] * 2
 
 
 async def test_due_timer_triggers_maintenance_when_all_slots_are_busy() -> None:
@@ -290,7 +290,7 @@ async def test_due_timer_triggers_maintenance_when_all_slots_are_busy() -> None:
     await harness.stop()
 
 
-async def test_watcher_keeps_due_time_after_slots_fill_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_timekeeper_keeps_due_time_after_slots_fill_up(monkeypatch: pytest.MonkeyPatch) -> None:
     time = ManualLoopTime(monkeypatch)
     harness = FetchHarness(ready=0, slots=1)
     harness.queue.scripted = [taken(wait_ms=50)]
@@ -334,13 +334,13 @@ async def test_forwards_wakeup_when_all_slots_are_busy() -> None:
 
 
 @pytest.mark.parametrize(("last", "wakeups"), [(None, 1), (b"7", 7)])
-async def test_stop_forwards_wakeup_and_gives_up_watcher_role(last: bytes | None, wakeups: int) -> None:
+async def test_stop_forwards_wakeup_and_gives_up_timekeeper_role(last: bytes | None, wakeups: int) -> None:
     harness = FetchHarness(ready=0, slots=1)
     harness.fetcher.start()
     await harness.wait_until_parked()
-    harness.connection.last_token = last
+    harness.connection.last_wakeup = last
     await harness.stop()
-    assert harness.queue.wake_calls == [(wakeups, *harness.queue.watchers)]
+    assert harness.queue.wake_calls == [(wakeups, *harness.queue.timekeepers)]
     assert harness.connection.is_closed
 
 
@@ -352,7 +352,7 @@ async def test_stop_forwards_wakeup_that_was_just_received() -> None:
     harness.fetcher.stop()
     await harness.stop()
     assert harness.queue.wakeups == [b""]
-    assert harness.queue.wake_calls == [(8, *harness.queue.watchers)]
+    assert harness.queue.wake_calls == [(8, *harness.queue.timekeepers)]
 
 
 async def test_stop_forwards_nothing_if_worker_never_waited() -> None:

@@ -135,7 +135,7 @@ async def test_close_returns_unused_wakeup() -> None:
     waiting = await harness.start_park()
     harness.waiter.interrupt()
     await waiting
-    harness.connections[0].last_token = b"9"
+    harness.connections[0].last_wakeup = b"9"
     assert await harness.waiter.close() == b"9"
     assert harness.connections[0].is_closed
 

@@ -25,10 +25,10 @@ async def test_idle_worker_long_polls_for_all_free_slots() -> None:
     call = await harness.wait_for_long_poll()
     assert harness.queue.sizes == [4]
     assert harness.fetcher.status.is_idle
-    lease_ms, size, wakeups, watcher, park_ms, _ = call.args
+    lease_ms, size, wakeups, timekeeper, park_ms, _ = call.args
     assert (lease_ms, size, wakeups) == (5_000, 3, b"")
     assert park_ms == POLL_INTERVAL_MS + 100, "includes a margin in case the server times out late"
-    assert {watcher} == {name.encode() for name in harness.queue.watchers}
+    assert {timekeeper} == {name.encode() for name in harness.queue.timekeepers}
     assert harness.connection.waits_ms == []
     await harness.stop()
 
@@ -133,7 +133,7 @@ async def test_parks_when_maintenance_makes_no_progress() -> None:
     await harness.stop()
 
 
-# Wake-up tokens and leases
+# Wake-ups and leases
 
 
 async def start_pipelined(*, slots: int) -> FetchHarness:
@@ -182,7 +182,7 @@ async def test_lease_is_confirmed_after_a_long_wait(renewal: NotExtended | EchoM
     await harness.stop()
 
 
-async def test_watcher_parks_so_that_it_can_fetch_on_time() -> None:
+async def test_timekeeper_parks_so_that_it_can_fetch_on_time() -> None:
     harness = await start_pipelined(slots=2)
     harness.connection.reply(taken(wait_ms=1_500), b"1")
     await harness.wait_until_parked()
@@ -205,7 +205,7 @@ async def test_due_timer_triggers_maintenance_during_long_poll() -> None:
 
 
 @pytest.mark.slow
-async def test_timer_is_cleared_when_another_worker_is_watcher() -> None:
+async def test_timer_is_cleared_when_another_worker_is_timekeeper() -> None:
     harness = FetchHarness(ready=0, slots=4, can_long_poll=True)
     harness.queue.scripted = [taken(wait_ms=1_500), taken(wait_ms=POLL_INTERVAL_MS)]
     harness.fetcher.start()
@@ -281,22 +281,22 @@ async def test_delivers_jobs_that_arrive_during_stop() -> None:
     assert harness.connection.is_closed
 
 
-async def test_stop_ends_long_poll_and_gives_up_watcher_role() -> None:
+async def test_stop_ends_long_poll_and_gives_up_timekeeper_role() -> None:
     harness = FetchHarness(ready=0, slots=2, can_long_poll=True)
     harness.fetcher.start()
     await harness.wait_for_long_poll()
     await harness.stop()
-    assert harness.queue.wake_calls == [(1, *harness.queue.watchers)]
+    assert harness.queue.wake_calls == [(1, *harness.queue.timekeepers)]
 
 
-async def test_gives_up_watcher_role_even_if_stop_drops_connection() -> None:
+async def test_gives_up_timekeeper_role_even_if_stop_drops_connection() -> None:
     harness = FetchHarness(ready=0, slots=2, can_long_poll=True)
     harness.fetcher.start()
     await harness.wait_for_long_poll()
     harness.connection.reply(OutcomeUnknownError("take of q", idempotent=False, reason="connection lost"))
     harness.fetcher.stop()
     await harness.stop()
-    assert harness.queue.wake_calls == [(1, *harness.queue.watchers)]
+    assert harness.queue.wake_calls == [(1, *harness.queue.timekeepers)]
     assert harness.stats.errors == 1
 
 

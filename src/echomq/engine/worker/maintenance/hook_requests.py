@@ -1,4 +1,7 @@
-"""Runs the hooks of jobs that the server creates or discards by itself. See docs/protocol/notices.md."""
+"""Runs the hooks of jobs that the server creates or discards by itself.
+
+The server leaves a *hook request* for each such job, and one worker takes it. See docs/protocol/notices.md.
+"""
 
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
@@ -26,12 +29,12 @@ _BATCH_SIZE: Final = 100
 _INTERVAL_MS: Final = 1_000
 
 
-class NoticeReader:
-    """Takes the notices of one queue. It does not contact the server unless the middleware has a hook for them.
+class HookRequestReader:
+    """Takes the requests of one queue. It does not contact the server unless the middleware has a hook for them.
 
     Attributes:
         is_enabled: Whether the middleware has such a hook.
-        expects_notices: Whether notices can arrive while the queue is empty.
+        expects_requests: Whether requests can arrive while the queue is empty.
     """
 
     def __init__(self, queue: QueueResources, hooks: OutcomeHooks) -> None:
@@ -41,11 +44,11 @@ class NoticeReader:
         self._subscription = hooks.middleware.subscription
         self.is_enabled = self._subscription.ticks or self._subscription.discards
         self._steps_owed = int(self.is_enabled)  # One at the start, and one for each `fire` that held jobs.
-        self.expects_notices = self._subscription.discards
+        self.expects_requests = self._subscription.discards
 
     @property
     def is_busy(self) -> bool:
-        """Whether notices are known or likely to be waiting, which keeps a burst worker from exiting."""
+        """Whether requests are known or likely to be waiting, which keeps a burst worker from exiting."""
         return self._steps_owed > 0
 
     async def fire(self, fire: Callable[[], Awaitable[BatchResult]], on_held: Callable[[], None]) -> BatchResult:
@@ -59,23 +62,23 @@ class NoticeReader:
         return result
 
     async def step(self) -> BatchResult:
-        """Take one batch of notices and wait for their hooks."""
+        """Take one batch of requests and wait for their hooks."""
         if not self.is_enabled:
             return BatchResult(moved=False, more=False)
         settled = self._steps_owed
         try:
-            notices = await self._queue.run(take_notices, self._subscription, limit=_BATCH_SIZE)
-            self.expects_notices = self._subscription.discards or notices.has_schedules
-            if notices.more:
+            requests = await self._queue.run(take_notices, self._subscription, limit=_BATCH_SIZE)
+            self.expects_requests = self._subscription.discards or requests.has_schedules
+            if requests.more:
                 settled = 0
-            calls: list[Callable[[], None]] = [partial(self._release_tick, job_id) for job_id in notices.ticks]
-            discarded = [DiscardedJob(it.job_id, it.reason, it.detail, payload=it.payload) for it in notices.discards]
+            calls: list[Callable[[], None]] = [partial(self._release_tick, job_id) for job_id in requests.ticks]
+            discarded = [DiscardedJob(it.job_id, it.reason, it.detail, payload=it.payload) for it in requests.discards]
             calls += [partial(self._middleware.run_discard_hooks, job) for job in discarded]
             if calls:
                 await self._hooks.run_in_thread(calls)
         finally:
             self._steps_owed -= settled
-        return BatchResult(moved=bool(calls), more=notices.more)
+        return BatchResult(moved=bool(calls), more=requests.more)
 
     def _release_tick(self, job_id: JobId) -> None:
         """Pass the held job of a schedule through the enqueue hooks, and promote it. Runs in a thread."""
@@ -111,12 +114,12 @@ class NoticeReader:
             self._queue.run_sync(promote_now, row.job_id)
 
 
-class NoticeService(Feature):
-    """Runs a `NoticeReader` that is enabled."""
+class HookRequestService(Feature):
+    """Runs a `HookRequestReader` that is enabled."""
 
     def __init__(
         self,
-        reader: NoticeReader,
+        reader: HookRequestReader,
         fetch: FetchStatus,
         context: ServiceContext,
         leadership: Leadership,
@@ -125,10 +128,10 @@ class NoticeService(Feature):
         self._reader = reader
         interval_ms = min(_INTERVAL_MS, poll_interval_ms)
         self._service = context.periodic(
-            "notices",
+            "hook requests",
             reader.step,
             interval_ms=interval_ms,
-            is_suspended=lambda: fetch.tracks_due_times and not reader.expects_notices,
+            is_suspended=lambda: fetch.tracks_due_times and not reader.expects_requests,
             min_gap_ms=partial(leadership.gap_ms, interval_ms),
         )
         self._service.trigger()
@@ -136,7 +139,7 @@ class NoticeService(Feature):
 
     @property
     def is_busy(self) -> bool:
-        """Whether notices are likely to be waiting."""
+        """Whether requests are likely to be waiting."""
         return self._reader.is_busy
 
     def sweep(self, in_use: Collection[str]) -> None:
@@ -150,5 +153,5 @@ class NoticeService(Feature):
         return work._replace(step=partial(self._reader.fire, work.step, self._service.trigger))
 
     def stop(self) -> None:
-        """Leave further notices to other workers."""
+        """Leave further requests to other workers."""
         self._service.stop()

@@ -10,34 +10,34 @@ from echomq.errors import EchoMQError, InvalidNameError
 from echomq.protocol.call import Call
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.workflows.calls import deliver, pump, sweep_workflows
-from echomq.protocol.workflows.records import InstructionBatch, Pumped
+from echomq.protocol.workflows.records import FlowsAdvanced, InstructionBatch
 
 _SWEEP_BATCH_SIZE: Final = 100
 
 _log: Final = logging.getLogger("echomq.workflows")
 
 
-class _PumpState:
-    """Decides which queues to pump and what to deliver next. Queues are identified by their wire names."""
+class _AdvanceState:
+    """Decides which queues to advance and what to deliver next. Queues are identified by their wire names."""
 
     def __init__(self, queues: Sequence[QueueKeys]) -> None:
         self.work = 0
         self.errors: dict[str, EchoMQError] = {}
         self._keys = {keys.wire_name: keys for keys in queues}
         self._next: dict[str, list[InstructionBatch]] = {name: [] for name in self._keys}
-        self._pumping: list[str] = []
+        self._advancing: list[str] = []
         self._delivering: list[tuple[str, InstructionBatch]] = []
 
-    def pump_calls(self) -> list[Call[Pumped]]:
-        """Return the pumps of the next round, or none if the work is done."""
+    def advance_calls(self) -> list[Call[FlowsAdvanced]]:
+        """Return the calls of the next round, or none if the work is done."""
         due, self._next = self._next, {}
-        self._pumping = [*due]
+        self._advancing = [*due]
         return [pump(self._keys[name], delivered=delivered) for name, delivered in due.items()]
 
-    def record_pumps(self, results: Sequence[Pumped | EchoMQError]) -> list[Call[int]]:
+    def record_advances(self, results: Sequence[FlowsAdvanced | EchoMQError]) -> list[Call[int]]:
         """Return the deliveries that the verdicts call for."""
         self._delivering = []
-        for source, result in zip(self._pumping, results, strict=True):
+        for source, result in zip(self._advancing, results, strict=True):
             if isinstance(result, EchoMQError):
                 self.errors[source] = result
                 continue
@@ -54,7 +54,7 @@ class _PumpState:
         return [deliver(self._keys[batch.target], self._keys[source], batch) for source, batch in self._delivering]
 
     def record_deliveries(self, results: Sequence[int | EchoMQError]) -> None:
-        """Take note of the results of the calls that `record_pumps` returned."""
+        """Take note of the results of the calls that `record_advances` returned."""
         for (source, batch), result in zip(self._delivering, results, strict=True):
             if isinstance(result, EchoMQError):
                 self.errors[batch.target] = result
@@ -74,14 +74,14 @@ class _PumpState:
         return self._keys[wire_name].namespace == namespace
 
 
-class AsyncPump:
+class AsyncFlowAdvancer:
     """Keeps the workflows and flows of one queue moving. Any number can run at once, and any of them can die."""
 
     def __init__(self, runner: AsyncCallRunner, keys: QueueKeys) -> None:
         self._runner = runner
         self._keys = keys
 
-    async def pump(self) -> int:
+    async def advance(self) -> int:
         """Deliver the outcomes of jobs, and enqueue what is ready, also in the other queues that this affects.
 
         Returns:
@@ -90,7 +90,7 @@ class AsyncPump:
         Raises:
             EchoMQError: A queue is unavailable. Its instructions are kept, and those of the others have been delivered.
         """
-        return await pump_queues(self._runner, [self._keys])
+        return await advance_queues(self._runner, [self._keys])
 
     async def sweep(self) -> int:
         """Free expired workflows, and fail the nodes whose jobs have disappeared.
@@ -103,29 +103,34 @@ class AsyncPump:
         total, due = 0, _SWEEP_BATCH_SIZE
         while due == _SWEEP_BATCH_SIZE:
             if due := await self._runner.run(sweep_workflows(self._keys, limit=_SWEEP_BATCH_SIZE)):
-                await self.pump()
+                await self.advance()
             total += due
         return total
 
 
-async def pump_change(runner: AsyncCallRunner, keys: QueueKeys, size: int, pumped: Pumped | None = None) -> None:
-    """Carry out a stored change to `size` nodes. Workers finish what is left, so the caller's wait is bounded."""
+async def apply_change(
+    runner: AsyncCallRunner, keys: QueueKeys, size: int, advanced: FlowsAdvanced | None = None
+) -> None:
+    """Carry out a stored change to `size` workflow nodes. Workers finish the rest, so the wait is bounded."""
     try:
-        await pump_queues(runner, [keys], 5 + size // 50, pumped)
+        await advance_queues(runner, [keys], 5 + size // 50, advanced)
     except EchoMQError as error:
         _log.warning("Could not advance the workflows of queue %s; a worker will continue: %s", keys.queue, error)
 
 
-async def pump_queues(
-    runner: AsyncCallRunner, queues: Sequence[QueueKeys], max_rounds: int | None = None, first: Pumped | None = None
+async def advance_queues(
+    runner: AsyncCallRunner,
+    queues: Sequence[QueueKeys],
+    max_rounds: int | None = None,
+    first: FlowsAdvanced | None = None,
 ) -> int:
-    """Pump queues in rounds of two pipelines. `first` is a verdict that the caller has for the only queue."""
-    state = _PumpState(queues)
+    """Advance flows in rounds of two pipelines. `first` is a verdict that the caller has for the only queue."""
+    state = _AdvanceState(queues)
     for number in count() if max_rounds is None else range(max_rounds):
-        if not (calls := state.pump_calls()):
+        if not (calls := state.advance_calls()):
             break
         results = [first] if first is not None and number == 0 else await runner.run_all(calls)
-        if deliveries := state.record_pumps(results):
+        if deliveries := state.record_advances(results):
             state.record_deliveries(await runner.run_all(deliveries))
     if state.errors:
         raise next(iter(state.errors.values()))

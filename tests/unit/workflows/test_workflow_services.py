@@ -7,7 +7,7 @@ import pytest
 from echomq.engine.worker.service import ServiceContext
 from echomq.engine.worker.stats import FetchStatus, WorkerStats
 from echomq.protocol.keys import QueueKeys
-from echomq.workflows.worker import WorkflowPump
+from echomq.workflows.worker import WorkflowServices
 from tests.support.fakes import FixedRandom
 from tests.unit.engine.worker.helpers import ManualLoopTime
 
@@ -15,12 +15,12 @@ from tests.unit.engine.worker.helpers import ManualLoopTime
 @pytest.mark.parametrize("has_backlog", [False, True])
 async def test_checks_end_with_the_last_job(has_backlog: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     time = ManualLoopTime(monkeypatch)
-    workflows = Mock(keys=QueueKeys("q"), pump=AsyncMock(return_value=0), sweep=AsyncMock(return_value=0))
+    workflows = Mock(keys=QueueKeys("q"), advance=AsyncMock(return_value=0), sweep=AsyncMock(return_value=0))
     # The fetch that claimed the job is the latest one until the next poll.
     fetch = FetchStatus(is_idle=not has_backlog, is_queue_empty=False, has_backlog=has_backlog)
     context = ServiceContext(queue="q", stats=WorkerStats(), rng=FixedRandom(0.5), outage=Mock())
-    pump = WorkflowPump(workflows, fetch, context, Mock(gap_ms=lambda _: 0), 2_000)
-    for service in pump.services:
+    services = WorkflowServices(workflows, fetch, context, Mock(gap_ms=lambda _: 0), 2_000)
+    for service in services.services:
         service.start()
     await time.advance(0)
     workflows.reset_mock()
@@ -28,9 +28,9 @@ async def test_checks_end_with_the_last_job(has_backlog: bool, monkeypatch: pyte
     fetch.ack_batches += 1
     for _ in range(5):
         await time.advance(1_001)
-    assert (workflows.pump.await_count, workflows.sweep.await_count) == (1, 0)
+    assert (workflows.advance.await_count, workflows.sweep.await_count) == (1, 0)
 
-    pump.work_due("workflows", 0)
+    services.work_due("workflows", 0)
     await time.advance(0)
-    await pump.close(timeout_ms=60_000)
-    assert (workflows.pump.await_count, workflows.sweep.await_count) == (2, 1)
+    await services.close(timeout_ms=60_000)
+    assert (workflows.advance.await_count, workflows.sweep.await_count) == (2, 1)

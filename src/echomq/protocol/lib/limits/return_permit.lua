@@ -1,7 +1,7 @@
--- Undo the token that a claim took from a throttle (see load_throttle) `held_ms` ago. The caller saves the throttle.
+-- Undo the permit that a claim took from a throttle (see load_throttle) `held_ms` ago. The caller saves the throttle.
 --
 -- What the bucket has gained since then is not returned: without the claim, it might have been full and gained nothing.
-local function return_token(throttle, held_ms)
+local function return_permit(throttle, held_ms)
   if throttle and throttle.rate then
     throttle.add_debt(-math.max(throttle.period - held_ms * throttle.count, 0))
   end

@@ -146,9 +146,9 @@ def test_no_job_is_lost_when_server_loses_node_leases() -> None:
         first.jobs("q").mint()
         server.execute("FLUSHALL")
         # Give the second producer the node id that the first is still using.
-        node_id = state_of(first).session.node_lease.node_id
+        node_id = state_of(first).session.node_id_lease.node_id
         assert node_id is not None
-        state_of(second).session.node_lease._state._preferred_id = node_id
+        state_of(second).session.node_id_lease._state._preferred_id = node_id
         first_jobs, second_jobs = first.jobs("q"), second.jobs("q")
         results: list[object] = []
         for _ in range(40):

@@ -7,7 +7,7 @@ from functools import cache
 import pytest
 
 from echomq._utils.errors import NodeLeaseExpiredError
-from echomq.engine.session.node_lease import LEASE_WAIT_MS, LeaseRequest, NodeIdLease
+from echomq.engine.session.node_id_lease import LEASE_WAIT_MS, LeaseRequest, NodeIdLease
 from echomq.errors import DisconnectedError, EchoMQError
 from echomq.protocol.ids import EPOCH_MS, MAX_ID_TIMESTAMP_MS, JobId
 from echomq.protocol.nodes.records import NoNodeAvailable
