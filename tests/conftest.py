@@ -122,8 +122,8 @@ def _script_flusher(request: pytest.FixtureRequest) -> Iterator[None]:
     started: list[RealServer] = []
     original_start = RealServer.start
 
-    def start(self: RealServer) -> None:
-        original_start(self)
+    def start(self: RealServer, *arguments: float) -> None:
+        original_start(self, *arguments)
         started.append(self)
 
     done = threading.Event()

@@ -353,11 +353,16 @@ class TaskDefinition:
         return f"TaskDefinition({self.name!r}, queue={self.queue!r}, {self.kind})"
 
 
+def _no_secret_paths(_name: str) -> tuple[str, ...]:
+    """Stand in for the registry, until a reference belongs to one."""
+    return ()
+
+
 @dataclass(frozen=True, kw_only=True, repr=False)
 class TaskReference(TaskDefinition):
     """The definition of a task that is only known by name. Internal."""
 
-    find_secret_paths: Callable[[str], tuple[str, ...]] = field(default=lambda _: (), compare=False)
+    find_secret_paths: Callable[[str], tuple[str, ...]] = field(default=_no_secret_paths, compare=False)
 
     @property
     def secret_paths(self) -> tuple[str, ...]:
