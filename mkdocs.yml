@@ -13,6 +13,8 @@ theme:
       scheme: slate
       toggle: { icon: lucide/moon, name: Switch to light mode }
 
+extra_css: [extra.css]
+
 markdown_extensions:
   - admonition
   - tables
