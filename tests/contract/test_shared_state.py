@@ -18,14 +18,14 @@ def test_keeps_only_the_newest_markers(case: Case) -> None:
     assert case.body.run(get_markers("shop", "seen", ["b"])) == {}
 
 
-def test_token_is_only_taken_if_it_is_due_in_time(case: Case) -> None:
+def test_permit_is_only_taken_if_it_is_due_in_time(case: Case) -> None:
     def reserve(max_wait_ms: int) -> int:
         return round(case.body.run(reserve_token(None, "api", RateLimit(1, HOUR), max_wait_ms=max_wait_ms)) / HOUR)
 
     assert [reserve(0), reserve(0), reserve(HOUR), reserve(HOUR), reserve(9 * HOUR), reserve(0)] == [0, 1, 1, 2, 2, 3]
 
 
-def test_alternating_rates_add_no_tokens(case: Case) -> None:
+def test_alternating_rates_add_no_permits(case: Case) -> None:
     rates = [RateLimit(1, HOUR, burst=2), RateLimit(1, 2 * HOUR, burst=9)] * 3
     waits = [case.body.run(reserve_token(None, "api", rate, max_wait_ms=9 * HOUR)) for rate in rates]
     assert [round(wait_ms / HOUR) for wait_ms in waits] == [0, 0, 1, 4, 3, 8]

@@ -83,7 +83,7 @@ NO_WAKEUP: dict[str, Build] = {
 
 
 @pytest.mark.parametrize("name", FLAT)
-def test_flat_jobs_push_one_token_with_their_count(case: Case, name: str) -> None:
+def test_flat_jobs_push_one_wakeup_with_their_count(case: Case, name: str) -> None:
     build, wakeups = FLAT[name]
     seed, call = build(case)
     case.given(seed)
@@ -92,7 +92,7 @@ def test_flat_jobs_push_one_token_with_their_count(case: Case, name: str) -> Non
 
 
 @pytest.mark.parametrize("name", FLAT)
-def test_no_wakeup_if_token_is_queued(case: Case, name: str) -> None:
+def test_no_wakeup_if_one_is_queued(case: Case, name: str) -> None:
     seed, call = FLAT[name][0](case)
     case.given(seed.queued_wakeups(1))
     case.body.run(call)
@@ -123,7 +123,7 @@ def test_base_protocol_schedule_pushes_no_wakeup(case: Case) -> None:
     case.assert_state(case.seed().scheduled(J1, due=1, payload=b"x"))
 
 
-def test_one_token_per_entering_lane_plus_remainder(case: Case) -> None:
+def test_one_wakeup_per_entering_lane_plus_remainder(case: Case) -> None:
     """Six jobs (three and one in two new lanes, two in the flat set) produce three wake-ups."""
     jobs = [NewJob(make_job_id(number), b"", lane="a") for number in (1, 2, 3)]
     jobs += [NewJob(make_job_id(4), b"", lane="b"), NewJob(make_job_id(5), b""), NewJob(make_job_id(6), b"")]
@@ -135,7 +135,7 @@ def test_one_token_per_entering_lane_plus_remainder(case: Case) -> None:
     assert case.queued_wakeups() == (1, 1, 2)
 
 
-def test_remainder_token_absorbs_list_overflow(case: Case) -> None:
+def test_remainder_wakeup_absorbs_list_overflow(case: Case) -> None:
     jobs = [NewJob(make_job_id(number), b"", lane=f"l{number}") for number in range(1, 101)]
     case.body.run(enqueue_many(case.keys, jobs))
     assert len(case.queued_wakeups()) == 64
@@ -143,7 +143,7 @@ def test_remainder_token_absorbs_list_overflow(case: Case) -> None:
 
 
 @pytest.mark.slow
-def test_remainder_token_is_capped_at_1000(case: Case) -> None:
+def test_remainder_wakeup_is_capped_at_1000(case: Case) -> None:
     lane = case.seed()
     for number in range(1, 1502):
         lane.pending(make_job_id(number), group=red)
@@ -176,7 +176,7 @@ def test_earliest_scheduled_job_wakes_one_worker(case: Case) -> None:
     case.body.run(enqueue_at(case.keys, J3, b"p", at_ms=case.body.at_ms(4)))
     assert case.queued_wakeups() == (1,)
     case.body.run(enqueue_at(case.keys, J4, b"p", at_ms=case.body.at_ms(3)))
-    assert case.queued_wakeups() == (1,), "a token is already queued"
+    assert case.queued_wakeups() == (1,), "a wake-up is already queued"
 
 
 # --- queue concurrency limit ------------------------------------------------------------------------------------------

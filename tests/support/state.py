@@ -358,9 +358,9 @@ class Seed:
         """Set the `wake` list, in pop order."""
         return self.list_items(self.keys.wake, *(b"%d" % wakeups for wakeups in counts))
 
-    def watched(self, watcher: str, *, until: int, ttl: int | None = None) -> Self:
-        """Make `watcher` responsible for the deadline at hour `until`. The TTL defaults to `until` hours."""
-        text = b"%b %d" % (watcher.encode(), until)
+    def watched(self, timekeeper: str, *, until: int, ttl: int | None = None) -> Self:
+        """Make `timekeeper` responsible for the deadline at hour `until`. The TTL defaults to `until` hours."""
+        text = b"%b %d" % (timekeeper.encode(), until)
         return self.string(self.keys.watch, text, ttl=until if ttl is None else ttl)
 
     # --- lanes ------------------------------------------------------------------------------------------------------

@@ -129,9 +129,7 @@ class _Poller:
 
     async def read(self, timeout_s: float) -> Reading:
         deadline = SYSTEM_CLOCK.monotonic() + timeout_s
-        for (
-            read
-        ) in self._all_reads():  # Known queues do not wait for the registry, which may be on a failed cluster node.
+        for read in self._all_reads():  # Known queues do not wait for the registry, whose cluster node may be down.
             read.refresh()
         for _ in range(2):  # The second round is for the queues that the first one discovers.
             if tasks := [read.task for read in self._all_reads() if read.task is not None]:

@@ -1,6 +1,6 @@
 """`take`: forwarding the unused part of a wake-up.
 
-A token's value is the number of workers to wake. The value `beat` means that the caller polled without being woken.
+A wake-up's value is the number of workers to wake. The value `beat` means that the caller polled without being woken.
 """
 
 import pytest
@@ -36,7 +36,7 @@ def backlog(case: Case, count: int = 20) -> Seed:
     ],
     ids=str,
 )
-def test_remainder_is_forwarded_as_two_tokens(case: Case, wakeups: bytes, size: int, left: list[int]) -> None:
+def test_remainder_is_forwarded_as_two_wakeups(case: Case, wakeups: bytes, size: int, left: list[int]) -> None:
     seed = backlog(case)
     case.given(seed)
     verdict = run_take(case, size, wakeups=wakeups)
@@ -46,8 +46,8 @@ def test_remainder_is_forwarded_as_two_tokens(case: Case, wakeups: bytes, size: 
 
 
 @pytest.mark.parametrize("wakeups", [b"", b"9", b"beat"])
-def test_nothing_is_forwarded_if_token_is_queued(case: Case, wakeups: bytes) -> None:
-    """A queued token means that no worker is parked."""
+def test_nothing_is_forwarded_if_wakeup_is_queued(case: Case, wakeups: bytes) -> None:
+    """A queued wake-up means that no worker is parked."""
     seed = backlog(case).queued_wakeups(3, 1)
     case.given(seed)
     verdict = run_take(case, 1, wakeups=wakeups)
@@ -55,7 +55,7 @@ def test_nothing_is_forwarded_if_token_is_queued(case: Case, wakeups: bytes) -> 
 
 
 @pytest.mark.parametrize("wakeups", [b"", b"9", b"beat"])
-def test_tokens_are_cleared_when_no_work_remains(case: Case, wakeups: bytes) -> None:
+def test_wakeups_are_cleared_when_no_work_remains(case: Case, wakeups: bytes) -> None:
     seed = backlog(case, 2)
     case.given(seed.copy().queued_wakeups(3, 1))
     verdict = run_take(case, 5, wakeups=wakeups)
@@ -66,7 +66,7 @@ def test_tokens_are_cleared_when_no_work_remains(case: Case, wakeups: bytes) -> 
     assert case.queued_wakeups() == ()
 
 
-def test_tokens_are_cleared_at_concurrency_limit(case: Case) -> None:
+def test_wakeups_are_cleared_at_concurrency_limit(case: Case) -> None:
     seed = backlog(case).concurrency(2)
     case.given(seed.copy().queued_wakeups(1))
     verdict = run_take(case, 2, wakeups=b"9")
@@ -107,14 +107,14 @@ def test_poll_wakes_at_most_1000(case: Case) -> None:
     assert case.queued_wakeups() == (500, 500)
 
 
-def test_empty_poll_pushes_no_tokens(case: Case) -> None:
+def test_empty_poll_pushes_no_wakeups(case: Case) -> None:
     case.given(case.seed().ring(*[f"s{number}" for number in range(150)]))
     verdict = run_take(case, 1, wakeups=b"beat")
     assert (verdict.jobs, verdict.more) == ((), True)
     assert case.queued_wakeups() == (), "the caller retries by itself"
 
 
-def test_caller_without_token_forwards_nothing(case: Case) -> None:
+def test_caller_without_wakeup_forwards_nothing(case: Case) -> None:
     seed = backlog(case)
     case.given(seed)
     verdict = run_take(case, 1)
@@ -122,14 +122,14 @@ def test_caller_without_token_forwards_nothing(case: Case) -> None:
     case.assert_state(mark_leased(seed.copy(), verdict.jobs))
 
 
-def test_paused_queue_keeps_tokens(case: Case) -> None:
+def test_paused_queue_keeps_wakeups(case: Case) -> None:
     seed = backlog(case, 2).paused().queued_wakeups(2)
     case.given(seed)
     case.assert_no_change(take(case.keys, lease_ms=1, size=1, wakeups=b"2"), Paused())
 
 
 @pytest.mark.parametrize("wakeups", [b"x", b"0", b"-1", b"1.5", b"9" * 16])
-def test_invalid_token_counts_as_one(case: Case, wakeups: bytes) -> None:
+def test_invalid_wakeup_counts_as_one(case: Case, wakeups: bytes) -> None:
     seed = backlog(case)
     case.given(seed)
     verdict = run_take(case, 1, wakeups=wakeups)
@@ -138,7 +138,7 @@ def test_invalid_token_counts_as_one(case: Case, wakeups: bytes) -> None:
 
 @pytest.mark.parametrize("size", [1, 3])
 def test_wakeups_cover_all_jobs_without_excess(case: Case, size: int) -> None:
-    """Simulates parked workers: each token is popped immediately and triggers one `take`."""
+    """Simulates parked workers: each wake-up is popped immediately and triggers one `take`."""
     case.given(backlog(case, 40).queued_wakeups(40))
     woken, served = 0, 0
     delivered = pop_wakeups(case)

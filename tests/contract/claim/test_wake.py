@@ -23,14 +23,14 @@ def lane(seed: Seed) -> Seed:
 
 @pytest.mark.parametrize("add_job", [flat, lane])
 @pytest.mark.parametrize("wakeups", [1, 7, 1000])
-def test_forwards_token_when_jobs_are_servable(case: Case, add_job: Callable[[Seed], Seed], wakeups: int) -> None:
+def test_forwards_wakeup_when_jobs_are_servable(case: Case, add_job: Callable[[Seed], Seed], wakeups: int) -> None:
     seed = add_job(case.seed())
     case.given(seed)
     case.assert_step(wake(case.keys, wakeups=wakeups), verdict=True, after=seed.copy().queued_wakeups(wakeups))
 
 
 @pytest.mark.parametrize("add_job", [flat, lane])
-def test_pushes_nothing_if_token_is_queued(case: Case, add_job: Callable[[Seed], Seed]) -> None:
+def test_pushes_nothing_if_wakeup_is_queued(case: Case, add_job: Callable[[Seed], Seed]) -> None:
     case.given(add_job(case.seed()).queued_wakeups(1))
     case.assert_no_change(wake(case.keys, wakeups=5), verdict=False)
 

@@ -286,7 +286,7 @@ def test_job_keeps_its_key_while_it_waits_for_an_operators_limit(case: Case) -> 
     assert [worker.finish(J1), worker.finish(J2)] == [[J2], [J3]]
 
 
-def test_blocked_job_returns_the_token_of_the_queues_rate_limit(case: Case) -> None:
+def test_blocked_job_returns_the_permit_of_the_queues_rate_limit(case: Case) -> None:
     worker = Consumer(case, LimiterRule(1))
     worker.run(set_limits(case.keys, rate=RateLimit(1, HOUR, 2)))
     worker.enqueue(J1, J2, J3, J4)
@@ -380,7 +380,7 @@ def test_rescheduled_job_gives_up_the_start_that_was_reserved_for_it(case: Case)
 
 
 @pytest.mark.parametrize("new", [RateLimit(1, HOUR, 1), RateLimit(3, 2 * HOUR, 9)], ids=["lower", "higher"])
-def test_releases_with_different_rates_share_their_tokens(case: Case, new: RateLimit) -> None:
+def test_releases_with_different_rates_share_their_permits(case: Case, new: RateLimit) -> None:
     old, ids = RateLimit(1, HOUR, 2), (J1, J2, J3, J4)
     consumer = Consumer(case, None)
     consumer.enqueue(*ids)

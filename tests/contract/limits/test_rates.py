@@ -86,28 +86,28 @@ def test_every_claim_honors_timed_pause(
 
 
 @pytest.mark.parametrize(("lane", "is_lane_rate"), [(None, False), (RED, False), (RED, True)])
-class TestTokensOfUnstartedJobs:
+class TestPermitsOfUnstartedJobs:
     @pytest.fixture
     def held(self, case: Case, lane: str | None, is_lane_rate: bool) -> Claimed:
-        """A job that has taken the only token."""
+        """A job that has taken the only permit."""
         case.given(backlog(case, lane))
         case.body.run(set_limits(case.keys, lane_rate=HOURLY) if is_lane_rate else set_limits(case.keys, rate=HOURLY))
         taken = case.body.run(take(case.keys, lease_ms=9 * HOUR, size=5))
         assert isinstance(taken, Taken)
         return taken.jobs[0]
 
-    def test_release_returns_the_token_once(self, case: Case, held: Claimed) -> None:
+    def test_release_returns_the_permit_once(self, case: Case, held: Claimed) -> None:
         call = release(case.keys, held.job_id, held.token, unstarted=True, held_ms=0)
         case.body.run(call)
         assert take_jobs(case, 5) == [J1]
         case.body.run(call)
         assert take_jobs(case, 5) == []
 
-    def test_started_job_keeps_its_token(self, case: Case, held: Claimed) -> None:
+    def test_started_job_keeps_its_permit(self, case: Case, held: Claimed) -> None:
         case.body.run(release(case.keys, held.job_id, held.token, held_ms=0))
         assert take_jobs(case, 5) == []
 
-    def test_token_that_has_been_replaced_is_not_returned(self, case: Case, held: Claimed) -> None:
+    def test_permit_that_has_been_replaced_is_not_returned(self, case: Case, held: Claimed) -> None:
         case.body.advance(1)
         assert take_jobs(case, 5) == [J2]
         case.body.run(release(case.keys, held.job_id, held.token, unstarted=True, held_ms=HOUR))
@@ -120,7 +120,7 @@ class TestTokensOfUnstartedJobs:
         case.body.advance(1)
         assert take_jobs(case, 5) == [J2]
 
-    def test_late_start_waits_if_another_job_has_the_token(self, case: Case, held: Claimed) -> None:
+    def test_late_start_waits_if_another_job_has_the_permit(self, case: Case, held: Claimed) -> None:
         case.body.advance(1)
         assert take_jobs(case, 5) == [J2]
         assert case.body.run(reserve_start(case.keys, held.job_id, Token(9), held_ms=HOUR)) == 0
@@ -171,7 +171,7 @@ def test_lanes_return_in_bounded_batches(case: Case) -> None:
     assert len(take_jobs(case, 1000)) == 50
 
 
-def test_job_needs_a_token_from_both_its_lane_and_the_queue(case: Case) -> None:
+def test_job_needs_a_permit_from_both_its_lane_and_the_queue(case: Case) -> None:
     seed = limited(case).pending(J5, group=BLUE.encode()).pending(J6)
     case.given(seed.fields(case.keys.meta, rate=PAIR.encode()))
     assert take_jobs(case, 5) == [J1, J5]
@@ -212,14 +212,14 @@ def test_worker_waits_for_the_earliest_reason_to_wake(case: Case, lane: str | No
 
 @pytest.mark.parametrize("lane", [None, RED])
 def test_worker_that_will_not_park_wakes_another_to_watch(case: Case, lane: str | None) -> None:
-    for park_ms, tokens in ((HOUR, (1,)), (1000, ())):
+    for park_ms, wakeups in ((HOUR, (1,)), (1000, ())):
         case.given(backlog(case, lane))
         case.body.run(set_limits(case.keys, lane_rate=HOURLY) if lane else set_limits(case.keys, rate=HOURLY))
         assert take_jobs(case, 1, park_ms=park_ms) == [J1]
-        assert case.queued_wakeups() == tokens
+        assert case.queued_wakeups() == wakeups
 
 
-def test_empty_queue_does_not_wake_for_its_next_token(case: Case) -> None:
+def test_empty_queue_does_not_wake_for_its_next_permit(case: Case) -> None:
     case.given(backlog(case, None, 1).fields(case.keys.meta, rate=HOURLY.encode()))
     case.body.run(take(case.keys, lease_ms=9 * HOUR, size=5, timekeeper="w", park_ms=HOUR))
     assert case.keys.watch not in case.body.dump()
@@ -284,7 +284,7 @@ def test_lane_that_a_base_client_put_on_the_ring_is_not_served(case: Case) -> No
     case.assert_state(seed)
 
 
-def test_only_a_changed_rate_adds_a_token(case: Case) -> None:
+def test_only_a_changed_rate_adds_a_permit(case: Case) -> None:
     case.given(limited(case))
     assert take_jobs(case, 5) == [J1]
     case.body.run(set_lane_limits(case.keys, RED, rate=HOURLY))

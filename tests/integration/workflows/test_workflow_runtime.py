@@ -1,4 +1,4 @@
-"""What workers do for workflows: pumping, passing results and running jobs that wait for children."""
+"""What workers do for workflows: advancing them, passing results and running jobs that wait for children."""
 
 import asyncio
 from typing import Any
@@ -27,7 +27,7 @@ def define_add(app: EchoMQ, queue: str, **options: Any) -> Task[[int, int], int]
 
 
 @pytest.mark.slow
-async def test_nodes_follow_each_other_without_the_periodic_pump(
+async def test_nodes_follow_each_other_without_the_periodic_advance(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("echomq.workflows.worker._BUSY_INTERVAL_MS", 10**7)
@@ -38,7 +38,7 @@ async def test_nodes_follow_each_other_without_the_periodic_pump(
         assert await handle.aresult(WAIT_TIMEOUT_S) == 10
 
 
-async def test_idle_worker_pumps_an_outbox_that_nobody_else_does(
+async def test_idle_worker_delivers_a_flow_outbox_that_nobody_else_does(
     app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("echomq.workflows.worker._BUSY_INTERVAL_MS", 10**7)

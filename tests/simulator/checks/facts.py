@@ -55,7 +55,7 @@ RESERVATION = 5.0
 """How long a limit keeps a slot for a job that it has unblocked."""
 OUTBOX_PAUSE = 5.0
 """How long a producer with an outbox leaves the server alone after a failure."""
-IDLE_PUMP = 17.0
+IDLE_ADVANCE = 17.0
 """How long idle workers can take to notice that an operator has removed a node of a workflow."""
 
 WORKFLOWS = ("chain", "group", "chord", "optional", "always", "on_error")

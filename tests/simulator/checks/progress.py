@@ -7,7 +7,7 @@ from math import inf
 
 from tests.simulator.checks.facts import (
     DELETIONS,
-    IDLE_PUMP,
+    IDLE_ADVANCE,
     MOVES,
     RECOVERY,
     RESERVATION,
@@ -155,7 +155,7 @@ def _node_due(facts: Facts, job: Job) -> float:
     stays = [stay for node in earlier for stay in node.stays if stay.state != "dead" and stay.start < job.arrived_at]
     changes = [action for node in nodes for action in node.underwent((*DELETIONS, *REVIVALS), 0, job.arrived_at)]
     # Limit: periodic checks.
-    return max([origin.end, *(stay.end for stay in stays), *(action.end + IDLE_PUMP for action in changes)])
+    return max([origin.end, *(stay.end for stay in stays), *(action.end + IDLE_ADVANCE for action in changes)])
 
 
 def _children(facts: Facts, job: Job) -> Iterator[Period]:
@@ -165,7 +165,7 @@ def _children(facts: Facts, job: Job) -> Iterator[Period]:
     for stay in facts.stays:
         if stay.job_id not in others and stay.queue != UNSERVED and stay.state != "dead":
             is_deleted = not stay.ended_for.startswith("worker")
-            yield stay.start, stay.end + is_deleted * IDLE_PUMP  # Limit: periodic checks.
+            yield stay.start, stay.end + is_deleted * IDLE_ADVANCE  # Limit: periodic checks.
 
 
 def _predecessors(facts: Facts, job: Job) -> Iterator[Period]:

@@ -9,7 +9,7 @@ from math import inf
 from tests.simulator.checks.facts import (
     CANCELS,
     DELETIONS,
-    IDLE_PUMP,
+    IDLE_ADVANCE,
     REMOVALS,
     RESCHEDULES,
     REVIVALS,
@@ -235,7 +235,7 @@ def _check_node(facts: Facts, job: Job) -> Iterator[str]:
     call = job.origin.call
     is_last = call is facts.events[call.number].calls[-1]
     for action in job.underwent(["workflows.cancel", "workflows.delete", "workflows.retry"]):
-        deadline = facts.delayed_until(action.end + IDLE_PUMP)
+        deadline = facts.delayed_until(action.end + IDLE_ADVANCE)
         for stay in job.stays if action.verdict == "True" else ():
             if action.event.do == "workflows.retry":
                 is_missed = stay.state == "dead" and stay.start < action.start and stay.end > deadline

@@ -6,7 +6,7 @@ from math import inf
 
 from tests.simulator.checks.facts import (
     DELETIONS,
-    IDLE_PUMP,
+    IDLE_ADVANCE,
     RESCHEDULES,
     REVIVALS,
     TICK,
@@ -127,7 +127,7 @@ def workflows_end(facts: Facts) -> Iterator[str]:
         changes = [action.end for action in facts.actions if _concerns(facts, action, event)]
         changes += [time for job in jobs for time in job.ends]
         last_change = max([wait.start, *(time for time in changes if time <= wait.end + TRANSIT)])
-        if facts.delayed_until(last_change + IDLE_PUMP) < wait.end < inf:
+        if facts.delayed_until(last_change + IDLE_ADVANCE) < wait.end < inf:
             yield f"the workflow of #{wait.number} ended at {wait.end:.3f}, long after its nodes"
         yield from _find_deadlocks(facts, event)
 

@@ -117,9 +117,7 @@ async def _verdicts(queue: ScratchQueue, *, kind: str) -> AsyncIterator[Step]:
     other_id = JobId.from_server((kind + queue.mint()[3:]).encode())
     exchange = await queue.run(enqueue, other_id, _OTHER_PAYLOAD)
     if isinstance(exchange.verdict, Enqueued):
-        text = (
-            "You chose `JOB`, the one kind that the check accepts. Run the chapter with other letters to see it fail."
-        )
+        text = "You chose `JOB`, the only kind that is accepted. Run the chapter with other letters to see it fail."
         yield Step("The right kind after all", text, exchange, [marks.KIND_CHECK])
         return
     yield Step(

@@ -62,7 +62,7 @@ class NewJob(Struct, frozen=True, gc=False):
         at_ms: Schedule the job for this Unix time instead. A past time is due immediately.
         unique: Drop the job if another one holds this key.
         last_error: For a scheduled job that retries a failed one, that job's error. It is then listed as retrying.
-        limiter: The limiter of its task's limit. The jobs of a limiter are routed together.
+        limiter: Its task's limiter. The jobs of a limiter are routed together.
         is_ordered: Whether the job joins the line of that limiter.
         plain_limiter: The name that the limiter has without encryption. It only routes the job, and defaults to
             `limiter`.

@@ -9,7 +9,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.limits.records import RateLimit
 
 MAX_LIMITER_CONCURRENCY: Final = 1_000
-"""The highest concurrency limit of a limiter, all of whose holders are validated in one call."""
+"""The highest concurrency of a limiter, all of whose holders are validated in one call."""
 
 
 class LimiterMode(StrEnum):

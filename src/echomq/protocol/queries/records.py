@@ -35,7 +35,7 @@ class StoredJob(Struct, frozen=True, kw_only=True):
         dedup_id: The key that a unique job was enqueued with.
         unique_rule: How long it holds that key, as a `UniqueRule` value.
         duplicates: How many enqueues have returned this job instead of creating one.
-        limiter: The limiter of its task's limit, if the server knows it.
+        limiter: Its task's limiter, if the server knows it.
         wait: Why the job waits, or has waited since it was last claimed.
         extra: All other fields of the row, undecoded.
     """

@@ -4,7 +4,7 @@
 --   base      the queue's key prefix
 -- Args:
 --   id             workflow id
---   submission_id  the submission id that the nodes were drafted with
+--   submission_id  the id that the nodes were drafted with
 --   [reason]       cancel the workflow at once, with this reason of at most 4096 bytes
 -- Reply:
 --   `1`: committed, by this call or by an earlier one with this submission id

@@ -145,7 +145,7 @@ async def test_node_is_not_sent_to_another_queue_before_its_release_is_confirmed
         nodes = [node(1, queue=queue), node(2, 0, queue=queue), node(3, 1, queue=other)]
         await plain.aworkflows(queue).submit(WORKFLOW, nodes, name="w", retention_ms=0)
 
-        async def finish_node_and_pump() -> None:
+        async def finish_node_and_advance() -> None:
             claimed = claim_one(plain, queue)
             await plain.ajobs(queue).consumer.complete(claimed.job_id, claimed.token)
             await (
@@ -155,11 +155,11 @@ async def test_node_is_not_sent_to_another_queue_before_its_release_is_confirmed
             )
 
         with pair.lagging():
-            await finish_node_and_pump()  # The second node is on the same shard, so that needs no confirmation.
-            pumping = asyncio.ensure_future(finish_node_and_pump())
+            await finish_node_and_advance()  # The second node is on the same shard, so that needs no confirmation.
+            advancing = asyncio.ensure_future(finish_node_and_advance())
             await asyncio.to_thread(wait_until, pair.is_waiting, "the wait")
             assert execute(pair.primary, "ZCARD", plain.ajobs(other).keys.pending.decode()) == 0
-        await pumping
+        await advancing
         assert execute(pair.primary, "ZCARD", plain.ajobs(other).keys.pending.decode()) == 1
 
 

@@ -65,7 +65,7 @@ class FakeLongPoll:
         return self._park_result is not None
 
     def end_park(self, result: bytes | EchoMQError | None = None) -> None:
-        """End the current `park` with a token, an error, or None for a timeout."""
+        """End the current `park` with a wake-up, an error, or None for a timeout."""
         assert self._park_result is not None
         if isinstance(result, EchoMQError):
             self._park_result.set_exception(result)
@@ -76,13 +76,13 @@ class FakeLongPoll:
     def is_polling(self) -> bool:
         return self._poll_result is not None
 
-    def reply(self, verdict: Taken | Paused | EchoMQError, token: bytes | None = b"1") -> None:
-        """End the current long poll with a verdict or an error. Without a token, its BLPOP has timed out."""
+    def reply(self, verdict: Taken | Paused | EchoMQError, wakeup: bytes | None = b"1") -> None:
+        """End the current long poll with a verdict or an error. Without a wake-up, its BLPOP has timed out."""
         assert self._poll_result is not None
         if isinstance(verdict, EchoMQError):
             self._poll_result.set_exception(verdict)
         else:
-            self._wakeup = token
+            self._wakeup = wakeup
             self._poll_result.set_result(verdict)
 
     def reject(self) -> None:
@@ -91,10 +91,10 @@ class FakeLongPoll:
         self.can_long_poll = False
         self._poll_result.set_result(None)
 
-    def deliver_wakeup(self, token: bytes) -> None:
-        """Deliver a token while the worker is not parked."""
+    def deliver_wakeup(self, wakeup: bytes) -> None:
+        """Deliver a wake-up while the worker is not parked."""
         assert self._park_result is None
-        self._wakeup = token
+        self._wakeup = wakeup
         self._on_wakeup()
 
     # The LongPollConnection interface
@@ -103,8 +103,8 @@ class FakeLongPoll:
         self._on_wakeup = on_wakeup
 
     def take_wakeup(self) -> bytes | None:
-        token, self._wakeup = self._wakeup, None
-        return token
+        wakeup, self._wakeup = self._wakeup, None
+        return wakeup
 
     async def park(self, wait_ms: float) -> bytes | None:
         self.waits_ms.append(wait_ms)

@@ -85,8 +85,8 @@ class WaitingThread:
 class SyncResultWaiter:
     """Waits for jobs on behalf of all threads in one process.
 
-    The subscription stays on the cluster node that owns `home`. Queues on other cluster nodes work too, because a
-    cluster broadcasts messages, but they stall when that cluster node fails.
+    The subscription stays on the cluster node that owns `home`. Queues on other nodes work too, because a
+    cluster broadcasts messages, but they stall when that node fails.
     """
 
     def __init__(self, connections: SyncConnectionManager, home: QueueKeys) -> None:

@@ -161,9 +161,9 @@ async def test_wakeup_skips_slot_batching() -> None:
 async def test_counts_spurious_wakeups() -> None:
     harness = FetchHarness(ready=0, slots=4)
     harness.fetcher.start()
-    for token in (b"1", None, b"1"):
+    for wakeup in (b"1", None, b"1"):
         await harness.wait_until_parked()
-        harness.connection.end_park(token)
+        harness.connection.end_park(wakeup)
         await harness.run_pending()
     assert (harness.stats.woken, harness.stats.spurious_wakeups) == (2, 2)
     await harness.stop()

@@ -43,11 +43,11 @@ class ParkHarness:
 
 
 @pytest.mark.parametrize(
-    ("token", "count"),
+    ("wakeup", "count"),
     [(b"1", 1), (b"17", 17), (b"0", 1), (b"1000", 1000), (b"9999", 1000), (b"", 1), (b"beat", 1), (b"1" * 400, 1)],
 )
-def test_parse_wakeup_count(token: bytes, count: int) -> None:
-    assert parse_wakeup_count(token) == count
+def test_parse_wakeup_count(wakeup: bytes, count: int) -> None:
+    assert parse_wakeup_count(wakeup) == count
 
 
 async def test_connection_is_opened_lazily_and_reused() -> None:
@@ -64,9 +64,9 @@ async def test_connection_is_opened_lazily_and_reused() -> None:
 
 async def test_park_returns_wakeup_count() -> None:
     harness = ParkHarness()
-    for token, count in ((b"12", b"12"), (b"?", b"1"), (None, NOT_WOKEN)):
+    for wakeup, count in ((b"12", b"12"), (b"?", b"1"), (None, NOT_WOKEN)):
         waiting = await harness.start_park(500)
-        harness.connections[0].end_park(token)
+        harness.connections[0].end_park(wakeup)
         assert await waiting == count
     assert harness.connections[0].waits_ms == [500, 500, 500]
     assert harness.stats.woken == 2
@@ -84,7 +84,7 @@ async def test_interrupt_ends_current_or_next_park() -> None:
     await waiting
 
 
-async def test_token_is_buffered_while_not_parked() -> None:
+async def test_wakeup_is_buffered_while_not_parked() -> None:
     harness = ParkHarness()
     waiting = await harness.start_park()
     harness.connections[0].end_park()

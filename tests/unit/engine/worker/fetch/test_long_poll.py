@@ -73,7 +73,7 @@ async def test_polls_again_after_timeout() -> None:
     harness.fetcher.start()
     for polls in range(1, 4):
         assert size_and_wakeups(await harness.wait_for_long_poll()) == (4, b"")
-        harness.connection.reply(taken(wait_ms=PARK_MS), token=None)
+        harness.connection.reply(taken(wait_ms=PARK_MS), wakeup=None)
         await wait_until(lambda polls=polls: len(harness.connection.calls) > polls)  # type: ignore[misc]
     assert harness.queue.sizes == [4]
     assert harness.fetcher.status.is_idle
@@ -84,9 +84,9 @@ async def test_polls_again_after_timeout() -> None:
 async def test_counts_spurious_wakeups() -> None:
     harness = FetchHarness(ready=0, slots=4, can_long_poll=True)
     harness.fetcher.start()
-    for token in (b"1", None, b"1"):
+    for wakeup in (b"1", None, b"1"):
         await harness.wait_for_long_poll()
-        harness.connection.reply(taken(wait_ms=PARK_MS), token)
+        harness.connection.reply(taken(wait_ms=PARK_MS), wakeup)
         await harness.run_pending()
     assert (harness.stats.woken, harness.stats.spurious_wakeups) == (2, 2)
     await harness.stop()
@@ -97,11 +97,11 @@ async def test_long_polls_on_paused_queue_without_suspending_maintenance() -> No
     harness.fetcher.start()
     await harness.wait_for_long_poll()
     harness.connection.reply(taken(wait_ms=PARK_MS))
-    for token in (b"1", None):
+    for wakeup in (b"1", None):
         await harness.run_pending()
         await harness.wait_for_long_poll()
         idle_states.append(harness.fetcher.status.is_idle)
-        harness.connection.reply(Paused(), token)
+        harness.connection.reply(Paused(), wakeup)
     await harness.run_pending()
     assert [*idle_states, harness.fetcher.status.is_idle] == [True, False, False]
     await harness.stop()
@@ -156,11 +156,11 @@ async def test_pipelined_long_poll_is_the_only_request_per_job() -> None:
 
 
 @pytest.mark.parametrize(
-    ("token", "more", "forwarded"), [(b"7", True, [3, 2]), (b"3", True, [1]), (b"2", True, []), (b"7", False, [])]
+    ("wakeup", "more", "forwarded"), [(b"7", True, [3, 2]), (b"3", True, [1]), (b"2", True, []), (b"7", False, [])]
 )
-async def test_full_worker_forwards_unused_wakeups(token: bytes, more: bool, forwarded: list[int]) -> None:
+async def test_full_worker_forwards_unused_wakeups(wakeup: bytes, more: bool, forwarded: list[int]) -> None:
     harness = await start_pipelined(slots=2)
-    harness.connection.reply(taken(make_claimed(1), make_claimed(2), more=more), token)
+    harness.connection.reply(taken(make_claimed(1), make_claimed(2), more=more), wakeup)
     await harness.run_pending()
     assert [count for count, _ in harness.queue.wake_calls] == forwarded
     await harness.stop()
