@@ -9,9 +9,10 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.errors import ShardCountError
 from echomq._utils.redaction import redact
 from echomq.engine.tasks.middleware import DiscardedJob, MiddlewareStack
-from echomq.errors import DecodeError, EchoMQError, ServerError, ValidationError
+from echomq.errors import DecodeError, EchoMQError, ServerError
 from echomq.protocol.notices.records import DiscardReason
 from echomq.protocol.outbox.records import NotRelayed, Relayed
 from echomq.transactions.database import Database
@@ -141,6 +142,6 @@ def _describe_rejection(outcome: Outcome, row: OutboxRow) -> str | None:
     if outcome is NotRelayed.ID_TAKEN:
         return "Another job has the same id. This one is sent when that has completed or been removed."
     is_rejection = isinstance(outcome, ServerError) and not outcome.is_server_wide and not outcome.is_transient
-    if is_rejection or isinstance(outcome, EchoMQError if row.is_change else DecodeError | ValidationError):
+    if is_rejection or isinstance(outcome, EchoMQError if row.is_change else DecodeError | ShardCountError):
         return redact(str(outcome)).replace("\0", " ")[:_MAX_ERROR_LENGTH]
     return None

@@ -9,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -35,6 +36,7 @@ from echomq.protocol.outbox.records import NotRelayed
 from echomq.protocol.queries.records import StoredJob
 from echomq.transactions import producer, table
 from echomq.transactions import worker as outbox_service
+from echomq.transactions.relay import _describe_rejection
 from echomq.transactions.rows import RowData
 from echomq.transactions.sender import RowSender
 from echomq.transactions.table import OutboxTable
@@ -570,3 +572,9 @@ def test_alembic_generates_the_migration(server: RealServer, database: sa.URL, t
             shop.ship.enqueue(1, note="x" * 100_000)
         shop.relay()
         assert shop.complete_jobs() == [1]
+
+
+def test_invalid_settings_of_the_relay_do_not_count_against_a_row() -> None:
+    row = Mock(is_change=False)
+    assert _describe_rejection(InvalidOptionError("credentials", None, "a password"), row) is None
+    assert _describe_rejection(ShardCountError("mail", 3, 1), row) is not None
