@@ -11,6 +11,7 @@ from echomq.engine.worker.log import LOG
 from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.options import WorkerOptions
 from echomq.engine.worker.service import BatchResult, PeriodicService, ServiceContext
+from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import MAX_HOLD_MS, sweep_unique
 from echomq.protocol.ids import JobId
 from echomq.protocol.maintenance.calls import index_lanes, purge, recount_lanes, sweep_expired
@@ -71,7 +72,6 @@ class Cleanup(Feature):
         leadership: Leadership,
     ) -> None:
         self._queue = queue
-        self._options = options
         self._stats = context.stats
         self._batch_size = options.maintenance_batch_size
         self._trim_cursor: JobId | None = None
@@ -88,11 +88,13 @@ class Cleanup(Feature):
         lanes = LaneReconciler(queue)
         self._at_each_sweep = {
             "lanes": context.periodic("lane recount", lanes.recount),
-            "tags": context.periodic("tag sweep", self._sweep_tags),
-            "output": context.periodic("output expiry", self._sweep_output),
-            "expiries": context.periodic("key expiry", self._sweep_expired),
+            "tags": context.periodic("tag sweep", partial(self._sweep_batch, sweep_tags, recheck_ms=_TAG_RECHECK_MS)),
+            "output": context.periodic("output expiry", partial(self._sweep_batch, sweep_output)),
+            "expiries": context.periodic("key expiry", partial(self._sweep_batch, sweep_expired)),
         }
-        unique = slowly("unique key sweep", self._sweep_unique, "unique", options.cleanup_interval_ms)
+        recheck_ms = min(_KEY_RECHECK_INTERVALS * options.cleanup_interval_ms, MAX_HOLD_MS)
+        sweep_keys = partial(self._sweep_batch, sweep_unique, recheck_ms=recheck_ms)
+        unique = slowly("unique key sweep", sweep_keys, "unique", options.cleanup_interval_ms)
         services = [
             *self._at_each_sweep.values(),
             unique,
@@ -117,21 +119,8 @@ class Cleanup(Feature):
         for service in self.services:
             service.stop()
 
-    async def _sweep_unique(self) -> BatchResult:
-        recheck_ms = min(_KEY_RECHECK_INTERVALS * self._options.cleanup_interval_ms, MAX_HOLD_MS)
-        checked = await self._queue.run(sweep_unique, recheck_ms=recheck_ms, limit=self._batch_size)
-        return BatchResult(moved=False, more=checked == self._batch_size)
-
-    async def _sweep_tags(self) -> BatchResult:
-        checked = await self._queue.run(sweep_tags, recheck_ms=_TAG_RECHECK_MS, limit=self._batch_size)
-        return BatchResult(moved=False, more=checked == self._batch_size)
-
-    async def _sweep_output(self) -> BatchResult:
-        checked = await self._queue.run(sweep_output, limit=self._batch_size)
-        return BatchResult(moved=False, more=checked == self._batch_size)
-
-    async def _sweep_expired(self) -> BatchResult:
-        checked = await self._queue.run(sweep_expired, limit=self._batch_size)
+    async def _sweep_batch(self, build: Callable[..., Call[int]], **options: int) -> BatchResult:
+        checked = await self._queue.run(build, limit=self._batch_size, **options)
         return BatchResult(moved=False, more=checked == self._batch_size)
 
     async def _trim_dead(self, age_ms: int) -> BatchResult:

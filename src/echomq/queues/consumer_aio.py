@@ -55,40 +55,18 @@ class AsyncConsumerClient(AsyncQueueBase):
             return Paused()
         return await self._router.run_on_only_shard(claim, lease_ms=lease_ms)
 
-    async def take(
-        self,
-        *,
-        lease_ms: int,
-        size: int,
-        wakeups: bytes = b"",
-        timekeeper: str | None = None,
-        park_ms: int = 1000,
-        prefetch: bool = False,
-    ) -> Taken | Paused:
+    async def take(self, *, lease_ms: int, size: int) -> Taken | Paused:
         """Claim jobs round-robin from all lanes and the jobs without a lane, as workers do. Not idempotent.
 
         Args:
             lease_ms: The lease duration.
             size: The maximum number of jobs, from 1 to 1000.
-            wakeups: The wake-up that the caller received, or `b"beat"` if its wait timed out.
-            timekeeper: The caller's name, if it offers to watch for due jobs and expired leases.
-            park_ms: The longest time the caller will wait before calling again.
-            prefetch: Whether the jobs may wait in the caller before they start. An expired lease then counts neither as
-                an attempt nor as a crash.
 
         Returns:
             `Taken` or `Paused`. If `more` is set, call again. If `due` is set, call `promote` and `reap` on the jobs
-            client. Otherwise wait up to `wait_ms` for a wake-up.
+            client.
         """
-        return await self._router.run_on_only_shard(
-            take,
-            lease_ms=lease_ms,
-            size=size,
-            wakeups=wakeups,
-            timekeeper=timekeeper,
-            park_ms=park_ms,
-            prefetch=prefetch,
-        )
+        return await self._router.run_on_only_shard(take, lease_ms=lease_ms, size=size)
 
     # Acknowledging
 
@@ -146,18 +124,15 @@ class AsyncConsumerClient(AsyncQueueBase):
         """
         return await self._router.run_for_job(bury, job_id, token, error=error)
 
-    async def release(
-        self, job_id: JobId | str, token: Token, *, unstarted: bool = False, held_ms: int | None = None
-    ) -> Released | Stale | Gone:
+    async def release(self, job_id: JobId | str, token: Token, *, unstarted: bool = False) -> Released | Stale | Gone:
         """Return an active job to the queue without counting the attempt.
 
         Args:
             job_id: The job to release.
             token: The fencing token from the claim.
             unstarted: The handler never ran, so the job can still expire.
-            held_ms: The time since the claim. If given, an unstarted job returns its rate limit permits.
         """
-        return await self._router.run_for_job(release, job_id, token, unstarted=unstarted, held_ms=held_ms)
+        return await self._router.run_for_job(release, job_id, token, unstarted=unstarted)
 
     async def delay(
         self,
@@ -168,8 +143,6 @@ class AsyncConsumerClient(AsyncQueueBase):
         at_ms: int | None = None,
         uncounted: bool = False,
         unknown_deferrals: int | None = None,
-        unstarted: bool = False,
-        unbatched: bool = False,
     ) -> Delayed | Gone | Stale:
         """Defer an active job. Pass either `delay_ms` or `at_ms`.
 
@@ -181,8 +154,6 @@ class AsyncConsumerClient(AsyncQueueBase):
             uncounted: Do not count this attempt toward the maximum.
             unknown_deferrals: The number of consecutive deferrals, including this one, by workers that lack the job's
                 task.
-            unstarted: The handler never started, so the attempt is not numbered either. Ignored unless `uncounted`.
-            unbatched: The job must run in a batch of its own from now on.
         """
         return await self._router.run_for_job(
             delay,
@@ -192,8 +163,6 @@ class AsyncConsumerClient(AsyncQueueBase):
             at_ms=at_ms,
             uncounted=uncounted,
             unknown_deferrals=unknown_deferrals,
-            unstarted=unstarted,
-            unbatched=unbatched,
         )
 
     # During an attempt

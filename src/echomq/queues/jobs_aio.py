@@ -57,7 +57,7 @@ from echomq.protocol.steps.calls import SignalResult, send_signal
 from echomq.protocol.steps.records import SignalSent
 from echomq.queues.base_aio import pin
 from echomq.queues.consumer_aio import AsyncConsumerClient
-from echomq.queues.flows_aio import AsyncFlowEnqueuer
+from echomq.queues.enqueue_aio import AsyncEnqueuer
 from echomq.queues.purge_aio import purge_queue, shrink
 from echomq.queues.reconcile_aio import AsyncLaneIndexer, correct_counts
 from echomq.sharding.layout import merge_pages
@@ -65,7 +65,7 @@ from echomq.sharding.layout import merge_pages
 T = TypeVar("T")
 
 
-class AsyncJobs(AsyncFlowEnqueuer):
+class AsyncJobs(AsyncEnqueuer):
     """The jobs of one queue. Returned by `EchoMQ.ajobs` (asyncio) or `EchoMQ.jobs`.
 
     Job ids may be `JobId` objects or strings. Payloads and results are bytes, and durations are milliseconds.
@@ -292,7 +292,7 @@ class AsyncJobs(AsyncFlowEnqueuer):
 
     async def get_jobs(self, job_ids: Sequence[JobId | str]) -> list[StoredJob | Absent | Corrupt]:
         """Pipeline `get_job` for several jobs, and return the verdicts in order."""
-        return await self._search(job_ids, lambda keys, ids: self._run_each(ids, lambda job_id: get_job(keys, job_id)))
+        return await self._search(job_ids, self._read_rows)
 
     async def get_state(self, job_id: JobId | str) -> StoredState:
         """Return a job's state."""
@@ -425,13 +425,13 @@ class AsyncJobs(AsyncFlowEnqueuer):
         if isinstance(verdict, NotPaused | HasActiveJobs):
             return verdict
         cursor = layout.next_cursor(keys, verdict.cursor if isinstance(verdict, MoreToObliterate) else None)
-        if cursor is None and self._router.directory is not None:
+        if cursor is not None:
+            return MoreToObliterate(cursor)
+        if self._router.directory is not None:
             self._router.directory.forget(self.queue)  # The stored count is gone too.
-        if cursor is None and (
-            self._router.pinned is None or self._router.directory is None
-        ):  # Not just one of its shards.
+        if self._router.pinned is None or self._router.directory is None:  # Not just one of its shards.
             await self._runner.run(unregister_queue(keys))
-        return Obliterated() if cursor is None else MoreToObliterate(cursor)
+        return Obliterated()
 
     async def _search(
         self, job_ids: Sequence[JobId | str], query: Callable[[QueueKeys, Sequence[JobId]], Awaitable[list[T]]]
@@ -453,14 +453,11 @@ class AsyncJobs(AsyncFlowEnqueuer):
             raise failure
         return list(verdicts.values())
 
-    async def _run_each(
-        self, job_ids: Sequence[JobId | str], build_call: Callable[[JobId], Call[T]]
-    ) -> list[T | Corrupt]:
+    async def _read_rows(self, keys: QueueKeys, job_ids: Sequence[JobId]) -> list[StoredJob | Absent | Corrupt]:
         """Pipeline one call per job. A corrupt job does not affect the others."""
-        parsed_ids = [JobId.parse(job_id) for job_id in job_ids]
-        results = await self._runner.run_all([build_call(job_id) for job_id in parsed_ids]) if parsed_ids else []
-        verdicts: list[T | Corrupt] = []
-        for job_id, result in zip(parsed_ids, results, strict=True):
+        results = await self._runner.run_all([get_job(keys, job_id) for job_id in job_ids])
+        verdicts: list[StoredJob | Absent | Corrupt] = []
+        for job_id, result in zip(job_ids, results, strict=True):
             if isinstance(result, WrongTypeError | UnexpectedReplyError):
                 verdicts.append(Corrupt(job_id))
             elif isinstance(result, EchoMQError):

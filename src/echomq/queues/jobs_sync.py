@@ -58,7 +58,7 @@ from echomq.protocol.steps.calls import SignalResult, send_signal
 from echomq.protocol.steps.records import SignalSent
 from echomq.queues.base_sync import pin
 from echomq.queues.consumer_sync import ConsumerClient
-from echomq.queues.flows_sync import SyncFlowEnqueuer
+from echomq.queues.enqueue_sync import SyncEnqueuer
 from echomq.queues.purge_sync import purge_queue, shrink
 from echomq.queues.reconcile_sync import SyncLaneIndexer, correct_counts
 from echomq.sharding.layout import merge_pages
@@ -66,7 +66,7 @@ from echomq.sharding.layout import merge_pages
 T = TypeVar("T")
 
 
-class Jobs(SyncFlowEnqueuer):
+class Jobs(SyncEnqueuer):
     """The jobs of one queue. Returned by `EchoMQ.ajobs` (asyncio) or `EchoMQ.jobs`.
 
     Job ids may be `JobId` objects or strings. Payloads and results are bytes, and durations are milliseconds.
@@ -287,7 +287,7 @@ class Jobs(SyncFlowEnqueuer):
 
     def get_jobs(self, job_ids: Sequence[JobId | str]) -> list[StoredJob | Absent | Corrupt]:
         """Pipeline `get_job` for several jobs, and return the verdicts in order."""
-        return self._search(job_ids, lambda keys, ids: self._run_each(ids, lambda job_id: get_job(keys, job_id)))
+        return self._search(job_ids, self._read_rows)
 
     def get_state(self, job_id: JobId | str) -> StoredState:
         """Return a job's state."""
@@ -420,13 +420,13 @@ class Jobs(SyncFlowEnqueuer):
         if isinstance(verdict, NotPaused | HasActiveJobs):
             return verdict
         cursor = layout.next_cursor(keys, verdict.cursor if isinstance(verdict, MoreToObliterate) else None)
-        if cursor is None and self._router.directory is not None:
+        if cursor is not None:
+            return MoreToObliterate(cursor)
+        if self._router.directory is not None:
             self._router.directory.forget(self.queue)  # The stored count is gone too.
-        if cursor is None and (
-            self._router.pinned is None or self._router.directory is None
-        ):  # Not just one of its shards.
+        if self._router.pinned is None or self._router.directory is None:  # Not just one of its shards.
             self._runner.run(unregister_queue(keys))
-        return Obliterated() if cursor is None else MoreToObliterate(cursor)
+        return Obliterated()
 
     def _search(
         self, job_ids: Sequence[JobId | str], query: Callable[[QueueKeys, Sequence[JobId]], list[T]]
@@ -448,12 +448,11 @@ class Jobs(SyncFlowEnqueuer):
             raise failure
         return list(verdicts.values())
 
-    def _run_each(self, job_ids: Sequence[JobId | str], build_call: Callable[[JobId], Call[T]]) -> list[T | Corrupt]:
+    def _read_rows(self, keys: QueueKeys, job_ids: Sequence[JobId]) -> list[StoredJob | Absent | Corrupt]:
         """Pipeline one call per job. A corrupt job does not affect the others."""
-        parsed_ids = [JobId.parse(job_id) for job_id in job_ids]
-        results = self._runner.run_all([build_call(job_id) for job_id in parsed_ids]) if parsed_ids else []
-        verdicts: list[T | Corrupt] = []
-        for job_id, result in zip(parsed_ids, results, strict=True):
+        results = self._runner.run_all([get_job(keys, job_id) for job_id in job_ids])
+        verdicts: list[StoredJob | Absent | Corrupt] = []
+        for job_id, result in zip(job_ids, results, strict=True):
             if isinstance(result, WrongTypeError | UnexpectedReplyError):
                 verdicts.append(Corrupt(job_id))
             elif isinstance(result, EchoMQError):

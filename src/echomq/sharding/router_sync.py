@@ -100,7 +100,7 @@ class SyncQueueRouter:
 
     def only_shard(self) -> QueueKeys:
         """Return the keys for an operation that has no meaning across shards."""
-        layout = self.known_layout() or self.layout()
+        layout = self.layout()
         if layout.only is None:
             hint = "Call this method on `client.shard(index)`, or on each of `client.shards()`."
             raise InvalidOptionError("queue", self.keys.queue, "unsharded for this operation", hint=hint)
@@ -151,8 +151,6 @@ class SyncQueueRouter:
         self, build: Callable[Concatenate[QueueKeys, P], Call[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Build a call with the keys of the only shard, and run it."""
-        if (layout := self.known_layout()) is not None and layout.only is not None:
-            return self.runner.run(build(layout.only, *args, **kwargs))
         self.validate(lambda keys: build(keys, *args, **kwargs))
         return self.runner.run(build(self.only_shard(), *args, **kwargs))
 

@@ -1,4 +1,4 @@
-"""Submit workflows of tasks, and read their results. `workflows.py` is the client for encoded nodes underneath."""
+"""Submit workflows of tasks, and read their results. `queue_aio.py` is the client for encoded nodes underneath."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace

@@ -1,5 +1,5 @@
 # Generated from submission_aio.py by tools/generate_sync.py. Do not edit.
-"""Submit workflows of tasks, and read their results. `workflows.py` is the client for encoded nodes underneath."""
+"""Submit workflows of tasks, and read their results. `queue_aio.py` is the client for encoded nodes underneath."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -13,7 +13,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, remove
 from echomq.protocol.maintenance.calls import greap_group, reap
 from echomq.protocol.records import Token
-from echomq.protocol.results.calls import decode_notification, watch_job, watch_many
+from echomq.protocol.results.calls import decode_notification, watch_many
 from echomq.protocol.states import StoredState
 from tests.support.case import Case
 from tests.support.jobs import J1, J2, J3, J4, J5, J6, PARENT, RED
@@ -41,7 +41,7 @@ def test_returns_finished_jobs_without_registering(case: Case) -> None:
     assert finished == Finished(J1, b"\x00\xff", 3, finished.completed_at_ms)
     assert verdicts[1:] == (Failed(J2, "\ufffd", 2), Gone(J3), Gone(J4), Corrupt(J5))
     case.assert_no_change(watch_many(case.keys, "me", [J2, J3]), (Failed(J2, "\ufffd", 2), Gone(J3)))
-    case.assert_no_change(watch_job(case.keys, "me", J5), Corrupt(J5))
+    case.assert_no_change(watch_many(case.keys, "me", [J5]), (Corrupt(J5),))
 
 
 def test_registers_listener_once_on_unfinished_jobs(case: Case) -> None:
@@ -61,22 +61,22 @@ def test_registers_listener_once_on_unfinished_jobs(case: Case) -> None:
         seed.row(job, watchers=b"me:1")
     case.assert_step(watch_many(case.keys, "me:1", jobs), verdicts, seed)
     case.assert_no_change(watch_many(case.keys, "me:1", jobs), verdicts)
-    case.assert_no_change(watch_job(case.keys, "me:1", J1), verdicts[0])
-    case.assert_step(watch_job(case.keys, "you", J1), verdicts[0], seed.copy().row(J1, watchers=b"me:1 you"))
+    case.assert_no_change(watch_many(case.keys, "me:1", [J1]), (verdicts[0],))
+    case.assert_step(watch_many(case.keys, "you", [J1]), (verdicts[0],), seed.copy().row(J1, watchers=b"me:1 you"))
 
 
 def test_keeps_last_eight_listeners(case: Case) -> None:
     seed = case.seed().pending(J1, watchers=b"a b c d e f g h")
     case.given(seed)
-    case.assert_no_change(watch_job(case.keys, "a", J1), Waiting(J1, StoredState.PENDING, 0))
+    case.assert_no_change(watch_many(case.keys, "a", [J1]), (Waiting(J1, StoredState.PENDING, 0),))
     after = seed.copy().row(J1, watchers=b"b c d e f g h me")
-    case.assert_step(watch_job(case.keys, "me", J1), Waiting(J1, StoredState.PENDING, 0), after)
+    case.assert_step(watch_many(case.keys, "me", [J1]), (Waiting(J1, StoredState.PENDING, 0),), after)
 
 
 def test_normalizes_malformed_listener_list(case: Case) -> None:
     case.given(case.seed().pending(J1, watchers=b"  a  b " + b"c" * 500))
     after = case.seed().pending(J1, watchers=b"a b " + b"c" * 500 + b" me")
-    case.assert_step(watch_job(case.keys, "me", J1), Waiting(J1, StoredState.PENDING, 0), after)
+    case.assert_step(watch_many(case.keys, "me", [J1]), (Waiting(J1, StoredState.PENDING, 0),), after)
 
 
 def test_invalid_counter_affects_only_its_job(case: Case) -> None:
@@ -112,11 +112,11 @@ def test_reply_is_truncated_after_4_mib(case: Case) -> None:
 @pytest.mark.parametrize("listener", [b"", b"x" * 65, b"a b", b"\xff", b"\n"])
 def test_rejects_invalid_listener_name(case: Case, listener: bytes) -> None:
     case.given(case.seed().pending(J1))
-    case.assert_error_code(structs.replace(watch_job(case.keys, "me", J1), args=(listener, J1)), "ERR")
+    case.assert_error_code(structs.replace(watch_many(case.keys, "me", [J1]), args=(listener, J1)), "ERR")
 
 
 def test_server_rejects_more_than_1000_ids(case: Case) -> None:
-    call = watch_job(case.keys, "me", J1)
+    call = watch_many(case.keys, "me", [J1])
     case.assert_error_code(structs.replace(call, args=(b"me", *(J1,) * 1001)), "ERR")
 
 

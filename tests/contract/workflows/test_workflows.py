@@ -13,7 +13,7 @@ from echomq.protocol.jobs.calls import cancel, remove, reprocess
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import promote, purge, reap
 from echomq.protocol.records import Token
-from echomq.protocol.results.calls import decode_notification, get_result, watch_job
+from echomq.protocol.results.calls import decode_notification, get_result, watch_many
 from echomq.protocol.workflows.calls import (
     cancel_workflow,
     commit_workflow,
@@ -223,7 +223,7 @@ def test_failure_names_the_node_that_caused_it(driver: Driver) -> None:
 
 def test_finishing_notifies_result_waiters(driver: Driver) -> None:
     driver.submit([node(1)])
-    assert isinstance(driver.run(watch_job(driver.keys, "me", WORKFLOW)), Waiting)
+    assert isinstance(driver.run(watch_many(driver.keys, "me", [WORKFLOW]))[0], Waiting)
     driver.body.subscribe()
     driver.finish(J1, error="boom")
     ((channel, message),) = driver.body.published()

@@ -25,7 +25,7 @@ from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
 from echomq.protocol.queries.records import Counts
 from echomq.protocol.records import Token
-from echomq.protocol.results.calls import read_history, save_failures, watch_job, watch_many
+from echomq.protocol.results.calls import read_history, save_failures, watch_many
 from echomq.protocol.steps.calls import load_journal, save_step, suspend
 from echomq.protocol.steps.records import NewRecord, RecordKind, Suspension
 from echomq.protocol.timing import Every
@@ -165,7 +165,7 @@ class Tour:
         await jobs.router.run_for_job(load_journal, job_id)
         await jobs.signal(job_id, "go")
         await jobs.router.run_for_job(save_failures, job_id, token, b"")
-        await jobs.router.run_on_only_shard(watch_job, "tour", job_id)
+        await jobs.router.run_on_only_shard(watch_many, "tour", [job_id])
         await jobs.router.run_on_only_shard(watch_many, "tour", [job_id])
         for read in (jobs.logs, jobs.get_job, jobs.get_state):
             await read(job_id)

@@ -9,6 +9,7 @@ from echomq import Context, EchoMQ, Fail, JobState, Task, Worker
 from echomq.app import state_of
 from echomq.errors import WorkflowFailedError
 from echomq.protocol import Children, FlowJob, StoredState, Taken
+from echomq.protocol.claim.calls import take
 from echomq.protocol.workflows.records import WorkflowState
 from echomq.workflows import NodeFailure, chain, group
 from echomq.workflows.queue_sync import store_draft
@@ -172,7 +173,7 @@ async def test_release_of_a_resumed_job_does_not_retry_its_failed_workflow(app: 
 
     async def release_unstarted() -> None:
         """Do what a worker does with a prefetched job that gets no slot."""
-        taken = await jobs.consumer.take(lease_ms=60_000, size=1, prefetch=True)
+        taken = await jobs._router.run_on_only_shard(take, lease_ms=60_000, size=1, prefetch=True)
         assert isinstance(taken, Taken)
         await jobs.consumer.release(job.job_id, taken.jobs[0].token, unstarted=True)
 

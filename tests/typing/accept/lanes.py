@@ -17,7 +17,7 @@ async def serve(app: EchoMQ) -> list[str | None]:
     await mail.enqueue_many([b"4", NewJob(await mail.mint(), b"5", lane="zoo")], lane="acme")
     await mail.set_limits(concurrency=None)
     limit: int | None = (await mail.get_limits()).concurrency
-    match await mail.consumer.take(lease_ms=1000, size=10, wakeups=b"beat", timekeeper="w", park_ms=500):
+    match await mail.consumer.take(lease_ms=1000, size=10):
         case Taken(jobs=jobs, more=True):
             return [job.lane for job in jobs]
         case Taken() | Paused():

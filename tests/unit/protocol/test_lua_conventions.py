@@ -26,7 +26,6 @@ HANDLES = {
     "list_schedules": ("list_schedules", "get_schedule"),
     "retry": ("retry", "bury"),
     "schedule": ("enqueue_at", "enqueue_in"),
-    "watch_many": ("watch_many", "watch_job"),
 }
 
 UNBOUNDED = {

@@ -41,7 +41,7 @@ from echomq.protocol.queries.calls import browse, counts, logs, metrics
 from echomq.protocol.queries.records import BrowsedJob
 from echomq.protocol.queues.calls import drain, obliterate, set_concurrency
 from echomq.protocol.records import Token
-from echomq.protocol.results.calls import watch_job, watch_many
+from echomq.protocol.results.calls import watch_many
 from echomq.protocol.schedules.calls import (
     due_schedules,
     fire_schedule,
@@ -419,9 +419,9 @@ def test_rejects_invalid_lane_name(build: Callable[[object], object], lane: obje
 
 @pytest.mark.parametrize("listener", ["", "a b", "a\n", "é", "x" * 65, b"me", 7], ids=repr)
 def test_rejects_invalid_listener_name(listener: object) -> None:
-    watch_job(KEYS, "x" * 64, JOB)
+    watch_many(KEYS, "x" * 64, [JOB])
     with pytest.raises(InvalidOptionError, match="listener"):
-        watch_job(KEYS, cast("str", listener), JOB)
+        watch_many(KEYS, cast("str", listener), [JOB])
 
 
 @pytest.mark.parametrize("timekeeper", ["", "a b", "a\n", "é", "x" * 65, b"me", 7], ids=repr)

@@ -64,13 +64,6 @@ def watch_many(
     return Call(WATCH_MANY, (keys.base,), (_encode_listener(listener), *parsed_ids), decode, keys.queue)
 
 
-def watch_job(keys: QueueKeys, listener: str, job_id: JobId) -> Call[Finished | Failed | Waiting | Gone | Corrupt]:
-    """Like `watch_many`, for a single job. Safe to retry."""
-    return Call(
-        WATCH_MANY, (keys.base,), (_encode_listener(listener), job_id), partial(_decode_watch_job, job_id), job_id
-    )
-
-
 def decode_notification(message: bytes) -> Finished | Failed | Gone | JobId | None:
     """Decode a message from a listener's channel.
 
@@ -108,10 +101,6 @@ def _encode_listener(name: str) -> bytes:
     if not isinstance(name, str) or _LISTENER_PATTERN.fullmatch(name) is None:
         raise InvalidOptionError("listener", name, "1 to 64 printable ASCII characters without spaces")
     return name.encode()
-
-
-def _decode_watch_job(job_id: JobId, reply: Reply) -> _WatchVerdict:
-    return decode_per_job(_decode_watch_entry, (job_id,), reply)[0]
 
 
 def _decode_watch_entry(job_id: JobId, entry: Reply) -> _WatchVerdict:

@@ -18,7 +18,7 @@ from echomq.protocol.queries.calls import (
 )
 from echomq.protocol.queries.records import BrowsedJob, Counts, Logs, Metrics, Overview, Page, Position, StoredJob
 from echomq.protocol.records import Updated
-from echomq.protocol.results.calls import get_result, watch_job, watch_many
+from echomq.protocol.results.calls import get_result, watch_many
 from echomq.protocol.states import CountName, SetName, StoredState
 from tests.unit.protocol.cases.base import BASE, JOB, KEYS, OTHER_JOB, STALE, TOKEN, CallCase, call_case
 
@@ -194,7 +194,9 @@ CASES: tuple[CallCase, ...] = (
         ([[b"completed", b"r", b"", b""], [b"dead", b"", b"x"]], (Corrupt(JOB), Corrupt(OTHER_JOB))),
         ([[b"gone"]], (Gone(JOB),)),
     ),
-    call_case(watch_job(KEYS, "me", JOB), ".", (b"me", JOB), ([[b"gone"]], Gone(JOB)), ([[b"broken"]], Corrupt(JOB))),
+    call_case(
+        watch_many(KEYS, "me", [JOB]), ".", (b"me", JOB), ([[b"gone"]], (Gone(JOB),)), ([[b"broken"]], (Corrupt(JOB),))
+    ),
     call_case(update_data(KEYS, JOB, b"p"), "$", (b"p",), (1, Updated(JOB)), (-1, Gone(JOB)), (STALE, Stale(JOB))),
     call_case(update_data(KEYS, JOB, b"p", token=TOKEN), "$", (b"p", 3)),
     call_case(
