@@ -85,7 +85,7 @@ CLIENTS: dict[type, Exclusions] = {
     },
     AsyncLanes: {READS: "depth", LOW_LEVEL: "claim claim_lane claim_weighted reap"},
     AsyncBulk: {},
-    AsyncSchedules: {WORKERS: "due fire_due fire_repeats", LOW_LEVEL: "register"},
+    AsyncSchedules: {LOW_LEVEL: "register"},
     AsyncWorkers: {READS: "request_stacks"},
     AsyncWorkflows: {READS: "nodes", WORKERS: "submit"},
 }

@@ -12,42 +12,27 @@ from msgspec.structs import replace
 from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.errors import UnexpectedReplyError
 from echomq.audit.aio import audited
-from echomq.engine.producer.minter_aio import MAX_COLLISION_RETRIES
+from echomq.engine.producer.minter_aio import AsyncMinter
 from echomq.engine.session.node_id_lease import NodeIdLease
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.tasks.options.on_commit import OnCommit
-from echomq.errors import EchoMQError, ServerError
-from echomq.events.publisher_aio import publish
 from echomq.protocol import Deferred, Duplicate, NewSchedule, ScheduleGone
 from echomq.protocol.call import Call
-from echomq.protocol.events import EventType, encode_event
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys, lane_name
 from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
 from echomq.protocol.schedules.calls import (
-    due_schedules,
-    fire_repeats,
-    fire_schedule,
     get_schedule,
     list_schedules,
     pause_schedule,
     register_schedule,
     remove_schedule,
     resume_schedule,
-    run_schedule,
 )
 from echomq.protocol.schedules.records import (
-    DueSchedule,
-    DueSchedules,
-    FireDueResult,
     Occurrence,
-    OccurrenceOutcome,
-    RepeatsFired,
     ScheduleCursor,
-    ScheduleEarly,
-    ScheduleFired,
-    ScheduleMoved,
     SchedulePage,
     SchedulePaused,
     ScheduleRegistered,
@@ -57,10 +42,10 @@ from echomq.protocol.schedules.records import (
     StoredSchedule,
 )
 from echomq.protocol.sizes import MAX_BATCH_SIZE, check_size
-from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, Cron, FiringPlan, MisfirePolicy, Trigger, plan_firing
+from echomq.protocol.timing import DEFAULT_MISFIRE_POLICY, MisfirePolicy, Trigger
 from echomq.queues.base_aio import AsyncQueueBase, router_of
 from echomq.queues.jobs_aio import AsyncJobs
-from echomq.schedules.firing import first_batch, skip_cursor
+from echomq.schedules.firing_aio import AsyncScheduleFirer
 from echomq.sharding.directory_aio import AsyncShardDirectory
 from echomq.sharding.layout import merge_schedule_pages
 from echomq.transactions.rows import Action, Change
@@ -78,8 +63,7 @@ class AsyncSchedules(AsyncQueueBase):
 
     `remove`, `pause` and `resume` take `on_commit` and wait for a database transaction, like `JobHandle.cancel`.
 
-    In a sharded queue, a schedule is stored on the shard of its lane. `due`, `fire_due` and `fire_repeats` need the
-    client of one shard; see `shard`.
+    In a sharded queue, a schedule is stored on the shard of its lane.
     """
 
     def __init__(
@@ -96,7 +80,7 @@ class AsyncSchedules(AsyncQueueBase):
     ) -> None:
         super().__init__(jobs.queue, runner, namespace=jobs.keys.namespace, directory=directory)
         self._jobs = jobs
-        self._node_id_lease = node_id_lease
+        self._minter = AsyncMinter(runner, node_id_lease)
         self._max_payload_bytes = max_payload_bytes
         self._clock = clock
         self._subscription = subscription
@@ -253,96 +237,8 @@ class AsyncSchedules(AsyncQueueBase):
         keys = await self._locate_schedule(name)
         if (wanted := self._subscription) is not None and wanted.ticks:  # In case no worker has done so yet.
             await router_of(self._jobs).run_on_shards(lambda each: take_notices(each, wanted, limit=0))
-        verdict = await self._run_now(keys, name, job_id, tick_ms)
-        if isinstance(verdict, Occurrence):
-            await self._publish_enqueued(keys, [(name, verdict)])
-        return verdict
-
-    async def due(self, *, limit: int = 100, after: ScheduleCursor | None = None) -> DueSchedules:
-        """Return up to `limit` due schedules following the cursor `after`, most overdue first."""
-        return await self._router.run_on_only_shard(due_schedules, limit=limit, after=after)
-
-    async def fire_due(
-        self,
-        *,
-        limit: int = 100,
-        after: ScheduleCursor | None = None,
-        predicate: Callable[[StoredSchedule], bool] | None = None,
-    ) -> FireDueResult:
-        """Enqueue the jobs of due schedules, up to about 1,000 per call. Workers do this automatically.
-
-        Each tick fires once, however many callers run concurrently.
-
-        Args:
-            limit: The maximum number of schedules.
-            after: The `cursor` of the previous result, to get past schedules that `predicate` rejected.
-            predicate: Only fire schedules for which this returns True. The others stay due. Costs one more round trip.
-
-        Returns:
-            The schedules that fired or failed. Call again while `more` is set.
-        """
-        due = await self.due(limit=limit, after=after)
-        selected = due.schedules if predicate is None else await self._select(due.schedules, predicate)
-        plans = first_batch([(schedule, _plan(schedule, due.now_ms)) for schedule in selected])
-        calls = [await self._fire_call(schedule, plan) for schedule, plan in plans]
-        verdicts = await self._runner.run_all(calls) if calls else []
-        fired: list[ScheduleFired] = []
-        failed: list[tuple[str, ServerError]] = []
-        for (schedule, _), verdict in zip(plans, verdicts, strict=True):
-            if isinstance(verdict, ServerError):
-                failed.append((schedule.name, verdict))
-            elif isinstance(verdict, EchoMQError):
-                raise verdict
-            elif isinstance(verdict, ScheduleFired):
-                fired.append(await self._retry_collisions(verdict))
-        await self._publish_enqueued(
-            await self._router.only_shard(), [(f.name, job) for f in fired for job in f.occurrences]
-        )
-        runs = [run for run in [due.next_at_ms, *[schedule.next_at_ms for schedule in fired]] if run is not None]
-        return FireDueResult(
-            fired=tuple(fired),
-            more=len(plans) < len(selected) or any(run <= due.now_ms for run in runs),
-            now_ms=due.now_ms,
-            next_at_ms=min(runs, default=None),
-            failed=tuple(failed),
-            corrupt=due.corrupt,
-            unreadable=due.unreadable,
-            repeats=due.repeats,
-            cursor=skip_cursor(due.schedules, selected, fired=len(plans)),
-        )
-
-    async def fire_repeats(self, *, limit: int = 10) -> RepeatsFired:
-        """Fire up to `limit` due repeatable jobs registered by other client implementations.
-
-        Missed periods produce a single job, and the phase is preserved. If the other implementation also fires them, an
-        occurrence can be duplicated. Call again while the verdict has `more` set.
-        """
-        ids = [await self._jobs.mint() for _ in range(limit)]
-        return await self._router.run_on_only_shard(fire_repeats, ids)
-
-    async def _run_now(
-        self, keys: QueueKeys, name: str, job_id: JobId | str | None, tick_ms: int | None
-    ) -> Occurrence | Duplicate | ScheduleGone:
-        if job_id is not None:
-            return await self._runner.run(run_schedule(keys, name, JobId.parse(job_id), tick_ms=tick_ms))
-        new_id = await self._jobs.mint()
-        verdict = await self._runner.run(run_schedule(keys, name, new_id, tick_ms=tick_ms))
-        for _ in range(MAX_COLLISION_RETRIES):
-            if verdict != Duplicate(new_id):
-                break
-            self._node_id_lease().report_collision(new_id)
-            new_id = await self._jobs.mint()
-            verdict = await self._runner.run(run_schedule(keys, name, new_id, tick_ms=tick_ms))
-        return verdict
-
-    async def _publish_enqueued(self, keys: QueueKeys, occurrences: Sequence[tuple[str, Occurrence]]) -> None:
-        if self._jobs.publishes_events:
-            messages = [
-                encode_event(EventType.ENQUEUED, job.job_id, state="pending", schedule=name)
-                for name, job in occurrences
-                if job.outcome is OccurrenceOutcome.ENQUEUED
-            ]
-            await publish(self._runner, {keys: messages})
+        firer = AsyncScheduleFirer(keys, self._runner, self._minter, publishes_events=self._jobs.publishes_events)
+        return await firer.run_now(name, job_id, tick_ms)
 
     async def _register(
         self, new: Sequence[NewSchedule], after_ms: int
@@ -383,31 +279,6 @@ class AsyncSchedules(AsyncQueueBase):
             await self._router.run_all(calls, pipeline_size=MAX_BATCH_SIZE)
         return moved
 
-    async def _select(
-        self, due: Sequence[DueSchedule], predicate: Callable[[StoredSchedule], bool]
-    ) -> Sequence[DueSchedule]:
-        """Apply the predicate. Unreadable schedules are kept, so that firing them reports the error."""
-        stored = await self._runner.run_all([get_schedule(self.keys, schedule.name) for schedule in due]) if due else []
-        pairs = zip(due, stored, strict=True)
-        return [schedule for schedule, record in pairs if not isinstance(record, StoredSchedule) or predicate(record)]
-
-    async def _fire_call(
-        self, due: DueSchedule, plan: FiringPlan
-    ) -> Call[ScheduleFired | ScheduleMoved | ScheduleEarly | ScheduleGone]:
-        ids = [await self._jobs.mint() for _ in plan.ticks]
-        cron_plan = plan if isinstance(due.trigger, Cron) else None
-        return fire_schedule(self.keys, due.name, due_ms=due.due_at_ms, jobs=ids, plan=cron_plan)
-
-    async def _retry_collisions(self, fired: ScheduleFired) -> ScheduleFired:
-        """Enqueue occurrences whose id collided again under a new id, so that no tick is lost."""
-        occurrences = list(fired.occurrences)
-        for index, occurrence in enumerate(occurrences):
-            if occurrence.outcome is OccurrenceOutcome.DUPLICATE:
-                self._node_id_lease().report_collision(occurrence.job_id)
-                verdict = await self.run_now(fired.name, tick_ms=occurrence.tick_ms)
-                occurrences[index] = verdict if isinstance(verdict, Occurrence) else occurrence
-        return replace(fired, occurrences=tuple(occurrences))
-
     def _require_registered(self, verdict: ScheduleRegistered | StaleReferenceTime) -> ScheduleRegistered:
         if isinstance(verdict, ScheduleRegistered):
             return verdict
@@ -422,7 +293,3 @@ async def register_schedules(client: AsyncSchedules, schedules: Iterable[NewSche
     All schedules are validated first. The call is not atomic: if it raises, some may have been registered.
     """
     return await client._register_many(schedules)  # noqa: SLF001 - hidden from users, not from this module
-
-
-def _plan(due: DueSchedule, now_ms: int) -> FiringPlan:
-    return plan_firing(due.trigger, due.misfire, due_ms=due.due_at_ms, now_ms=now_ms)

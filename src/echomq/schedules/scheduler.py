@@ -23,7 +23,7 @@ from echomq.protocol.schedules.records import (
     ScheduleFired,
     StoredSchedule,
 )
-from echomq.schedules.aio import AsyncSchedules
+from echomq.schedules.firing_aio import AsyncScheduleFirer
 from echomq.serialization.envelope import peek_task_name
 
 _JOB_CREATED: Final = (OccurrenceOutcome.ENQUEUED, OccurrenceOutcome.DEAD)
@@ -125,7 +125,7 @@ class Scheduler(Feature):
     A schedule that cannot be fired is logged and does not block the others.
 
     Args:
-        schedules: The schedule client for the queue.
+        schedules: Fires the schedules of the queue.
         stats: The worker's counters.
         batch_size: Maximum number of schedules, and of repeatable jobs, per step.
         schedule_filter: Selects the schedules to fire. None fires all of them.
@@ -133,7 +133,7 @@ class Scheduler(Feature):
 
     def __init__(
         self,
-        schedules: AsyncSchedules,
+        schedules: AsyncScheduleFirer,
         stats: WorkerStats,
         *,
         batch_size: int,

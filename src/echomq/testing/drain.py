@@ -422,7 +422,7 @@ class _DrainedQueue:
         self._hook_requests = HookRequestReader(queue, self.executor.hooks)
         declared = {periodic.name for periodic in state_of(app).periodic_registry.for_queue(name)}
         self._scheduler = Scheduler(
-            app.aschedules(name).shard(jobs.keys.shard),
+            state_of(app).backend.aio.create_firer(jobs.keys),
             resources.stats,
             batch_size=self._options.maintenance_batch_size,
             schedule_filter=ScheduleFilter(name, declared, app.registry.names),

@@ -64,6 +64,7 @@ from echomq.queues.base_aio import pin, router_of
 from echomq.queues.jobs_aio import AsyncJobs
 from echomq.queues.lanes_aio import AsyncLanes
 from echomq.schedules.aio import AsyncSchedules, register_schedules
+from echomq.schedules.firing_aio import AsyncScheduleFirer
 from echomq.serialization.durable import encode_signal
 from echomq.serialization.envelope import check_task
 from echomq.sharding.counts import ShardCounts
@@ -144,6 +145,9 @@ class AsyncClients:
         self.references = AsyncReferenceChecker(runner, sessions.namespace, lambda: sessions.current.references_due_at)
         minter = AsyncMinter(runner, sessions.node_id_lease)
         self._writer = AsyncJobWriter(runner, minter, publish)
+        self.create_firer = partial(
+            AsyncScheduleFirer, runner=runner, minter=minter, publishes_events=settings.publishes_events
+        )
         deferrer = AsyncJobDeferrer(
             settings.middleware,
             minter,

@@ -64,6 +64,7 @@ from echomq.queues.advance_sync import SyncFlowAdvancer
 from echomq.queues.base_sync import pin, router_of
 from echomq.queues.jobs_sync import Jobs
 from echomq.queues.lanes_sync import Lanes
+from echomq.schedules.firing_sync import SyncScheduleFirer
 from echomq.schedules.sync import Schedules, register_schedules
 from echomq.serialization.durable import encode_signal
 from echomq.serialization.envelope import check_task
@@ -145,6 +146,9 @@ class SyncClients:
         self.references = SyncReferenceChecker(runner, sessions.namespace, lambda: sessions.current.references_due_at)
         minter = SyncMinter(runner, sessions.node_id_lease)
         self._writer = SyncJobWriter(runner, minter, publish)
+        self.create_firer = partial(
+            SyncScheduleFirer, runner=runner, minter=minter, publishes_events=settings.publishes_events
+        )
         deferrer = SyncJobDeferrer(
             settings.middleware,
             minter,

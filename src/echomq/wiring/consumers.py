@@ -104,7 +104,7 @@ class ConsumerFactory:
             limiters,
             Cleanup(queue, options, context=context, leadership=leadership),
             Scheduler(
-                app.aschedules(name).shard(keys.shard),
+                state_of(app).backend.aio.create_firer(keys),
                 resources.stats,
                 batch_size=options.maintenance_batch_size,
                 schedule_filter=self.declarations.filters[name, keys.shard],

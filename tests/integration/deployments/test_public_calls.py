@@ -57,7 +57,7 @@ def test_tour_makes_every_public_call(expected: list[Outcome]) -> None:
         if not name.startswith("_")
     }
     assert EchoMQ in owners
-    assert len(owners) == 12
+    assert len(owners) == 13
     assert {(owner.__name__, name) for owner, name in public - called if name not in NOT_CALLED} == set()
 
 

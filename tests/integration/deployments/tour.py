@@ -283,8 +283,12 @@ class Tour:
         await schedules.register("daily", Every(86_400), b"x")
         await schedules._register_many([NewSchedule(name="weekly", trigger=Every(604_800), payload=b"x")])
         await self.app.schedule("task", self._app.task_by_name("other", queue=self._queue).message(), every=86_400)
-        for call in (schedules.list, schedules.list_all, schedules.due, schedules.fire_due, schedules.fire_repeats):
+        backend = state_of(self._app).backend
+        clients = backend.sync if self.is_sync else backend.aio
+        firer = _Recorded(self, clients.create_firer(self._app.jobs(self._queue).keys))
+        for call in (schedules.list, schedules.list_all, firer.fire_due, firer.fire_repeats):
             await call()
+        await firer.run_now("weekly", None, None)
         for call in (schedules.get, schedules.pause, schedules.resume, schedules.run_now, schedules.remove):
             await call("daily")
 

@@ -14,10 +14,12 @@ import pytest
 from echomq import ConnectionOptions, Cron, EchoMQ, Every, JobId, MisfirePolicy
 from echomq._utils.errors import WrongTypeError
 from echomq.app import state_of
+from echomq.engine.producer.minter_sync import SyncMinter
 from echomq.errors import InvalidNameError, PayloadTooLargeError
 from echomq.protocol import Duplicate, NewSchedule, ScheduleGone
+from echomq.protocol.keys import QueueKeys
 from echomq.protocol.queries.records import StoredJob
-from echomq.protocol.schedules.calls import fire_schedule
+from echomq.protocol.schedules.calls import due_schedules, fire_schedule
 from echomq.protocol.schedules.records import (
     DueSchedule,
     FireDueResult,
@@ -32,7 +34,7 @@ from echomq.protocol.schedules.records import (
     StoredSchedule,
 )
 from echomq.protocol.timing import plan_firing
-from echomq.queues.jobs_sync import Jobs
+from echomq.schedules.firing_sync import SyncScheduleFirer
 from echomq.schedules.sync import Schedules
 from tests.support.fakes import OfflineLease
 from tests.support.lua_body import _DATABASE, LuaBody
@@ -67,6 +69,10 @@ def app(url: str, time: LuaBody) -> Iterator[EchoMQ]:
 @pytest.fixture
 def schedules(app: EchoMQ) -> Schedules:
     return app.schedules("mail")
+
+
+def firer_of(schedules: Schedules) -> SyncScheduleFirer:
+    return SyncScheduleFirer(schedules.keys, schedules._runner, schedules._minter, publishes_events=False)
 
 
 def stored(schedules: Schedules, name: str) -> StoredSchedule:
@@ -179,7 +185,7 @@ def test_pause_survives_registration_and_skips_ticks(schedules: Schedules, time:
     assert schedules.pause("hourly") == SchedulePaused("hourly")
     assert stored(schedules, "hourly").next_runs() == ()
     time.advance(5)
-    assert schedules.fire_due().fired == ()
+    assert firer_of(schedules).fire_due().fired == ()
     assert schedules.register("hourly", Every.from_ms(HOUR), b"").next_at_ms is None
     resumed = schedules.resume("hourly")
     assert isinstance(resumed, ScheduleResumed)
@@ -227,12 +233,12 @@ def test_list_orders_by_next_run(app: EchoMQ, schedules: Schedules) -> None:
 
 def test_fire_due_enqueues_ticks_and_reports_next_run(app: EchoMQ, schedules: Schedules, time: LuaBody) -> None:
     next_at_ms = schedules.register("hourly", Every.from_ms(HOUR), b"x", misfire=MisfirePolicy.all()).next_at_ms
-    idle = schedules.fire_due()
+    idle = firer_of(schedules).fire_due()
     assert idle == FireDueResult((), more=False, now_ms=idle.now_ms, next_at_ms=next_at_ms)
     assert next_at_ms is not None
     assert 0 < next_at_ms - idle.now_ms <= HOUR
     time.advance(3)
-    result = schedules.fire_due()
+    result = firer_of(schedules).fire_due()
     assert [len(schedule.occurrences) for schedule in result.fired] == [3]
     assert result.next_at_ms == next_at_ms
     assert not result.more
@@ -246,7 +252,7 @@ def test_removing_an_occurrence_does_not_stop_the_schedule(app: EchoMQ, schedule
     schedules.register("hourly", Every.from_ms(HOUR), b"", overlaps=False)
     for _ in range(3):
         time.advance(1)
-        result = schedules.fire_due()
+        result = firer_of(schedules).fire_due()
         assert [occurrence.outcome for occurrence in result.fired[0].occurrences] == [OccurrenceOutcome.ENQUEUED]
         app.jobs("mail").remove(result.fired[0].occurrences[0].job_id)
 
@@ -255,10 +261,10 @@ def test_fire_due_limits_jobs_per_call(schedules: Schedules, time: LuaBody) -> N
     for name in ("a", "b"):
         schedules.register(name, Every.from_ms(MINUTE), b"", misfire=MisfirePolicy.all(max_catch_up=1000))
     time.advance(12)
-    result = schedules.fire_due()
+    result = firer_of(schedules).fire_due()
     assert [len(schedule.occurrences) for schedule in result.fired] == [720]
     assert result.more
-    assert [len(schedule.occurrences) for schedule in schedules.fire_due().fired] == [720]
+    assert [len(schedule.occurrences) for schedule in firer_of(schedules).fire_due().fired] == [720]
 
 
 def test_failing_schedule_does_not_block_others(app: EchoMQ, schedules: Schedules, time: LuaBody) -> None:
@@ -269,30 +275,30 @@ def test_failing_schedule_does_not_block_others(app: EchoMQ, schedules: Schedule
         client.command("SET", schedules.keys.pending, "another program's")
         client.command("HSET", schedules.keys.schedule_record("broken"), "every_ms", "often")
         time.advance(1)
-        result = schedules.fire_due()
+        result = firer_of(schedules).fire_due()
         assert [schedule.name for schedule in result.fired] == ["lane"]
         assert [(name, type(error)) for name, error in result.failed] == [("flat", WrongTypeError)]
         assert result.corrupt == ("broken",)
         client.command("DEL", schedules.keys.pending)
-    assert [schedule.name for schedule in schedules.fire_due().fired] == ["flat"]
+    assert [schedule.name for schedule in firer_of(schedules).fire_due().fired] == ["flat"]
 
 
 def test_id_collision_does_not_lose_a_tick(app: EchoMQ, schedules: Schedules, time: LuaBody) -> None:
     """Two processes can mint the same id after the server has lost its node id leases."""
     existing_id = app.jobs("mail").enqueue(b"another's").job_id
 
-    class CollidingJobs(Jobs):
+    class CollidingMinter(SyncMinter):
         def mint(self) -> JobId:
             minted.append(super().mint())
             return existing_id if len(minted) in (1, 3) else minted[-1]
 
     minted: list[JobId] = []
     lease = OfflineLease()
-    colliding = CollidingJobs("mail", state_of(app).backend.sync.runner, lambda: lease, max_payload_bytes=10)
-    other = Schedules(colliding, state_of(app).backend.sync.runner, lambda: lease, max_payload_bytes=10)
+    other = app.schedules("mail")
+    other._minter = CollidingMinter(state_of(app).backend.sync.runner, lambda: lease)
     other.register("hourly", Every.from_ms(HOUR), b"")
     time.advance(1)
-    (fired,) = other.fire_due().fired
+    (fired,) = firer_of(other).fire_due().fired
     (retried,) = fired.occurrences
     assert (retried.job_id, retried.outcome) == (minted[-1], OccurrenceOutcome.ENQUEUED)
     assert len(minted) == 2
@@ -306,11 +312,11 @@ def test_fires_repeatable_jobs_of_other_clients(app: EchoMQ, schedules: Schedule
     with state_of(app).session.create_sync_connector() as client:
         client.command("HSET", keys.repeatable(b"theirs"), "every_ms", HOUR, "template", "x")
         client.command("ZADD", keys.repeat, server_now(time) - 1, "theirs")
-    result = schedules.fire_repeats()
+    result = firer_of(schedules).fire_repeats()
     ((name, job),) = result.occurrences
     assert name == b"theirs"
     assert row_of(app, job).payload == b"x"
-    assert schedules.fire_repeats().occurrences == ()
+    assert firer_of(schedules).fire_repeats().occurrences == ()
 
 
 # Concurrent firing
@@ -355,10 +361,10 @@ async def test_each_tick_fires_exactly_once_despite_clock_jumps(url: str, time: 
 
         async def fire(app: EchoMQ) -> int:
             """Fire until the clock has stopped jumping and nothing is due."""
-            schedules, count = app.aschedules("mail"), 0
+            firer, count = state_of(app).backend.aio.create_firer(QueueKeys("mail")), 0
             while True:
                 ended = jumps_done.is_set()
-                result = await schedules.fire_due(limit=rng.choice([1, 7, 100]))
+                result = await firer.fire_due(limit=rng.choice([1, 7, 100]))
                 count += sum(len(schedule.occurrences) for schedule in result.fired)
                 assert not result.failed
                 if ended and not result.more:
@@ -405,7 +411,9 @@ async def test_only_one_concurrent_client_fires_each_schedule(url: str, time: Lu
     try:
         await apps[0].aschedules("mail")._register_many(sample_schedules())
         time.advance(3)
-        seen = await asyncio.gather(*[app.aschedules("mail").due(limit=100) for app in apps])
+        seen = await asyncio.gather(
+            *[state_of(app).backend.aio.runner.run(due_schedules(QueueKeys("mail"), limit=100)) for app in apps]
+        )
         assert {len(due.schedules) for due in seen} == {SCHEDULES}
         results = await asyncio.gather(
             *[fire_all(app, due.schedules, due.now_ms) for app, due in zip(apps, seen, strict=True)]

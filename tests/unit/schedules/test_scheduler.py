@@ -18,7 +18,7 @@ from echomq.protocol.schedules.records import (
     ScheduleFired,
     StoredSchedule,
 )
-from echomq.schedules.aio import AsyncSchedules
+from echomq.schedules.firing_aio import AsyncScheduleFirer
 from echomq.schedules.scheduler import ScheduleFilter, Scheduler
 from tests.unit.engine.worker.helpers import make_job_id
 
@@ -48,7 +48,7 @@ class SchedulerHarness:
     def __init__(self) -> None:
         self.schedules = FakeSchedules()
         self.stats = WorkerStats()
-        self.scheduler = Scheduler(cast("AsyncSchedules", self.schedules), self.stats, batch_size=7)
+        self.scheduler = Scheduler(cast("AsyncScheduleFirer", self.schedules), self.stats, batch_size=7)
 
     async def step(self, due: FireDueResult, repeats: RepeatsFired | None = None) -> BatchResult:
         self.schedules.due.append(due)

@@ -340,7 +340,8 @@ async def test_ticks_are_held_again_after_an_outage_ends_the_subscription(
     for _ in range(2):
         test.clock.advance(100)
         for index, reader in enumerate(readers):
-            scheduler = Scheduler(test.app.aschedules("default").shard(index), WorkerStats(), batch_size=10)
+            firer = state_of(test.app).backend.aio.create_firer(test.app.jobs("default").shard(index).keys)
+            scheduler = Scheduler(firer, WorkerStats(), batch_size=10)
             await reader.fire(scheduler.step, lambda: None)
     subscription = state_of(test.app).middleware.subscription
     notices = [await shard._router.run_on_only_shard(take_notices, subscription, limit=10) for shard in shards]

@@ -109,7 +109,7 @@ class FakeApp:
     def keep_open(self) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext()
 
-    def aschedules(self, _queue: str) -> "FakeApp":
+    def create_firer(self, _keys: object) -> "FakeApp":
         return self
 
     def create_async_connector(self) -> "FakeApp":
