@@ -381,11 +381,12 @@ SAMPLES: Final = (
         ),
     ),
     Sample("begin_move", lambda c: (_lanes(c), moves.begin_move(c.keys, J1, StoredState.PENDING, (_TARGET, J4)))),
-    Sample("accept_move", lambda c: (c.seed(), moves.accept_move(_copy(c)))),
+    Sample("accept_move", lambda c: (c.seed(), moves.accept_move(_copy(c), read_at_ms=c.body.at_ms(1)))),
     Sample(
         "finish_move",
         lambda c: (c.seed().dead(J1, moved_to=f"target {J4} dead 0".encode()), moves.finish_move(c.keys, J1, J4)),
     ),
+    Sample("expire_move", lambda c: (c.seed().string(c.keys.move_receipt(J1), b"1"), moves.expire_move(_copy(c)))),
     Sample("get_move", lambda c: (c.seed(), moves.get_move(c.keys, J1))),
     Sample("get_children", lambda c: (c.seed().awaiting_children(J2, 1), get_children(c.keys, J2))),
     Sample("enqueue_in", lambda c: (c.seed(), enqueue_in(c.keys, J1, b"x", delay_ms=HOUR))),

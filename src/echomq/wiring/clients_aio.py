@@ -266,6 +266,7 @@ class AsyncClients:
             self._stored_jobs,
             self.inspector(),
             self.history(),
+            now_ms=self._sessions.anow_ms,
             writer=self._writer,
             references=self.references,
             registry=self._settings.registry,

@@ -265,6 +265,7 @@ class SyncClients:
             self._stored_jobs,
             self.inspector(),
             self.history(),
+            now_ms=self._sessions.now_ms,
             writer=self._writer,
             references=self.references,
             registry=self._settings.registry,

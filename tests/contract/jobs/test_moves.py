@@ -12,8 +12,8 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel, cancel_in_state, remove, remove_in_state, reprocess
 from echomq.protocol.jobs.records import Removed, StateChanged
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.maintenance.calls import purge, repair
-from echomq.protocol.moves.calls import MOVABLE, JobCopy, accept_move, begin_move, finish_move, get_move
+from echomq.protocol.maintenance.calls import purge, repair, sweep_expired
+from echomq.protocol.moves.calls import MOVABLE, JobCopy, accept_move, begin_move, expire_move, finish_move, get_move
 from echomq.protocol.queries.calls import get_state
 from echomq.protocol.records import Token
 from echomq.protocol.results.calls import get_result
@@ -51,7 +51,7 @@ def assert_jobs(case: Case, *seeds: Seed) -> None:
 @pytest.mark.parametrize("state", MOVABLE_STATES)
 def test_copy_differs_only_in_its_id(case: Case, state: StoredState, lane: str | None) -> None:
     case.given(with_job(case.seed(), J1, state, lane))
-    assert case.body.run(accept_move(begin(case, state))) == 1
+    assert case.body.run(accept_move(begin(case, state), read_at_ms=case.body.at_ms(0))) == 1
     assert case.body.run(finish_move(case.keys, J1, J2)) == 1
     assert_jobs(case, with_job(Seed(TARGET), J2, state, lane))
     copy = case.body.run(get_move(case.keys, J1))
@@ -64,7 +64,7 @@ def test_copy_does_not_replace_another_job(case: Case) -> None:
     case.body.load(Seed(TARGET).pending(J2, payload=b"another job").state())
     copy, before = begin(case), case.body.dump()
     with pytest.raises(ServerError):
-        case.body.run(accept_move(copy))
+        case.body.run(accept_move(copy, read_at_ms=case.body.at_ms(0)))
     assert case.body.dump() == before
 
 
@@ -87,17 +87,30 @@ def test_original_cannot_run_or_change(case: Case) -> None:
 def test_repeated_delivery_does_not_revive_a_completed_job(case: Case) -> None:
     case.given(case.seed().pending(J1))
     copy = begin(case)
-    case.body.run(accept_move(copy))
+    case.body.run(accept_move(copy, read_at_ms=case.body.at_ms(0)))
     case.body.run(claim(TARGET, lease_ms=HOUR))
     case.body.run(complete(TARGET, J2, Token(1)))
     assert TARGET.job(J2) not in case.body.dump()
-    case.assert_no_change(accept_move(copy), 0)
+    case.assert_no_change(accept_move(copy, read_at_ms=case.body.at_ms(0)), 0)
+
+
+def test_slow_client_cannot_store_a_copy_after_its_receipt_has_expired(case: Case) -> None:
+    case.given(case.seed().pending(J1))
+    copy = begin(case)
+    case.body.run(accept_move(copy, read_at_ms=case.body.at_ms(0)))
+    case.body.run(remove(TARGET, J2))
+    case.body.run(finish_move(case.keys, J1, J2))
+    assert case.body.run(expire_move(copy)) == 1
+    assert case.body.run(sweep_expired(TARGET, limit=10)) == 0
+    case.body.advance(2)
+    assert case.body.run(sweep_expired(TARGET, limit=10)) == 1
+    case.assert_error_code(accept_move(copy, read_at_ms=case.body.at_ms(-1)), "ERR")
 
 
 def test_second_move_returns_the_first_copy(case: Case) -> None:
     case.given(with_job(case.seed(), J1, StoredState.SCHEDULED, RED))
     first, second = begin(case, StoredState.SCHEDULED), begin(case, StoredState.DEAD, J3)
-    assert accept_move(second).args == accept_move(first).args
+    assert accept_move(second, read_at_ms=0).args == accept_move(first, read_at_ms=0).args
 
 
 @pytest.mark.parametrize(
@@ -127,7 +140,7 @@ def test_only_unlocked_jobs_in_the_expected_state_are_moved(case: Case) -> None:
 @pytest.mark.parametrize("due", [b"1.5", b"1e+20", b"inf", b"-inf"])
 def test_any_due_time_of_another_client_is_accepted(case: Case, due: bytes) -> None:
     copy = JobCopy(TARGET, J1, b"scheduled", due, (b"attempts", b"0"))
-    assert case.body.run(accept_move(copy)) == 1
+    assert case.body.run(accept_move(copy, read_at_ms=case.body.at_ms(0))) == 1
 
 
 def test_check_changes_nothing(case: Case) -> None:

@@ -121,6 +121,7 @@ class FakeApp:
             self.jobs,
             self.inspector(),
             self.history(),
+            now_ms=lambda: self.database.now_ms,
             writer=self.jobs("mail")._writer,
             references=self.backend.sync.references,
             registry=EchoMQ().registry,

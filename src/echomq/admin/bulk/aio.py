@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, Unpack
 
 from echomq._utils.errors import CorruptCounterError, WrongTypeError
 from echomq._utils.paths import parse_path
+from echomq.admin.bulk.moves_aio import move_jobs
 from echomq.admin.bulk.rerun_aio import AsyncRerun
 from echomq.admin.bulk.selection import (
     LEFT_STATE,
@@ -51,7 +52,6 @@ from echomq.protocol.states import StoredState
 from echomq.queues.advance_aio import apply_change
 from echomq.queues.base_aio import router_of
 from echomq.queues.jobs_aio import AsyncJobs
-from echomq.queues.moves_aio import move_jobs
 from echomq.sharding.directory_aio import AsyncShardDirectory
 
 _BATCH_SIZE: Final = 250
@@ -165,6 +165,7 @@ class AsyncBulkRunner:
         inspector: AsyncInspector,
         history: AsyncHistory,
         *,
+        now_ms: Callable[[], Awaitable[int]],
         writer: AsyncJobWriter,
         references: AsyncReferenceChecker,
         registry: TaskRegistry,
@@ -176,6 +177,7 @@ class AsyncBulkRunner:
         self._get_jobs = get_jobs
         self._inspector = inspector
         self._history = history
+        self._now_ms = now_ms
         self._writer = writer
         self._references = references
         self._registry = registry
@@ -325,14 +327,16 @@ class AsyncBulkRunner:
                 batch.items(), await self._writer.minter.mint_many(len(batch)), strict=True
             )
         }
-        return list(map(_reason_for, await move_jobs(self._runner, *route, copies)))
+        return list(map(_reason_for, await move_jobs(self._runner, *route, copies, now_ms=await self._now_ms())))
 
     async def _finish_moves(self, jobs: JobFilter | tuple[JobId, ...]) -> None:
         """An interrupted move has left its jobs dead, so they may no longer match its filter."""
         queues = jobs.queues if isinstance(jobs, JobFilter) else ()
         async for scan in self._inspector.scan(JobFilter(queues=queues, states=[JobState.DEAD], error=UNFINISHED_MOVE)):
             for job in scan.jobs:
-                (verdict,) = await move_jobs(self._runner, *self._route(job), {job.record.job_id: None})
+                (verdict,) = await move_jobs(
+                    self._runner, *self._route(job), {job.record.job_id: None}, now_ms=await self._now_ms()
+                )
                 if isinstance(verdict, EchoMQError):
                     raise verdict
 

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, Unpack
 
 from echomq._utils.errors import CorruptCounterError, WrongTypeError
 from echomq._utils.paths import parse_path
+from echomq.admin.bulk.moves_sync import move_jobs
 from echomq.admin.bulk.rerun_sync import SyncRerun
 from echomq.admin.bulk.selection import (
     LEFT_STATE,
@@ -52,7 +53,6 @@ from echomq.protocol.states import StoredState
 from echomq.queues.advance_sync import apply_change
 from echomq.queues.base_sync import router_of
 from echomq.queues.jobs_sync import Jobs
-from echomq.queues.moves_sync import move_jobs
 from echomq.sharding.directory_sync import SyncShardDirectory
 
 _BATCH_SIZE: Final = 250
@@ -164,6 +164,7 @@ class SyncBulkRunner:
         inspector: Inspector,
         history: History,
         *,
+        now_ms: Callable[[], int],
         writer: SyncJobWriter,
         references: SyncReferenceChecker,
         registry: TaskRegistry,
@@ -175,6 +176,7 @@ class SyncBulkRunner:
         self._get_jobs = get_jobs
         self._inspector = inspector
         self._history = history
+        self._now_ms = now_ms
         self._writer = writer
         self._references = references
         self._registry = registry
@@ -317,14 +319,16 @@ class SyncBulkRunner:
             job_id: (layout.for_job(copy_id, lane if isinstance(lane, str) else None), copy_id)
             for (job_id, lane), copy_id in zip(batch.items(), self._writer.minter.mint_many(len(batch)), strict=True)
         }
-        return list(map(_reason_for, move_jobs(self._runner, *route, copies)))
+        return list(map(_reason_for, move_jobs(self._runner, *route, copies, now_ms=self._now_ms())))
 
     def _finish_moves(self, jobs: JobFilter | tuple[JobId, ...]) -> None:
         """An interrupted move has left its jobs dead, so they may no longer match its filter."""
         queues = jobs.queues if isinstance(jobs, JobFilter) else ()
         for scan in self._inspector.scan(JobFilter(queues=queues, states=[JobState.DEAD], error=UNFINISHED_MOVE)):
             for job in scan.jobs:
-                (verdict,) = move_jobs(self._runner, *self._route(job), {job.record.job_id: None})
+                (verdict,) = move_jobs(
+                    self._runner, *self._route(job), {job.record.job_id: None}, now_ms=self._now_ms()
+                )
                 if isinstance(verdict, EchoMQError):
                     raise verdict
 

@@ -1,16 +1,17 @@
 -- accept_move: Store the copy of a job in the target of its move, once.
 --
 -- Keys:
---   job      the copy's row (hash)
---   receipt  shows that the copy was stored; kept for 30 days (string)
---   base     the queue's key prefix
+--   job         the copy's row (hash)
+--   receipt     shows that the copy was stored; kept for up to 30 days (string)
+--   base        the queue's key prefix
 -- Args:
---   id       the copy's id
---   state    `pending`, `scheduled` or `dead`
---   due      its score if it is scheduled
---   group    lane name, or empty for the flat set
---   options  its [tags](jobs.md#options), or empty
---   {value}  the row's fields and values
+--   id          the copy's id
+--   state       `pending`, `scheduled` or `dead`
+--   due         its score if it is scheduled
+--   group       lane name, or empty for the flat set
+--   options     its [tags](jobs.md#options), or empty
+--   read_at_ms  the server's time before `begin_move` returned the copy; at most 30 minutes ago
+--   {value}     the row's fields and values
 -- Reply:
 --   `1`: stored
 --   `0`: it was stored before, and may have completed since
@@ -24,6 +25,7 @@
 --@use apply_options
 --@use delete_at
 --@use now_ms
+--@use parse_int
 
 local call, base, fields = redis.call, base_key, {}
 for at = more_args_at, #ARGV do
@@ -35,6 +37,9 @@ if not (is_state and is_score) or #fields == 0 or #fields % 2 == 1 then
   return redis.error_reply('ERR accept_move takes a copy as returned by begin_move')
 elseif call('GET', receipt_key) then
   return 0
+elseif now_ms() > parse_int('read_at_ms', read_at_ms, 0) + 1800000 then
+  -- Another client may have finished the move so long ago that its receipt has expired.
+  return redis.error_reply('ERR the move to job ' .. id .. ' took too long; run it again')
 elseif call('HLEN', job_key) > 0 then
   return redis.error_reply('ERR another job has the id ' .. id)
 end

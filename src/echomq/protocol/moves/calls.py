@@ -1,4 +1,4 @@
-"""The three steps of a move, and the query that finds the copy of a moved job."""
+"""The steps of a move, and the query that finds the copy of a moved job."""
 
 from typing import Final
 
@@ -79,7 +79,7 @@ def _decode_copy(moved_to: Reply, *fields: bytes) -> JobCopy:
 ACCEPT_MOVE = Transition(
     name="accept_move",
     keys=("job", "receipt", "base"),
-    args=("id", "state", "due", "group", "options"),
+    args=("id", "state", "due", "group", "options", "read_at_ms"),
     more_args=("value",),
     idempotent=True,
     retry="resend",
@@ -88,21 +88,34 @@ ACCEPT_MOVE = Transition(
 )
 
 
-def accept_move(copy: JobCopy) -> Call[int]:
-    """Store a copy in its target. Safe to retry for 30 days: the second call returns 0 instead of 1."""
+def accept_move(copy: JobCopy, *, read_at_ms: int) -> Call[int]:
+    """Store a copy in its target. Safe to retry: the second call returns 0 instead of 1.
+
+    `read_at_ms` is the server's time before `begin_move` returned the copy. The call fails from 30 minutes after that.
+    """
     keys, job_id, row = copy.target, copy.job_id, dict(zip(copy.fields[::2], copy.fields[1::2], strict=False))
     args = (job_id, copy.state, copy.due, row.get(b"group", b""), encode_options(row.get(b"payload", b"")))
     return ACCEPT_MOVE.for_job(
-        keys, job_id, (*args, *copy.fields), decode_count_reply, receipt=keys.move_receipt(job_id)
+        keys, job_id, (*args, read_at_ms, *copy.fields), decode_count_reply, receipt=keys.move_receipt(job_id)
     )
 
 
-FINISH_MOVE = Transition(name="finish_move", keys=("job", "dead", "base"), args=("id", "copy_id"), idempotent=True)
+FINISH_MOVE = Transition(
+    name="finish_move", keys=("job", "dead", "base"), args=("id", "copy_id"), idempotent=True, confirm="always"
+)
 
 
 def finish_move(keys: QueueKeys, job_id: JobId, copy_id: JobId) -> Call[int]:
     """Delete a job after `accept_move` has stored its copy. Safe to retry: the second call returns 0 instead of 1."""
     return FINISH_MOVE.for_job(keys, job_id, (job_id, copy_id), decode_count_reply)
+
+
+EXPIRE_MOVE = Transition(name="expire_move", keys=("base",), args=("id",), idempotent=True)
+
+
+def expire_move(copy: JobCopy) -> Call[int]:
+    """Keep the receipt of a copy for only one more hour, after `finish_move` has succeeded. Safe to retry."""
+    return EXPIRE_MOVE.for_queue(copy.target, (copy.job_id,), decode_count_reply)
 
 
 GET_MOVE = Transition(name="get_move", keys=("base",), args=("id",), idempotent=True)
