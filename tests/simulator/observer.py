@@ -3,6 +3,7 @@
 from typing import Any
 
 from echomq import EchoMQ, JobFilter
+from echomq.admin.inspection.queues import sum_scheduled
 from echomq.errors import UNFINISHED_MOVE
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.steps.records import Record, parse_journal
@@ -76,13 +77,14 @@ class Observer:
     async def _count(self, queue: str) -> dict[str, int]:
         inspector = self._app.ainspector()
         info = await inspector.queue_info(queue)
-        names = ("active", "scheduled", "blocked", "dead", "completed", "dead_lettered")
+        names = ("active", "blocked", "dead", "completed", "dead_lettered")
         counts = {
             name: getattr(info, name)
             for name in (*names, "retrying", "sleeping", "awaiting_signal", "awaiting_children")
         }
         if self._history.originals:
             counts["dead"] -= await inspector.count(JobFilter(queues=[queue], states=["dead"], error=UNFINISHED_MOVE))
+        counts["scheduled"] = sum_scheduled(info)
         counts["pending"] = (await inspector.backlog(queue)).pending
         lanes = (await inspector.lanes(queue)).lanes if info.lanes else ()
         return counts | {"active_in_lanes": sum(lane.active for lane in lanes)}

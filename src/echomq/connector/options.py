@@ -107,10 +107,11 @@ class ConnectionOptions:
                 "version", self.version, f"one exact version, such as {PROTOCOL_VERSION}", hint=hint
             )
 
-    def reconnect_backoff(self, rng: RandomSource) -> ExponentialBackoff:
-        """Return a new backoff sequence for connection attempts."""
-        initial_ms, max_ms = round(self.reconnect_delay_s * 1000), round(self.max_reconnect_delay_s * 1000)
-        return ExponentialBackoff(rng, initial_ms=initial_ms, max_ms=max_ms)
+
+def reconnect_backoff(options: ConnectionOptions, rng: RandomSource) -> ExponentialBackoff:
+    """Return a new backoff sequence for connection attempts."""
+    initial_ms, max_ms = round(options.reconnect_delay_s * 1000), round(options.max_reconnect_delay_s * 1000)
+    return ExponentialBackoff(rng, initial_ms=initial_ms, max_ms=max_ms)
 
 
 def accepts_version(options: ConnectionOptions, version: bytes) -> bool:

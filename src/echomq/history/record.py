@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from hashlib import blake2b
@@ -123,8 +123,6 @@ class JobRecord:
         attempt_count: The number of attempts started, plus the `earlier-attempts` header that Celery's retries have.
         attempts: The most recent attempts that completed or failed, oldest first. The numbers skip attempts that are
             still running, were snoozed or released, or lost their worker.
-        is_flow_parent: Whether it awaits the children of a flow, and not a workflow in `Context.wait_for`. Internal.
-        stored_steps: The encoded steps of a completed job. Internal; `Inspector.job` decodes them.
     """
 
     job_id: JobId
@@ -140,13 +138,8 @@ class JobRecord:
     finished_at: datetime | None = None
     attempt_count: int = 0
     attempts: tuple[Attempt, ...] = ()
-    is_flow_parent: bool = False
-    stored_steps: bytes | None = None
-
-    @property
-    def is_scheduled(self) -> bool:
-        """Whether the protocol stores the job as `scheduled`, with a due time. Internal."""
-        return is_stored_as_scheduled(self.state, is_flow_parent=self.is_flow_parent)
+    _is_flow_parent: bool = field(default=False, repr=False)
+    _steps: bytes | None = field(default=None, repr=False)
 
     @property
     def started_at(self) -> datetime | None:
@@ -212,6 +205,16 @@ class JobRecord:
         return None if link is None else link.id
 
 
+def has_due_time(job: JobRecord) -> bool:
+    """Return whether the protocol stores a job as `scheduled`, and not as the waiting parent of a flow, for example."""
+    return is_stored_as_scheduled(job.state, is_flow_parent=job._is_flow_parent)  # noqa: SLF001 - hidden from users
+
+
+def stored_steps(job: JobRecord) -> bytes | None:
+    """Return the encoded steps of a completed job."""
+    return job._steps  # noqa: SLF001 - hidden from users
+
+
 def record_from_completion(queue: str, job_id: JobId, job: CompletedJob) -> JobRecord:
     """Describe a job of the history."""
     enqueued_at, earlier = _enqueued_at(job_id), _earlier_attempts(job.payload)
@@ -228,7 +231,7 @@ def record_from_completion(queue: str, job_id: JobId, job: CompletedJob) -> JobR
         finished_at=attempts[-1].finished_at,
         attempt_count=earlier + job.last.number,
         attempts=attempts,
-        stored_steps=job.steps,
+        _steps=job.steps,
     )
 
 
@@ -248,7 +251,7 @@ def record_from_row(queue: str, row: StoredJob) -> JobRecord:
         finished_at=from_unix_ms(row.died_at_ms or None),
         attempt_count=earlier + row.started_attempts,
         attempts=_to_attempts(decode_failures(row.extra.get(b"failures")), enqueued_at, earlier),
-        is_flow_parent=row.state is StoredState.AWAITING_CHILDREN,
+        _is_flow_parent=row.state is StoredState.AWAITING_CHILDREN,
     )
 
 

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ, Rate, Worker
+from echomq.admin.inspection.queues import sum_scheduled
 from echomq.app import state_of
 from echomq.protocol import Claimed, Taken
 from echomq.testing import memory_app
@@ -77,7 +78,7 @@ def test_runnable_counts_lanes_and_due_work_but_nothing_paused(app: EchoMQ) -> N
     assert (backlog.pending, backlog.pending_in_lanes, backlog.runnable, backlog.is_complete) == (508, 508, 502, True)
     assert backlog.oldest_wait == pytest.approx(3600, abs=600)
     assert [(lane.lane, lane.pending) for lane in backlog.largest_lanes] == [("acme", 501), ("suspended", 7)]
-    assert (info.scheduled, info.due, info.lanes, info.shards, info.paused) == (2, 1, 2, len(jobs.shards()), False)
+    assert (sum_scheduled(info), info.due, info.lanes, info.shards, info.paused) == (2, 1, 2, len(jobs.shards()), False)
 
     jobs.pause()
     assert (inspector.backlog(QUEUE).runnable, inspector.queue_info(QUEUE).paused) == (0, True)

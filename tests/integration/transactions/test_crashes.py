@@ -11,6 +11,7 @@ import pytest
 import sqlalchemy as sa
 
 from echomq import EchoMQ, Worker, WorkerOptions
+from echomq.admin.inspection.queues import sum_scheduled
 from echomq.errors import EchoMQError
 from echomq.protocol.workflows.records import WorkflowState
 from tests.integration.transactions import crashing
@@ -56,7 +57,7 @@ def test_committed_jobs_complete_once(framework: str, database: sa.URL, transact
                 info = app.inspector().queue_info("default")
                 running = app.workflows("default").list(state=WorkflowState.RUNNING, limit=1).workflows
                 pending = app.inspector().backlog("default").pending
-                return info.completed >= jobs and not (pending or info.active or info.scheduled or running)
+                return info.completed >= jobs and not (pending or info.active or sum_scheduled(info) or running)
             return False
 
         command = [sys.executable, crashing.__file__, framework, database.render_as_string(), str(transactions)]

@@ -23,6 +23,7 @@ from prometheus_client import CollectorRegistry
 from echomq import EchoMQ, Limit, Unique, Worker, WorkerOptions
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import ShardCountError
+from echomq.admin.inspection.queues import sum_scheduled
 from echomq.app import state_of
 from echomq.connector.options import ConnectionOptions
 from echomq.contrib.sqlalchemy import install
@@ -238,7 +239,7 @@ def test_later_transaction_does_not_overtake_one_with_the_same_key(shop: Shop) -
     with shop.transaction():
         debounced.enqueue(3)
         shop.ship.enqueue(4)
-    assert (shop.complete_jobs(), shop.app.inspector().queue_info("default").scheduled) == ([4], 0)
+    assert (shop.complete_jobs(), sum_scheduled(shop.app.inspector().queue_info("default"))) == ([4], 0)
     shop.update_rows(
         ROWS.c.job_id == first.job_id, due_at_ms=SYSTEM_CLOCK.unix_ms() + 600_000
     )  # Another relay has claimed it.

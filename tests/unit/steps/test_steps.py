@@ -17,6 +17,7 @@ from echomq import BatchItem, Context, EchoMQ, Fail, HistoryOptions, JobHandle, 
 from echomq.audit.entries import Actor, acting_as
 from echomq.engine.tasks.handle import DeferredHandle
 from echomq.errors import DisconnectedError, InvalidNameError, InvalidOptionError, InvalidTaskError, WorkflowFailedError
+from echomq.history.record import stored_steps
 from echomq.protocol import Duplicate, Gone
 from echomq.protocol.steps.calls import load_journal
 from echomq.protocol.steps.records import SignalSent
@@ -472,7 +473,7 @@ def test_history_keeps_the_latest_steps_that_fit() -> None:
         jobs.drain()
         details = jobs.app.inspector().job(job.job_id)
     assert details is not None
-    assert len(details.record.stored_steps or b"") <= 8 * 1024
+    assert len(stored_steps(details.record) or b"") <= 8 * 1024
     assert details.status.journal.steps[-1].name == "49"
 
 

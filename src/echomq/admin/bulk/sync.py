@@ -39,7 +39,7 @@ from echomq.engine.tasks.states import LISTED_STATES, JobState
 from echomq.errors import COMPENSATED, UNFINISHED_MOVE, EchoMQError
 from echomq.events.publisher_sync import publish
 from echomq.history.lookup_sync import History
-from echomq.history.record import JobRecord
+from echomq.history.record import JobRecord, has_due_time
 from echomq.limits.references_sync import SyncReferenceChecker
 from echomq.protocol import AlreadyDead, Cancelled, Compensated, Duplicate, Gone, Locked, NotDead, NotScheduled
 from echomq.protocol.call import Call
@@ -339,7 +339,7 @@ def _lane_of(job: JobRecord) -> str | None:
 
 def _row_state(job: JobRecord) -> StoredState:
     """Return the state that the job's row must still have when it is changed."""
-    if job.is_scheduled or job.state is JobState.BLOCKED:
+    if has_due_time(job) or job.state is JobState.BLOCKED:
         return StoredState.SCHEDULED
     return StoredState.ABSENT if job.state is JobState.COMPLETED else StoredState(job.state)
 

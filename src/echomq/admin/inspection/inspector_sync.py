@@ -39,7 +39,7 @@ from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import JobStatus, WaitReason
 from echomq.errors import EchoMQError
 from echomq.history.lookup_sync import History, find_job
-from echomq.history.record import summarize_error
+from echomq.history.record import stored_steps, summarize_error
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName
 from echomq.protocol.monitoring.calls import Mark
@@ -268,7 +268,7 @@ class Inspector(SyncActivityReader):
         if record is None or status.state is JobState.ABSENT:
             return None
         if record.state is JobState.COMPLETED:
-            status = dataclasses.replace(status, task=record.task, journal=decode_journal(record.stored_steps))
+            status = dataclasses.replace(status, task=record.task, journal=decode_journal(stored_steps(record)))
         workers: list[WorkerInfo] = []
         if not status.state.is_terminal:
             with suppress(EchoMQError):  # The registry may be on a failed cluster node, or closed to this user.

@@ -25,19 +25,14 @@ from echomq.serialization.secrets import redactor_for
 MAX_RANKED_LANES: Final = 100
 
 
-class QueueTotals(Struct, frozen=True, kw_only=True):
-    """The part of `QueueInfo` that takes no scan to read. Internal.
-
-    Attributes:
-        scheduled: The sum of the delayed, retrying, sleeping and awaiting jobs. Internal.
-    """
+class QueueBasics(Struct, frozen=True, kw_only=True):
+    """The fields of `QueueInfo` that take no scan to read."""
 
     name: str
     paused: bool
     concurrency: int | None
     shards: int
     active: int
-    scheduled: int
     due: int
     blocked: int = 0
     dead: int
@@ -47,7 +42,13 @@ class QueueTotals(Struct, frozen=True, kw_only=True):
     now: datetime
 
 
-class QueueInfo(QueueTotals, frozen=True, kw_only=True):
+class QueueTotals(QueueBasics, frozen=True, kw_only=True):
+    """Like `QueueInfo`, with only the sum of the delayed, retrying, sleeping and awaiting jobs."""
+
+    scheduled: int
+
+
+class QueueInfo(QueueBasics, frozen=True, kw_only=True):
     """A queue's settings and job counts. `Backlog` has the number of pending jobs.
 
     If a shard has more than 10,000 delayed, retrying, sleeping and awaiting jobs, their sum is exact, but its division
@@ -82,11 +83,17 @@ class QueueInfo(QueueTotals, frozen=True, kw_only=True):
 
 def add_scheduled(totals: QueueTotals, counts: ScheduledCounts) -> QueueInfo:
     """Divide a queue's scheduled jobs by state. The counts may be older than the totals, or estimates."""
-    fields, remaining = structs.asdict(totals), totals.scheduled
+    fields = structs.asdict(totals)
+    remaining = fields.pop("scheduled")
     for state, count in counts._asdict().items():
         fields[state] = min(count, remaining)
         remaining -= fields[state]
     return QueueInfo(**fields, delayed=remaining)
+
+
+def sum_scheduled(info: QueueInfo) -> int:
+    """Return the number of a queue's delayed, retrying, sleeping and awaiting jobs."""
+    return sum(getattr(info, state) for state in SCHEDULED_STATES)
 
 
 def count_by_state(info: QueueInfo, backlog: "Backlog") -> dict[str, int]:
@@ -185,18 +192,19 @@ class JobDetails(Struct, frozen=True, kw_only=True):
     worker: WorkerInfo | None
     reasons: tuple[WaitReason, ...]
 
-    def with_redacted_errors(self, redactor: Redactor) -> "JobDetails":
-        """Return a copy for display, without secrets in its errors and reasons. Its other data is unchanged."""
-        job, status, redactor = self.record, self.status, redactor_for(self.record.payload, redactor)
 
-        def hide(error: str | None) -> str | None:
-            return redactor.text(job.task, "error", error)
+def redact_errors(details: JobDetails, redactor: Redactor) -> JobDetails:
+    """Return a copy for display, without secrets in its errors and reasons. Its other data is unchanged."""
+    job, status, redactor = details.record, details.status, redactor_for(details.record.payload, redactor)
 
-        attempts = tuple(replace(attempt, error=hide(attempt.error)) for attempt in job.attempts)
-        status = replace(status, error=hide(status.error), cancel_reason=hide(status.cancel_reason))
-        job = replace(job, error=hide(job.error), attempts=attempts)
-        reasons = replace(status, waiting_step=redactor.text(job.task, "step", status.waiting_step)).reasons
-        return structs.replace(self, record=job, status=status, reasons=reasons)
+    def hide(error: str | None) -> str | None:
+        return redactor.text(job.task, "error", error)
+
+    attempts = tuple(replace(attempt, error=hide(attempt.error)) for attempt in job.attempts)
+    status = replace(status, error=hide(status.error), cancel_reason=hide(status.cancel_reason))
+    job = replace(job, error=hide(job.error), attempts=attempts)
+    reasons = replace(status, waiting_step=redactor.text(job.task, "step", status.waiting_step)).reasons
+    return structs.replace(details, record=job, status=status, reasons=reasons)
 
 
 def describe_job(record: JobRecord, status: JobStatus, workers: Sequence[WorkerInfo]) -> JobDetails:
@@ -237,7 +245,7 @@ def lane_stats(lane: WaitingLane, now_ms: int) -> LaneStats:
     )
 
 
-def describe_backlog(queue: QueueTotals, lane: LaneInfo, *, has_obstacles: bool) -> WaitReason:
+def describe_backlog(queue: QueueBasics, lane: LaneInfo, *, has_obstacles: bool) -> WaitReason:
     """Describe what a lane has waiting. The hint is left out if something else is known to hold it back."""
     if not lane.depth:
         hint = f"look for retrying, delayed, blocked or dead jobs with `echomq job list {queue.name} lane:{lane.lane}`"

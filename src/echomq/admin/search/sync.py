@@ -29,7 +29,7 @@ from echomq.engine.session.runner_sync import SyncCallRunner, run_or_raise
 from echomq.engine.tasks.states import LISTED_STATES, SCHEDULED_STATES, JobState, to_job_state
 from echomq.errors import InvalidOptionError
 from echomq.history.lookup_sync import search_history
-from echomq.history.record import JobRecord, record_from_completion, record_from_row
+from echomq.history.record import JobRecord, has_due_time, record_from_completion, record_from_row
 from echomq.protocol.call import MalformedReplyError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -190,7 +190,7 @@ class SyncJobScanner:
     def _select(self, job: JobRecord | None, at_ms: int | None) -> ListedJob | None:
         if job is None or job.state not in LISTED_STATES or not self._matcher.matches(job):
             return None
-        due_at = from_unix_ms(at_ms) if job.is_scheduled else None
+        due_at = from_unix_ms(at_ms) if has_due_time(job) else None
         expires_at = from_unix_ms(at_ms) if job.state is JobState.ACTIVE else None
         return ListedJob(job, due_at=due_at, lease_expires_at=expires_at)
 

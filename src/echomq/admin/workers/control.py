@@ -109,7 +109,8 @@ class StackDump(Struct, frozen=True, kw_only=True):
     jobs: tuple[JobStack, ...]
     loop_stack: str = ""
 
-    def redacted(self, redactor: Redactor) -> Self:
-        """Return a copy without the secrets that the lines of source code may contain."""
-        jobs = tuple(replace(job, stack=redactor.text(job.task, "error", job.stack)) for job in self.jobs)
-        return replace(self, jobs=jobs, loop_stack=redactor.text("", "error", self.loop_stack))
+
+def redact_stacks(dump: StackDump, redactor: Redactor) -> StackDump:
+    """Return a copy without the secrets that the lines of source code may contain."""
+    jobs = tuple(replace(job, stack=redactor.text(job.task, "error", job.stack)) for job in dump.jobs)
+    return replace(dump, jobs=jobs, loop_stack=redactor.text("", "error", dump.loop_stack))

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 import typer
 
 from echomq._utils.text import format_bytes, pluralize
-from echomq.admin.inspection.queues import Backlog, QueueInfo, count_by_state
+from echomq.admin.inspection.queues import Backlog, QueueInfo, count_by_state, sum_scheduled
 from echomq.app import EchoMQ, state_of
 from echomq.audit.entries import set_outcome
 from echomq.cli.base import command, command_group
@@ -301,7 +301,7 @@ def purge(
             return
         jobs, info = app.jobs(queue), app.inspector().queue_info(queue)
         in_lanes = sum(lane.depth for lane in app.lanes(queue).list_all())
-        if total := jobs.counts()["pending"] + in_lanes + info.blocked + (info.scheduled if not_due else 0):
+        if total := jobs.counts()["pending"] + in_lanes + info.blocked + (sum_scheduled(info) if not_due else 0):
             noun = "pending, delayed, retrying, sleeping or awaiting job" if not_due else "pending job"
             detail = f" ({in_lanes:,} in lanes)" if in_lanes else ""
             detail += f", of which {info.blocked:,} blocked," if info.blocked else ""

@@ -13,7 +13,7 @@ from typer.core import TyperGroup
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
 from echomq.admin.workers.activity import WorkerInfo
-from echomq.admin.workers.control import ControlOutcome, StackDump, describe_outcomes
+from echomq.admin.workers.control import ControlOutcome, StackDump, describe_outcomes, redact_stacks
 from echomq.admin.workers.control_sync import find_workers
 from echomq.app import EchoMQ, state_of
 from echomq.cli.base import command, command_group
@@ -172,7 +172,7 @@ def stacks(
     with _select(url, namespace, names, queue, everyone=everyone) as (app, found):
         outcomes, redactor = app.workers().request_stacks(found, timeout=timeout), Redactor()
         answered = [worker for worker in found if outcomes[worker.id] is ControlOutcome.APPLIED]
-        dumps = {w.id: dump.redacted(redactor) for w in answered if (dump := app.workers().get_stacks(w))}
+        dumps = {w.id: redact_stacks(dump, redactor) for w in answered if (dump := app.workers().get_stacks(w))}
     if json:
         print_json({"workers": [_outcome_row(w, outcomes) | _dump_fields(dumps.get(w.id)) for w in found]})
     else:

@@ -19,7 +19,7 @@ from echomq.connector.commands import handshake_settings
 from echomq.connector.dispatch import MODULE_VERSION, DispatcherFactory
 from echomq.connector.durability import DurableOptions
 from echomq.connector.handshake import HandshakeSettings, auth_error
-from echomq.connector.options import ConnectionOptions
+from echomq.connector.options import ConnectionOptions, reconnect_backoff
 from echomq.connector.resp import pack
 from echomq.connector.topology.router import NotSentError, Router
 from echomq.errors import ClosedError, DisconnectedError, EchoMQError, ProtocolError
@@ -87,7 +87,7 @@ class ReconnectingConnection:
         self._tls = tls
         self._waiters: dict[asyncio.Future[None], None] = {}
         self._connecting: asyncio.Task[None] | None = None
-        self._backoff = options.reconnect_backoff(rng)
+        self._backoff = reconnect_backoff(options, rng)
         self._dispatch_mode: str | None = None
         self._fatal_error: EchoMQError | None = None
         self._rejected_at = math.inf

@@ -17,7 +17,7 @@ from echomq.connector.address import Address, apply_url, tls_context
 from echomq.connector.commands import CommandArg, command_call, decode_or_error
 from echomq.connector.dispatch import AnyCall, DispatcherFactory, ModuleDispatcher
 from echomq.connector.durability import DurableOptions
-from echomq.connector.options import ConnectionOptions
+from echomq.connector.options import ConnectionOptions, reconnect_backoff
 from echomq.connector.sync.connection import StaleConnectionError, SyncConnection
 from echomq.connector.sync.discovery import SyncDiscovery
 from echomq.connector.sync.durable import GroupCommit, SyncDurableConnection
@@ -365,7 +365,7 @@ class SyncConnector:
 
     def _node(self, address: Address) -> _Node:
         return self._nodes.get(address) or self._nodes.setdefault(
-            address, _Node(address, self._options.reconnect_backoff(self._rng))
+            address, _Node(address, reconnect_backoff(self._options, self._rng))
         )
 
     def _reconnect(self, node: _Node, deadline: float) -> SyncConnection:

@@ -6,7 +6,7 @@ from typing import Final, Self
 
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq._utils.errors import RequiresResp3Error
-from echomq.connector.options import ConnectionOptions
+from echomq.connector.options import ConnectionOptions, reconnect_backoff
 from echomq.connector.resp import PubSubMessage, parse_push
 from echomq.connector.sync.connection import SyncConnection
 from echomq.errors import ClosedError, DisconnectedError, ProtocolError, ServerError, ValidationError
@@ -42,7 +42,7 @@ class SyncPubSub:
         self._channels = channels
         self._connection: SyncConnection | None = None
         self._messages: deque[PubSubMessage] = deque()
-        self._backoff = options.reconnect_backoff(rng)
+        self._backoff = reconnect_backoff(options, rng)
         self._retry_at = 0.0
         self._is_closed = False
         self._was_subscribed = False

@@ -12,7 +12,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
-from echomq.admin.inspection.queues import JobDetails
+from echomq.admin.inspection.queues import JobDetails, redact_errors
 from echomq.app import state_of
 from echomq.client import AsyncJobs
 from echomq.dashboard.formatting import split_error
@@ -21,7 +21,7 @@ from echomq.dashboard.web import ActionResult, action, get_app, int_param, rende
 from echomq.engine.tasks.states import JobState
 from echomq.engine.tasks.status import parse_progress
 from echomq.errors import COMPENSATED, EXPIRED, ServerError, parse_dead_reason
-from echomq.history.record import error_group, summarize_error
+from echomq.history.record import error_group, has_due_time, summarize_error
 from echomq.output.snapshot import StoredOutput
 from echomq.protocol import (
     AlreadyDead,
@@ -91,7 +91,7 @@ def _render_job(
     redact = redactor_for(details.record.payload, request.state.redact)
     group = error_group(details.record.task, summarize_error(details.record, redact))
     reason = parse_dead_reason(details.record.error or "")
-    details = details.with_redacted_errors(redact)
+    details = redact_errors(details, redact)
     job, progress = details.record, parse_progress(details.status.progress)
     steps, earlier_steps = describe_journal(details.status, redact)
     return render(
@@ -100,6 +100,7 @@ def _render_job(
         status_code=HTTPStatus.OK,
         details=details,
         job=job,
+        has_due_time=has_due_time(job),
         has_cleaned_up=details.status.journal.stage == COMPENSATED and not details.status.journal.outstanding,
         group=group,
         error=None if job.error is None or job.state is JobState.COMPLETED else split_error(job.error),

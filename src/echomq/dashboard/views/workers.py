@@ -11,7 +11,7 @@ from starlette.routing import Route
 
 from echomq._utils.clock import from_unix_ms
 from echomq._utils.validation import MAX_CONCURRENCY
-from echomq.admin.workers.control import ControlOutcome, describe_outcomes
+from echomq.admin.workers.control import ControlOutcome, describe_outcomes, redact_stacks
 from echomq.app import state_of
 from echomq.client import AsyncWorkers
 from echomq.dashboard.web import ActionResult, action, get_app, int_param, paginate, render, text_param, url
@@ -51,7 +51,7 @@ async def _worker(request: Request) -> Response:
         "worker.html",
         now=from_unix_ms(await state_of(app).backend.sessions.anow_ms()),
         worker=worker,
-        dump=dump and dump.redacted(request.state.redact),
+        dump=dump and redact_stacks(dump, request.state.redact),
         max_concurrency=MAX_CONCURRENCY,
     )
 

@@ -8,6 +8,7 @@ import typer
 from msgspec import structs
 
 from echomq._utils.redaction import REDACTED, Redactor
+from echomq.admin.inspection.queues import redact_errors
 from echomq.app import EchoMQ, state_of
 from echomq.cli.base import command
 from echomq.cli.commands.job.common import duration_s, find_job, group, has_completed, resolve_target
@@ -26,7 +27,7 @@ from echomq.cli.output import (
     print_record,
 )
 from echomq.engine.tasks.states import JobState
-from echomq.history.record import Attempt
+from echomq.history.record import Attempt, has_due_time
 from echomq.protocol import Gone
 from echomq.protocol.ids import JobId
 from echomq.protocol.queries.records import StoredJob
@@ -56,7 +57,7 @@ def show(
             return
         details = find_job(app, queue, job_id)
         redactor = None if reveal else redactor_for(details.record.payload, Redactor())
-        details = details if redactor is None else details.with_redacted_errors(redactor)
+        details = details if redactor is None else redact_errors(details, redactor)
         found, queue = details.record, details.record.queue
         record: Record = {"queue": queue, "job_id": str(job_id), "task": found.task}
         record |= {"created_at": format_created_at(job_id), "state": str(found.state)}
@@ -77,7 +78,7 @@ def show(
                 **value_fields("result", found.result, found.task, redactor),
             }
         elif isinstance(job := app.jobs(queue).get_job(job_id), StoredJob):
-            if found.is_scheduled:
+            if has_due_time(found):
                 record["due_at"] = format_datetime(details.due_at)
             elif found.state is JobState.ACTIVE:
                 record["worker"] = details.status.worker
@@ -171,7 +172,7 @@ def why(
     """Explain why a job is not running, and what to do about it."""
     with open_app(url, namespace) as app:
         queue, job_id = resolve_target(app, target)
-        details = find_job(app, queue, job_id).with_redacted_errors(Redactor())
+        details = redact_errors(find_job(app, queue, job_id), Redactor())
     job = details.record
     state = str(job.state)
     if json:
