@@ -1,4 +1,4 @@
-"""Runs the `LimiterClient` of one queue in the background, and stores its declared limits."""
+"""A worker's background work for the limits of one queue: unblocking jobs, and storing the declared limits."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
@@ -18,25 +18,27 @@ from echomq.limits.attempt import record_burial
 
 
 class LimiterServices(Feature):
-    """Advances the limiters of this worker's jobs, and every `interval_ms` any that are due.
+    """Unblocks the jobs that wait for a task's `limit`, which is called advancing its limiter.
+
+    The worker that ends a job does that. In case it dies first, a sweep every `interval_ms` advances any that are due.
 
     Attributes:
-        opener: Advances the limiters of this worker's jobs. It only runs when it is triggered.
+        advancer: Advances the limiters of this worker's jobs. It only runs when it is triggered.
     """
 
     def __init__(
         self, limiters: LimiterClient, context: ServiceContext, leadership: Leadership, interval_ms: int
     ) -> None:
         self._limiters = limiters
-        self.opener = context.periodic("limiter advance", partial(_step, limiters.advance))
+        self.advancer = context.periodic("limiter advance", partial(_run_batch, limiters.advance))
         self._sweeper = context.periodic(
             "limiter sweep",
-            partial(_step, limiters.sweep),
+            partial(_run_batch, limiters.sweep),
             interval_ms=interval_ms,
             is_suspended=lambda: not limiters.has_limiters,
             min_gap_ms=partial(leadership.gap_ms, interval_ms),
         )
-        self.services = [self.opener, self._sweeper]
+        self.services = [self.advancer, self._sweeper]
 
     @property
     def is_busy(self) -> bool:
@@ -45,7 +47,7 @@ class LimiterServices(Feature):
 
     def sweep(self, in_use: Collection[str]) -> None:
         """Start sweeping limiters that other workers have created."""
-        if "gates" in in_use:
+        if "gates" in in_use:  # The protocol's name for limiters.
             self._sweeper.trigger()
 
     def ack_sent(self, job: ActiveJob, action: AckAction) -> None:
@@ -54,7 +56,7 @@ class LimiterServices(Feature):
             record_burial(self._limiters, job)
 
     def job_reaped(self, job: ActiveJob) -> None:
-        """Unblock the job that follows."""
+        """Unblock the job that follows one that was dead-lettered because its worker had died."""
         self._limiters.record_dead(job.job_id)
 
     async def close(self, *, timeout_ms: int) -> None:
@@ -65,7 +67,7 @@ class LimiterServices(Feature):
                 await self._limiters.flush()
 
 
-async def _step(batch: Callable[[], Awaitable[bool]]) -> BatchResult:
+async def _run_batch(batch: Callable[[], Awaitable[bool]]) -> BatchResult:
     return BatchResult(moved=False, more=await batch())
 
 
@@ -73,7 +75,7 @@ class StoredLimits(Feature):
     """Calls `store` before the first fetch, and whenever the server may have come back without the declared limits."""
 
     def __init__(self, store: Callable[[], Awaitable[None]], session: Session) -> None:
-        self.fetch_conditions = [self]
+        self.fetch_conditions = [self]  # The methods below implement `FetchCondition`.
         self._store = store
         self._session = session
         self._stored_on: AsyncConnector | None = None

@@ -126,7 +126,7 @@ class ConsumerFactory:
             slots=slots,
             tasks=tasks,
         )
-        attached.limiters.watch(limiters.opener.trigger, consumer.fetcher.job_scheduled)
+        attached.limiters.watch(limiters.advancer.trigger, consumer.fetcher.job_scheduled)
         return consumer
 
 

@@ -141,7 +141,7 @@ class AsyncMergedQueue:
         )
 
     async def _update_index(self) -> None:
-        """Take in the lanes that base clients have filled or emptied, without reading every lane of a large queue."""
+        """Update the index of lanes, which other implementations do not maintain. With many lanes, only the newest."""
         await AsyncLaneIndexer(self._runner, await self.list_keys()).advance()
 
     async def scan_backlog(self) -> AsyncIterator[Backlog]:
@@ -152,16 +152,19 @@ class AsyncMergedQueue:
             if indexer.is_done:
                 yield snapshot
                 continue
-            yield replace(snapshot, is_complete=False)  # The first snapshot does not wait for a whole pass.
+            # The index may lack lanes. Yield an early figure, finish the index, and scan again if that is needed.
+            yield replace(snapshot, is_complete=False)
             if await indexer.finish() or snapshot.is_complete:
                 async for corrected in self._scan_index():
                     yield corrected
                 return
 
     async def _scan_index(self) -> AsyncIterator[Backlog]:
+        """Page through the indexed lanes of all shards at once, and yield the running totals after each page."""
         parts = dict(zip(await self.list_keys(), await self._overviews(), strict=True))
         now_ms = max(part.now_ms for part in parts.values())
-        flat, total = sum(part.pending for part in parts.values()), sum(part.lanes for part in parts.values())
+        without_lane = sum(part.pending for part in parts.values())
+        lane_count = sum(part.lanes for part in parts.values())
         ready = {keys: part.pending + part.due + part.expired + part.due_maintenance for keys, part in parts.items()}
         since_ms = earliest(part.since_ms for part in parts.values())
         in_lanes = paused = scanned = 0
@@ -182,15 +185,15 @@ class AsyncMergedQueue:
             ranked.sort(key=lambda lane: lane.info.lane)
             largest = heapq.nlargest(MAX_RANKED_LANES, ranked, key=lambda lane: lane.info.depth)
             slowest = heapq.nsmallest(MAX_RANKED_LANES, ranked, key=lambda lane: lane.since_ms or now_ms)
-            ranked = [*{lane.info.lane: lane for lane in largest + slowest}.values()]
+            ranked = [*{lane.info.lane: lane for lane in largest + slowest}.values()]  # No other can still rank.
             yield Backlog(
-                pending=flat + in_lanes,
+                pending=without_lane + in_lanes,
                 pending_in_lanes=in_lanes,
                 pending_in_paused_lanes=paused,
                 runnable=sum(_count_runnable(parts[keys], count) for keys, count in ready.items()),
                 oldest_wait=seconds_since(since_ms, now_ms),
                 lanes_scanned=scanned,
-                lanes_total=max(total, scanned) if cursors else scanned,
+                lanes_total=max(lane_count, scanned) if cursors else scanned,
                 largest_lanes=tuple(lane_stats(lane, now_ms) for lane in largest),
                 slowest_lanes=tuple(lane_stats(lane, now_ms) for lane in slowest),
                 is_complete=not cursors,
@@ -211,7 +214,10 @@ class AsyncMergedQueue:
         return await self._runner.run(get_lane((await self._load_layout()).for_lane(name), name))
 
     async def lanes(self, prefix: str, cursor: str | None, limit: int, now_ms: int) -> LaneStatsPage:
-        """List the lanes with jobs, and then the others. A cursor is `live:<name>` or `<shard>:<its cursor>`."""
+        """Return a page of lanes: first those with jobs, by name across all shards, then the idle ones shard by shard.
+
+        The cursor is `live:<next name>` in the first section, and `<shard>:<that shard's cursor>` in the second.
+        """
         shards = await self.list_keys()
         section, separator, position = ("live:" if cursor is None else str(cursor)).partition(":")
         if not separator or section not in ("live", *map(str, range(len(shards)))):

@@ -1,4 +1,4 @@
-"""Send the writes that register their queue, and retry them as their transition declares.
+"""Send enqueues and other writes that can create a queue, and retry them according to `Transition.retry`.
 
 An enqueue that was not executed is simply sent again. After a lost reply, the jobs are looked up first and only the
 missing ones are sent, because the server accepts an id again once its job has completed. Those are marked as
@@ -35,8 +35,8 @@ T = TypeVar("T")
 
 _INITIAL_DELAY_MS: Final = 25
 _MAX_DELAY_MS: Final = 250
-_MAX_ROOM_ROUNDS: Final = 8
-_ROOM_INTERVAL_S: Final = 5.0
+_MAX_MAKE_ROOM_ROUNDS: Final = 8
+_MAKE_ROOM_COOLDOWN_S: Final = 5.0
 
 _log: Final = logging.getLogger("echomq.connector")
 
@@ -45,7 +45,7 @@ class AsyncWriteHooks(NamedTuple):
     """What the features add to a write.
 
     Attributes:
-        list_checks: Returns the checks of the queues that are about to be registered.
+        list_checks: Returns the calls to send ahead of a write that registers these queues (see `registrar.py`).
         make_room: Frees memory on the full server that has a queue, and returns whether it could.
     """
 
@@ -74,18 +74,24 @@ class AsyncRetrier:
         results = await self.send(calls)
         if policy == "resend_missing" and select_batch_error(results) is not None:
             return await self.resend_missing(calls, results)
-        for _ in range(_MAX_ROOM_ROUNDS if policy == "resend" else 0):
+        if policy == "resend":
+            results = await self._resend_all(calls, results)
+        if policy != "never":
+            self._session.breaker.record(select_batch_error(results))
+        self._address.was_reached |= select_batch_error(results) is None
+        return results
+
+    async def _resend_all(self, calls: Sequence[Call[T]], results: list[T | EchoMQError]) -> list[T | EchoMQError]:
+        """Repeat a failed pipeline: at once after freeing memory on a full server, and with backoff in an outage."""
+        for _ in range(_MAX_MAKE_ROOM_ROUNDS):
             if not await self._make_room(calls, results):
                 break
             results = await self.send(calls)
-        for delay_s in self._delays() if policy == "resend" else ():
+        for delay_s in self._delays():
             if not self._should_retry(error := select_batch_error(results)):
                 break
             await self._pause(delay_s, error)
             results = await self.send(calls)
-        if policy != "never":
-            self._session.breaker.record(select_batch_error(results))
-        self._address.was_reached |= select_batch_error(results) is None
         return results
 
     async def lease_node_id(self, call: Call[T]) -> T:
@@ -130,7 +136,7 @@ class AsyncRetrier:
             return await _run_all(connections, calls)
         if not (registrar.is_single_node or self._connections.is_single_node):
             results = await self._send_with_checks(connections, calls, queues)
-            registrar.register_in_background(queues)
+            registrar.register_in_background(queues)  # The registry's cluster node may be down.
             return results
         registrar.is_single_node = True  # Other event loops need not find that out again.
         pipeline: list[Call[Any]] = [*calls, register_queues(queues)]
@@ -152,7 +158,7 @@ class AsyncRetrier:
     ) -> list[T | EchoMQError]:
         """Retry the enqueues that have failed. A job that an earlier try has created is reported as new."""
         enqueues = [PendingEnqueue(call, result) for call, result in zip(calls, results, strict=True)]
-        for _ in range(_MAX_ROOM_ROUNDS):
+        for _ in range(_MAX_MAKE_ROOM_ROUNDS):
             if not await self._make_room(calls, [enqueue.result for enqueue in enqueues]):
                 break
             await self._resend([enqueue for enqueue in enqueues if isinstance(enqueue.result, OutOfMemoryError)])
@@ -206,7 +212,7 @@ class AsyncRetrier:
         presences: list[Presence] = []
         for start in range(0, len(jobs), MAX_BATCH_SIZE):
             batch = jobs[start : start + MAX_BATCH_SIZE]
-            # The writer confirms what it reads, so a job that is found is as durable as one that is written.
+            # `aio_writer` waits for the durability level, so a job that is found is as durable as one just written.
             states = await _run_or_raise(
                 self._session.aio_writer, [get_result(keys, job_id) for keys, job_id, _ in batch]
             )
@@ -234,7 +240,7 @@ class AsyncRetrier:
                     "The server is full, so history, charts, output or results were dropped to make room for jobs"
                 )
                 return True
-        self._session.make_room_at = SYSTEM_CLOCK.monotonic() + _ROOM_INTERVAL_S
+        self._session.make_room_at = SYSTEM_CLOCK.monotonic() + _MAKE_ROOM_COOLDOWN_S
         return False
 
     async def _check_breaker(self) -> None:

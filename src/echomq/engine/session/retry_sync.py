@@ -1,5 +1,5 @@
 # Generated from retry_aio.py by tools/generate_sync.py. Do not edit.
-"""Send the writes that register their queue, and retry them as their transition declares.
+"""Send enqueues and other writes that can create a queue, and retry them according to `Transition.retry`.
 
 An enqueue that was not executed is simply sent again. After a lost reply, the jobs are looked up first and only the
 missing ones are sent, because the server accepts an id again once its job has completed. Those are marked as
@@ -36,8 +36,8 @@ T = TypeVar("T")
 
 _INITIAL_DELAY_MS: Final = 25
 _MAX_DELAY_MS: Final = 250
-_MAX_ROOM_ROUNDS: Final = 8
-_ROOM_INTERVAL_S: Final = 5.0
+_MAX_MAKE_ROOM_ROUNDS: Final = 8
+_MAKE_ROOM_COOLDOWN_S: Final = 5.0
 
 _log: Final = logging.getLogger("echomq.connector")
 
@@ -46,7 +46,7 @@ class SyncWriteHooks(NamedTuple):
     """What the features add to a write.
 
     Attributes:
-        list_checks: Returns the checks of the queues that are about to be registered.
+        list_checks: Returns the calls to send ahead of a write that registers these queues (see `registrar.py`).
         make_room: Frees memory on the full server that has a queue, and returns whether it could.
     """
 
@@ -75,18 +75,24 @@ class SyncRetrier:
         results = self.send(calls)
         if policy == "resend_missing" and select_batch_error(results) is not None:
             return self.resend_missing(calls, results)
-        for _ in range(_MAX_ROOM_ROUNDS if policy == "resend" else 0):
+        if policy == "resend":
+            results = self._resend_all(calls, results)
+        if policy != "never":
+            self._session.breaker.record(select_batch_error(results))
+        self._address.was_reached |= select_batch_error(results) is None
+        return results
+
+    def _resend_all(self, calls: Sequence[Call[T]], results: list[T | EchoMQError]) -> list[T | EchoMQError]:
+        """Repeat a failed pipeline: at once after freeing memory on a full server, and with backoff in an outage."""
+        for _ in range(_MAX_MAKE_ROOM_ROUNDS):
             if not self._make_room(calls, results):
                 break
             results = self.send(calls)
-        for delay_s in self._delays() if policy == "resend" else ():
+        for delay_s in self._delays():
             if not self._should_retry(error := select_batch_error(results)):
                 break
             self._pause(delay_s, error)
             results = self.send(calls)
-        if policy != "never":
-            self._session.breaker.record(select_batch_error(results))
-        self._address.was_reached |= select_batch_error(results) is None
         return results
 
     def lease_node_id(self, call: Call[T]) -> T:
@@ -131,7 +137,7 @@ class SyncRetrier:
             return _run_all(connections, calls)
         if not (registrar.is_single_node or self._connections.is_single_node):
             results = self._send_with_checks(connections, calls, queues)
-            registrar.register_in_background(queues)
+            registrar.register_in_background(queues)  # The registry's cluster node may be down.
             return results
         registrar.is_single_node = True  # Other event loops need not find that out again.
         pipeline: list[Call[Any]] = [*calls, register_queues(queues)]
@@ -151,7 +157,7 @@ class SyncRetrier:
     def resend_missing(self, calls: Sequence[Call[T]], results: Sequence[T | EchoMQError]) -> list[T | EchoMQError]:
         """Retry the enqueues that have failed. A job that an earlier try has created is reported as new."""
         enqueues = [PendingEnqueue(call, result) for call, result in zip(calls, results, strict=True)]
-        for _ in range(_MAX_ROOM_ROUNDS):
+        for _ in range(_MAX_MAKE_ROOM_ROUNDS):
             if not self._make_room(calls, [enqueue.result for enqueue in enqueues]):
                 break
             self._resend([enqueue for enqueue in enqueues if isinstance(enqueue.result, OutOfMemoryError)])
@@ -205,7 +211,7 @@ class SyncRetrier:
         presences: list[Presence] = []
         for start in range(0, len(jobs), MAX_BATCH_SIZE):
             batch = jobs[start : start + MAX_BATCH_SIZE]
-            # The writer confirms what it reads, so a job that is found is as durable as one that is written.
+            # `aio_writer` waits for the durability level, so a job that is found is as durable as one just written.
             states = _run_or_raise(self._session.sync_writer, [get_result(keys, job_id) for keys, job_id, _ in batch])
             unfinished = [job for job, state in zip(batch, states, strict=True) if type(state) not in (Finished, Gone)]
             rows = iter(_run_or_raise(self._connections, [get_job(keys, id_) for keys, id_, _ in unfinished]))
@@ -231,7 +237,7 @@ class SyncRetrier:
                     "The server is full, so history, charts, output or results were dropped to make room for jobs"
                 )
                 return True
-        self._session.make_room_at = SYSTEM_CLOCK.monotonic() + _ROOM_INTERVAL_S
+        self._session.make_room_at = SYSTEM_CLOCK.monotonic() + _MAKE_ROOM_COOLDOWN_S
         return False
 
     def _check_breaker(self) -> None:

@@ -1,4 +1,4 @@
-"""Records for notices."""
+"""Records for notices, which ask a worker to run the hooks of a job that the server has created or discarded."""
 
 from enum import StrEnum
 
@@ -32,7 +32,7 @@ class DiscardReason(StrEnum):
 
 
 class Subscription(Struct, frozen=True, kw_only=True):
-    """The kinds of notice that a queue should keep."""
+    """The kinds of notice that a queue should keep: `ticks` for the jobs of schedules, `discards` for `on_discard`."""
 
     ticks: bool = False
     discards: bool = False
@@ -56,7 +56,7 @@ class Notices(Struct, frozen=True):
     """The verdict of `take_notices`.
 
     Attributes:
-        ticks: The jobs of schedules that are held for the caller to promote.
+        ticks: New jobs of schedules. They are delayed so that the caller can run their enqueue hooks and promote them.
         more: Whether more notices are waiting.
         has_schedules: Whether the queue has any schedule.
     """

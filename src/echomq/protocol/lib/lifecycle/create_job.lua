@@ -1,16 +1,18 @@
--- The two halves of enqueuing a job: check_new_job validates, create_job writes the row.
+-- A script enqueues a job in three steps: check_new_job validates, the script adds the id to a sorted set, and
+-- create_job writes the row. If the second step fails (wrong type, out of memory), nothing has been written.
+-- The score in a ready set is `0 - priority`.
 --
--- check_new_job returns nil, the field count of any partial row, and the table of check_options if the id
--- is free. Otherwise it returns the reply: 0 (duplicate), EMQKIND or WRONGTYPE. One HLEN checks existence and type.
--- A producer's transition passes `base`, and whether count_enqueue_keys has found any key. A late copy is then a
--- duplicate too.
---
--- Callers add the id to its sorted set between the two. If that fails (wrong type, out of memory), nothing is written.
--- The score in a ready set is `0 - priority`. The last arguments of create_job are further fields and values.
+-- check_new_job returns `rejection, fields, options`, of which create_job takes the last two:
+--   rejection  nil if the id is free, and otherwise the script's reply: 0 (duplicate), EMQKIND or WRONGTYPE
+--   fields     the number of fields in an incomplete row under this id, which create_job deletes
+--   options    the table from check_options
+-- `base` and `any_exists` are optional. The latter is whether count_enqueue_keys has found a key: false saves reading
+-- the row, and true also rejects a resent enqueue whose job has already completed.
 local function check_new_job(job_key, id, max_attempts, options, base, any_exists)
   if string.sub(id, 1, 3) ~= 'JOB' then
     return redis.error_reply('EMQKIND ' .. id .. ' does not begin with JOB')
   end
+  -- One HLEN checks both existence and type.
   local fields = any_exists == false and 0 or redis.pcall('HLEN', job_key)
   if fields ~= 0 then
     --@use is_wrong_type
@@ -39,6 +41,7 @@ local function create_job(job_key, fields, state, payload, group, options, ...)
   if fields > 0 then
     redis.call('DEL', job_key)
   end
+  -- The last arguments are further fields and their values.
   local optional = { ... }
   if group then
     optional[#optional + 1], optional[#optional + 2] = 'group', group

@@ -1,5 +1,8 @@
--- load_lane_limits returns the limits that can throttle lanes, or false if the queue has none. The result is cached in
--- `lane_limits`; a caller that knows that the marker is missing (see mark_lane_limits) sets it to false.
+-- A lane with waiting jobs is *throttled* while a rate limit, a timed pause or the default concurrency holds it back.
+-- It is then in the sorted set `throttled` instead of the ring. Its score is when it returns, or inf until a job ends.
+--
+-- load_lane_limits returns the table below, or false if the queue has no such limits, and caches that in `lane_limits`.
+-- A caller that has seen that `glimit` lacks the marker field '' (see mark_lane_limits) sets the cache to false.
 --
 --   now          the server time
 --   rate, concurrency   the defaults for lanes
@@ -21,6 +24,7 @@ local function load_lane_limits(base, now)
     lane_limits = false
     return false
   end
+  -- Whether any lane has its own rate or timed pause.
   local has_own_limits = redis.call('EXISTS', base .. 'grate', base .. 'gpauses') > 0
   --@use parse_counter
   --@use now_ms

@@ -1,8 +1,9 @@
--- Check that an attempt may write to its job's journal. Returns a function that makes the first write, or nil and the
--- reply. It is fenced like `complete`, so a handler that outlives its attempt cannot write.
+-- Check that an attempt may store a step. Returns begin_write, or nil and the reply that rejects the call. It is fenced
+-- like `complete`, so a handler that outlives its attempt cannot write.
 --
--- That write is allowed at maxmemory. Progress makes the earlier attempts uncounted. It also clears `crashes`, unless
--- it is a checkpoint, which a job could change forever.
+-- Call begin_write(kind, is_progress) after validating and before any other write: it is allowed at maxmemory. If the
+-- step is progress, the earlier attempts no longer count against the job's limit (`unspent` holds their number). Its
+-- crashes are then forgotten too, unless the step is a checkpoint, which a job could change forever.
 --@use load_attempt
 --@use parse_counter
 --@use format_int
@@ -18,11 +19,11 @@ local function load_step_writer(base, active_key, id, token)
     return nil, { 'stale' }
   end
   return function(kind, is_progress)
-    set_wait(job_key)
-    local earlier = (parse_counter(token) or 1) - 1
+    set_wait(job_key) -- Clears the reason why the job last waited.
+    local earlier_attempts = (parse_counter(token) or 1) - 1 -- The token is the number of this attempt.
     -- A late write must not take back the attempts that the job's undos were given.
-    if is_progress and earlier > (parse_counter(job.unspent or '0') or 0) then
-      redis.call('HSET', job_key, 'unspent', format_int(earlier))
+    if is_progress and earlier_attempts > (parse_counter(job.unspent or '0') or 0) then
+      redis.call('HSET', job_key, 'unspent', format_int(earlier_attempts))
     end
     if is_progress and kind ~= 'checkpoint' then
       redis.call('HDEL', job_key, 'crashes', 'known_crashes')

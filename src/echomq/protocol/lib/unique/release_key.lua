@@ -1,6 +1,7 @@
 -- Release the unique key of a job that will not run, if it still has it. `job` has `attempts`, `unique` and `wait`.
 --
--- The key returns to the job that this one follows, so that the next job follows that one too.
+-- A job can take the key from an unfinished one and wait for it to end, with the wait `follow`. The key then returns to
+-- that predecessor, so that the next job waits for it too. With encryption, `job.unique` can be two names joined by `+`.
 --@use read_wait
 local function release_key(base, id, job)
   local reason, predecessor = read_wait(job)
