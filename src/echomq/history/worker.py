@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Final
 
-from echomq._utils.clock import SYSTEM_CLOCK, Clock, RandomSource
+from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.text import format_bytes, pluralize
 from echomq._utils.validation import to_ms
 from echomq.connector.address import Address
@@ -19,8 +19,7 @@ from echomq.engine.tasks.definition import DEFAULT_RESULT_TTL_MS
 from echomq.engine.worker.ack.history import INDEX_AFTER_BYTES, HistoryWriter, StorageMeter
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.options import WorkerOptions
-from echomq.engine.worker.service import BatchResult, OutageLogger, ServiceContext
-from echomq.engine.worker.stats import WorkerStats
+from echomq.engine.worker.service import BatchResult, PeriodicService, ServiceContext, stop_services
 from echomq.errors import EchoMQError
 from echomq.history.budget import WARNING_SHARE, plan_for_budget
 from echomq.history.record import HistoryOptions
@@ -62,25 +61,18 @@ class RetentionKeeper:
     """
 
     def __init__(
-        self,
-        session: Session,
-        retention: AsyncRetention,
-        options: WorkerOptions,
-        stats: WorkerStats,
-        *,
-        rng: RandomSource,
-        outage: OutageLogger,
+        self, session: Session, retention: AsyncRetention, options: WorkerOptions, context: ServiceContext
     ) -> None:
         self.budget = 0
         self._connections = session.aio
         self._retention = retention
         self._options = options
-        self._rng = rng
+        self._rng = context.rng
         self._warned_at: dict[str, float] = {}
-        context = ServiceContext(queue="*", stats=stats, rng=rng, outage=outage)
-        self._indexer = context.periodic("result index", self._index)
+        self._indexer = PeriodicService(context, "result index", self._index)
         settled_at = SYSTEM_CLOCK.monotonic() + _FIRST_CHECK_DELAY_S
-        self._checker = context.periodic(
+        self._checker = PeriodicService(
+            context,
             "retention",
             self._check,
             interval_ms=_INTERVAL_MS,
@@ -97,9 +89,7 @@ class RetentionKeeper:
         try:
             yield
         finally:
-            for service in services:
-                service.stop()
-            await asyncio.gather(*(service.join(timeout_ms=_STOP_TIMEOUT_MS) for service in services))
+            await stop_services(*services, timeout_ms=_STOP_TIMEOUT_MS)
             if self.meter.unindexed_bytes >= _MIN_FINAL_INDEX_BYTES:
                 with suppress(TimeoutError):  # Results that are not indexed still expire.
                     await asyncio.wait_for(self._index(), _STOP_TIMEOUT_MS / 1000)

@@ -11,7 +11,7 @@ from echomq.engine.worker.attempt.outcome import AckAction, BuryAction
 from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.maintenance.leadership import Leadership
-from echomq.engine.worker.service import BatchResult, ServiceContext
+from echomq.engine.worker.service import BatchResult, PeriodicService, ServiceContext
 from echomq.errors import EchoMQError
 from echomq.limits.admission import LimiterClient
 from echomq.limits.attempt import record_burial
@@ -30,8 +30,9 @@ class LimiterServices(Feature):
         self, limiters: LimiterClient, context: ServiceContext, leadership: Leadership, interval_ms: int
     ) -> None:
         self._limiters = limiters
-        self.advancer = context.periodic("limiter advance", partial(_run_batch, limiters.advance))
-        self._sweeper = context.periodic(
+        self.advancer = PeriodicService(context, "limiter advance", partial(_run_batch, limiters.advance))
+        self._sweeper = PeriodicService(
+            context,
             "limiter sweep",
             partial(_run_batch, limiters.sweep),
             interval_ms=interval_ms,

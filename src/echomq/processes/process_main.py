@@ -176,15 +176,14 @@ class _TaskCache:
         self.retry_defaults = request.retry_defaults
         task = self._loader.load_task(request)
         _load_middleware(task, request.middleware, self._loader)
-        if backend_of(task).middleware not in self.hooks:
-            self.hooks[backend_of(task).middleware] = ProcessHooks(backend_of(task).middleware)
-            self.hooks[backend_of(task).middleware].start()
+        middleware = backend_of(task).middleware
+        if middleware not in self.hooks:
+            self.hooks[middleware] = ProcessHooks(middleware)
+            self.hooks[middleware].start()
             finish_logging_setup()
         registry = MutableTaskRegistry()
         registry.add(task)
-        self.loaded[request.task_name] = _LoadedTask(
-            task, TaskResolver(registry, {}), MiddlewareChain(backend_of(task).middleware)
-        )
+        self.loaded[request.task_name] = _LoadedTask(task, TaskResolver(registry, {}), MiddlewareChain(middleware))
 
 
 def _report_stack(flags: mmap.mmap) -> None:

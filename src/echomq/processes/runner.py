@@ -5,7 +5,7 @@ from functools import partial
 
 from echomq._utils.remote_errors import rebuild_exception
 from echomq.engine.worker.attempt.outcome import RetryDefaults
-from echomq.engine.worker.execution.executor import WorkerResources
+from echomq.engine.worker.execution.features import WorkerResources
 from echomq.engine.worker.execution.progress import ProgressSender
 from echomq.engine.worker.job import ActiveJob, JobProcess
 from echomq.errors import EchoMQError

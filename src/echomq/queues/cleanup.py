@@ -83,14 +83,16 @@ class Cleanup(Feature):
             def is_suspended() -> bool:
                 return not (leadership.is_leader and feature in self._in_use)
 
-            return context.periodic(name, step, interval_ms=interval_ms, is_suspended=is_suspended)
+            return PeriodicService(context, name, step, interval_ms=interval_ms, is_suspended=is_suspended)
 
         lanes = LaneReconciler(queue)
         self._at_each_sweep = {
-            "lanes": context.periodic("lane recount", lanes.recount),
-            "tags": context.periodic("tag sweep", partial(self._sweep_batch, sweep_tags, recheck_ms=_TAG_RECHECK_MS)),
-            "output": context.periodic("output expiry", partial(self._sweep_batch, sweep_output)),
-            "expiries": context.periodic("key expiry", partial(self._sweep_batch, sweep_expired)),
+            "lanes": PeriodicService(context, "lane recount", lanes.recount),
+            "tags": PeriodicService(
+                context, "tag sweep", partial(self._sweep_batch, sweep_tags, recheck_ms=_TAG_RECHECK_MS)
+            ),
+            "output": PeriodicService(context, "output expiry", partial(self._sweep_batch, sweep_output)),
+            "expiries": PeriodicService(context, "key expiry", partial(self._sweep_batch, sweep_expired)),
         }
         recheck_ms = min(_KEY_RECHECK_INTERVALS * options.cleanup_interval_ms, MAX_HOLD_MS)
         sweep_keys = partial(self._sweep_batch, sweep_unique, recheck_ms=recheck_ms)

@@ -26,7 +26,8 @@ from echomq.engine.worker.attempt.outcome import AckAction, BlockAction, BuryAct
 from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.cancellation import CancellationListener, CancellationTracker
 from echomq.engine.worker.execution.dependencies import enter_lifespans
-from echomq.engine.worker.execution.executor import Executor, WorkerResources
+from echomq.engine.worker.execution.executor import Executor
+from echomq.engine.worker.execution.features import WorkerResources
 from echomq.engine.worker.execution.invoke import TaskResolver
 from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.fetch.batch_tasks import Batcher
@@ -48,8 +49,7 @@ from echomq.schedules.aio import register_schedules
 from echomq.schedules.scheduler import ScheduleFilter, Scheduler
 from echomq.serialization.envelope import peek_task_name
 from echomq.tasks import Task
-from echomq.wiring.attempt import QueueFeatures
-from echomq.wiring.queue_resources import create_queue_resources
+from echomq.wiring.attempt import QueueFeatures, create_queue_resources
 
 A = TypeVar("A")
 R = TypeVar("R")
@@ -414,7 +414,7 @@ class _DrainedQueue:
         self.resources = queue = create_queue_resources(
             app, jobs.keys, ActiveJobSet(), shard_count=jobs.declared_shards or 1
         )
-        self.features = QueueFeatures(app, queue, resources, None, shard_count=jobs.declared_shards or 1)
+        self.features = QueueFeatures(app, queue, resources, None)
         self.events = EventPublisher(queue.runner, queue.keys) if state_of(app).publishes_events else None
         self.executor = Executor(resources, queue, self.features.attempts, self, [self.events] if self.events else [])
         self.batcher = Batcher(resources, self.executor, self.executor.start, uses_timers=False)

@@ -5,10 +5,9 @@ from functools import lru_cache, partial
 
 from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.retry import Backoff
-from echomq.engine.worker.execution.executor import WorkerResources
-from echomq.engine.worker.execution.features import AttemptFeatures
+from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources
 from echomq.engine.worker.execution.progress import ProgressSender
-from echomq.engine.worker.job import ActiveJob, QueueResources
+from echomq.engine.worker.job import ActiveJob, ActiveJobSet, QueueResources
 from echomq.limits.admission import LimiterClient
 from echomq.limits.attempt import LimitChecker
 from echomq.limits.options import accepts_by_name
@@ -21,6 +20,21 @@ from echomq.serialization.envelope import NodeLink
 from echomq.steps.attempt import LocalStepBackend, end_steps
 from echomq.workflows.attempt import NodeAttempt
 from echomq.workflows.queue_aio import AsyncWorkflows
+
+
+def create_queue_resources(app: EchoMQ, keys: QueueKeys, active: ActiveJobSet, *, shard_count: int) -> QueueResources:
+    """Return the resources of one shard, which the engine treats as an ordinary queue."""
+    backend = state_of(app).backend
+    others = [QueueKeys(keys.queue, keys.namespace, index) for index in range(shard_count) if index != keys.shard]
+    return QueueResources(
+        keys,
+        backend.aio.runner,
+        backend.sync.runner,
+        active,
+        keyring=app.registry.keyring,
+        max_payload_bytes=backend.settings.max_payload_bytes,
+        also_paused=others,
+    )
 
 
 class LocalContextBackend(LocalStepBackend):
@@ -42,13 +56,7 @@ class QueueFeatures:
     """
 
     def __init__(
-        self,
-        app: EchoMQ,
-        queue: QueueResources,
-        resources: WorkerResources,
-        pool: ProcessPool | None,
-        *,
-        shard_count: int,
+        self, app: EchoMQ, queue: QueueResources, resources: WorkerResources, pool: ProcessPool | None
     ) -> None:
         @lru_cache(maxsize=1024)
         def workflows(name: str, index: int) -> AsyncWorkflows:
@@ -58,6 +66,7 @@ class QueueFeatures:
         def attach_workflow_node(job: ActiveJob, link: NodeLink) -> None:
             job.attachments.append(NodeAttempt(link, partial(workflows, link.queue, link.shard)))
 
+        shard_count = state_of(app).backend.aio.directory.declared_count(queue.keys.queue) or 1
         progress, backoff = ProgressSender(queue, resources.stats), resources.options.backoff
         self.workflows = state_of(app).backend.aio.create_advancer(queue.keys)
         self.limiters = LimiterClient(queue.keys, queue.runner, queue.fetch, app.registry)

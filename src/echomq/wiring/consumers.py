@@ -9,7 +9,7 @@ from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.worker.consumer import QueueConsumer, SharedServices
 from echomq.engine.worker.consumer_set import ConsumedQueue
-from echomq.engine.worker.execution.executor import WorkerResources
+from echomq.engine.worker.execution.features import WorkerResources
 from echomq.engine.worker.fetch.slots import QueueSlots, SlotPool
 from echomq.engine.worker.job import ActiveJobSet
 from echomq.engine.worker.job_table import JobTable
@@ -27,10 +27,9 @@ from echomq.protocol.schedules.calls import register_schedule
 from echomq.queues.cleanup import Cleanup
 from echomq.schedules.scheduler import Scheduler
 from echomq.sharding.worker import ShardedQueue, list_shards
-from echomq.wiring.attempt import QueueFeatures
+from echomq.wiring.attempt import QueueFeatures, create_queue_resources
 from echomq.wiring.deadlock import DeadlockDetector
 from echomq.wiring.declarations import Declarations
-from echomq.wiring.queue_resources import create_queue_resources
 from echomq.workflows.worker import WorkflowServices
 
 _MAX_SHARD_POLL_SCALE: Final = 6
@@ -74,6 +73,7 @@ class ConsumerFactory:
     all_keys: Sequence[QueueKeys]
     resources: WorkerResources
     shared: SharedServices
+    context: ServiceContext
     declarations: Declarations
     retention: RetentionKeeper
     deadlocks: DeadlockDetector
@@ -94,9 +94,9 @@ class ConsumerFactory:
         active = ActiveJobSet(self.table, self.all_keys.index(keys))
         self.deadlocks.add_queue(app.ajobs(name), active)
         queue = create_queue_resources(app, keys, active, shard_count=state.shard_count(name))
-        attached = QueueFeatures(app, queue, resources, self.processes, shard_count=state.shard_count(name))
+        attached = QueueFeatures(app, queue, resources, self.processes)
         attached.output.retention = self.retention
-        context = ServiceContext(queue=keys.label, stats=resources.stats, rng=resources.rng, outage=shared.outage)
+        context = replace(self.context, queue=keys.label)
 
         limiters = LimiterServices(attached.limiters, context, leadership, 2 * options.maintenance_interval_ms)
         features = [

@@ -12,19 +12,19 @@ A schedule that no live worker declares stays on the server, and `ScheduleFilter
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from math import inf
 from typing import Final
 
-from echomq._utils.clock import SYSTEM_RANDOM, RandomSource
+from echomq._utils.clock import SYSTEM_RANDOM
 from echomq._utils.errors import ShardCountError
 from echomq._utils.event_loop import wait_event
 from echomq.app import EchoMQ, state_of
 from echomq.engine.session.encryption import encrypt_call
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.maintenance.leadership import Leadership
-from echomq.engine.worker.service import BatchResult, OutageLogger, PeriodicService
-from echomq.engine.worker.stats import WorkerStats
+from echomq.engine.worker.service import BatchResult, PeriodicService, ServiceContext
 from echomq.errors import EchoMQError
 from echomq.limits.options import DeclaredLimits, accepts_by_name, declare_limited_task
 from echomq.protocol.declarations.calls import declare, digest
@@ -65,9 +65,7 @@ class Declarations:
         app: The application.
         queues: The queues that the worker consumes. It declares nothing for others.
         is_raw: Whether the worker ignores the application's tasks.
-        stats: The worker's counters.
-        rng: Source of jitter.
-        outage: Logs connection failures.
+        context: Where failures are counted and logged.
         leadership: Slows down the checks of each shard while another worker makes them.
         on_mismatch: Called if the shard count of a queue turns out to differ after the block was entered. A worker that
             knows too few shards would never see the jobs in the others.
@@ -82,17 +80,16 @@ class Declarations:
         queues: Collection[str],
         *,
         is_raw: bool,
-        stats: WorkerStats,
-        rng: RandomSource,
-        outage: OutageLogger,
+        context: ServiceContext,
         leadership: Leadership,
         on_mismatch: Callable[[ShardCountError], None],
     ) -> None:
         self._app = app
-        self._without_limits = set() if is_raw else {*queues} - state_of(app).declared_limits.keys()
+        self._state = state_of(app)
+        self._without_limits = set() if is_raw else {*queues} - self._state.declared_limits.keys()
         self._leadership = leadership
         self._on_mismatch = on_mismatch
-        self._new_service = partial(PeriodicService, stats=stats, rng=rng, outage=outage)
+        self._context = context
         self._worker_id = SYSTEM_RANDOM.token_hex(8)
         self._mismatch: ShardCountError | None = None
         self._is_entered = False
@@ -101,10 +98,10 @@ class Declarations:
         self._shard_services: dict[tuple[str, int], PeriodicService] = {}
         self._withdrawal: asyncio.Task[None] | None = None
 
-        periodic = [] if is_raw else [item for item in state_of(app).periodic_registry if item.queue in queues]
+        periodic = [] if is_raw else [item for item in self._state.periodic_registry if item.queue in queues]
         self._schedules = [_declare_schedule(app, item) for item in periodic]
         limits = [
-            declared.to_declared(queue) for queue, declared in state_of(app).declared_limits.items() if queue in queues
+            declared.to_declared(queue) for queue, declared in self._state.declared_limits.items() if queue in queues
         ]
         subjects = [subject for schedule in self._schedules for subject in schedule.subjects]
         if not is_raw:
@@ -151,7 +148,7 @@ class Declarations:
 
     def _add_queue(self, queue: str, tasks: frozenset[str] | None) -> None:
         app = self._app
-        count = state_of(app).shard_count(queue)
+        count = self._state.shard_count(queue)
         interval_ms = _INTERVAL_MS * (
             max(_UNSHARDED_INTERVALS, self._leadership.consumer_count // _CHECKS_PER_INTERVAL) if count == 1 else 1
         )
@@ -161,7 +158,7 @@ class Declarations:
             schedules = [item for item in self._schedules if item.keys.base == keys.base]
             names = {item.new.name for item in schedules}
             self.filters[queue, shard] = ScheduleFilter(queue, names, tasks)
-            if schedules or queue in state_of(app).declared_limits:
+            if schedules or queue in self._state.declared_limits:
                 step = partial(self._reconcile, keys, schedules)
                 service = self._add_service("declarations", step, keys.label, _INTERVAL_MS)
                 self._shard_services[queue, shard] = service
@@ -185,14 +182,15 @@ class Declarations:
 
         self._first_rounds.append(first_round)
         gap_ms = partial(self._leadership.gap_ms, interval_ms if is_shared else 0)
-        self._services.append(self._new_service(name, run, queue=queue, interval_ms=interval_ms, min_gap_ms=gap_ms))
+        context = replace(self._context, queue=queue)
+        self._services.append(PeriodicService(context, name, run, interval_ms=interval_ms, min_gap_ms=gap_ms))
         return self._services[-1]
 
     # Which declarations are in effect
 
     async def _renew(self) -> BatchResult:
         call = declare(self._app.namespace, self._declared, worker_id=self._worker_id, ttl_ms=_TTL_MS)
-        in_effect = await state_of(self._app).session.aio.run(call)
+        in_effect = await self._state.session.aio.run(call)
         if in_effect != self._in_effect:
             if self._first_renewal.is_set():
                 for service in self._shard_services.values():
@@ -211,13 +209,13 @@ class Declarations:
             await asyncio.gather(*(service.join(timeout_ms=_STOP_TIMEOUT_MS) for service in services))
             with suppress(EchoMQError):  # They expire instead.
                 call = declare(self._app.namespace, self._declared, worker_id=self._worker_id, ttl_ms=0)
-                await state_of(self._app).session.aio.run(call)
+                await self._state.session.aio.run(call)
 
     # Writing them to a shard
 
     async def _check_shard_count(self, queue: str) -> BatchResult:
         try:
-            await state_of(self._app).backend.aio.directory.load(queue)
+            await self._state.backend.aio.directory.load(queue)
         except ShardCountError as error:
             if self._mismatch is None:
                 self._mismatch = error
@@ -231,19 +229,19 @@ class Declarations:
     async def _warn_about_undeclared_limits(self, queue: str) -> None:
         with suppress(EchoMQError):
             keys = self._app.ajobs(queue).keys
-            stored = DeclaredLimits.decode(await state_of(self._app).session.aio.run(declared_limits(keys)))
+            stored = DeclaredLimits.decode(await self._state.session.aio.run(declared_limits(keys)))
             if stored is not None and (stored.queue or stored.lanes):
                 message = "Queue %s: limits that are no longer declared still apply; app.limits(%r) removes them"
                 LOG.warning(message, queue, queue)
 
     async def _reconcile(self, keys: QueueKeys, schedules: Sequence[DeclaredSchedule]) -> BatchResult:
         await self._first_renewal.wait()
-        await state_of(self._app).backend.aio.limits.store(keys.queue, keys.shard)
+        await self._state.backend.aio.limits.store(keys.queue, keys.shard)
         versions = [(schedule.new.name, schedule.version) for schedule in schedules if schedule.in_effect]
         outdated: set[str] = set()
         for start in range(0, len(versions), MAX_BATCH_SIZE):
             call = confirm_schedules(keys, dict(versions[start : start + MAX_BATCH_SIZE]))
-            outdated.update(await state_of(self._app).session.aio.run(call))
+            outdated.update(await self._state.session.aio.run(call))
         if any(schedule.registered_epoch and schedule.new.name in outdated for schedule in schedules):
             await self._renewal.run_batch_now()  # Other code may have taken over since the last renewal.
         steps = [self._register(schedule, is_outdated=schedule.new.name in outdated) for schedule in schedules]
@@ -254,7 +252,7 @@ class Declarations:
 
     async def _register(self, schedule: DeclaredSchedule, *, is_outdated: bool) -> None:
         queue, shard = schedule.keys.queue, schedule.keys.shard
-        client, session = self._app.aschedules(queue).shard(shard), state_of(self._app).session
+        client, session = self._app.aschedules(queue).shard(shard), self._state.session
         if await schedule.register(client, session, self.filters[queue, shard], is_outdated=is_outdated):
             self._renewal.trigger()
 

@@ -33,7 +33,7 @@ from echomq.engine.worker.cancellation import CancellationListener
 from echomq.engine.worker.consumer import SharedServices
 from echomq.engine.worker.consumer_set import ConsumerSet
 from echomq.engine.worker.execution.dependencies import enter_lifespans
-from echomq.engine.worker.execution.executor import WorkerResources
+from echomq.engine.worker.execution.features import WorkerResources
 from echomq.engine.worker.execution.hooks import ProcessHooks
 from echomq.engine.worker.execution.invoke import RawHandler, RawInvoker, TaskResolver
 from echomq.engine.worker.execution.isolation import Isolation, Replacement
@@ -47,9 +47,9 @@ from echomq.engine.worker.leases.heartbeat import Heartbeat
 from echomq.engine.worker.log import LOG, enable_loggers, finish_logging_setup
 from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.maintenance.maintenance import warn_about_eviction
-from echomq.engine.worker.metrics import MetricsRecorder, TaskMetrics
+from echomq.engine.worker.metrics import QueueMetrics, TaskMetrics
 from echomq.engine.worker.options import WorkerOptions
-from echomq.engine.worker.service import OutageLogger
+from echomq.engine.worker.service import OutageLogger, ServiceContext
 from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport
 from echomq.engine.worker.stats import ConsumerHealth, WorkerStats
 from echomq.errors import InvalidOptionError
@@ -148,6 +148,7 @@ class Worker:
             check_number("max_jobs", max_jobs, minimum=1)
         Redactor()  # Reject an invalid ECHOMQ_REDACT now, instead of when a job fails.
         self._app = app
+        self._state = state_of(app)
         self._weights = None if queues is None else queue_weights(queues)
         self._name = "all queues" if self._weights is None else ", ".join(self._weights)
         self._strict_priority = strict_priority
@@ -163,7 +164,7 @@ class Worker:
         self._raw_invoker: RawInvoker | None = None
         self._shutdown_callbacks: list[Callable[[ShutdownPhase], None]] = []
         self._stats = WorkerStats()
-        self._metrics = MetricsRecorder()
+        self._metrics: dict[str, QueueMetrics] = {}
         self._report = ShutdownReport()
         self._phase: ShutdownPhase | None = None
         self._phase_lock = threading.RLock()  # Reentrant for signal handlers.
@@ -231,7 +232,7 @@ class Worker:
     @property
     def metrics(self) -> Sequence[TaskMetrics]:
         """A snapshot of the counters and histograms of each queue and task. Empty if `record_metrics` is off."""
-        return self._metrics.snapshot()
+        return [task for queue in self._metrics.copy().values() for task in queue.snapshot()]
 
     @property
     def running(self) -> int:
@@ -315,13 +316,10 @@ class Worker:
             async with contextlib.AsyncExitStack() as stack:
                 resources = await self._open_resources(stack, ctrl_c_raises=ctrl_c_raises)
                 await self._start_task_processes(resources, weights)
-                outage = OutageLogger(self._clock)
-                self._leadership = self._create_leadership(weights)
-                self._declarations = self._create_declarations(weights, outage, self._leadership)
-                await stack.enter_async_context(self._declarations)
-                await stack.enter_async_context(self._leadership)
-                stack.callback(asyncio.create_task(warn_about_eviction(state_of(self._app).session)).cancel)
-                self._consumers = await self._start_services(stack, resources, weights, outage)
+                context = ServiceContext(queue="*", stats=self._stats, rng=self._rng, outage=OutageLogger(self._clock))
+                await self._join_fleet(stack, weights, context)
+                stack.callback(asyncio.create_task(warn_about_eviction(self._state.session)).cancel)
+                self._consumers = await self._start_services(stack, resources, weights, context)
                 stack.callback(self._notify_shutdown, ShutdownPhase.CLEANUP)
                 self._forward_stop()
                 if self._supervision is not None:
@@ -409,15 +407,15 @@ class Worker:
     async def _open_resources(self, stack: contextlib.AsyncExitStack, *, ctrl_c_raises: bool) -> WorkerResources:
         app, options = self._app, self._options
         # A task that uses `with app:` must not close it.
-        stack.enter_context(state_of(app).backend.sessions.keep_open())
+        stack.enter_context(self._state.backend.sessions.keep_open())
         stack.enter_context(default_signals_in_forks())
         enable_loggers()
-        middleware = state_of(app).middleware if self._raw_invoker is None else MiddlewareStack()
+        middleware = self._state.middleware if self._raw_invoker is None else MiddlewareStack()
         early_middleware, imported = middleware.origins(*TASK_PROCESS_HOOKS), {"", *sys.modules}
         started_at = SYSTEM_CLOCK.monotonic()
         await stack.enter_async_context(ProcessHooks(middleware))
         setup_s = SYSTEM_CLOCK.monotonic() - started_at + (self._supervision.import_s if self._supervision else 0)
-        lifespans = state_of(app).lifespans if self._lifespans is None else self._lifespans
+        lifespans = self._state.lifespans if self._lifespans is None else self._lifespans
         lifespan_resources = await enter_lifespans(lifespans, stack)
         late_middleware = [  # If a lifespan has imported the module that adds it, a task process can do so too.
             name
@@ -447,7 +445,7 @@ class Worker:
             ),
             options=options,
             threads=threads,
-            server_clock=state_of(app).session.server_clock,
+            server_clock=self._state.session.server_clock,
             stats=self._stats,
             rng=self._rng,
             lifespan_resources=lifespan_resources,
@@ -474,51 +472,41 @@ class Worker:
             finally:
                 self._starting_pool = None
 
-    def _create_leadership(self, weights: Mapping[str, int]) -> Leadership:
-        app, options = self._app, self._options
-        group = group_name(app, weights, options, is_raw=self._raw_invoker is not None)
+    async def _join_fleet(
+        self, stack: contextlib.AsyncExitStack, weights: Mapping[str, int], context: ServiceContext
+    ) -> None:
+        """Declare this worker's schedules and limits, and stand in the election of a leader."""
+        app, session, lease_ms = self._app, self._state.session, self._options.lease_ms
+        is_raw = self._raw_invoker is not None
+        group = group_name(app, weights, self._options, is_raw=is_raw)
         count = len(consumed_keys(app, weights))  # Rejects too many before anything is stored.
-        return Leadership(state_of(app).session, app.namespace, group, consumer_count=count, lease_ms=options.lease_ms)
-
-    def _create_declarations(
-        self, weights: Mapping[str, int], outage: OutageLogger, leadership: Leadership
-    ) -> Declarations:
-        return Declarations(
-            self._app,
-            weights,
-            is_raw=self._raw_invoker is not None,
-            stats=self._stats,
-            rng=self._rng,
-            outage=outage,
-            leadership=leadership,
-            on_mismatch=self._handle_shard_mismatch,
+        self._leadership = leadership = Leadership(
+            session, app.namespace, group, consumer_count=count, lease_ms=lease_ms
         )
+        self._declarations = Declarations(
+            app, weights, is_raw=is_raw, context=context, leadership=leadership, on_mismatch=self._handle_shard_mismatch
+        )
+        await stack.enter_async_context(self._declarations)
+        await stack.enter_async_context(leadership)
 
     async def _start_services(
         self,
         stack: contextlib.AsyncExitStack,
         resources: WorkerResources,
         weights: Mapping[str, int],
-        outage: OutageLogger,
+        context: ServiceContext,
     ) -> ConsumerSet:
         """Create the consumers, and start what runs beside them."""
-        app, supervision = self._app, self._supervision
+        app, session, supervision = self._app, self._state.session, self._supervision
         options = scale_poll_interval(app, weights, self._options)
         resources = replace(resources, options=options)
-        heartbeat = Heartbeat(options, self._stats, clock=self._clock, session=state_of(app).session)
+        heartbeat = Heartbeat(options, self._stats, clock=self._clock, session=session)
         pool_size = options.concurrency if self._pool is None else self._pool.size
         deadlocks = DeadlockDetector(concurrency=options.concurrency, pool_size=pool_size)
         stack.callback(DEADLOCK_CHECK.reset, DEADLOCK_CHECK.set(deadlocks))  # The jobs inherit this context.
-        retention = RetentionKeeper(
-            state_of(app).session,
-            create_retention(state_of(app).session.aio, app.namespace),
-            options,
-            self._stats,
-            rng=self._rng,
-            outage=outage,
-        )
+        retention = RetentionKeeper(session, create_retention(session.aio, app.namespace), options, context)
         await stack.enter_async_context(retention.run())
-        consumers = self._create_consumers(resources, weights, outage, heartbeat, deadlocks, retention=retention)
+        consumers = self._create_consumers(resources, weights, context, heartbeat, deadlocks, retention=retention)
         self._stacks = StackReader(consumers.running_jobs, self._pool)
 
         def set_capacity(concurrency: int, is_paused: bool) -> None:  # noqa: FBT001 - called by the event loop
@@ -528,18 +516,18 @@ class Worker:
             resources.threads.size = hook_threads.size = deadlocks.concurrency = concurrency
             consumers.set_capacity(concurrency, is_paused=is_paused)
 
-        relays = await stack.enter_async_context(OutboxRelays(state_of(app).backend.create_relays(), self._rng))
+        relays = await stack.enter_async_context(OutboxRelays(self._state.backend.create_relays(), self._rng))
         status, series = self._create_reporters(consumers, weights, relays)
         initial = ReportedControl(status.id, self._initial_state) if supervision is None else supervision.control
         self._desired = initial.applied
         if initial.applied.paused or initial.applied.concurrency:
             set_capacity(self.concurrency, initial.applied.paused)
         keys, apply = app.ajobs(next(iter(weights))).keys, partial(self._apply_desired_state, set_capacity)
-        control = RemoteControl(keys, state_of(app).session, status, self._stacks, initial=initial, apply=apply)
+        control = RemoteControl(keys, session, status, self._stacks, initial=initial, apply=apply)
         heartbeat.while_blocked = control.serve_while_blocked
         trackers = [consumer.cancellations for consumer in consumers.consumers]
-        await stack.enter_async_context(CancellationListener(trackers, state_of(app).session, control))
-        marks = MarkWriter(state_of(app).session, options, app.namespace, app.ainspector)
+        await stack.enter_async_context(CancellationListener(trackers, session, control))
+        marks = MarkWriter(session, options, app.namespace, app.ainspector)
         await stack.enter_async_context(run_reporters([status, marks, *series]))
         await stack.enter_async_context(control)
         if (keyring := app.registry.keyring).key_ids:
@@ -562,31 +550,32 @@ class Worker:
         self,
         resources: WorkerResources,
         weights: Mapping[str, int],
-        outage: OutageLogger,
+        context: ServiceContext,
         heartbeat: Heartbeat,
         deadlocks: DeadlockDetector,
         *,
         retention: RetentionKeeper,
     ) -> ConsumerSet:
-        app, state, options, is_raw = self._app, state_of(self._app), resources.options, self._raw_invoker is not None
+        app, state, options, is_raw = self._app, self._state, resources.options, self._raw_invoker is not None
         keys = consumed_keys(app, weights)
         assert self._declarations is not None
         assert self._leadership is not None
+        if options.record_metrics:
+            self._metrics |= {queue: QueueMetrics(queue) for queue in weights if queue not in self._metrics}
         shared = SharedServices(
             session=state.session,
             clock=self._clock,
             heartbeat=heartbeat,
             leadership=self._leadership,
-            outage=outage,
             history=create_history_writer(state.history_options, self._clock, app.registry.keyring, options.release),
             storage=retention.meter,
-            metrics=self._metrics if options.record_metrics else None,
+            metrics=self._metrics,
             wakeups=SharedWakeups(state.session, options.poll_interval_ms) if len(keys) > 1 else None,
             job_limit=self._job_limit,
         )
         table = None if self._supervision is None else self._supervision.table
         factory = ConsumerFactory(
-            app, keys, resources, shared, self._declarations, retention, deadlocks, self._pool, table, is_raw
+            app, keys, resources, shared, context, self._declarations, retention, deadlocks, self._pool, table, is_raw
         )
         can_prefetch = not is_raw and self._job_limit is None  # `max_jobs` counts claims, not starts.
         prefetch = PrefetchLimit(options.max_prefetch if can_prefetch else 0, concurrency=options.concurrency)
@@ -606,19 +595,19 @@ class Worker:
         queues = [app.ajobs(queue).keys for queue in weights]
         tasks = [] if is_raw else [task.definition for task in app.registry]
         status = StatusReporter(
-            state_of(app).session,
+            self._state.session,
             options,
             self._stats,
             queues=queues,
             tasks=None if is_raw else [task.name for task in tasks],
             aliases=[alias for task in tasks for alias in task.aliases],
-            publishes_events=state_of(self._app).publishes_events,
+            publishes_events=self._state.publishes_events,
             consumers=consumers,
             outbox=relays,
         )
         recorded = queues if options.record_metrics else []
         return status, [
-            SeriesWriter(state_of(app).session, options, keys, self._metrics.queues[keys.queue], len(queues))
+            SeriesWriter(self._state.session, options, keys, self._metrics[keys.queue], len(queues))
             for keys in recorded
         ]
 

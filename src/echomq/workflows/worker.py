@@ -18,7 +18,7 @@ from echomq.engine.worker.attempt.outcome import AckAction, DeferAction, RetryAc
 from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.maintenance.leadership import Leadership
-from echomq.engine.worker.service import BatchResult, ServiceContext
+from echomq.engine.worker.service import BatchResult, PeriodicService, ServiceContext
 from echomq.engine.worker.stats import FetchStatus
 from echomq.errors import EchoMQError
 from echomq.queues.advance_aio import AsyncFlowAdvancer
@@ -56,15 +56,16 @@ class WorkflowServices(Feature):
 
         interval_ms = min(_BUSY_INTERVAL_MS, poll_interval_ms)
         gap_ms = partial(leadership.gap_ms, interval_ms)
-        self._advance_service = context.periodic(
+        self._advance_service = PeriodicService(
+            context,
             "workflow advance",
             self._advance,
             interval_ms=interval_ms,
             is_suspended=lambda: is_quiet() and not self._is_due,
             min_gap_ms=lambda: 0 if self._is_due else gap_ms(),
         )
-        sweeper = context.periodic(
-            "workflow sweep", self._sweep, interval_ms=interval_ms, is_suspended=is_quiet, min_gap_ms=gap_ms
+        sweeper = PeriodicService(
+            context, "workflow sweep", self._sweep, interval_ms=interval_ms, is_suspended=is_quiet, min_gap_ms=gap_ms
         )
         self.services = [self._advance_service, sweeper]
         self._advance_and_sweep()

@@ -69,13 +69,6 @@ class RemoteControl(Service):
         self._log_throttle = LogThrottle()
         reporter.control = initial
 
-    async def __aenter__(self) -> None:
-        self.start()
-
-    async def __aexit__(self, *_exc_info: object) -> None:
-        self.stop()
-        await self.join(timeout_ms=0)
-
     def handle_message(self, payload: bytes) -> None:
         """React to a notification, which may be for another worker of the queue."""
         if payload == self._id.encode():

@@ -4,7 +4,6 @@ Nothing here may affect jobs, so errors are only logged. The registry and each q
 cluster nodes. Each has its own loop, so that a failed node does not hold up the others.
 """
 
-import asyncio
 import hashlib
 import heapq
 import importlib.metadata
@@ -33,7 +32,7 @@ from echomq.engine.worker.job import ActiveJob
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.metrics import QueueMetrics, TaskMetrics
 from echomq.engine.worker.options import WorkerOptions
-from echomq.engine.worker.service import Service
+from echomq.engine.worker.service import Service, stop_services
 from echomq.engine.worker.stats import WorkerStats, rss_bytes
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.protocol.call import Call
@@ -345,9 +344,7 @@ async def run_reporters(reporters: Sequence[Reporter]) -> AsyncIterator[None]:
     try:
         yield
     finally:
-        for reporter in reporters:
-            reporter.stop()
-        await asyncio.gather(*(reporter.join(timeout_ms=_STOP_TIMEOUT_MS) for reporter in reporters))
+        await stop_services(*reporters, timeout_ms=_STOP_TIMEOUT_MS)
 
 
 def _describe_job(job: ActiveJob, started_at: float) -> ReportedJob:

@@ -15,11 +15,7 @@ from echomq.protocol.call import Call
 from echomq.protocol.enqueue.calls import enqueue_job, enqueue_many, select_jobs
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.sizes import (
-    PIPELINE_SIZE,
-    select_batch_error,
-    split_batches,
-)
+from echomq.protocol.sizes import PIPELINE_SIZE, select_batch_error, split_batches
 
 T = TypeVar("T")
 _Verdict = Enqueued | Scheduled | Duplicate

@@ -11,9 +11,7 @@ from echomq.engine.session.node_id_lease import LeaseRequest, LeaseUnreachableEr
 from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.errors import DisconnectedError, OutcomeUnknownError
 from echomq.protocol.ids import JobId
-from echomq.protocol.sizes import (
-    MAX_BATCH_SIZE,
-)
+from echomq.protocol.sizes import MAX_BATCH_SIZE
 
 T = TypeVar("T")
 

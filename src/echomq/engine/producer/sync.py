@@ -23,21 +23,14 @@ from echomq.engine.tasks.handle import HandleBackend, JobHandle
 from echomq.engine.tasks.message import Message, build_job, with_options
 from echomq.engine.tasks.middleware import MiddlewareStack, id_of
 from echomq.engine.tasks.options.on_commit import Deferral
-from echomq.errors import (
-    EchoMQError,
-    PartialEnqueueError,
-    PayloadTooLargeError,
-    QueueFullError,
-)
+from echomq.errors import EchoMQError, PartialEnqueueError, PayloadTooLargeError, QueueFullError
 from echomq.protocol import Duplicate, Enqueued, NewJob, Scheduled
 from echomq.protocol.enqueue.calls import enqueue_job
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import LaneName, QueueKeys
 from echomq.protocol.notices.calls import take_notices
 from echomq.protocol.notices.records import Subscription
-from echomq.protocol.sizes import (
-    check_sizes,
-)
+from echomq.protocol.sizes import check_sizes
 
 R = TypeVar("R")
 _Verdict = Enqueued | Scheduled | Duplicate

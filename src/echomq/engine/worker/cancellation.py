@@ -21,7 +21,7 @@ from echomq.engine.worker.attempt.state import Event
 from echomq.engine.worker.execution.executor import Executor
 from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.engine.worker.log import LOG
-from echomq.engine.worker.service import Service
+from echomq.engine.worker.service import Service, stop_services
 from echomq.errors import EchoMQError, ServerError
 from echomq.protocol.attempt.records import AttemptInfo
 from echomq.protocol.events import decode_event
@@ -59,10 +59,7 @@ class CancellationTracker:
 
     def __init__(self, queue: QueueResources, executor: Executor) -> None:
         self._queue = queue
-        self._keyring = queue.keyring
-        self._active = queue.active
         self._executor = executor
-        self._recently_scheduled = queue.recently_scheduled
         self._loop = asyncio.get_running_loop()
         self._new_requests: dict[JobId, str] = {}
         self._missed: set[JobId] = set()
@@ -92,7 +89,7 @@ class CancellationTracker:
             )
             return
         self._pending_count += 1
-        self._new_requests[job_id] = self._keyring.decrypt_text(event.fields.get("reason", ""))
+        self._new_requests[job_id] = self._queue.keyring.decrypt_text(event.fields.get("reason", ""))
         if len(self._new_requests) == 1:
             self._loop.call_soon(self._apply_new_requests)
 
@@ -128,13 +125,13 @@ class CancellationTracker:
             if job.job_id in requests and (rechecks == 0 or job.token == 1):
                 self._cancel(job, requests[job.job_id])
                 unmatched.pop(job.job_id, None)
-        self._missed |= unmatched.keys() & self._recently_scheduled
+        self._missed |= unmatched.keys() & self._queue.recently_scheduled
         if unmatched and rechecks < len(_RECHECK_DELAYS_S):
             self._pending_count += len(unmatched)
             self._loop.call_later(_RECHECK_DELAYS_S[rechecks], self._apply, unmatched, rechecks + 1)
 
     def _unresolved_jobs(self) -> list[ActiveJob]:
-        return [job for job in self._active.snapshot() if not job.is_resolved]
+        return [job for job in self._queue.active.snapshot() if not job.is_resolved]
 
     def _cancel(self, job: ActiveJob, reason: str) -> None:
         if not job.is_resolved and job.stopped_by is not Event.CANCEL and job.earlier.ending is None:
@@ -148,6 +145,8 @@ class CancellationListener(Service):
     `control` must belong to the queue of the first tracker, whose connection it shares.
     """
 
+    exit_timeout_ms = 2 * _STOP_TIMEOUT_MS
+
     def __init__(
         self, trackers: Iterable[CancellationTracker], session: Session, control: ChannelListener | None = None
     ) -> None:
@@ -157,13 +156,6 @@ class CancellationListener(Service):
         self._owners: dict[CancellationTracker, Address | None] = dict.fromkeys(trackers)
         self._subscribers: dict[tuple[CancellationTracker, ...], _Subscriber] = {}
 
-    async def __aenter__(self) -> None:
-        self.start()
-
-    async def __aexit__(self, *_exc_info: object) -> None:
-        self.stop()
-        await self.join(timeout_ms=2 * _STOP_TIMEOUT_MS)
-
     async def _serve(self) -> None:
         regroup = asyncio.create_task(self._follow_owners())  # A separate task, because discovery can be slow.
         try:
@@ -171,7 +163,7 @@ class CancellationListener(Service):
         finally:
             regroup.cancel()
             await asyncio.wait([regroup])
-            await _stop_all(list(self._subscribers.values()))
+            await stop_services(*self._subscribers.values(), timeout_ms=_STOP_TIMEOUT_MS)
 
     async def _follow_owners(self) -> None:
         """Keep one subscriber per primary. It follows a failover by itself, but a migration can split its group."""
@@ -186,7 +178,7 @@ class CancellationListener(Service):
                 self._subscribers[group] = _Subscriber(group, self._session, control)
                 self._subscribers[group].start()
             for group in self._subscribers.keys() - groups:
-                await _stop_all([self._subscribers[group]])
+                await stop_services(self._subscribers[group], timeout_ms=_STOP_TIMEOUT_MS)
                 del self._subscribers[group]
             if len(self._owners) == 1:
                 return
@@ -197,12 +189,6 @@ class CancellationListener(Service):
             with suppress(EchoMQError, TimeoutError):  # Keep the last known owner.
                 async with asyncio.timeout(_REGROUP_INTERVAL_S):  # The slot may have no owner at all.
                     self._owners[tracker] = await self._session.aio.node_for(tracker.channel)
-
-
-async def _stop_all(subscribers: Sequence[Service]) -> None:
-    for subscriber in subscribers:
-        subscriber.stop()
-    await asyncio.gather(*(subscriber.join(timeout_ms=_STOP_TIMEOUT_MS) for subscriber in subscribers))
 
 
 class _Subscriber(Service):

@@ -19,7 +19,7 @@ without running it.
 """
 
 import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -33,8 +33,7 @@ from echomq.engine.worker.ack.history import HistoryWriter, StorageMeter
 from echomq.engine.worker.attempt.outcome import AckAction
 from echomq.engine.worker.attempt.state import Event, Phase
 from echomq.engine.worker.cancellation import CancellationTracker
-from echomq.engine.worker.execution.executor import WorkerResources
-from echomq.engine.worker.execution.features import AttemptFeatures
+from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources
 from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.fetch.fetcher import Fetcher
 from echomq.engine.worker.fetch.run_queue import RunQueue
@@ -49,8 +48,13 @@ from echomq.engine.worker.maintenance.leadership import Leadership
 from echomq.engine.worker.maintenance.maintenance import Maintenance
 from echomq.engine.worker.maintenance.reaper import Reaper, RecoveryWindow
 from echomq.engine.worker.maintenance.recovery import JobRecovery
-from echomq.engine.worker.metrics import MetricsRecorder
-from echomq.engine.worker.service import OutageLogger, Service, ServiceContext, wait_for_first_crash
+from echomq.engine.worker.metrics import QueueMetrics
+from echomq.engine.worker.service import (
+    Service,
+    ServiceContext,
+    stop_services,
+    wait_for_first_crash,
+)
 from echomq.engine.worker.shutdown import ShutdownPhase, ShutdownReport, ShutdownReportBuilder
 from echomq.engine.worker.stats import ConsumerHealth
 from echomq.protocol import Completion
@@ -72,10 +76,9 @@ class SharedServices:
         clock: Source of monotonic time.
         heartbeat: Renews the leases. `ConsumerSet` starts and stops it.
         leadership: Shows whether this worker sweeps.
-        outage: Logs connection failures.
         history: Encodes the records of finished attempts.
         storage: Counts what finished jobs leave on the server.
-        metrics: Receives the finished attempts, unless metrics are off.
+        metrics: Receives the finished attempts, by queue. Empty if metrics are off.
         wakeups: The blocking connection, if the worker has several consumers.
         job_limit: The worker's `max_jobs` limit, if any.
     """
@@ -84,10 +87,9 @@ class SharedServices:
     clock: Clock
     heartbeat: Heartbeat
     leadership: Leadership
-    outage: OutageLogger
     history: HistoryWriter
     storage: StorageMeter
-    metrics: MetricsRecorder | None
+    metrics: Mapping[str, QueueMetrics]
     wakeups: SharedWakeups | None
     job_limit: JobLimit | None
 
@@ -99,7 +101,7 @@ class QueueConsumer:
         queue: The keys, connections and state of the queue.
         resources: What the worker's queues share to run jobs.
         shared: What else they share.
-        context: Creates the periodic services.
+        context: What its services have in common.
         features: What attaches to this consumer.
         slots: This queue's share of the worker's slots.
         attempts: What the jobs may use.
@@ -142,7 +144,6 @@ class QueueConsumer:
         self.queue = queue
 
         observers = [feature for feature in features if feature.observes_jobs]
-        metrics = None if shared.metrics is None else shared.metrics.for_queue(keys.queue)
         recorder = AckRecorder(
             keys.queue,
             queue.active,
@@ -151,7 +152,7 @@ class QueueConsumer:
             clock=clock,
             report=self._report,
             observers=observers,
-            metrics=metrics,
+            metrics=shared.metrics.get(keys.queue),
         )
         delay = AckDelay(shared.session, keys, queue.fetch, clock)
         self._acker = Acker(queue, recorder, options, self, history=shared.history, clock=clock, rng=rng, delay=delay)
@@ -174,13 +175,11 @@ class QueueConsumer:
         self.fetcher = Fetcher(
             queue,
             options,
-            stats,
+            context,
             self._maintenance,
             self.run_queue,
             session=shared.session,
             clock=clock,
-            rng=rng,
-            outage=shared.outage,
             conditions=[condition for feature in features for condition in feature.fetch_conditions],
             wakeups=shared.wakeups,
         )
@@ -352,9 +351,7 @@ class QueueConsumer:
 
         # 5. Send the last acknowledgements, and run their hooks.
         await self.recovery.close(timeout_ms=timeout_ms)
-        self._acker.stop()
-        services = (self._acker, *self._maintenance.services)
-        await asyncio.gather(*(service.join(timeout_ms=timeout_ms) for service in services))
+        await stop_services(self._acker, *self._maintenance.services, timeout_ms=timeout_ms)
         await asyncio.gather(*(feature.close(timeout_ms=SERVICE_STOP_TIMEOUT_MS) for feature in self._features))
         await self.fetcher.wait_for_handovers()
         for job in self._acker.unacknowledged:

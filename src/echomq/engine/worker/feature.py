@@ -1,12 +1,11 @@
 """The interface through which a feature attaches to the consumer of one queue. `wiring/consumers.py` lists them."""
 
-import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import NamedTuple, Protocol
 
 from echomq.engine.worker.attempt.outcome import AckAction
 from echomq.engine.worker.job import ActiveJob
-from echomq.engine.worker.service import BatchResult, PeriodicService
+from echomq.engine.worker.service import BatchResult, PeriodicService, stop_services
 from echomq.protocol.ids import JobId
 
 
@@ -86,6 +85,4 @@ class Feature:
 
     async def close(self, *, timeout_ms: int) -> None:
         """Stop the services, and wait for them."""
-        for service in self.services:
-            service.stop()
-        await asyncio.gather(*(service.join(timeout_ms=timeout_ms) for service in self.services))
+        await stop_services(*self.services, timeout_ms=timeout_ms)

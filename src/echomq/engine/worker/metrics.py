@@ -12,7 +12,7 @@ from echomq.engine.worker.job import ActiveJob
 from echomq.protocol.ids import approximate_mint_time
 from echomq.protocol.series import BUCKET_BOUNDS, MAX_TASKS, OTHER_TASKS
 
-__all__ = ["BUCKET_BOUNDS", "Histogram", "MetricsRecorder", "QueueMetrics", "TaskMetrics"]
+__all__ = ["BUCKET_BOUNDS", "Histogram", "QueueMetrics", "TaskMetrics"]
 
 _MAX_SAMPLES: Final = 1_000
 
@@ -169,22 +169,3 @@ class QueueMetrics:
             for counters in self._tasks.copy().values():
                 counters.wait.aggregate()
                 counters.run.aggregate()
-
-
-class MetricsRecorder:
-    """The metrics of all queues of a worker.
-
-    Attributes:
-        queues: The metrics of each queue.
-    """
-
-    def __init__(self) -> None:
-        self.queues: dict[str, QueueMetrics] = {}
-
-    def for_queue(self, queue: str) -> QueueMetrics:
-        """Return the metrics of a queue, creating them if necessary."""
-        return self.queues.setdefault(queue, QueueMetrics(queue))
-
-    def snapshot(self) -> list[TaskMetrics]:
-        """Return the totals of each queue and task. Thread-safe."""
-        return [task for queue in self.queues.copy().values() for task in queue.snapshot()]

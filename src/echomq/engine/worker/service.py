@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from math import inf
-from typing import Final, TypedDict, Unpack
+from typing import Final
 
 from echomq._utils.backoff import backoff_delay_ms
 from echomq._utils.clock import Clock, RandomSource
@@ -32,13 +32,23 @@ class Service(ABC):
 
     Attributes:
         is_stopping: Whether `stop` has been called.
+        exit_timeout_ms: If it runs for an `async with` block, how long the end of the block waits for it.
     """
+
+    exit_timeout_ms = 0
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.is_stopping = False
         self._stopping = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
+
+    async def __aenter__(self) -> None:
+        self.start()
+
+    async def __aexit__(self, *_exc_info: object) -> None:
+        self.stop()
+        await self.join(timeout_ms=self.exit_timeout_ms)
 
     @abstractmethod
     async def _serve(self) -> None:
@@ -85,6 +95,13 @@ class Service(ABC):
     async def _sleep(self, wait_ms: float) -> None:
         """Sleep, returning early if the service is stopped."""
         await wait_event(self._stopping, wait_ms / 1000)
+
+
+async def stop_services(*services: Service, timeout_ms: int) -> None:
+    """Stop services together, and cancel those that have not exited in time."""
+    for service in services:
+        service.stop()
+    await asyncio.gather(*(service.join(timeout_ms=timeout_ms) for service in services))
 
 
 async def wait_for_first_crash(services: Iterable[Service]) -> BaseException:
@@ -159,6 +176,23 @@ class BatchResult:
     next_ms: float = inf
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ServiceContext:
+    """What the services of one queue have in common.
+
+    Attributes:
+        queue: The queue name, for logging.
+        stats: The worker's counters.
+        rng: Source of jitter.
+        outage: Logs connection failures.
+    """
+
+    queue: str
+    stats: WorkerStats
+    rng: RandomSource
+    outage: OutageLogger
+
+
 class PeriodicService(Service):
     """Periodically processes batches of work until none is left.
 
@@ -167,38 +201,30 @@ class PeriodicService(Service):
     the whole queue. Only a fatal connection error ends the service.
 
     Args:
+        context: Where its failures are counted and logged.
         name: The service name, for logging.
         step: Processes one batch.
-        queue: The queue name, for logging.
         interval_ms: Time between runs, unless a step reports an earlier `next_ms`. By default, it only runs when it is
             triggered.
-        stats: The worker's counters.
-        rng: Source of jitter.
-        outage: Logs connection failures.
         is_suspended: Periodic runs are skipped while this returns true. `trigger` still works.
         min_gap_ms: Periodic runs are also skipped until the last run is as old as this returns.
     """
 
     def __init__(
         self,
+        context: ServiceContext,
         name: str,
         step: Callable[[], Awaitable[BatchResult]],
         *,
-        queue: str,
         interval_ms: float = inf,
-        stats: WorkerStats,
-        rng: RandomSource,
-        outage: OutageLogger,
         is_suspended: Callable[[], bool] = lambda: False,
         min_gap_ms: Callable[[], float] = lambda: 0,
     ) -> None:
         super().__init__(name)
         self._step = step
-        self._queue = queue
+        self._context = context
+        self._queue = context.queue
         self._interval_ms = interval_ms
-        self._stats = stats
-        self._rng = rng
-        self._outage = outage
         self._is_suspended = is_suspended
         self._min_gap_ms = min_gap_ms
         self._ran_at_s = -inf
@@ -250,7 +276,9 @@ class PeriodicService(Service):
     async def _serve(self) -> None:
         loop, is_periodic = asyncio.get_running_loop(), self._interval_ms < inf
         # A random initial delay staggers workers that start at the same time.
-        triggered = await self._wait_for_trigger(self._interval_ms * self._rng.fraction() if is_periodic else inf)
+        triggered = await self._wait_for_trigger(
+            self._interval_ms * self._context.rng.fraction() if is_periodic else inf
+        )
         while not self.is_stopping:
             if triggered or (not self._is_suspended() and (loop.time() - self._ran_at_s) * 1000 >= self._min_gap_ms()):
                 await self._run_until_done()
@@ -269,7 +297,9 @@ class PeriodicService(Service):
             if result is None:
                 max_ms = MAX_OUTAGE_BACKOFF_MS if self._is_outage else _MAX_RETRY_DELAY_MS
                 max_ms = max(max_ms, int(self._interval_ms)) if self._interval_ms < inf else max_ms
-                await self._sleep(backoff_delay_ms(self._failures - 1, self._rng, initial_ms=100, max_ms=max_ms))
+                await self._sleep(
+                    backoff_delay_ms(self._failures - 1, self._context.rng, initial_ms=100, max_ms=max_ms)
+                )
             elif not result.more:
                 return
 
@@ -291,11 +321,11 @@ class PeriodicService(Service):
         return result
 
     def _record_failure(self, error: Exception) -> None:
-        self._stats.errors += 1
+        self._context.stats.errors += 1
         self._failures += 1
         self._is_outage = isinstance(error, EchoMQError) and error.is_transient
         if isinstance(error, EchoMQError):
-            if self._outage.report(self._queue, self.name, error):
+            if self._context.outage.report(self._queue, self.name, error):
                 return
             LOG.log(self._log_throttle.level(error), "Queue %s: %s failed, retrying: %s", self._queue, self.name, error)
         else:
@@ -310,36 +340,12 @@ class PeriodicService(Service):
         self._has_logged_failure = True
 
     def _record_recovery(self) -> None:
-        self._outage.recovered(self._queue)
+        self._context.outage.recovered(self._queue)
         if self._has_logged_failure:
             LOG.info("Queue %s: %s recovered after %s", self._queue, self.name, pluralize(self._failures, "failure"))
         self._failures = 0
         self._has_logged_failure = False
         self._log_throttle.reset()
-
-
-class _Pacing(TypedDict, total=False):
-    interval_ms: float
-    is_suspended: Callable[[], bool]
-    min_gap_ms: Callable[[], float]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ServiceContext:
-    """What the periodic services of one queue have in common."""
-
-    queue: str
-    stats: WorkerStats
-    rng: RandomSource
-    outage: OutageLogger
-
-    def periodic(
-        self, name: str, step: Callable[[], Awaitable[BatchResult]], **pacing: Unpack[_Pacing]
-    ) -> PeriodicService:
-        """Return a new service that has yet to be started."""
-        return PeriodicService(
-            name, step, queue=self.queue, stats=self.stats, rng=self.rng, outage=self.outage, **pacing
-        )
 
 
 def _crash_error(service: str, reason: str) -> EchoMQError:

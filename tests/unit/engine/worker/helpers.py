@@ -15,7 +15,7 @@ from echomq.protocol.claim.calls import MAX_PARK_MS
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.records import Token
-from echomq.wiring.queue_resources import create_queue_resources
+from echomq.wiring.attempt import create_queue_resources
 
 __all__ = [
     "FakeLongPoll",

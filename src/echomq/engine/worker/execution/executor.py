@@ -19,38 +19,31 @@ all of them have been.
 import asyncio
 import logging
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from contextvars import copy_context
-from dataclasses import dataclass, field
 from functools import partial
 from threading import Lock, get_ident
 from typing import Final, Protocol, cast
 
-from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.event_loop import create_lazy_task
-from echomq.engine.session.server_clock import ServerClock
 from echomq.engine.tasks.batch import ITEM_PARAMETER, BatchItem
 from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.definition import TaskKind
-from echomq.engine.tasks.middleware import MiddlewareStack
 from echomq.engine.worker.attempt.outcome import AckAction, BuryAction, EndAttempt, ReleaseAction, describe_timeout
 from echomq.engine.worker.attempt.state import Effect, Event, Phase
 from echomq.engine.worker.execution.actions import ActionChooser
-from echomq.engine.worker.execution.features import AttemptFeatures
+from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources
 from echomq.engine.worker.execution.hooks import EncodedResult, OutcomeHooks
-from echomq.engine.worker.execution.invoke import Invoker, MiddlewareChain, Resolver
-from echomq.engine.worker.execution.isolation import Isolation
+from echomq.engine.worker.execution.invoke import Invoker, MiddlewareChain
 from echomq.engine.worker.execution.prepare import JobPreparer
 from echomq.engine.worker.execution.programs import PROGRAMS
-from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.execution.timeouts import TimeoutTracker
 from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob, JobProcess, QueueResources
 from echomq.engine.worker.job_table import RecordState
 from echomq.engine.worker.log import log_job_event
-from echomq.engine.worker.options import WorkerOptions
-from echomq.engine.worker.stats import WorkerStats
 from echomq.engine.worker.tracebacks import format_thread_stack
 from echomq.errors import EXPIRED, JobTimeoutError
 from echomq.protocol import Completion
@@ -63,27 +56,6 @@ _TIME_SLICE_S: Final = 0.05
 _JOBS_PER_EXTRA_CLAIM: Final = 10
 _LATE_REPORT_INTERVAL_S: Final = 2.0
 _CANCEL_RECHECK_MS: Final = 1_000
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerResources:
-    """Everything shared by the executors of one worker."""
-
-    resolver: Resolver
-    options: WorkerOptions
-    threads: ThreadPool
-    server_clock: ServerClock
-    stats: WorkerStats
-    rng: RandomSource
-    lifespan_resources: Mapping[type, object]
-    middleware: MiddlewareStack = field(default_factory=MiddlewareStack)
-    hook_threads: ThreadPool | None = None
-    """Runs sync outcome hooks, which do not occupy a slot. If None, they use `threads`."""
-    isolation: Isolation = field(default_factory=Isolation)
-    on_stuck: Callable[[], None] | None = None
-    """Has this process replaced. Called when a handler is still running in it at its hard timeout."""
-    on_interrupt: Callable[[KeyboardInterrupt], None] | None = None
-    """Called when a job raises a `KeyboardInterrupt` on the event loop, which may be a real Ctrl-C."""
 
 
 class JobOwner(Protocol):
@@ -128,15 +100,7 @@ class Executor:
         self.running: dict[ActiveJob, None] = {}
         self.stuck: set[ActiveJob] = set()
         self.awaiting_process: set[ActiveJob] = set()
-        self.preparer = JobPreparer(
-            resources.resolver,
-            queue,
-            features,
-            resources.server_clock,
-            resources.options,
-            resources.isolation,
-            resources.rng,
-        )
+        self.preparer = JobPreparer(resources, queue, features)
         self.actions = ActionChooser(resources.options, resources.rng)
         self.features = features
         self._backend = features.backend
@@ -528,6 +492,7 @@ class Executor:
         assert job.stop_reason is not None
         event, message = job.stop_reason
         outlives_lease = job.request is not None and job.request.definition.outlives_lease
+        outlives_loss = event is Event.LOSE_LEASE and job.has_started and outlives_lease
         if (batch := job.batch) is not None:
             # A batch has no lease to lose, and its other jobs are still acknowledged when it exits.
             event = Event.RELEASE if event is Event.LOSE_LEASE else event
@@ -535,9 +500,7 @@ class Executor:
                 self._apply(batch, event, message)
         elif job.asyncio_task is None:
             return  # A thread is only interrupted by its timeout.
-        elif (event is Event.LOSE_LEASE and job.has_started and outlives_lease) or (
-            event is Event.CANCEL and job.resists_cancellation
-        ):
+        elif outlives_loss or (event is Event.CANCEL and job.resists_cancellation):
             job.is_spared = True
         else:
             self._interrupt_task(job, event)

@@ -1,14 +1,22 @@
-"""What an executor needs from the features, which `wiring/attempt.py` supplies.
+"""What an executor is given: the worker's resources, and the features of its queue from `wiring/attempt.py`.
 
-These are the ways in. From then on, a feature takes part in an attempt through its `Attachment`.
+`AttemptFeatures` has the ways in. From then on, a feature takes part in an attempt through its `Attachment`.
 """
 
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
 from typing import Protocol
 
+from echomq._utils.clock import RandomSource
+from echomq.engine.session.server_clock import ServerClock
 from echomq.engine.tasks.context import ContextBackend
+from echomq.engine.tasks.middleware import MiddlewareStack
+from echomq.engine.worker.execution.invoke import Resolver
+from echomq.engine.worker.execution.isolation import Isolation
+from echomq.engine.worker.execution.thread_pool import ThreadPool
 from echomq.engine.worker.job import ActiveJob, JobProcess
+from echomq.engine.worker.options import WorkerOptions
+from echomq.engine.worker.stats import WorkerStats
 from echomq.serialization.envelope import NodeLink
 
 
@@ -75,3 +83,24 @@ class AttemptFeatures:
     end_steps: Callable[[ActiveJob], Awaitable[bool]]
     resume_output: Callable[[ActiveJob, bytes], None]
     close: Callable[[float], Awaitable[None]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerResources:
+    """Everything shared by the executors of one worker."""
+
+    resolver: Resolver
+    options: WorkerOptions
+    threads: ThreadPool
+    server_clock: ServerClock
+    stats: WorkerStats
+    rng: RandomSource
+    lifespan_resources: Mapping[type, object]
+    middleware: MiddlewareStack = field(default_factory=MiddlewareStack)
+    hook_threads: ThreadPool | None = None
+    """Runs sync outcome hooks, which do not occupy a slot. If None, they use `threads`."""
+    isolation: Isolation = field(default_factory=Isolation)
+    on_stuck: Callable[[], None] | None = None
+    """Has this process replaced. Called when a handler is still running in it at its hard timeout."""
+    on_interrupt: Callable[[KeyboardInterrupt], None] | None = None
+    """Called when a job raises a `KeyboardInterrupt` on the event loop, which may be a real Ctrl-C."""

@@ -14,9 +14,8 @@ from functools import partial
 from threading import get_ident
 from typing import Final, Generic, TypeVar
 
-from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
+from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.errors import MissingKeyError, SignatureMismatchError
-from echomq.engine.session.server_clock import ServerClock
 from echomq.engine.tasks.definition import TaskKind
 from echomq.engine.tasks.retry import Backoff
 from echomq.engine.worker.attempt.outcome import (
@@ -27,13 +26,11 @@ from echomq.engine.worker.attempt.outcome import (
     action_for_cancellation,
     action_for_unknown_task,
 )
-from echomq.engine.worker.execution.features import AttemptFeatures
-from echomq.engine.worker.execution.invoke import Invoker, Resolver
-from echomq.engine.worker.execution.isolation import Isolation
+from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources
+from echomq.engine.worker.execution.invoke import Invoker
 from echomq.engine.worker.job import ActiveJob, EarlierAttempts, QueueResources
 from echomq.engine.worker.job_table import RecordState
 from echomq.engine.worker.log import LOG, log_job_event
-from echomq.engine.worker.options import WorkerOptions
 from echomq.errors import EXPIRED, DecodeError, EchoMQError, UnknownTaskError
 from echomq.protocol.attempt.calls import mark_started
 from echomq.protocol.attempt.records import AttemptInfo
@@ -68,25 +65,16 @@ _MAX_UNSTARTED_CLAIMS: Final = 10
 class JobPreparer:
     """Performs the steps between claiming a job and calling its handler, for one queue."""
 
-    def __init__(
-        self,
-        resolver: Resolver,
-        queue: QueueResources,
-        features: AttemptFeatures,
-        server_clock: ServerClock,
-        options: WorkerOptions,
-        isolation: Isolation,
-        rng: RandomSource,
-    ) -> None:
-        self._resolver = resolver
+    def __init__(self, resources: WorkerResources, queue: QueueResources, features: AttemptFeatures) -> None:
+        self._resolver = resources.resolver
         self._queue = queue
         self._features = features
         self._fetch = queue.fetch
         self._keyring = queue.keyring
-        self._server_clock = server_clock
-        self._options = options
-        self._isolation = isolation
-        self._rng = rng
+        self._server_clock = resources.server_clock
+        self._options = resources.options
+        self._isolation = resources.isolation
+        self._rng = resources.rng
         self._info_loader = _AttemptInfoLoader(queue)
         self._start_reporter = _StartReporter(queue)
         self._unlimited_until = 0.0

@@ -19,7 +19,8 @@ from msgspec import Struct
 from echomq._utils.event_loop import create_lazy_task
 from echomq.engine.tasks.batch import BatchPolicy
 from echomq.engine.worker.attempt.state import Event
-from echomq.engine.worker.execution.executor import Executor, WorkerResources
+from echomq.engine.worker.execution.executor import Executor
+from echomq.engine.worker.execution.features import WorkerResources
 from echomq.engine.worker.fetch.slots import Capacity
 from echomq.engine.worker.job import CURRENT_JOB, ActiveBatch, ActiveJob
 from echomq.serialization.envelope import peek_task_name

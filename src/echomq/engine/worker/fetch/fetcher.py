@@ -23,7 +23,7 @@ from typing import Final
 from msgspec import Struct
 
 from echomq._utils.backoff import ExponentialBackoff
-from echomq._utils.clock import SYSTEM_CLOCK, Clock, RandomSource
+from echomq._utils.clock import SYSTEM_CLOCK, Clock
 from echomq._utils.log_throttle import LogThrottle
 from echomq.connector.aio.long_poll import SERVER_TIMER_RESOLUTION_MS
 from echomq.engine.session.session import Session
@@ -36,8 +36,11 @@ from echomq.engine.worker.leases.heartbeat import failover_grace_ms
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.maintenance.maintenance import Maintenance
 from echomq.engine.worker.options import WorkerOptions
-from echomq.engine.worker.service import MAX_OUTAGE_BACKOFF_MS, OutageLogger, Service
-from echomq.engine.worker.stats import WorkerStats
+from echomq.engine.worker.service import (
+    MAX_OUTAGE_BACKOFF_MS,
+    Service,
+    ServiceContext,
+)
 from echomq.errors import EchoMQError, OutcomeUnknownError
 from echomq.protocol import Paused, Taken
 from echomq.protocol.attempt.calls import extend_many
@@ -90,21 +93,19 @@ class Fetcher(Service):
         self,
         queue: QueueResources,
         options: WorkerOptions,
-        stats: WorkerStats,
+        context: ServiceContext,
         maintenance: Maintenance,
         run_queue: RunQueue,
         *,
         session: Session,
         clock: Clock,
-        rng: RandomSource,
-        outage: OutageLogger,
         conditions: Sequence[FetchCondition] = (),
         wakeups: SharedWakeups | None = None,
     ) -> None:
         super().__init__("fetcher")
         self._queue = queue
         self._name = queue.keys.label
-        self._stats = stats
+        self._stats = context.stats
         self._maintenance = maintenance
         self._clock = clock
         self._run_queue = run_queue
@@ -113,7 +114,7 @@ class Fetcher(Service):
         self._options = options
         self._grace_ms = failover_grace_ms(options, session)
         self.status = queue.fetch
-        self._outage = outage
+        self._outage = context.outage
         self._conditions = conditions
         self._poll_interval_ms = min(options.poll_interval_ms, MAX_PARK_MS)
 
@@ -122,14 +123,14 @@ class Fetcher(Service):
         self._build_long_poll = lru_cache(maxsize=32)(
             partial(take, queue.keys, lease_ms=options.lease_ms, timekeeper=self._wakeups.timekeeper_id, prefetch=True)
         )
-        self._waiter = IdleWaiter(queue.keys, wakeups or session, stats, self._capacity)
+        self._waiter = IdleWaiter(queue.keys, wakeups or session, context.stats, self._capacity)
         self._due_timer = DueTimer(self._on_due)
         self._handovers: list[asyncio.Task[None]] = []
 
         # A few rounds without progress are normal, since another worker may have been faster.
         max_ms = min(max(1, options.poll_interval_ms // 2), _MAX_BACKOFF_MS)
-        self._stall_backoff = ExponentialBackoff(rng, initial_ms=20, max_ms=max_ms, immediate_retries=3)
-        self._error_backoff = ExponentialBackoff(rng, initial_ms=50, max_ms=MAX_OUTAGE_BACKOFF_MS)
+        self._stall_backoff = ExponentialBackoff(context.rng, initial_ms=20, max_ms=max_ms, immediate_retries=3)
+        self._error_backoff = ExponentialBackoff(context.rng, initial_ms=50, max_ms=MAX_OUTAGE_BACKOFF_MS)
         self._corrupt_lane_throttle = LogThrottle()
         self._error_throttle = LogThrottle()
 

@@ -20,8 +20,8 @@ from echomq.engine.tasks.definition import TaskDefinition, TaskKind
 from echomq.engine.worker.ack.acker import Acker
 from echomq.engine.worker.attempt.outcome import AckAction, DeferAction
 from echomq.engine.worker.attempt.state import Event
-from echomq.engine.worker.execution.executor import Executor, WorkerResources
-from echomq.engine.worker.execution.features import AttemptFeatures
+from echomq.engine.worker.execution.executor import Executor
+from echomq.engine.worker.execution.features import AttemptFeatures, WorkerResources
 from echomq.engine.worker.feature import Feature
 from echomq.engine.worker.fetch.batch_tasks import Batcher
 from echomq.engine.worker.fetch.slots import Capacity, JobLimit, QueueSlots

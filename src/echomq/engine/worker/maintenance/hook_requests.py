@@ -14,7 +14,7 @@ from echomq.engine.worker.feature import DueWork, Feature
 from echomq.engine.worker.job import QueueResources
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.maintenance.leadership import Leadership
-from echomq.engine.worker.service import BatchResult, ServiceContext
+from echomq.engine.worker.service import BatchResult, PeriodicService, ServiceContext
 from echomq.engine.worker.stats import FetchStatus
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import promote_now, update_data
@@ -127,7 +127,8 @@ class HookRequestService(Feature):
     ) -> None:
         self._reader = reader
         interval_ms = min(_INTERVAL_MS, poll_interval_ms)
-        self._service = context.periodic(
+        self._service = PeriodicService(
+            context,
             "hook requests",
             reader.step,
             interval_ms=interval_ms,

@@ -17,7 +17,6 @@ from echomq.protocol.maintenance.calls import lead_sweeps
 
 _MAX_TERM_MS: Final = 12_000
 _RENEWALS_PER_TERM: Final = 2.4
-_STOP_TIMEOUT_MS: Final = 500
 
 
 class Leadership(Service):
@@ -28,6 +27,8 @@ class Leadership(Service):
         consumer_count: The number of the worker's consumers.
         on_contact: Called after each reply from a server that holds all of their queues.
     """
+
+    exit_timeout_ms = 500
 
     def __init__(
         self, session: Session, namespace: str | None, group: str, *, consumer_count: int, lease_ms: int
@@ -43,13 +44,6 @@ class Leadership(Service):
     def gap_ms(self, interval_ms: float) -> float:
         """Return the `min_gap_ms` of a queue's service. In a follower, all queues together run once per interval."""
         return 0 if self.is_leader else interval_ms * (self.consumer_count - 1)
-
-    async def __aenter__(self) -> None:
-        self.start()
-
-    async def __aexit__(self, *_exc_info: object) -> None:
-        self.stop()
-        await self.join(timeout_ms=_STOP_TIMEOUT_MS)
 
     async def _serve(self) -> None:
         while not self.is_stopping:

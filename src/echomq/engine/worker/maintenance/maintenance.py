@@ -39,7 +39,7 @@ class Maintenance:
     Args:
         queue: Runs the calls, and shows whether the fetcher is idle.
         options: The worker's options.
-        context: Creates the services.
+        context: What the services have in common.
         leadership: Shows whether this worker sweeps.
         reaper: Handles expired leases.
         due_work: What the features have to do at due times.
@@ -70,9 +70,10 @@ class Maintenance:
         self.recovery_window = reaper.window
         leadership.on_contact.append(reaper.window.record_contact)
 
-        self._by_kind = {"leases": reaper.service, "delayed": context.periodic("promote", self._promote)}
+        self._by_kind = {"leases": reaper.service, "delayed": PeriodicService(context, "promote", self._promote)}
         self._by_kind |= {work.kind: self._create_service(context, work) for work in due_work}
-        checker = context.periodic(
+        checker = PeriodicService(
+            context,
             "check",
             self._check,
             interval_ms=options.maintenance_interval_ms,
@@ -80,8 +81,8 @@ class Maintenance:
             min_gap_ms=self._check_gap_ms,
         )
         sweep_ms = min(_SWEEP_INTERVAL_MS, options.cleanup_interval_ms)
-        sweeper = context.periodic(
-            "sweep", self._sweep, interval_ms=sweep_ms, is_suspended=lambda: not leadership.is_leader
+        sweeper = PeriodicService(
+            context, "sweep", self._sweep, interval_ms=sweep_ms, is_suspended=lambda: not leadership.is_leader
         )
         sweeper.trigger()  # A burst worker may exit before its first periodic run.
         self.services = [*self._by_kind.values(), checker, sweeper]
@@ -161,7 +162,9 @@ class Maintenance:
             return result
 
         interval_ms = self._options.maintenance_interval_ms
-        return context.periodic(work.name, step, interval_ms=interval_ms, is_suspended=lambda: not work.is_late())
+        return PeriodicService(
+            context, work.name, step, interval_ms=interval_ms, is_suspended=lambda: not work.is_late()
+        )
 
     async def _promote(self) -> BatchResult:
         promoted = await self._queue.run(promote, limit=self._options.maintenance_batch_size)

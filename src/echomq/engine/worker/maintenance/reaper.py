@@ -10,7 +10,7 @@ from echomq.engine.worker.job import QueueResources
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.maintenance.recovery import JobRecovery
 from echomq.engine.worker.options import WorkerOptions
-from echomq.engine.worker.service import BatchResult, ServiceContext
+from echomq.engine.worker.service import BatchResult, PeriodicService, ServiceContext
 from echomq.protocol.ids import JobId
 from echomq.protocol.maintenance.calls import reap
 from echomq.protocol.queues.calls import is_paused
@@ -89,7 +89,7 @@ class Reaper:
         recovery: JobRecovery,
     ) -> None:
         self.window = window
-        self.service = context.periodic("reap", self._reap_after_window)
+        self.service = PeriodicService(context, "reap", self._reap_after_window)
         self._queue = queue
         self._options = options
         self._stats = context.stats

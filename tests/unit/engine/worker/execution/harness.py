@@ -14,7 +14,8 @@ from echomq.app import state_of
 from echomq.engine.worker.attempt.outcome import (
     AckAction,
 )
-from echomq.engine.worker.execution.executor import Executor, WorkerResources
+from echomq.engine.worker.execution.executor import Executor
+from echomq.engine.worker.execution.features import WorkerResources
 from echomq.engine.worker.execution.invoke import RawHandler, RawInvoker, TaskResolver
 from echomq.engine.worker.execution.isolation import Isolation
 from echomq.engine.worker.execution.thread_pool import ThreadPool
@@ -64,7 +65,7 @@ class ExecutorHarness:
             on_interrupt=self.interrupts.append,
         )
         queue = make_resources(self.app, self.app.ajobs("mail").keys)
-        features = QueueFeatures(self.app, queue, resources, self.processes, shard_count=1)
+        features = QueueFeatures(self.app, queue, resources, self.processes)
         return Executor(resources, queue, features.attempts, self)
 
     def close(self) -> None:

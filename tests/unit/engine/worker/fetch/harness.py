@@ -11,7 +11,7 @@ from echomq.engine.worker.fetch.slots import Capacity, QueueSlots, SlotPool
 from echomq.engine.worker.job import ActiveJob, QueueResources
 from echomq.engine.worker.maintenance import maintenance
 from echomq.engine.worker.options import WorkerOptions
-from echomq.engine.worker.service import OutageLogger
+from echomq.engine.worker.service import OutageLogger, ServiceContext
 from echomq.engine.worker.stats import FetchStatus, WorkerStats
 from echomq.errors import EchoMQError
 from echomq.protocol import Claimed, Paused, Taken
@@ -118,7 +118,7 @@ class FetchHarness:
         self.fetcher = Fetcher(
             cast("QueueResources", self.queue),
             WorkerOptions(concurrency=slots, batch_window=batch_window_ms / 1000, poll_interval=poll_interval, lease=5),
-            self.stats,
+            ServiceContext(queue="q", stats=self.stats, rng=FixedRandom(0.0), outage=OutageLogger(self.clock)),
             cast("maintenance.Maintenance", self.maintenance),
             Mock(
                 slots=QueueSlots(SlotPool({"q": 1}, concurrency=slots), "q"),
@@ -129,8 +129,6 @@ class FetchHarness:
             ),
             session=Mock(create_long_poll=self._new_long_poll, can_fail_over=False),
             clock=self.clock,
-            rng=FixedRandom(0.0),
-            outage=OutageLogger(self.clock),
         )
 
     async def _new_long_poll(self, _keys: object) -> LongPollConnection:
