@@ -108,6 +108,7 @@ class AppState:
     """What workers, tools and integrations need from an application beyond its public API. See `state_of`.
 
     Attributes:
+        registry: The tasks, with the queues and references that they use.
         middleware: The registered middleware.
         periodic_registry: The schedules declared with `cron` and `every`.
         declared_limits: The limits declared with `limits`, by queue.
@@ -117,11 +118,13 @@ class AppState:
     def __init__(
         self,
         create_backend: Callable[[], ClientBackend],
+        registry: MutableTaskRegistry,
         periodic_registry: PeriodicRegistry,
         *,
         history: HistoryOptions | bool,
         publishes_events: bool,
     ) -> None:
+        self.registry = registry
         self.middleware = TransactionalStack()
         self.periodic_registry = periodic_registry
         self.declared_limits: dict[str, DeclaredLimits] = {}
@@ -303,7 +306,9 @@ class EchoMQ:
             self._declared_shards, lambda: bool(self._state.middleware.outbox_databases)
         )
         self._registry.on_replace = periodic_registry.replace_task
-        self._state = AppState(create_backend, periodic_registry, history=history, publishes_events=publishes_events)
+        self._state = AppState(
+            create_backend, self._registry, periodic_registry, history=history, publishes_events=publishes_events
+        )
         self._task_backend = backend = cast("TaskBackend", _LazyBackend(lambda: self._state.backend))
         self._default_queue = queue
         self._task = TaskDecorator(self._registry, backend, {"queue": check_queue(queue)})

@@ -13,5 +13,14 @@ from echomq.engine.tasks.retry import ControlFlow
 from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.scripts import load_script
+from echomq.wiring.worker import ManagedWorker
 
-__all__ = ["TRANSITIONS", "AsyncSharedState", "ControlFlow", "SharedState", "ShutdownPhase", "load_script"]
+__all__ = [
+    "TRANSITIONS",
+    "AsyncSharedState",
+    "ControlFlow",
+    "ManagedWorker",
+    "SharedState",
+    "ShutdownPhase",
+    "load_script",
+]

@@ -6,7 +6,7 @@ from typing import Literal
 from starlette.types import Receive, Scope, Send
 
 from echomq._utils.redaction import RedactHook, Redactor
-from echomq.app import EchoMQ, with_stored_shards
+from echomq.app import EchoMQ, state_of, with_stored_shards
 from echomq.dashboard.auth import AuthCallback
 from echomq.dashboard.bulk import BulkRuns
 from echomq.dashboard.registry import Registry
@@ -64,7 +64,7 @@ class Dashboard:
         self._bulk_runs = BulkRuns(app, self._scans)
         self._state = {
             "app": app,
-            "redact": Redactor(redact, app.registry.find_secret_paths),
+            "redact": Redactor(redact, state_of(app).registry.find_secret_paths),
             "scans": self._scans,
             "bulk_runs": self._bulk_runs,
             "registry": Registry(app),

@@ -15,7 +15,7 @@ from prometheus_client.utils import floatToGoString
 
 from echomq._utils.validation import Duration, check_number, to_ms
 from echomq.admin.inspection.queues import count_by_state
-from echomq.app import EchoMQ, with_stored_shards
+from echomq.app import EchoMQ, state_of, with_stored_shards
 from echomq.engine.worker.metrics import Histogram
 from echomq.errors import InvalidOptionError
 from echomq.observability.queue_reader import QueueReader, QueueReading, Reading
@@ -73,7 +73,7 @@ class QueueCollector(Collector):
         if not isinstance(app, EchoMQ):
             raise InvalidOptionError("app", app, "an EchoMQ instance")
         if queues is None:
-            queues = sorted(app.registry.queues)
+            queues = sorted(state_of(app).registry.queues)
         names = list(dict.fromkeys(map(check_queue, [queues] if isinstance(queues, str) else queues)))
         self._max_queues = max(check_number("max_queues", max_queues, minimum=1), len(names))
         self._reader = QueueReader(

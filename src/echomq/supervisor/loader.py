@@ -14,7 +14,7 @@ from typing import Final
 
 from echomq._utils import event_loop
 from echomq._utils.errors import InvalidAppError
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.engine.tasks.context import Lifespan
 from echomq.engine.worker.execution import dependencies
 from echomq.errors import EchoMQError, ValidationError
@@ -73,7 +73,7 @@ def _check_app(target: str, app: object) -> EchoMQ:
         raise InvalidAppError(target, f"expected an EchoMQ instance, got {type(app).__name__}{hint}")
     with _report_import_errors(target, module_name):
         app.registry.load()
-    app.registry.check()
+    state_of(app).registry.check()
     if not len(app.registry):
         raise InvalidAppError(
             target, f"it has no tasks; make sure that {module_name} imports your task modules or calls `discover`"
@@ -84,12 +84,12 @@ def _check_app(target: str, app: object) -> EchoMQ:
 def select_queues(app: EchoMQ, requested: Mapping[str, int] | None) -> Mapping[str, int]:
     """Return the weight of each queue to consume. By default, those are the queues that tasks declare."""
     check_queues(app, requested or ())
-    return requested or dict.fromkeys(sorted(app.registry.queues), 1)
+    return requested or dict.fromkeys(sorted(state_of(app).registry.queues), 1)
 
 
 def check_queues(app: EchoMQ, queues: Collection[str]) -> None:
     """Warn about queues that no task declares. They may be typos, or be chosen with `task.options(queue=...)`."""
-    known = sorted(app.registry.queues)
+    known = sorted(state_of(app).registry.queues)
     for queue in queues:
         if queue not in known:
             LOG.warning("No task declares queue %s%s; declared: %s", queue, _closest(queue, known), _join(known))

@@ -13,12 +13,12 @@ from echomq.protocol.records import Token
 from echomq.supervisor.config import RuntimeConfig
 from echomq.supervisor.loader import wrap_lifespan
 from echomq.wiring.consumers import poll_scale
-from echomq.wiring.worker import Supervision, Worker
+from echomq.wiring.worker import ManagedWorker, Supervision
 
 _BURST_POLL_INTERVAL_S: Final = 0.2  # Short, because a burst only ends after one more empty fetch.
 
 
-class CommandLineWorker(Worker):
+class CommandLineWorker(ManagedWorker):
     """The worker that the command line describes, with what its process and its supervisor need to know."""
 
     def __init__(

@@ -121,11 +121,7 @@ class TaskDecorator:
         if function is None:
             check_options(merged)
             return TaskDecorator(self._registry, self._backend, merged)
-        definition = define_task(function, merged, self._registry.types, defaults=self._registry.defaults)
-        definition = replace(definition, keyring=self._registry.keyring)
-        task: TaskFunction[..., Any, ..., Any] = TaskFunction(definition, self._backend)
-        self._registry.add(task)
-        return task
+        return _register(self._registry, self._backend, function, merged)
 
 
 class BatchTaskOptions(TaskOptions, total=False):
@@ -189,14 +185,17 @@ class BatchTaskDecorator:
         check_options(task_options, extra_names=BATCH_OPTIONS)
         if function is None:
             return BatchTaskDecorator(self._registry, self._backend, merged)
-        definition = define_task(
-            function,
-            cast("TaskOptions", task_options),
-            self._registry.types,
-            defaults=self._registry.defaults,
-            batch=policy,
-        )
-        definition = replace(definition, keyring=self._registry.keyring)
-        task: TaskFunction[..., Any, ..., Any] = TaskFunction(definition, self._backend)
-        self._registry.add(task)
-        return task
+        return _register(self._registry, self._backend, function, cast("TaskOptions", task_options), policy)
+
+
+def _register(
+    registry: MutableTaskRegistry,
+    backend: TaskBackend,
+    function: Callable[..., Any],
+    options: TaskOptions,
+    batch: BatchPolicy | None = None,
+) -> object:
+    definition = define_task(function, options, registry.types, defaults=registry.defaults, batch=batch)
+    task: TaskFunction[..., Any, ..., Any] = TaskFunction(replace(definition, keyring=registry.keyring), backend)
+    registry.add(task)
+    return task

@@ -1,31 +1,37 @@
 """Register the tasks of an application, and reject those that conflict."""
 
 import sys
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterator
 from dataclasses import replace
 from typing import Any
 
 from echomq._utils.declaration import Declaration
-from echomq.engine.tasks.definition import TaskDefaults
-from echomq.engine.tasks.registry import TaskRegistry
-from echomq.errors import InvalidTaskError
+from echomq._utils.redaction import ALL_ARGUMENTS
+from echomq._utils.validation import check_number
+from echomq.engine.tasks.definition import TaskDefaults, TaskDefinition, define_reference
+from echomq.engine.tasks.options.naming import check_task_name
+from echomq.engine.tasks.registry import TaskRegistry, import_task_modules
+from echomq.errors import InvalidTaskError, ValidationError
+from echomq.protocol.keys import check_queue
 from echomq.serialization.encryption import NO_KEYS, Keyring
 from echomq.task_api.task import Task
 
 
 class MutableTaskRegistry(TaskRegistry[Task[..., Any]]):
-    """The registry to which the decorators add tasks. Internal.
+    """The whole registry, as `AppState.registry`. Users and the engine only see the base class.
 
     Attributes:
         on_replace: Called with the declaration of a task that was redefined, that task and its replacement.
     """
 
-    __slots__ = ("_modules", "on_replace")
+    __slots__ = ("_modules", "_queues", "_references", "on_replace")
 
     def __init__(self, defaults: TaskDefaults | None = None, keyring: Keyring = NO_KEYS) -> None:
         super().__init__(defaults, keyring)
         self.on_replace: Callable[[Declaration, Task[..., Any], Task[..., Any]], None] = lambda *_: None
         self._modules: dict[str, str] = {}  # The name under which each file was imported.
+        self._references: dict[tuple[str, str, int], TaskDefinition] = {}
+        self._queues: set[str] = set()
 
     def add(self, task: Task[..., Any]) -> None:
         """Register a task, or replace it if its notebook cell or module runs again.
@@ -45,6 +51,63 @@ class MutableTaskRegistry(TaskRegistry[Task[..., Any]]):
         for old in replaced:
             self._by_name = {name: other for name, other in self._by_name.items() if other is not old}
             self.on_replace(self._tasks.pop(old), old, task)
+
+    @property
+    def queues(self) -> frozenset[str]:
+        """The default queues of the registered tasks, and those passed to `add_queue`."""
+        return frozenset(task.definition.queue for task in self) | self._queues
+
+    @property
+    def used_queues(self) -> frozenset[str]:
+        """`queues`, and the other queues that this process has routed a registered task to."""
+        definitions = [task.definition for task in self]
+        definitions += [reference for reference in list(self._references.values()) if reference.name in self._by_name]
+        return frozenset(queue for definition in definitions for queue in (definition.queue, *definition.by_queue))
+
+    def reference(self, name: str, *, queue: str, version: int) -> TaskDefinition:
+        """Return the definition for `EchoMQ.task_by_name`. Cached, because its codecs are slow to build."""
+        key = (check_task_name(name), check_queue(queue), check_number("version", version, minimum=1))
+        if key not in self._references:
+            reference = define_reference(name, queue=queue, version=version, types=self.types, defaults=self.defaults)
+            reference = replace(reference, keyring=self.keyring, find_secret_paths=self.find_secret_paths)
+            self._references.setdefault(key, reference)
+        return self._references[key]
+
+    def find_secret_paths(self, name: str) -> tuple[str, ...]:
+        """Return the `secret_paths` of a registered task. One with invalid annotations hides everything."""
+        try:
+            return () if (task := self._by_name.get(name)) is None else task.definition.secret_paths
+        except InvalidTaskError:
+            return (ALL_ARGUMENTS,)
+
+    def owns(self, definition: TaskDefinition) -> bool:
+        """Return whether the definition is that of a registered task or of a reference, on any queue."""
+        known = [*(task.definition for task in self), *self._references.values()]
+        return any(map(definition.is_same_task, known))
+
+    def add_queue(self, queue: str) -> None:
+        """Have workers consume a queue by default although no task declares it."""
+        self._queues.add(check_queue(queue))
+
+    def add_package(self, package: str, module: str | None) -> None:
+        """Record a package for `load` to search. See `EchoMQ.discover`."""
+        self._packages.append((package, module))
+
+    def check(self) -> None:
+        """Import the discovered modules and resolve all forward references, or raise `InvalidTaskError`."""
+        self.load()
+        for task in self:
+            task.definition.schema.arguments(task.definition.encoding)
+
+    def find_errors(self) -> Iterator[ValidationError]:
+        """Like `check`, but yield every error. An invalid decorator still ends the import of its package."""
+        for package, module in self._packages:
+            try:
+                import_task_modules(package, module)
+            except ValidationError as error:
+                yield ValidationError(f"Cannot import {package}: {error}")
+        for task in self:
+            yield from task.definition.schema.find_errors()
 
     def _check_shared_limit(self, task: Task[..., Any], replaced: Container[Task[..., Any]]) -> None:
         if (limit := task.definition.limit) is None:

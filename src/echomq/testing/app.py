@@ -166,7 +166,7 @@ class AppUnderTest:
         __tracebackhide__ = True
         if not issubclass(type(task), Task):
             raise TypeError(f"Expected an echomq task, got {task!r}. Use `enqueued()` to list all jobs.")
-        if not self.app.registry.owns(task.definition):
+        if not state_of(self.app).registry.owns(task.definition):
             raise not_under_test_error(task.name)
 
     async def _drain(
@@ -176,12 +176,12 @@ class AppUnderTest:
         return await drain.run(stop_on_error=raise_errors)
 
     def _queues(self, queues: tuple[str, ...]) -> list[str]:
-        return sorted(queues or self.app.registry.used_queues)
+        return sorted(queues or state_of(self.app).registry.used_queues)
 
     def _list_enqueued(self, task: Task[..., Any] | None, queue: str | None) -> list[EnqueuedJob]:
         """List the jobs in `queue`, or else in every queue that may hold a job of a registered task or of `task`."""
         own = () if task is None else (task.definition.queue, *task.definition.by_queue)
-        queues = self.app.registry.used_queues.union(own) if queue is None else [queue]
+        queues = state_of(self.app).registry.used_queues.union(own) if queue is None else [queue]
         reference = task if task is not None and task.definition.is_reference else None
         jobs = [job for name in queues for job in list_enqueued(self.app, name, reference)]
         return sorted(jobs, key=lambda job: job.job_id)

@@ -234,7 +234,7 @@ class Drain:
 
     async def run(self, *, stop_on_error: bool) -> DrainReport:
         """Run jobs until none is ready. Errors from tasks are returned in the report, not raised."""
-        self._app.registry.check()
+        state_of(self._app).registry.check()
         state_of(self._app).periodic_registry.check()
         async with contextlib.AsyncExitStack() as stack:
             resources = await self._set_up(stack)

@@ -188,6 +188,7 @@ class SyncClients:
             producer=self.producer,
             check_placement=lambda node: check_placement(node, directory.declared_count(node.definition.queue) or 1),
             references=self.references,
+            known_queues=lambda: settings.registry.used_queues,
             list_queues=self._list_queues,
             wait=self._wait_for_workflow,
             send_deferred=partial(self._send_deferred, lambda sync: sync.graphs.send),

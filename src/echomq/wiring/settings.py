@@ -4,15 +4,15 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from echomq.engine.tasks.registry import TaskRegistry
 from echomq.limits.options import DeclaredLimits
+from echomq.task_api.registry import MutableTaskRegistry
 from echomq.transactions.selection import TransactionalStack
 
 
 class ClientSettings(Struct, frozen=True, kw_only=True):
     """What the clients of an application know about it."""
 
-    registry: TaskRegistry
+    registry: MutableTaskRegistry
     middleware: TransactionalStack
     declared_limits: Mapping[str, DeclaredLimits]
     max_payload_bytes: int

@@ -245,11 +245,6 @@ class Worker:
         return self._desired.concurrency or self._options.concurrency
 
     @property
-    def is_stopped_by_operator(self) -> bool:
-        """Whether an operator has drained or stopped the worker's latest run. Internal."""
-        return self._desired.is_ending
-
-    @property
     def is_stopping(self) -> bool:
         """Whether a shutdown has been requested and is not yet complete."""
         return self._phase is not None
@@ -265,10 +260,6 @@ class Worker:
         """
         consumers = self._consumers
         return self._report if consumers is None else consumers.current_report()
-
-    def inherit_pause(self, previous: "Worker") -> None:
-        """Start paused if an operator has paused the worker that this one replaces. Internal: used for Celery."""
-        self._desired = self._initial_state = DesiredState(paused=previous._desired.paused)  # noqa: SLF001 - same class
 
     def add_shutdown_callback(self, callback: Callable[[ShutdownPhase], None]) -> None:
         """Register a function to call as the shutdown progresses.
@@ -312,7 +303,7 @@ class Worker:
         try:
             if self._raw_invoker is None:
                 _check_tasks(self._app, checks_imports=self._use_subprocesses and self._supervision is None)
-            weights = self._weights or queue_weights(sorted(self._app.registry.queues))
+            weights = self._weights or queue_weights(sorted(self._state.registry.queues))
             async with contextlib.AsyncExitStack() as stack:
                 resources = await self._open_resources(stack, ctrl_c_raises=ctrl_c_raises)
                 await self._start_task_processes(resources, weights)
@@ -643,6 +634,19 @@ class Worker:
             callback(phase)
 
 
+class ManagedWorker(Worker):
+    """A worker whose owner restarts or replaces it, and has to respect what an operator has asked of it."""
+
+    @property
+    def is_stopped_by_operator(self) -> bool:
+        """Whether an operator has drained or stopped the worker's latest run."""
+        return self._desired.is_ending
+
+    def inherit_pause(self, previous: Worker) -> None:
+        """Start paused if an operator has paused the worker that this one replaces."""
+        self._desired = self._initial_state = DesiredState(paused=previous._desired.paused)  # noqa: SLF001 - of the base class
+
+
 def run_until_signal(worker: Worker, *, signals: Sequence[signal.Signals] = STOP_SIGNALS) -> ShutdownReport:
     """Run a worker until the process receives a signal. Must be called from the main thread.
 
@@ -693,7 +697,7 @@ def _check_tasks(app: EchoMQ, *, checks_imports: bool) -> None:
             "Cannot start a worker in the subprocess of a process task. These subprocesses import the main script,"
             ' so start the worker under `if __name__ == "__main__":`.'
         )
-    app.registry.check()
+    state_of(app).registry.check()
     state_of(app).periodic_registry.check()
     if checks_imports:
         check_process_tasks(app.registry)

@@ -77,6 +77,7 @@ class AsyncGraphClient:
         producer: Mints the ids, and subscribes to discarded nodes.
         check_placement: Refuses a node that would be routed past its limit.
         references: Checks the nodes that only name their task.
+        known_queues: Returns the queues that this process uses.
         list_queues: Returns the queues that are registered on the server.
         wait: Waits for the row of a workflow to disappear, given its queue, id and a timeout in milliseconds.
         send_deferred: The synchronous client's `send`.
@@ -96,6 +97,7 @@ class AsyncGraphClient:
         producer: AsyncProducer,
         check_placement: Callable[[Message[Any]], None],
         references: AsyncReferenceChecker,
+        known_queues: Callable[[], frozenset[str]],
         list_queues: Callable[[], Awaitable[list[str]]],
         wait: Callable[[str, JobId, int | None], Awaitable[object]],
         send_deferred: Callable[[WorkflowRequest, JobId, Sequence[Message[Any]], str | None], None],
@@ -111,6 +113,7 @@ class AsyncGraphClient:
         self._producer = producer
         self._check_placement = check_placement
         self._references = references
+        self._known_queues = known_queues
         self._list_queues = list_queues
         self._wait = wait
         self._send_deferred = send_deferred
@@ -210,7 +213,7 @@ class AsyncGraphClient:
 
         async def find() -> WorkflowInfo | None:
             if queue is None:
-                return await find_workflow(get_from, self._registry.used_queues, self._list_queues)
+                return await find_workflow(get_from, self._known_queues(), self._list_queues)
             return await get_from(queue)
 
         if (info := await find_or_send(workflow_id, find, self._get_outbox())) is None:

@@ -78,6 +78,7 @@ class SyncGraphClient:
         producer: Mints the ids, and subscribes to discarded nodes.
         check_placement: Refuses a node that would be routed past its limit.
         references: Checks the nodes that only name their task.
+        known_queues: Returns the queues that this process uses.
         list_queues: Returns the queues that are registered on the server.
         wait: Waits for the row of a workflow to disappear, given its queue, id and a timeout in milliseconds.
         send_deferred: The synchronous client's `send`.
@@ -97,6 +98,7 @@ class SyncGraphClient:
         producer: SyncProducer,
         check_placement: Callable[[Message[Any]], None],
         references: SyncReferenceChecker,
+        known_queues: Callable[[], frozenset[str]],
         list_queues: Callable[[], list[str]],
         wait: Callable[[str, JobId, int | None], object],
         send_deferred: Callable[[WorkflowRequest, JobId, Sequence[Message[Any]], str | None], None],
@@ -112,6 +114,7 @@ class SyncGraphClient:
         self._producer = producer
         self._check_placement = check_placement
         self._references = references
+        self._known_queues = known_queues
         self._list_queues = list_queues
         self._wait = wait
         self._send_deferred = send_deferred
@@ -211,7 +214,7 @@ class SyncGraphClient:
 
         def find() -> WorkflowInfo | None:
             if queue is None:
-                return find_workflow(get_from, self._registry.used_queues, self._list_queues)
+                return find_workflow(get_from, self._known_queues(), self._list_queues)
             return get_from(queue)
 
         if (info := find_or_send(workflow_id, find, self._get_outbox())) is None:

@@ -29,6 +29,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from echomq import EchoMQ, JobId
+from echomq.app import state_of
 from echomq.errors import DecodeError, InvalidArgumentsError, InvalidOptionError, InvalidResultError, InvalidTaskError
 from echomq.serialization.codecs import Encoding
 from echomq.tasks import Task
@@ -346,7 +347,7 @@ def test_type_can_be_registered_before_or_after_the_task(
         with pytest.raises((InvalidTaskError, InvalidArgumentsError), match="register_type"):
             task.message(value)
         register_money(app)
-    app.registry.check()
+    state_of(app).registry.check()
     assert_arrives_as(task, value, value)
 
 

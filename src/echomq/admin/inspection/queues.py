@@ -14,7 +14,7 @@ from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
 from echomq.admin.workers.activity import WorkerInfo
 from echomq.engine.tasks.states import SCHEDULED_STATES, JobState
-from echomq.engine.tasks.status import JobStatus, WaitReason
+from echomq.engine.tasks.status import JobStatus, WaitReason, is_scheduled
 from echomq.history.record import JobRecord
 from echomq.protocol.ids import JobId
 from echomq.protocol.lanes.records import LaneInfo, WaitingLane
@@ -209,7 +209,7 @@ def redact_errors(details: JobDetails, redactor: Redactor) -> JobDetails:
 
 def describe_job(record: JobRecord, status: JobStatus, workers: Sequence[WorkerInfo]) -> JobDetails:
     """Combine a job's record and status with the reports of its queue's workers."""
-    if workers and (status.state is JobState.PENDING or status.is_scheduled):
+    if workers and (status.state is JobState.PENDING or is_scheduled(status)):
         able = [w for w in workers if status.task is None or w.is_raw or status.task in (*w.tasks, *w.aliases)]
         status = replace(status, workers_with_task=len(able))
         if status.active_jobs is not None:  # The job is ready, and nothing is paused.

@@ -63,7 +63,6 @@ def status_from_row(queue: str, row: StoredJob, stored: StoredState) -> JobStatu
         unique_rule=row.unique_rule,
         duplicates=row.duplicates,
         journal=parse_journal(row.extra),
-        is_flow_parent=stored is StoredState.AWAITING_CHILDREN,
     )
     return status if row.wait is None else _add_wait(status, row.wait, stored)
 

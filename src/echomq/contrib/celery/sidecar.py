@@ -40,7 +40,6 @@ from echomq import (
     Rate,
     Retry,
     Snooze,
-    Worker,
     WorkerOptions,
 )
 from echomq._utils.event_loop import new_event_loop
@@ -67,7 +66,7 @@ from echomq.contrib.celery.ipc import (
 from echomq.contrib.celery.jobs import CHORD_POLLER, read_arguments
 from echomq.contrib.celery.revocation import EXPORTED, REPORTED, RevocationChecker
 from echomq.errors import TaskProcessExitedError, UnknownTaskError
-from echomq.integration import ControlFlow, ShutdownPhase
+from echomq.integration import ControlFlow, ManagedWorker, ShutdownPhase
 
 _LOG: Final = logging.getLogger("echomq.celery")
 _DIED_AT_HEADER: Final = "celery-died-at"
@@ -357,8 +356,8 @@ class _Sidecar:
         self._channel = channel
         self._native_tasks = {task.name: task.definition.queue for task in app.registry}
         self._runner = _Runner(app, channel, global_rate_limits=setup.global_rate_limits)
-        self._worker: Worker | None = None
-        self._retired: Worker | None = None
+        self._worker: ManagedWorker | None = None
+        self._retired: ManagedWorker | None = None
         self._runs: set[asyncio.Task[None]] = set()
         self._exit_code = 0
         self._is_stopping = False
@@ -411,13 +410,15 @@ class _Sidecar:
         self._retire_worker()
         if settings.queues and settings.concurrency:
             options = replace(WorkerOptions(**self._options), concurrency=settings.concurrency)
-            self._worker = Worker(self._app, settings.queues, strict_priority=settings.strict_priority, options=options)
+            self._worker = ManagedWorker(
+                self._app, settings.queues, strict_priority=settings.strict_priority, options=options
+            )
             if self._retired is not None:
                 self._worker.inherit_pause(self._retired)
             self._runs.add(run := asyncio.create_task(self._run_worker(self._worker)))
             run.add_done_callback(self._runs.discard)
 
-    async def _run_worker(self, worker: Worker) -> None:
+    async def _run_worker(self, worker: ManagedWorker) -> None:
         try:
             await worker.arun(ctrl_c_raises=False)
         except Exception:

@@ -36,7 +36,7 @@ class EchoMQConfig(AppConfig):
 
 def _check_tasks(**_: object) -> Iterator[checks.CheckMessage]:
     app = get_app()
-    errors = list(app.registry.find_errors())
+    errors = list(state_of(app).registry.find_errors())
     for periodic in state_of(app).periodic_registry:
         try:
             state_of(app).periodic_registry.validate(periodic)

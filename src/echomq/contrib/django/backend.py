@@ -126,7 +126,7 @@ def prepare_worker() -> None:
     backends = task_backends.all()
     own = [backend for backend in backends if isinstance(backend, EchoMQBackend)]
     for queue in {queue for backend in own for queue in backend.queues}:
-        get_app().registry.add_queue(queue)
+        state_of(get_app()).registry.add_queue(queue)
     if not own or len(own) == len(backends):
         return
     for module in list(sys.modules.values()):

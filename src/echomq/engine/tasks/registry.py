@@ -4,22 +4,18 @@ import importlib
 import pkgutil
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
 from echomq._utils.declaration import Declaration
-from echomq._utils.redaction import ALL_ARGUMENTS
-from echomq._utils.validation import check_number
 from echomq.engine.tasks.arguments import ArgumentCodec, Arguments
 from echomq.engine.tasks.context import DependencyOverrides
-from echomq.engine.tasks.definition import TaskDefaults, TaskDefinition, check_defaults, define_reference
+from echomq.engine.tasks.definition import TaskDefaults, TaskDefinition, check_defaults
 from echomq.engine.tasks.handle import JobHandle
 from echomq.engine.tasks.options.naming import check_task_name, script_module_name
 from echomq.engine.tasks.signature import InjectedParameter
-from echomq.errors import InvalidOptionError, InvalidTaskError, UnknownTaskError, ValidationError
-from echomq.protocol.keys import check_queue
+from echomq.errors import InvalidOptionError, UnknownTaskError
 from echomq.serialization.encryption import NO_KEYS, Keyring
 from echomq.serialization.envelope import Envelope, decode_envelope
 from echomq.serialization.tags import TypeRegistry
@@ -93,17 +89,7 @@ class TaskRegistry(Generic[Task_co]):
         types: The classes that were registered with `EchoMQ.register_type`.
     """
 
-    __slots__ = (
-        "_by_name",
-        "_packages",
-        "_queues",
-        "_references",
-        "_tasks",
-        "defaults",
-        "dependency_overrides",
-        "keyring",
-        "types",
-    )
+    __slots__ = ("_by_name", "_packages", "_tasks", "defaults", "dependency_overrides", "keyring", "types")
 
     def __init__(self, defaults: TaskDefaults | None = None, keyring: Keyring = NO_KEYS) -> None:
         self.keyring = keyring
@@ -113,8 +99,6 @@ class TaskRegistry(Generic[Task_co]):
         self._tasks: dict[Task_co, Declaration] = {}
         self._by_name: dict[str, Task_co] = {}  # Includes aliases.
         self._packages: list[tuple[str, str | None]] = []
-        self._references: dict[tuple[str, str, int], TaskDefinition] = {}
-        self._queues: set[str] = set()
 
     def __iter__(self) -> Iterator[Task_co]:
         return iter(tuple(self._tasks))
@@ -126,18 +110,6 @@ class TaskRegistry(Generic[Task_co]):
     def names(self) -> frozenset[str]:
         """The names and aliases of the registered tasks."""
         return frozenset(self._by_name)
-
-    @property
-    def queues(self) -> frozenset[str]:
-        """The default queues of the registered tasks, and those passed to `add_queue`. Internal."""
-        return frozenset(task.definition.queue for task in self) | self._queues
-
-    @property
-    def used_queues(self) -> frozenset[str]:
-        """`queues`, and the other queues that this process has routed a registered task to. Internal."""
-        definitions = [task.definition for task in self]
-        definitions += [reference for reference in list(self._references.values()) if reference.name in self._by_name]
-        return frozenset(queue for definition in definitions for queue in (definition.queue, *definition.by_queue))
 
     def find(self, name: str) -> Task_co | None:
         """Return the task with this name or alias, or None."""
@@ -154,57 +126,12 @@ class TaskRegistry(Generic[Task_co]):
             reason += f", or add the name to the `aliases` of {' or '.join(moved[:3])}"
         raise UnknownTaskError(name, reason)
 
-    def reference(self, name: str, *, queue: str, version: int) -> TaskDefinition:
-        """Return the definition for `EchoMQ.task_by_name`. Cached, because its codecs are slow to build. Internal."""
-        key = (check_task_name(name), check_queue(queue), check_number("version", version, minimum=1))
-        if key not in self._references:
-            reference = define_reference(name, queue=queue, version=version, types=self.types, defaults=self.defaults)
-            reference = replace(reference, keyring=self.keyring, find_secret_paths=self.find_secret_paths)
-            self._references.setdefault(key, reference)
-        return self._references[key]
-
-    def find_secret_paths(self, name: str) -> tuple[str, ...]:
-        """Return the `secret_paths` of a registered task. One with invalid annotations hides everything. Internal."""
-        try:
-            return () if (task := self._by_name.get(name)) is None else task.definition.secret_paths
-        except InvalidTaskError:
-            return (ALL_ARGUMENTS,)
-
-    def owns(self, definition: TaskDefinition) -> bool:
-        """Return whether the definition is that of a registered task or of a reference, on any queue. Internal."""
-        known = [*(task.definition for task in self), *self._references.values()]
-        return any(map(definition.is_same_task, known))
-
-    def add_queue(self, queue: str) -> None:
-        """Have workers consume a queue by default although no task declares it. Internal."""
-        self._queues.add(check_queue(queue))
-
-    def add_package(self, package: str, module: str | None) -> None:
-        """Record a package for `load` to search. See `EchoMQ.discover`. Internal."""
-        self._packages.append((package, module))
-
     def load(self) -> None:
         """Import the task modules of the packages passed to `EchoMQ.discover`. Import errors propagate."""
         while self._packages:
             entry = self._packages[0]
-            _import_task_modules(*entry)
+            import_task_modules(*entry)
             self._packages = [other for other in self._packages if other != entry]
-
-    def check(self) -> None:
-        """Import the discovered modules and resolve all forward references, or raise `InvalidTaskError`. Internal."""
-        self.load()
-        for task in self:
-            task.definition.schema.arguments(task.definition.encoding)
-
-    def find_errors(self) -> Iterator[ValidationError]:
-        """Like `check`, but yield every error. An invalid decorator still ends the import of its package. Internal."""
-        for package, module in self._packages:
-            try:
-                _import_task_modules(package, module)
-            except ValidationError as error:
-                yield ValidationError(f"Cannot import {package}: {error}")
-        for task in self:
-            yield from task.definition.schema.find_errors()
 
     def decode(self, payload: bytes | None) -> TaskRequest:
         """Decode and validate a payload, upgrading it if it has an older version.
@@ -235,7 +162,7 @@ def check_import_path(option: str, value: str) -> str:
     return value
 
 
-def _import_task_modules(package: str, module: str | None) -> None:
+def import_task_modules(package: str, module: str | None) -> None:
     """Import `package` and its submodules that are named `module` or are inside a package of that name.
 
     None imports every submodule. Exceptions raised by the imports propagate.

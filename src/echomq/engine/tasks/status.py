@@ -92,7 +92,6 @@ class JobStatus:
         waiting_step: The name of the step in which the job is sleeping or waiting for a signal.
         awaited_signals: The names of the signals that end that wait.
         awaited_workflow: The id of the workflow that the job is waiting for in `Context.wait_for`.
-        is_flow_parent: Whether it awaits the children of a flow instead. Internal.
         awaits_commit: Whether a pending job has not been sent yet, because a transaction of this process is open.
         awaits_relay: Whether a pending job is still in the transactional outbox, because the server has refused it.
     """
@@ -142,7 +141,6 @@ class JobStatus:
     waiting_step: str | None = None
     awaited_signals: tuple[str, ...] = ()
     awaited_workflow: str | None = None
-    is_flow_parent: bool = False
     awaits_commit: bool = False
     awaits_relay: bool = False
 
@@ -155,11 +153,6 @@ class JobStatus:
     def message(self) -> str | None:
         """The last reported progress message."""
         return parse_progress(self.progress).message
-
-    @property
-    def is_scheduled(self) -> bool:
-        """Whether the protocol stores the job as `scheduled`, with a due time. Internal."""
-        return is_stored_as_scheduled(self.state, is_flow_parent=self.is_flow_parent)
 
     @property
     def has_no_workers(self) -> bool:
@@ -267,13 +260,19 @@ def _describe_unsent(status: JobStatus) -> WaitReason:
     return WaitReason("awaiting_relay", "not sent yet: waiting in the outbox")
 
 
+def is_scheduled(status: JobStatus) -> bool:
+    """Return whether the protocol stores the job as `scheduled`, with a due time."""
+    is_flow_parent = status.state is JobState.AWAITING_CHILDREN and status.waiting_step is None
+    return is_stored_as_scheduled(status.state, is_flow_parent=is_flow_parent)
+
+
 def _describe_state(status: JobStatus) -> WaitReason:
     if status.workflow is not None:
         return _describe_workflow(status.workflow)
     if status.awaits_commit or status.awaits_relay:
         return _describe_unsent(status)
     match status.state:
-        case JobState.AWAITING_CHILDREN if not status.is_scheduled:
+        case JobState.AWAITING_CHILDREN if not is_scheduled(status):
             return WaitReason("awaiting_children", "waiting for its child jobs")
         case JobState.COMPLETED:
             return WaitReason("completed", f"completed on attempt {status.attempts}")
@@ -300,7 +299,7 @@ def _describe_unfinished(status: JobStatus) -> WaitReason:
             hint = "new jobs with a higher priority also run first; add workers if they keep arriving"
             return WaitReason("lower_priority", f"{message}, {status.higher_priority} with a higher priority", hint)
         return WaitReason("jobs_ahead" if status.ahead else "ready", message)
-    if status.is_scheduled:
+    if is_scheduled(status):
         message = f"{status.state.replace('_', ' ')}, due {format_unix_ms(status.due_at_ms)}"
         if overdue_s is not None:
             return WaitReason("overdue", f"{message}, overdue by {overdue_s}s")
@@ -455,7 +454,7 @@ def _worker_problems(status: JobStatus) -> Iterator[WaitReason]:
 
 
 def _last_attempt(status: JobStatus) -> Iterator[WaitReason]:
-    if not status.is_scheduled and status.state not in (JobState.PENDING, JobState.BLOCKED):
+    if not is_scheduled(status) and status.state not in (JobState.PENDING, JobState.BLOCKED):
         return
     if status.unknown_task_count:
         times = pluralize(status.unknown_task_count, "time")
@@ -476,7 +475,7 @@ def _uniqueness(status: JobStatus) -> Iterator[WaitReason]:
     if status.unique_rule != "debounce":
         yield WaitReason("unique", f"unique until it has {status.unique_rule}; {duplicates} dropped")
     elif status.attempts == 0:
-        effect = " and restarts its delay" if status.is_scheduled else ""
+        effect = " and restarts its delay" if is_scheduled(status) else ""
         yield WaitReason("debounced", f"debounced: a duplicate replaces its arguments{effect}; {duplicates} so far")
 
 

@@ -54,7 +54,7 @@ def test_new_body_runs_even_for_a_job_that_was_already_enqueued(notebook: Notebo
 def test_old_queue_and_aliases_are_forgotten(notebook: Notebook) -> None:
     notebook.run("@app.task(queue='a', aliases=['old'])\ndef f(): ...", "@app.task(queue='b')\ndef f(): ...")
     assert notebook.app.registry.names == {"f"}
-    assert notebook.app.registry.queues == {"b"}
+    assert state_of(notebook.app).registry.queues == {"b"}
 
 
 def test_schedules_of_the_old_definition_are_replaced_or_removed(notebook: Notebook) -> None:
