@@ -48,7 +48,7 @@ from echomq.queues.jobs_aio import AsyncJobs
 from echomq.schedules.firing_aio import AsyncScheduleFirer
 from echomq.sharding.directory_aio import AsyncShardDirectory
 from echomq.sharding.layout import merge_schedule_pages
-from echomq.transactions.rows import Action, Change
+from echomq.transactions.rows import Action, Change, decode_schedule
 
 # The first retry uses the server's time, so another is only needed if a tick passes during the round trip.
 _MAX_CLOCK_RETRIES = 8
@@ -285,6 +285,19 @@ class AsyncSchedules(AsyncQueueBase):
         raise UnexpectedReplyError(
             f"register_schedule of {verdict.name} of {self.queue}", [b"now", b"%d" % verdict.now_ms]
         )
+
+
+async def apply_schedule_change(schedules: AsyncSchedules, change: Change) -> object:
+    """Make a change that has waited for a commit, and return its verdict."""
+    match change.action:
+        case Action.PAUSE_SCHEDULE:
+            return await schedules.pause(change.target, on_commit=False)
+        case Action.RESUME_SCHEDULE:
+            return await schedules.resume(change.target, on_commit=False)
+        case Action.REMOVE_SCHEDULE:
+            return await schedules.remove(change.target, on_commit=False)
+        case _:
+            return await register_schedules(schedules, [decode_schedule(change.value)])
 
 
 async def register_schedules(client: AsyncSchedules, schedules: Iterable[NewSchedule]) -> list[ScheduleRegistered]:

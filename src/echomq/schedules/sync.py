@@ -49,7 +49,7 @@ from echomq.queues.jobs_sync import Jobs
 from echomq.schedules.firing_sync import SyncScheduleFirer
 from echomq.sharding.directory_sync import SyncShardDirectory
 from echomq.sharding.layout import merge_schedule_pages
-from echomq.transactions.rows import Action, Change
+from echomq.transactions.rows import Action, Change, decode_schedule
 
 # The first retry uses the server's time, so another is only needed if a tick passes during the round trip.
 _MAX_CLOCK_RETRIES = 8
@@ -283,6 +283,19 @@ class Schedules(SyncQueueBase):
         raise UnexpectedReplyError(
             f"register_schedule of {verdict.name} of {self.queue}", [b"now", b"%d" % verdict.now_ms]
         )
+
+
+def apply_schedule_change(schedules: Schedules, change: Change) -> object:
+    """Make a change that has waited for a commit, and return its verdict."""
+    match change.action:
+        case Action.PAUSE_SCHEDULE:
+            return schedules.pause(change.target, on_commit=False)
+        case Action.RESUME_SCHEDULE:
+            return schedules.resume(change.target, on_commit=False)
+        case Action.REMOVE_SCHEDULE:
+            return schedules.remove(change.target, on_commit=False)
+        case _:
+            return register_schedules(schedules, [decode_schedule(change.value)])
 
 
 def register_schedules(client: Schedules, schedules: Iterable[NewSchedule]) -> list[ScheduleRegistered]:

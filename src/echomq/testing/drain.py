@@ -411,9 +411,7 @@ class _DrainedQueue:
         self.jobs = jobs
         self._unacked = unacked
         self._job_finished = job_finished
-        self.resources = queue = create_queue_resources(
-            app, jobs.keys, ActiveJobSet(), shard_count=jobs.declared_shards or 1
-        )
+        self.resources = queue = create_queue_resources(app, jobs.keys, ActiveJobSet())
         self.features = QueueFeatures(app, queue, resources, None)
         self.events = EventPublisher(queue.runner, queue.keys) if state_of(app).publishes_events else None
         self.executor = Executor(resources, queue, self.features.attempts, self, [self.events] if self.events else [])

@@ -22,9 +22,10 @@ from echomq.workflows.attempt import NodeAttempt
 from echomq.workflows.queue_aio import AsyncWorkflows
 
 
-def create_queue_resources(app: EchoMQ, keys: QueueKeys, active: ActiveJobSet, *, shard_count: int) -> QueueResources:
+def create_queue_resources(app: EchoMQ, keys: QueueKeys, active: ActiveJobSet) -> QueueResources:
     """Return the resources of one shard, which the engine treats as an ordinary queue."""
     backend = state_of(app).backend
+    shard_count = backend.aio.directory.declared_count(keys.queue) or 1
     others = [QueueKeys(keys.queue, keys.namespace, index) for index in range(shard_count) if index != keys.shard]
     return QueueResources(
         keys,

@@ -63,7 +63,7 @@ from echomq.queues.advance_aio import AsyncFlowAdvancer
 from echomq.queues.base_aio import pin, router_of
 from echomq.queues.jobs_aio import AsyncJobs
 from echomq.queues.lanes_aio import AsyncLanes
-from echomq.schedules.aio import AsyncSchedules, register_schedules
+from echomq.schedules.aio import AsyncSchedules, apply_schedule_change, register_schedules
 from echomq.schedules.firing_aio import AsyncScheduleFirer
 from echomq.serialization.durable import encode_signal
 from echomq.serialization.envelope import check_task
@@ -72,7 +72,7 @@ from echomq.sharding.directory_aio import AsyncShardDirectory, list_stored_keys
 from echomq.transactions.aio import AsyncChangeDeferrer, follow_duplicate
 from echomq.transactions.deferral_aio import AsyncJobDeferrer
 from echomq.transactions.deferred import DeferredSends, Outbox, RowOutcome
-from echomq.transactions.rows import Action, Change, decode_schedule, encode_schedule
+from echomq.transactions.rows import Action, Change, encode_schedule
 from echomq.transactions.selection import check_beside_outbox
 from echomq.wiring.settings import ClientSettings
 from echomq.workflows.handle import WorkflowHandle, WorkflowStatus
@@ -464,7 +464,7 @@ class AsyncClients:
             if change.action.subject == "workflow":
                 verdict = await self.graphs.apply_change(change)
             elif change.action.subject == "schedule":
-                verdict = await self._apply_to_schedule(change)
+                verdict = await apply_schedule_change(self.schedules(change.home), change)
             else:
                 verdict = await self._apply_to_job(change)
         except WorkflowNotFoundError as error:
@@ -477,18 +477,6 @@ class AsyncClients:
             raise EchoMQError(f"Cannot {change.action} {change.target}, which {problem}.")
         if isinstance(verdict, Gone | ScheduleGone | WorkflowNotFoundError):
             _log.warning("Did not %s %s, which has ended or does not exist", change.action, change.target)
-
-    async def _apply_to_schedule(self, change: Change) -> object:
-        schedules = self.schedules(change.home)
-        match change.action:
-            case Action.PAUSE_SCHEDULE:
-                return await schedules.pause(change.target, on_commit=False)
-            case Action.RESUME_SCHEDULE:
-                return await schedules.resume(change.target, on_commit=False)
-            case Action.REMOVE_SCHEDULE:
-                return await schedules.remove(change.target, on_commit=False)
-            case _:
-                return await register_schedules(schedules, [decode_schedule(change.value)])
 
     async def _apply_to_job(self, change: Change) -> object:
         registry = self._settings.registry

@@ -65,14 +65,14 @@ from echomq.queues.base_sync import pin, router_of
 from echomq.queues.jobs_sync import Jobs
 from echomq.queues.lanes_sync import Lanes
 from echomq.schedules.firing_sync import SyncScheduleFirer
-from echomq.schedules.sync import Schedules, register_schedules
+from echomq.schedules.sync import Schedules, apply_schedule_change, register_schedules
 from echomq.serialization.durable import encode_signal
 from echomq.serialization.envelope import check_task
 from echomq.sharding.counts import ShardCounts
 from echomq.sharding.directory_sync import SyncShardDirectory, list_stored_keys
 from echomq.transactions.deferral_sync import SyncJobDeferrer
 from echomq.transactions.deferred import DeferredSends, Outbox, RowOutcome
-from echomq.transactions.rows import Action, Change, decode_schedule, encode_schedule
+from echomq.transactions.rows import Action, Change, encode_schedule
 from echomq.transactions.selection import check_beside_outbox
 from echomq.transactions.sync import SyncChangeDeferrer, follow_duplicate
 from echomq.wiring.settings import ClientSettings
@@ -461,7 +461,7 @@ class SyncClients:
             if change.action.subject == "workflow":
                 verdict = self.graphs.apply_change(change)
             elif change.action.subject == "schedule":
-                verdict = self._apply_to_schedule(change)
+                verdict = apply_schedule_change(self.schedules(change.home), change)
             else:
                 verdict = self._apply_to_job(change)
         except WorkflowNotFoundError as error:
@@ -474,18 +474,6 @@ class SyncClients:
             raise EchoMQError(f"Cannot {change.action} {change.target}, which {problem}.")
         if isinstance(verdict, Gone | ScheduleGone | WorkflowNotFoundError):
             _log.warning("Did not %s %s, which has ended or does not exist", change.action, change.target)
-
-    def _apply_to_schedule(self, change: Change) -> object:
-        schedules = self.schedules(change.home)
-        match change.action:
-            case Action.PAUSE_SCHEDULE:
-                return schedules.pause(change.target, on_commit=False)
-            case Action.RESUME_SCHEDULE:
-                return schedules.resume(change.target, on_commit=False)
-            case Action.REMOVE_SCHEDULE:
-                return schedules.remove(change.target, on_commit=False)
-            case _:
-                return register_schedules(schedules, [decode_schedule(change.value)])
 
     def _apply_to_job(self, change: Change) -> object:
         registry = self._settings.registry

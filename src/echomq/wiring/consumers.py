@@ -93,7 +93,7 @@ class ConsumerFactory:
         name, options, leadership = keys.queue, resources.options, shared.leadership
         active = ActiveJobSet(self.table, self.all_keys.index(keys))
         self.deadlocks.add_queue(app.ajobs(name), active)
-        queue = create_queue_resources(app, keys, active, shard_count=state.shard_count(name))
+        queue = create_queue_resources(app, keys, active)
         attached = QueueFeatures(app, queue, resources, self.processes)
         attached.output.retention = self.retention
         context = replace(self.context, queue=keys.label)

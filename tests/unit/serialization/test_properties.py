@@ -186,7 +186,7 @@ def assert_runs_or_fails_cleanly(payload: bytes) -> None:
     except (DecodeError, UnknownTaskError) as error:
         message = str(error)
     else:
-        args, kwargs = request.to_call_args({param.name: FakeJob().context for param in request.injected})
+        args, kwargs = request.to_call_args({param.name: FakeJob().context for param in request.codec.injected})
         request.definition.function(*args, **kwargs)
 
     assert len(message) < 2_000

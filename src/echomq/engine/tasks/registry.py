@@ -14,7 +14,6 @@ from echomq.engine.tasks.context import DependencyOverrides
 from echomq.engine.tasks.definition import TaskDefaults, TaskDefinition, check_defaults
 from echomq.engine.tasks.handle import JobHandle
 from echomq.engine.tasks.options.naming import check_task_name, script_module_name
-from echomq.engine.tasks.signature import InjectedParameter
 from echomq.errors import InvalidOptionError, UnknownTaskError
 from echomq.serialization.encryption import NO_KEYS, Keyring
 from echomq.serialization.envelope import Envelope, decode_envelope
@@ -40,11 +39,6 @@ class TaskRequest(msgspec.Struct, frozen=True):
     def grace_ms(self) -> int | None:
         """The time from the timeout to the hard timeout, or None if neither the job nor the task sets it."""
         return self.definition.grace_ms if self.envelope.grace_ms is None else self.envelope.grace_ms
-
-    @property
-    def injected(self) -> tuple[InjectedParameter, ...]:
-        """The parameters that the worker must supply."""
-        return self.codec.injected
 
     @property
     def headers(self) -> Mapping[str, str]:

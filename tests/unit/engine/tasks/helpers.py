@@ -67,5 +67,5 @@ def round_trip(task: Task[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     registry.add(task)
     request = registry.decode(task.message(*args, **kwargs).payload())
     function: Callable[..., Any] = request.definition.function
-    call_args, call_kwargs = request.to_call_args({param.name: param.dependency for param in request.injected})
+    call_args, call_kwargs = request.to_call_args({param.name: param.dependency for param in request.codec.injected})
     return function(*call_args, **call_kwargs)

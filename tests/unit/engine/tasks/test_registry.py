@@ -21,7 +21,7 @@ def test_decodes_arguments_and_options() -> None:
 
     request = app.registry.decode(b'{"task":"welcome","args":{"user_id":42},"headers":{"trace":"1"},"expires_at":5}')
     assert request.definition is task.definition
-    assert [(param.name, param.dependency) for param in request.injected] == [("ctx", Context)]
+    assert [(param.name, param.dependency) for param in request.codec.injected] == [("ctx", Context)]
     assert request.to_call_args({"ctx": None}) == ((), {"user_id": 42, "ctx": None})
     assert (request.timeout_ms, dict(request.headers)) == (30_000, {"trace": "1"})
     assert request.envelope.expires_at == 5

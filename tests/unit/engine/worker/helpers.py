@@ -151,7 +151,7 @@ def make_active_job(number: int = 1, *, token: int = 1, deadline_ms: int = 10**1
 
 
 def make_resources(app: EchoMQ, keys: QueueKeys) -> QueueResources:
-    return create_queue_resources(app, keys, ActiveJobSet(), shard_count=1)
+    return create_queue_resources(app, keys, ActiveJobSet())
 
 
 class FakeResources:

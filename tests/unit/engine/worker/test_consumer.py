@@ -138,6 +138,9 @@ class FakeApp:
     publishes_events = False
     registry = TaskRegistry()
 
+    def declared_count(self, _queue: str) -> int:
+        return 1
+
     async def create_pubsub(self, _key: bytes) -> None:
         raise ClosedError("the fake has no pub/sub")
 
