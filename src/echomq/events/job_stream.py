@@ -39,7 +39,8 @@ def stream_events(
 ) -> Generator[JobEvent, None, None]:
     """Yield a job's state changes and progress updates until it finishes.
 
-    A status includes the payload, so it is only read when `read_phase` returns None or something new.
+    `read_phase` is a cheap poll whose result changes with the job's state. Reading the status transfers the payload, so
+    that is only done when `read_phase` returns None or something new.
     """
     buffer = _EventBuffer(handle.queue, handle)
     last: JobStatus | None = None

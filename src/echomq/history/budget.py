@@ -1,4 +1,8 @@
-"""Decide how much of the server's memory the records of finished work may take, and which have to go. No I/O."""
+"""Decide how much of the server's memory the records of finished work may take, and which have to go. No I/O.
+
+Workers use this to keep the history, results, dead jobs and other kinds of record within a *budget* of bytes per
+server. Kinds shrink in the order of `_RESERVED_SHARES`, and within a kind the largest queues shrink first.
+"""
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -10,7 +14,7 @@ _FALLBACK_BUDGET: Final = 64 * 1024 * 1024
 """For a server that does not show its size."""
 
 WARNING_SHARE: Final = 1 / 3
-"""The share of the budget from which one kind is reported. No dead job is dropped before they take half of it."""
+"""Operators are warned when a kind takes this share of the budget. Dead jobs are only dropped beyond half of it."""
 
 _MIN_WORTH_FREEING: Final = 64 * 1024
 _RESERVED_SHARES: Final[Mapping[RetainedKind, float]] = {
@@ -21,7 +25,7 @@ _RESERVED_SHARES: Final[Mapping[RetainedKind, float]] = {
     "results": 0.2,
     "dead": 0.5,
 }
-"""What each kind may keep in any case. Otherwise a year of dead jobs would leave no room for a single result."""
+"""The share of the budget that each kind may always keep, so that old dead jobs cannot displace every result."""
 
 
 class ServerMemory(NamedTuple):
@@ -69,7 +73,7 @@ def _plan(queues: Sequence[QueueMemory], excess: int, reserved: Mapping[Retained
 
 
 def _find_cap(sizes: Iterable[int], total: int) -> int:
-    """Return the size to which the largest have to shrink, so that a quiet queue keeps its records."""
+    """Return the cap at which the sizes add up to `total`. For sizes 10, 50 and 90 and a total of 70, it is 30."""
     ordered = sorted(sizes, reverse=True)
     while ordered[-1] * len(ordered) < total:
         total -= ordered.pop()

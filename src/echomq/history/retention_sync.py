@@ -18,7 +18,7 @@ _MEASURED_AT_ONCE: Final = 10  # The server runs a pipeline back to back, which 
 
 
 class SyncRetention:
-    """The requests behind the retention budget. Queues that the user may not read are left out."""
+    """Takes the measurements for `budget.py` and carries out its plans. Skips queues that the ACL user may not read."""
 
     def __init__(self, connections: SyncConnectionManager, list_keys: Callable[[], Sequence[QueueKeys]]) -> None:
         self._connections = connections
@@ -45,7 +45,7 @@ class SyncRetention:
     def apply(
         self, queues: Mapping[QueueKeys, QueueMemory], caps: Mapping[RetainedKind, int]
     ) -> Counter[tuple[str, RetainedKind]]:
-        """Carry out a plan, and return the number of dropped records by queue and kind."""
+        """Shrink each kind of record in each queue to its cap in bytes, and return how many records were dropped."""
         dropped = Counter[tuple[str, RetainedKind]]()
         for kind, cap in caps.items():
             for keys, memory in queues.items():
@@ -60,7 +60,7 @@ class SyncRetention:
             return False
         if self.apply(queues, caps):
             return True
-        return _total_bytes(self.measure(node)) < _total_bytes(queues)  # Unfinished jobs may need them all.
+        return _total_bytes(self.measure(node)) < _total_bytes(queues)  # Another caller may have been first.
 
 
 def _total_bytes(queues: Mapping[QueueKeys, QueueMemory]) -> int:

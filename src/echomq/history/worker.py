@@ -1,7 +1,8 @@
 """Keeps the records of finished work within the retention budget, in every queue of the namespace.
 
-A worker checks after it has written a small, random part of the budget. The number of checks therefore follows the
-data that the whole fleet writes, and not its size. While the server is mostly empty, a check is one `INFO`.
+The budget is the memory that these records may take on a server (see `budget.py`). A worker checks it every ten
+minutes, and whenever it has itself written about a sixteenth of it, so more data causes more checks. It also adds the
+results that it stores to an index on the server, through which they can be measured and dropped.
 """
 
 import asyncio
@@ -56,8 +57,8 @@ class RetentionKeeper:
     """Indexes the results that one worker stores, and drops the oldest records when they exceed the budget.
 
     Attributes:
-        budget: That of the server which was checked last, or 0 before the first check.
-        meter: Receives the finished jobs from the consumers.
+        budget: The budget in bytes of the server that was checked last, or 0 before the first check.
+        meter: Counts the bytes that this worker's jobs store, and triggers the indexing and the checks.
     """
 
     def __init__(
@@ -95,7 +96,7 @@ class RetentionKeeper:
                     await asyncio.wait_for(self._index(), _STOP_TIMEOUT_MS / 1000)
 
     def record_output(self, size: int) -> None:
-        """Count output that a job is storing. Writers need to know the budget, because they can outrun the checks."""
+        """Count the bytes of a job's output. The first call forces a check, because output writers need the budget."""
         if not self.budget and self.meter.written_bytes < INDEX_AFTER_BYTES:
             size = INDEX_AFTER_BYTES
         self.meter.count_written(size)

@@ -1,7 +1,8 @@
 """Asks the server whether the jobs of limited tasks may start, and unblocks others when they have ended.
 
-The server never depends on these calls to free a slot. If a worker dies before it has advanced a limiter, the sweep of
-another worker does so a few seconds later. See docs/protocol/gates.md.
+A limiter is the server's record of the running and blocked jobs of one task or key. To *advance* it is to unblock the
+jobs that now fit, which a worker does after each of its limited jobs. If it dies first, another worker's periodic
+*sweep* does so a few seconds later. See docs/protocol/gates.md.
 """
 
 import logging
@@ -43,7 +44,7 @@ class JobLimiters(NamedTuple):
 
     @property
     def names(self) -> list[str]:
-        """Every name that the server may have used for them."""
+        """Their names on the server. A limiter can have two while encryption is being turned on or off."""
         return [name for limiter in self if limiter for name in split_pair(limiter)]
 
 
@@ -67,6 +68,7 @@ class LimiterClient:
         limited = [(task.definition, task.definition.limit) for task in registry]
         self._rules = {limit.name or task.name: rule_of(limit) for task, limit in limited if limit is not None}
         self._limited_names = {name for task, limit in limited if limit is not None for name in task.names}
+        # An ordered set of the limiters to advance, each with the job that has ended, if any.
         self._due: dict[tuple[str | None, JobId | None], None] = {}
         self._requests = 0
         self._late_log = LogThrottle(initial=60, maximum=3600)
@@ -120,7 +122,7 @@ class LimiterClient:
         return verdict
 
     def warn_of_other_hash(self, job_id: JobId, definition: TaskDefinition) -> None:
-        """Report a job whose key has another name than this worker gives it. Refusing it would not undo that."""
+        """Log that a job's producer hashed its limit or unique key differently than this worker. The job still runs."""
         if self._hash_log.should_log(now=int(SYSTEM_CLOCK.monotonic())):
             _log.error(
                 "Job %s of %s was enqueued with other encryption settings or another key, so `unique` and `limit` do"
@@ -131,7 +133,7 @@ class LimiterClient:
             )
 
     def _warn_of_late_job(self, job_id: JobId, definition: TaskDefinition) -> None:
-        """Such a job is not refused, because it may be from before the deploy that added the limit."""
+        """Log that a job was enqueued without its ordered limit. It still runs, as it may be older than the limit."""
         if self._late_log.should_log(now=int(SYSTEM_CLOCK.monotonic())):
             _log.warning(
                 "Job %s was enqueued without the ordered limit of %s and may run out of order. Unless that limit is"

@@ -1,4 +1,9 @@
-"""Enforces `limit` and `unique` on a claimed job."""
+"""Enforces `limit` and `unique` on a claimed job.
+
+Before a limited job starts, the worker asks the server for admission, and blocks the job if that is refused. Uniqueness
+is enforced by the enqueue, so this only detects producers that bypassed it: those that used `task_by_name`, which does
+not know the task's options, and those that hash keys with other encryption settings.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -44,7 +49,7 @@ class LimitChecker:
         return self._queue.keyring.encrypts and SYSTEM_CLOCK.monotonic() >= self._next_hash_check
 
     async def check_unique_key(self, job: ActiveJob, request: TaskRequest) -> None:
-        """Notice a skipped deploy or a changed hash secret. A claim does not return the key, so take samples."""
+        """Log an error if the job's unique key was hashed differently. That takes a request, so only sample jobs."""
         if request.definition.unique is None or not self._is_hash_check_due():
             return
         self._next_hash_check = SYSTEM_CLOCK.monotonic() + _HASH_CHECK_INTERVAL_S
@@ -68,7 +73,7 @@ class LimitedAttempt(Attachment):
         await self._checker.check_unique_key(job, self._request)
 
     async def before_start(self, job: ActiveJob, *, may_have_run: bool) -> None:
-        """Refuse a job whose producer had to know the limit and did not, and block one whose limiter is full."""
+        """Dead-letter a job that bypassed its task's options by name, and block one whose limiter is full."""
         task, is_by_name = self._request.definition, self._request.envelope.by_name
         if is_by_name and not may_have_run and not self._checker.accepts_by_name(task, job.queue):
             raise EndAttempt(BuryAction(f"{BY_NAME_ERROR} {BY_NAME_HINT} Retry this job to run it regardless."))
@@ -84,6 +89,6 @@ class LimitedAttempt(Attachment):
 
 
 def record_burial(client: LimiterClient, job: ActiveJob) -> None:
-    """Unblock the job that follows one which was dead-lettered, in case that was before its limiters were known."""
+    """Unblock the jobs behind one that was dead-lettered before it got a `LimitedAttempt`, such as a corrupt one."""
     if job.find(LimitedAttempt) is None:
         client.record_dead(job.job_id)

@@ -1,4 +1,4 @@
-"""The limits of queues, lanes and tasks, and the ways of enqueueing that would escape them."""
+"""Validate the limits of queues, lanes and tasks, and detect enqueues that would bypass a `limit` or `unique`."""
 
 import json
 import re
@@ -24,14 +24,17 @@ BY_NAME_HINT: Final = "Import the task, or define one with the same name, parame
 
 
 def accepts_by_name(definition: TaskDefinition, queue: str, shards: int) -> bool:
-    """Return whether `limit` and `unique` hold for a job on this queue whose producer did not know them."""
+    """Return whether `limit` and `unique` still hold for a job from `task_by_name`, whose producer knows neither."""
     if definition.unique is not None:
         return False
     return definition.limit is None or (queue == definition.queue and shards == 1 and not definition.limit.ordered)
 
 
 def check_placement(message: Message[Any], shards: int) -> None:
-    """Refuse a job that only its lane can place on a shard if it would escape its limit or key."""
+    """Refuse the job of a schedule or workflow if sharding would break its `limit` or `unique`.
+
+    Both are enforced within one shard. Ordinary jobs are routed by their key, but these can only be routed by a lane.
+    """
     if shards > 1 and message.options.unique is not None and message.options.lane is None:
         hint = "Give it a lane, or use `unique=False` and `overlaps=False`."
         raise InvalidOptionError("lane", None, "set for a schedule of a unique task on a sharded queue", hint=hint)
@@ -42,7 +45,7 @@ def check_placement(message: Message[Any], shards: int) -> None:
 
 
 def declare_limited_task(name: str, by_name_queue: str = "") -> Declared:
-    """Return the declaration of a limited or unique task, with the queue, if any, that accepts it by name."""
+    """Return what workers tell producers about a limited or unique task: the queue, if any, that takes it by name."""
     return Declared(f"limited {name}", digest([by_name_queue]), by_name_queue)
 
 

@@ -1,7 +1,8 @@
 # Generated from references_aio.py by tools/generate_sync.py. Do not edit.
 """Reject the jobs of `EchoMQ.task_by_name` that would bypass a `limit` or `unique` which only the workers know.
 
-This depends on what running workers declare. A job that gets through without them is dead-lettered by its worker.
+Such a task is called a *reference*. Running workers declare their limited tasks on the server, and the producer looks
+there before it enqueues. If no worker is running, the enqueue succeeds and the job is dead-lettered later.
 """
 
 from collections.abc import Callable, Iterable
@@ -20,7 +21,7 @@ _RECHECK_S: Final = 60.0
 
 
 class SyncReferenceChecker:
-    """Looks up each referenced task once a minute. `due_at` returns the session's record of the next lookups."""
+    """Looks up each reference once a minute. `due_at` returns the time of the next lookup by task and queue."""
 
     def __init__(
         self, runner: SyncCallRunner, namespace: str | None, due_at: Callable[[], dict[tuple[str, str], float]]

@@ -153,6 +153,7 @@ def share_of(value: LimitValue | None, shard: int = 0, shard_count: int = 1) -> 
 
 
 def _bucket(rate: Rate, shard: int, shard_count: int) -> RateLimit:
+    """Return the token bucket that enforces one shard's part of a rate. With N shards, each refills N times slower."""
     period_ms = rate.period_ms * shard_count
     if rate.burst is not None:
         return RateLimit(rate.count, period_ms, max((rate.burst + shard) // shard_count, 1))
@@ -227,8 +228,8 @@ def merge_lane_limits(queue: QueueLimits, backlog: BacklogLimits, lane: LaneLimi
 
 
 def queue_limit_calls(keys: QueueKeys, changes: LimitChanges, shard: int, shard_count: int) -> list[Call[object]]:
-    # A lane is on one shard, so only the limits of the whole queue are divided.
     """Return the calls that apply changes of a queue's limits to one of its shards."""
+    # A lane is on one shard, so only the limits of the whole queue are divided.
     values: dict[str, Any] = {
         name: share_of(value) if name.startswith("lane_") else share_of(value, shard, shard_count)
         for name, value in changes.items()

@@ -1,4 +1,7 @@
-"""Read the output of a job, wherever the job is."""
+"""Read pages of the chunks that a job has emitted. `reader.py` calls this in a loop for `JobHandle.output`.
+
+The job may not be in its queue yet: it can wait for a commit, in the outbox, or for earlier nodes of its workflow.
+"""
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -156,7 +159,7 @@ class AsyncWorkflowOutputReader(AsyncOutputReader):
 
 
 async def read_stored_output(runner: AsyncCallRunner, jobs: AsyncJobs, job_id: JobId) -> StoredOutput:
-    """Return the output that a job has now, which the size of a stream bounds."""
+    """Return all the output that a job has now, without waiting for more. The server limits its size."""
     keys, cursor, chunks = await _locate_output(jobs, job_id), START, list[StoredChunk]()
     while True:
         page = await runner.run(read_output(keys, job_id, after=cursor))

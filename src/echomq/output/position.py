@@ -1,4 +1,8 @@
-"""Where a reader of a job's output stands. No I/O."""
+"""Track how far a reader of `JobHandle.output` has come, and decode what it reads. No I/O.
+
+Besides the task's own chunks, a reader gets three notices: `RESET` withdraws earlier chunks, for example after a retry,
+`GAP` stands for chunks that are lost or unreadable, and `IDLE` is a keepalive.
+"""
 
 from echomq._utils.errors import MissingKeyError
 from echomq.engine.tasks.chunk import Chunk
@@ -38,7 +42,7 @@ class OutputPosition:
         return [*chunks, *map(self._decode, page.chunks)]
 
     def idle(self) -> Chunk:
-        """Return the chunk that stands for a quiet time."""
+        """Return the keepalive chunk, for when the job has emitted nothing for a while."""
         return Chunk(IDLE, None, 0, self.cursor)
 
     def _decode(self, stored: StoredChunk) -> Chunk:

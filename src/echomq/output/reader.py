@@ -1,7 +1,7 @@
 """The readers behind `JobHandle.output`.
 
-A reader holds no connection while it waits. Appends are announced on a channel of the job, and so is its end, because
-the reader registers the job's own id as a listener. A message only causes the next read, and polling covers lost ones.
+A reader alternates between reading the new chunks and waiting on the job's pub/sub channel, where the server announces
+more output and the end of the job. A message only causes the next read, and polling covers lost ones.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ _SUBSCRIBING: Final[set[asyncio.Task[Any]]] = set()
 
 
 class _KeepAlive:
-    """Tells when a reader has been quiet for long enough to say so."""
+    """The timer for the `IDLE` chunk, which a reader yields after `interval_ms` without output."""
 
     def __init__(self, interval_ms: int | None) -> None:
         self._interval_s = math.inf if interval_ms is None else interval_ms / 1000
@@ -102,7 +102,7 @@ async def afollow_output(
 
 
 class _Listener:
-    """One reader's share of the pub/sub connection of the result waiter."""
+    """Subscribes one reader to its job's channel, on the pub/sub connection that also waits for results."""
 
     def __init__(self, sessions: SessionManager) -> None:
         self.changed = asyncio.Event()

@@ -1,4 +1,8 @@
-"""The output that a job has at one moment, as the dashboard and the CLI show it. No I/O."""
+"""The output that a job has at one moment, as the dashboard and the CLI show it. No I/O.
+
+Each chunk belongs to a numbered *part*. When a retry repeats some code, a `RESET` chunk supersedes what that code's
+part has so far. A `GAP` chunk stands for chunks that were lost.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
@@ -12,7 +16,7 @@ from echomq.serialization.tags import TypeRegistry
 
 _MISSING: Final = "[gap]"
 _NO_TYPES: Final = TypeRegistry()  # A redactor cannot look into the application's objects.
-_CUT_MARGIN: Final = 8 * 1024  # Longer than a secret, whose rest is not recognized after a cut.
+_CUT_MARGIN: Final = 8 * 1024  # Read but never shown, because a secret that is cut in two would not be redacted.
 
 
 class StoredOutput:
@@ -24,6 +28,7 @@ class StoredOutput:
     """
 
     def __init__(self, chunks: Iterable[StoredChunk] = ()) -> None:
+        # The chunks of each part, each with whether a gap lies between it and the previous chunk of its type.
         parts: dict[int, list[tuple[StoredChunk, bool]]] = {}
         gaps, gaps_by_type = 0, dict[str, int]()
         for chunk in chunks:

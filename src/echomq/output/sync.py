@@ -1,5 +1,8 @@
 # Generated from aio.py by tools/generate_sync.py. Do not edit.
-"""Read the output of a job, wherever the job is."""
+"""Read pages of the chunks that a job has emitted. `reader.py` calls this in a loop for `JobHandle.output`.
+
+The job may not be in its queue yet: it can wait for a commit, in the outbox, or for earlier nodes of its workflow.
+"""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -157,7 +160,7 @@ class SyncWorkflowOutputReader(SyncOutputReader):
 
 
 def read_stored_output(runner: SyncCallRunner, jobs: Jobs, job_id: JobId) -> StoredOutput:
-    """Return the output that a job has now, which the size of a stream bounds."""
+    """Return all the output that a job has now, without waiting for more. The server limits its size."""
     keys, cursor, chunks = _locate_output(jobs, job_id), START, list[StoredChunk]()
     while True:
         page = runner.run(read_output(keys, job_id, after=cursor))

@@ -1,8 +1,11 @@
-"""Buffers the output of an attempt, and sends it in batches.
+"""Buffers the chunks from an attempt's `ctx.emit` and `ctx.log`, and sends them in batches.
 
-A background task sends the buffer. A caller that has to wait, because the buffer is full or its chunks must be stored
-before a step or the acknowledgement, sends it too instead of depending on an event loop that it may be blocking. Every
-request starts at the first unconfirmed chunk and the server skips the numbers that it has, so senders need no turns.
+A retry emits some chunks again. Each therefore has an *owner*, the code that is repeated as a whole (the task, a step
+or an item of `ctx.iterate`), and belongs to a numbered *part* of that owner's output. When an owner runs again, a
+`RESET` chunk tells readers to discard each of its parts. Once its work is stored, its parts are *final*.
+
+A background task sends the buffer. So does a caller that has to wait for it, which may be blocking the event loop.
+Concurrent sends are safe, because chunks are numbered and the server skips the numbers that it already has.
 """
 
 import asyncio
@@ -34,7 +37,7 @@ _SEND_INTERVAL_S: Final = 0.005
 _RETRY_DELAY_S: Final = 0.1
 _MAX_OPEN_PARTS: Final = 5_000
 """More than a job can have steps. Beyond that, the oldest parts become final."""
-_STREAM_BYTES: Final = 5_000
+_STREAM_BYTES: Final = 5_000  # The estimated overhead of one job's output on the server.
 _RESET_PREFIX: Final = f"{RESET} ".encode()
 
 
@@ -43,7 +46,7 @@ class OutputChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         action: `emit` adds a chunk. `restart` supersedes the owner's chunks, and `keep` makes them final. `checkpoint`
-            announces one that makes them final if it is stored.
+            precedes the write of a checkpoint, and makes them final if that write succeeds.
         owner: The name of the step or item, or empty for the task.
         data: The value of the chunk, or the checkpoint.
         type: The type of the chunk.
@@ -140,13 +143,13 @@ class OutputWriter(Attachment):
         self._job.task_name, self._job.earlier = job.task_name, job.earlier
         self._name = SYSTEM_RANDOM.token_hex(6)  # A failover can give two attempts the same token.
         self._lock = threading.Lock()
-        self._chunks: list[bytes] = []
+        self._chunks: list[bytes] = []  # Unconfirmed chunks. An empty one only forces a request.
         self._first = 1  # The number of the first of them.
         self._bytes = 0
         self._unreported_bytes = _STREAM_BYTES
         self._parts = _Parts()
         self._emptied: set[str] = set()  # Owners without a chunk since their reset. Their parts only hold places.
-        self._parts_changed_at = 0  # The chunk with this number has to carry them.
+        self._parts_changed_at = 0  # `_parts` is sent along until the chunk with this number is confirmed.
         self._failing_since: float | None = None
         self._has_sender = False
 
@@ -339,9 +342,10 @@ class OutputWriter(Attachment):
             self._failing_since = None
 
     def _handle_error(self, end: int | None, error: EchoMQError) -> EchoMQError | None:
-        """Drop the values unless the error is likely to pass. Only finishing jobs makes room on a full server.
+        """Return the error if the request should be repeated. Otherwise drop the buffered values, leaving a gap.
 
-        A lost lease is no reason to forget them: the server accepts the attempt's steps until the next claim.
+        An outage is waited out until the buffer is full and either 30 seconds have passed or the lease is lost. A full
+        server is not, because only jobs that finish make room on it.
         """
         now = SYSTEM_CLOCK.monotonic()
         max_outage_s = 0 if self._has_lost_lease() else _MAX_OUTAGE_S

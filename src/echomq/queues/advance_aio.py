@@ -1,4 +1,9 @@
-"""Deliver the outcomes of jobs to their flow parents and workflows, which can be in other queues."""
+"""Deliver the outcomes of jobs to their flow parents and workflows, which can be in other queues.
+
+A script can only change one queue, so the client carries messages between queues. In each round, `pump` processes a
+queue's finished jobs and returns *instructions* for other queues, such as to enqueue a node. `deliver` applies them
+there, and the next `pump` confirms that, so a crash loses none. Workers do this, as does a client after a change.
+"""
 
 import logging
 from collections.abc import Sequence
@@ -18,7 +23,7 @@ _log: Final = logging.getLogger("echomq.workflows")
 
 
 class _AdvanceState:
-    """Decides which queues to advance and what to deliver next. Queues are identified by their wire names."""
+    """Decides which queues to advance and what to deliver next. Queues go by the names in their keys."""
 
     def __init__(self, queues: Sequence[QueueKeys]) -> None:
         self.work = 0
@@ -65,7 +70,7 @@ class _AdvanceState:
                 self._next.setdefault(batch.target, [])
 
     def _resolve(self, wire_name: str, namespace: str | None) -> bool:
-        """Stay within the namespace, or any writer of the source could borrow this client's permissions."""
+        """Return whether a target is a queue of the namespace. A forged instruction must not reach any other."""
         if wire_name not in self._keys:
             try:
                 self._keys[wire_name] = QueueKeys.from_key(b"emq:{%b}:" % wire_name.encode())
@@ -111,7 +116,7 @@ class AsyncFlowAdvancer:
 async def apply_change(
     runner: AsyncCallRunner, keys: QueueKeys, size: int, advanced: FlowsAdvanced | None = None
 ) -> None:
-    """Carry out a stored change to `size` workflow nodes. Workers finish the rest, so the wait is bounded."""
+    """Advance workflows after a change to `size` nodes, for a limited number of rounds. Workers finish the rest."""
     try:
         await advance_queues(runner, [keys], 5 + size // 50, advanced)
     except EchoMQError as error:
@@ -124,7 +129,7 @@ async def advance_queues(
     max_rounds: int | None = None,
     first: FlowsAdvanced | None = None,
 ) -> int:
-    """Advance flows in rounds of two pipelines. `first` is a verdict that the caller has for the only queue."""
+    """Pump and deliver until nothing is left. `first` is the first `pump`'s verdict, if the caller has sent that."""
     state = _AdvanceState(queues)
     for number in count() if max_rounds is None else range(max_rounds):
         if not (calls := state.advance_calls()):

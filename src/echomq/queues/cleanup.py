@@ -54,14 +54,18 @@ class LaneReconciler:
         return BatchResult(moved=bool(wrong), more=bool(wrong))
 
     async def index(self) -> BatchResult:
-        """Continue a pass over the `lanes` registry, which would otherwise keep every lane that base clients empty."""
+        """Update the next batch of the index of lanes, from which base clients do not remove the lanes they empty."""
         batch = await self._queue.run(index_lanes, cursor=self._cursor)
         self._cursor = batch.cursor
         return BatchResult(moved=False, more=batch.changes > 0 and batch.cursor is not None)
 
 
 class Cleanup(Feature):
-    """The clean-up of one queue. After the start, only the leader does it, and only for the features in use."""
+    """A worker's background clean-up of one queue.
+
+    After the start, only the worker that is elected leader does it. `sweep` is called periodically with the kinds of
+    data that the queue has, such as `tags`, and the services for other kinds stay idle.
+    """
 
     def __init__(
         self,

@@ -1,5 +1,9 @@
 # Generated from reconcile_aio.py by tools/generate_sync.py. Do not edit.
-"""Correct what base clients leave out of date: the `lanes` registry and the lanes' counts of active jobs."""
+"""Correct what base clients leave out of date: the `lanes` registry and the lanes' counts of active jobs.
+
+The registry is echomq's index of the lanes that have jobs. Other implementations of the protocol do not know it, so the
+inspector, searches and `repair` update it first. A wrong count would block a lane or lift its concurrency limit.
+"""
 
 from collections.abc import Sequence
 from typing import Final

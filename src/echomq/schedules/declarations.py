@@ -1,4 +1,9 @@
-"""Registers a schedule from a worker's code while that worker's declaration of it is in effect."""
+"""Keeps a schedule from `@app.cron` or `@app.every` registered, unless other workers' version of it has precedence.
+
+During a deploy, old and new workers can disagree about a schedule. Each declares its version under some names, called
+*subjects*, and the server chooses the version that is *in effect* for each. An *epoch* rises whenever that choice
+changes. `wiring/declarations.py` renews the declarations periodically, and then calls `update` and `register`.
+"""
 
 import logging
 from collections.abc import Sequence
@@ -26,8 +31,8 @@ class DeclaredSchedule:
     Attributes:
         new: Its settings.
         keys: The queue that stores it.
-        subjects: What it has to hold in order to be in effect.
-        in_effect: The declarations of those subjects while they are all its own, otherwise empty.
+        subjects: `schedule <queue> <name>`, and `task <task> <name>`, which identifies it if its queue changes.
+        in_effect: The server's choice for each subject if this version has won them all, otherwise empty.
         rival: The declaration that is in effect instead, if any.
         registered_epoch: The epoch in which this worker last registered it, or 0.
     """
@@ -45,7 +50,7 @@ class DeclaredSchedule:
 
     @property
     def is_elsewhere(self) -> bool:
-        """Whether the declaration in effect has it in another place."""
+        """Whether the declaration in effect stores the schedule under another queue or name."""
         return self.rival is not None and self.rival.location != self.subjects[0].location
 
     @property
@@ -107,6 +112,7 @@ class DeclaredSchedule:
         return False
 
     async def _hand_over(self, session: Session, location: str, epoch: int) -> bytes:
+        """Delete the schedule from its previous location, and return its next run and pause state to carry over."""
         queue, index, name = location.split("/")
         keys = QueueKeys(queue, self.keys.namespace, int(index))
         try:

@@ -77,7 +77,8 @@ class ScheduleFilter:
     def is_tick_late(self) -> bool:
         """Return whether an idle worker should look at its schedules.
 
-        The server reports a due time to only one idle worker, which may not declare the schedule.
+        The server wakes only one idle worker for a tick. That one may not declare the schedule, so the others check
+        shortly after the tick was due.
         """
         return bool(self.declared) and SYSTEM_CLOCK.monotonic() >= self._late_at
 

@@ -1,4 +1,8 @@
-"""What an application declares and remembers about its shard counts. Its sync and async directories share this."""
+"""Cache how many shards each queue has. An application's sync and async `ShardDirectory` share this cache.
+
+All clients must agree on a queue's count, so the server stores it. A *layout*, the list of a queue's shards, is
+*checked* once the application's count has been compared with the stored one. Each session does that on first use.
+"""
 
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -41,7 +45,7 @@ class ShardCounts:
         return self._layouts.setdefault(self._sessions.current, {})
 
     def remember(self, queue: str, layout: ShardLayout) -> None:
-        """Keep a checked layout. If the queue is not sharded, producers no longer have to ask for it."""
+        """Cache a checked layout. The keys of an unsharded queue also go to the session, so enqueues skip routing."""
         self.checked()[queue] = layout
         if layout.only is not None and self.declared is not None:
             self._sessions.current.queue_keys[queue] = layout.only
@@ -53,7 +57,7 @@ class ShardCounts:
             self._sessions.current.queue_keys.pop(queue, None)
 
     def list_checks(self, session: Session, queues: Sequence[QueueKeys]) -> list[QueueCheck]:
-        """Return the calls that restore and compare the counts of those queues that are sharded.
+        """Return calls to send ahead of a write, which store each count again if it was lost, and detect a conflict.
 
         They have to precede the write, because a queue with jobs on shard 0 and no count looks unsharded.
         """
@@ -75,7 +79,7 @@ class ShardCounts:
 
 
 class RecentShardCounts(ShardCounts):
-    """For clients that follow the counts on the server. Their writes still restore those of the application."""
+    """A cache that lasts a few seconds, for clients that use whatever count the server has."""
 
     def __init__(self, sessions: SessionManager, application: ShardCounts) -> None:
         super().__init__(sessions, "stored")
@@ -91,5 +95,5 @@ class RecentShardCounts(ShardCounts):
         return self._recent
 
     def list_checks(self, session: Session, queues: Sequence[QueueKeys]) -> list[QueueCheck]:
-        """Return those of the application."""
+        """Return the application's checks, so that these clients' writes also restore its counts."""
         return self._application.list_checks(session, queues)

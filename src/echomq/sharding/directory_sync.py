@@ -1,5 +1,9 @@
 # Generated from directory_aio.py by tools/generate_sync.py. Do not edit.
-"""The shard counts of an application's queues, checked against those on the server."""
+"""The shard counts of an application's queues, checked against those on the server.
+
+Clients with different counts would look for a job on different shards. The first client therefore stores the count, and
+one that disagrees gets a `ShardCountError`. Shard 0 has the authoritative value, and the others have copies.
+"""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -27,7 +31,7 @@ _log: Final = logging.getLogger("echomq.worker")
 
 
 class SyncShardDirectory:
-    """Provides the layout of each queue, which is read from the server once per session. It routes the producer.
+    """Provides the layout of each queue (the list of its shards), which is read from the server once per session.
 
     Attributes:
         checked: Returns the layouts that the current session has read, by queue name.

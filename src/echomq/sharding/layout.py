@@ -23,7 +23,7 @@ def job_shard(job_id: JobId, lane: LaneName | None, count: int, unique: UniqueKe
 
 
 def placement(job: NewJob) -> LaneName | None:
-    """Return the name that stands for a job's lane when its shard is chosen: the lane, or else its limiter.
+    """Return the name to hash for a job's shard: its lane, or else its limiter, whose jobs must share a shard.
 
     Raises:
         InvalidOptionError: The job has a lane, and a limiter that the jobs of other lanes share. Or it has no lane, and
@@ -74,7 +74,7 @@ class ShardLayout:
         return self.shards[crc32(check_lane(lane)) % len(self.shards)]
 
     def open_cursor(self, cursor: str | None) -> tuple[QueueKeys, str | None]:
-        """Return the shard and its own cursor at which to continue a walk over all shards.
+        """Split a cursor over all shards, `<shard>/<that shard's cursor>`, into the shard's keys and its own cursor.
 
         Shard 0 comes last, so that the stored count outlives the other shards when a queue is deleted.
         """

@@ -1,4 +1,8 @@
-"""How a worker consumes a sharded queue: it has an ordinary consumer for each shard, and they take turns."""
+"""How a worker consumes a sharded queue: it has an ordinary consumer for each shard, and they take turns.
+
+The worker's `SlotPool` gives each queue a *share* of the free slots, which is how many jobs it may fetch. The pool
+knows nothing of shards, so the classes here pass that share from one shard to the next.
+"""
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence

@@ -1,4 +1,11 @@
-"""Run the durable steps of an attempt. `Context` documents the methods, and `Replay` holds their state and rules."""
+"""Implements `ctx.step`, `ctx.sleep` and the other durable calls, which `Context` documents.
+
+Each call looks up its name in the job's *journal*, the outcomes that earlier attempts have stored. If it is not there,
+the call does its work and stores the outcome. This module does the I/O, and `Replay` holds the state and the rules.
+
+A *branch* is an asyncio task or thread that calls steps. One that has to wait is *parked* until no other is in a step.
+Then the job is *suspended*: the attempt ends, and a later one runs the task again from the top.
+"""
 
 import asyncio
 import logging
@@ -56,7 +63,7 @@ _RECHECK_MS: Final = 2_000
 MAX_WORKFLOW_WAIT_MS: Final = 86_400_000
 """The end of a workflow wakes the job. In case that is lost, it also checks this often."""
 _MAX_CHECKPOINT_RESETS: Final = 1_000
-"""A checkpoint can change forever, so it only restores the attempts of a job during this many claims."""
+"""A new checkpoint resets a job's count of attempts, but only during this many claims, so that retries end."""
 _REPLIES: Final[dict[type, JournalReply]] = {Updated: Journal(), JournalFull: "full"}
 
 _log: Final = logging.getLogger("echomq.worker")
@@ -96,7 +103,7 @@ async def _call_function(step: RunningStep, function: Callable[[], Any]) -> Any:
         result = await AsyncWaits.call_step(function)
     finally:
         CURRENT_STEP.reset(previous)
-    if result is None and step.has_seen_stop:  # As in a task, giving up is not a result.
+    if result is None and step.has_seen_stop:  # It returned early because it was asked to stop.
         raise asyncio.CancelledError
     return result
 
@@ -189,7 +196,7 @@ class AsyncStepRunner:
         if replay.is_undoing:
             # A `TaskGroup` is about to cancel the other branches.
             await self._run_undos_once_reached(before=record.number)
-        elif record.revival:  # It has not ended the job after all.
+        elif record.revival:  # It was marked as having ended the job, but the task may handle it this time.
             await self._save(replay.mark(record, ends_job=False))
         return replay.final_error(record, error)
 
@@ -403,7 +410,7 @@ class AsyncStepRunner:
                 if replay.now_ms < until_ms:
                     replay.check_parked()
 
-    # An attempt that only runs undos
+    # After a job has failed for good or was cancelled, one more attempt replays the task to run its undos.
 
     async def _run_undos_once_reached(self, *, before: float) -> None:
         """If the replay has reached every step with an outstanding undo, run the undos and raise. Otherwise return.
@@ -439,7 +446,7 @@ class AsyncStepRunner:
         await self._run_undos()
 
     async def _run_undos(self) -> NoReturn:
-        """Settle the steps that were interrupted, run the undos and end the job. Releases `Undos.lock`."""
+        """Call interrupted steps again to learn their outcome, run the undos and end the job. Releases `Undos.lock`."""
         replay, reached = self._replay, self._replay.undos.reached
         try:
             replay.check_stop()

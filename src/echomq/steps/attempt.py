@@ -1,4 +1,8 @@
-"""Connects the durable steps of an attempt to its job, to its output and to the server."""
+"""Connects the durable steps of an attempt to its job, to its output and to the server.
+
+`Context` gets a step runner (`aio.py`) from here whenever a task makes a durable call. The runners of an attempt share
+one `Replay`, their state in memory, and read and write the job's *journal*, the stored outcomes of its steps.
+"""
 
 import threading
 from abc import ABC, abstractmethod
@@ -39,7 +43,7 @@ class _StepState(RecordedSteps):
     replay: Replay | None = None
 
     def resists_cancellation(self) -> bool:
-        """A step in progress has to be stored. Of a task process, the worker only knows that it uses steps."""
+        """Return whether a cancellation has to wait for a step. A task process that uses steps may always be in one."""
         return self.records is not None if self.replay is None else bool(self.replay.branches.running)
 
     def needs_cleanup(self) -> bool:
@@ -96,7 +100,7 @@ class StepBackend(ABC):
             return state
 
     def _record_journal(self, job: ActiveJob, written: NewRecord | None, reply: JournalReply) -> None:
-        """Take in the reply to a read or write of the journal."""
+        """Keep the records of a reply on the job. After progress, earlier attempts no longer count toward its limit."""
         if not isinstance(reply, Journal):
             return
         if written is not None and written.is_progress and job.retries:
@@ -179,7 +183,7 @@ class LocalStepBackend(StepBackend):
         reply: JournalReply = "lost"
         for member in job.members:  # The checkpoint of a batch is that of each of its jobs.
             if record is not None and (output := member.find(OutputWriter)):
-                output.flush(partial(_is_stopped, member))  # The code that has emitted it will not run again.
+                output.flush(partial(_is_stopped, member))  # A stored step never emits its output again.
             reply = sync_steps.request_journal(
                 queue.sync_runner, queue.keys, member, record, max_bytes=queue.max_payload_bytes
             )

@@ -1,6 +1,7 @@
 """The concurrent branches of a durable task: the asyncio tasks and threads from which it calls steps. No I/O.
 
-A job is suspended as a whole, so a step that has to wait is parked until no other is in progress.
+For example, `asyncio.gather` over two `ctx.astep` calls makes two branches. A job waits by ending its attempt, which
+would interrupt the other branch. So a step that has to wait stays in the worker, *parked*, until no other is running.
 """
 
 import asyncio

@@ -1,6 +1,8 @@
 """Find the items of `Context.iterate` that no attempt has finished. No I/O, and Django is not imported.
 
-Items that come in the order of their keys only need the last key. For others, a hash of each finished key is stored.
+Progress is stored among the job's steps. The loop's `CURSOR` record holds the last finished key if the items come in
+key order. Otherwise it holds the word `keys`, and `KEYS` records hold a hash of each finished key, 256 to a record. All
+of them are emptied when the loop ends.
 """
 
 import hashlib
@@ -89,7 +91,7 @@ class _ByPosition(Iteration):
         self._has_ended = not rows
         read_key = int if isinstance(rows, range) else _pk_reader(self._items)
         for row in rows:
-            self._last = read_key(row)  # Deleting the row clears it.
+            self._last = read_key(row)  # Read it now, since Django clears it if the loop deletes the row.
             position = self._replay.encode(self._name, self._codec, self._last)
             yield row, NewRecord(self._name, RecordKind.CURSOR, position)
 
@@ -143,7 +145,7 @@ class _ByKey(Iteration):
         return [*super().finish(), *(NewRecord(self._record_name(offset), RecordKind.KEYS) for offset in offsets)]
 
     def _unfinished(self, items: Iterable[Any], keys: Iterable[object]) -> list[tuple[Any, bytes]]:
-        """Return the unfinished items with their hashes. Each item with an equal key has to finish."""
+        """Return the unfinished items with their hashes. A key that was finished once skips only one item."""
         stored, pairs = bytes(self._finished), []
         finished = Counter(stored[start : start + _HASH_BYTES] for start in range(0, len(stored), _HASH_BYTES))
         for item, key in zip(items, keys, strict=True):

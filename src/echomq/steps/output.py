@@ -1,8 +1,8 @@
-"""Decides which code a chunk of output belongs to. No I/O.
+"""Decides which code a chunk from `ctx.emit` belongs to, so that a retry replaces only what it emits again. No I/O.
 
 The *owner* of a chunk is the code that runs again as a whole: a step, an item of an iteration, or else the task itself.
-The steps that an owner calls divide its chunks into *parts*, so that each keeps its place among theirs when it is
-emitted again. `output/writer.py` numbers the parts and resets them.
+If a task emits A, calls a step that emits B, and emits C, then A and C are two *parts* of the task's output. A retry
+skips the finished step, and replaces A and C on either side of B. `output/writer.py` numbers the parts and resets them.
 """
 
 import threading
@@ -22,7 +22,7 @@ _OWNER: Final[ContextVar[tuple[object, str]]] = ContextVar("echomq_output_owner"
 
 
 class _Running(NamedTuple):
-    """A step or an item in progress. `outer` lists the owners around it, and `is_main` is that of its branch."""
+    """A step or an item in progress, the owners around it, and whether the task's own function has called it."""
 
     outer: tuple[str, ...]
     is_step: bool
@@ -30,7 +30,7 @@ class _Running(NamedTuple):
 
 
 class OutputOwners:
-    """Tracks the owner in each branch of an attempt, and passes the changes to `apply`."""
+    """Tracks the owner in each branch (an asyncio task or thread that calls steps). The task itself is owner `""`."""
 
     def __init__(self, branches: Branches, apply: Callable[[OutputChange], None]) -> None:
         self._branches = branches
@@ -99,7 +99,7 @@ class OutputOwners:
         return "" if running_task() is not None and self._branches.has_context else self._main
 
     def _switch(self, owner: str) -> None:
-        _OWNER.set((self._positions, owner))  # Unlike this object, the counter does not keep the job alive.
+        _OWNER.set((self._positions, owner))  # The counter identifies this attempt without keeping its job alive.
         if self._branches.is_main:
             self._main = owner
 

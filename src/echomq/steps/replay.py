@@ -1,7 +1,10 @@
 """What one attempt knows of its job's journal, and the rules for matching steps against it. No I/O.
 
-A Python frame cannot outlive its worker, and keeping one would hold a slot. A task that waits therefore ends its
-attempt, and later runs again from the top while the journal answers the calls that it has made before.
+The *journal* holds the stored outcomes of a job's steps. A task that waits ends its attempt to free its slot, and later
+runs again from the top, while the journal answers the calls that it has made before. That is a *replay*.
+
+A step that has failed for good raises the same error in every replay. If that error kills the job, the step is
+*marked*, so that an explicit retry of the dead job (a *revival*) *reopens* it and calls its function again.
 """
 
 import asyncio
@@ -222,7 +225,7 @@ class Replay:
             raise self.fail(call.name, _UNBOUND_UNDO.format(variable))
 
     def _check_undos_reachable(self, name: str) -> None:
-        """Refuse undos beside a branch's loop, in either order. A replay could not pass an item that it left early."""
+        """Refuse a task with both undos and a concurrent `ctx.iterate`, whose replay might never reach the undos."""
         if self._has_undo and self._has_concurrent_loop and not self.is_undoing:
             raise self.fail(name, _UNDO_WITH_CONCURRENT_LOOP)
 
@@ -238,7 +241,7 @@ class Replay:
             raise self.fail(name, _TOO_MANY)
 
     def is_due(self, retry: Record) -> bool:
-        """Return whether to end a backoff. If nothing was due when the job was woken, someone wants the next retry."""
+        """Return whether to retry a failed step now. If the job was woken early, the step that is due first counts."""
         assert self.journal is not None
         return retry.due_ms <= max(self.now_ms, min(step.due_ms for step in self.journal.steps if step.due_ms))
 
@@ -311,7 +314,7 @@ class Replay:
     # Ending the attempt
 
     def interrupt(self, error: BaseException) -> BaseException:
-        """End the attempt, and return the exception to raise. The first reason applies, unless a mistake follows."""
+        """End the attempt, and return the exception to raise. The first reason is kept, unless a `Fail` follows."""
         if self.interruption is None or isinstance(error, Fail):
             self.interruption = error
         return self.interruption
@@ -340,7 +343,7 @@ class Replay:
             raise self.interruption
 
     def postpone_if_stopped(self) -> None:
-        """Leave the rest to an attempt that has time for it. That is only free after progress, so that it ends."""
+        """Raise if the attempt was asked to stop. If it has stored an outcome, snooze, which uses up no attempt."""
         if (message := self.attempt.stop_message) is not None:
             raise self.interrupt(Snooze(0) if self.has_saved_call else asyncio.CancelledError(message))
 

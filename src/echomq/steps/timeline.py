@@ -98,7 +98,7 @@ def describe_journal(status: JobStatus, redactor: Redactor | None) -> tuple[list
 
 
 def _is_waiting(record: Record, status: JobStatus) -> bool:
-    """The status names only one of several concurrent waits."""
+    """Return whether the job waits for this step. The status names only one such step, so check due times too."""
     if status.waiting_step is None or record.kind is RecordKind.SIGNAL:
         return False
     if record.is_undo or record.name in status.journal.outstanding:  # They share the name in the status.

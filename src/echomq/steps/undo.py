@@ -1,6 +1,8 @@
 """What an attempt knows of the undos that it has to run, after its job has failed for good or was cancelled. No I/O.
 
-Functions cannot be stored, so the attempt replays the task until it has reached each step whose undo is outstanding.
+An undo is the function in `ctx.step(..., undo=refund)`. It is *outstanding* from when its step finishes until it has
+run. Functions cannot be stored, so one more attempt runs the task again, with stored results, until it has *reached*
+each such step and so has its undo. A step is *unsettled* if it was called but has no stored outcome.
 """
 
 import threading
@@ -15,7 +17,7 @@ from echomq.serialization.codecs import InvalidValueError
 from echomq.serialization.values import ValueCodec
 
 _REACH_TIMEOUT_S: Final = 30.0
-"""When to report a step of a concurrent branch as missing, if the replay reaches no step at all."""
+"""How long to wait for the task's other threads or asyncio tasks to reach a step, before it counts as missing."""
 
 
 class StepCall(NamedTuple):
@@ -98,10 +100,10 @@ class Undos:
         return missing + [name for name in journal.unsettled if name not in reached]
 
     def expects_any(self, journal: Journal, steps: dict[str, Record], *, before: float, is_main: bool) -> bool:
-        """Return whether another branch may yet reach a missing step whose first record precedes a number."""
+        """Return whether another thread or asyncio task may yet reach a missing step numbered less than `before`."""
         if SYSTEM_CLOCK.monotonic() - self._reached_at >= _REACH_TIMEOUT_S:
             return False
         records = [record for name in self.find_missing(journal) if (record := steps[undo_name(name)]).number < before]
-        if is_main:  # It must not wait for its own steps. A record shows the branch until the undo has run.
+        if is_main:  # The task's own function only waits for steps that may have been called elsewhere.
             return any(record.kind is not RecordKind.DECLARED or record.value == IN_BRANCH for record in records)
         return bool(records)

@@ -1,4 +1,8 @@
-"""What the clients do differently if the application has a transactional outbox, whose methods block."""
+"""The clients' helpers for calls that wait for a database commit, or that go through the transactional outbox.
+
+The outbox is a table in the application's database, whose *rows* are jobs and changes that have yet to be sent. A
+`Deferral` takes the function that sends them, and arranges when it runs. `Outbox` blocks, so asyncio uses a thread.
+"""
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
@@ -33,7 +37,7 @@ async def mint_ids(minter: AsyncMinter, count: int, outbox: Outbox | None) -> li
 
 
 async def divert(messages: Sequence[Message[Any]], outbox: Outbox | None) -> Deferral | None:
-    """Divert jobs that no transaction holds to the outbox, in an outage or if they would overtake its rows."""
+    """Send jobs outside a transaction through the outbox too, if the server is down or they must follow its rows."""
     if outbox is None:
         return None
     keys = {key for message in messages for key in order_keys_of(message, outbox.route)}
@@ -84,7 +88,7 @@ class AsyncChangeDeferrer:
     async def swap_cancel_reason(
         self, unsent: DeferredSends[Any], job_id: JobId, reason: str | None, on_commit: OnCommit
     ) -> tuple[bool, str | None]:
-        """Like `DeferredSends.swap_cancel_reason`, but a rollback of the caller's transaction undoes it."""
+        """Cancel an unsent job or workflow, as `DeferredSends.swap_cancel_reason` does. A rollback undoes that."""
         if unsent.find(job_id) is None:
             return False, None
         deferral = self._find_transaction(check_on_commit(on_commit))
@@ -109,7 +113,7 @@ async def find_or_send(job_id: JobId, find: Callable[[], Awaitable[T | None]], o
 
 
 async def follow_duplicate(runner: AsyncCallRunner, queues: Sequence[QueueKeys], job_id: JobId) -> JobId:
-    """Return the job in whose favor a relay has dropped this one, or else the same id."""
+    """Return the id of the existing job if this one left the outbox as its duplicate, or else the same id."""
     for outcome in await runner.run_all([find_duplicated(keys, job_id) for keys in queues]):
         if isinstance(outcome, EchoMQError) and outcome.is_transient:  # A user who may only read is refused.
             raise outcome

@@ -1,4 +1,9 @@
-"""Hold jobs back until their transaction commits, or store them in the outbox."""
+"""Hold jobs back until their transaction commits, or store them in the outbox.
+
+The producer calls this before it sends jobs. Inside a transaction, the caller gets its handles at once, and the
+database integration (through a `Deferral`) gets two functions: `send` to call after the commit, and `to_outbox`, which
+returns rows to insert before the commit if the application has an outbox table.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
@@ -74,7 +79,10 @@ class AsyncJobDeferrer:
     async def _hand_over(
         self, messages: Sequence[Message[R]], originals: Sequence[Message[R] | None], deferral: Deferral
     ) -> list[JobHandle[R]]:
-        """Do everything that can fail before the send, then give the hook a function that sends the jobs."""
+        """Validate the jobs now, while an error can still roll the transaction back, and pass them to the deferral.
+
+        `originals` has each message as it was before the middleware, or None if the caller chose its id.
+        """
         with self._middleware.reporting_unsent(messages):
             payloads = [message.payload() for message in messages]
             check_sizes("payload", payloads, self._max_payload_bytes)
@@ -92,7 +100,7 @@ class AsyncJobDeferrer:
             nonlocal is_first_try, is_sent
             if is_sent or not (kept := find_kept()):
                 return
-            # After a failed try, an existing id is probably our own job.
+            # An original lets the producer replace an id that is taken. On a second try, our own job probably has it.
             unsent, is_first_try = [originals[index] if is_first_try else None for index in kept], False
             for index, sent in zip(kept, self._send_deferred([messages[index] for index in kept], unsent), strict=True):
                 if sent.job_id != handles[index].job_id:

@@ -1,7 +1,8 @@
 """The jobs and workflows that wait for a commit, so that their handles can answer before the server knows them.
 
-A hook that defers a send gets a function to call. Transactions report no rollbacks, but they drop that function, and
-its jobs are then forgotten. From there on the server's answer is true: they do not exist.
+A database integration or middleware hook that defers an enqueue gets a `DeferredSend` to call after the commit. A
+rollback is not reported, but it drops that object, whose finalizer then removes the jobs from here. From then on, their
+handles ask the server, which correctly says that they do not exist.
 """
 
 import asyncio
@@ -156,7 +157,7 @@ class DeferredSends(Generic[T]):
         return DeferredSend(send, to_outbox, on_begin=begin, forget=partial(self._forget, entries))
 
     def find(self, job_id: JobId) -> Unsent[T] | None:
-        """Return the entry of an id, or None if the server has the answer, as it does for the hooks of the send."""
+        """Return the entry of an unsent id, or None to ask the server. The thread that is sending it also gets None."""
         entry = self._unsent.get(job_id)
         return None if entry is None or entry.sender == threading.get_ident() else entry
 

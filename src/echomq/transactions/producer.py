@@ -1,4 +1,8 @@
-"""The application's side of the outbox, which never waits long for the server."""
+"""The application's side of the outbox, which never waits long for the server.
+
+Before a commit, `store` inserts the transaction's jobs as rows of the outbox table. After it, they are sent once, for
+low latency. If that fails, nothing is lost: the *relays* in the workers send every row, and delete it.
+"""
 
 import math
 import os
@@ -43,12 +47,12 @@ CHECK_INTERVAL_S = 300.0
 """How often a producer checks that the table is being relayed, and renews `USE_MARKER`."""
 
 USE_MARKER: Final = "outbox"
-"""The name and only member of a shared set of markers. It tells the doctor, which has no database, to expect relays."""
+"""A flag in `app.shared()` that tells `echomq doctor`, which cannot read the database, that an outbox is in use."""
 
 _MAX_UNCLAIMED_MS: Final = 300_000
 _MAX_IDLE_S: Final = 0.1
 _MAX_DIRECT_CHANGES: Final = 3
-"""A change takes several round trips, and many would look like an outage. The relays send the rest."""
+"""How many signals, cancellations and the like to send after a commit. They are slow, so relays send the rest."""
 
 
 class _Commit(NamedTuple):
@@ -129,7 +133,7 @@ class OutboxProducer:
     def divert(self, order_keys: Collection[str], *, in_outage: bool = True) -> Deferral | None:
         """Return a deferral that stores rows in a transaction of their own, or None if they can be sent directly.
 
-        This has to be asked first. After a direct send has failed, its job cannot be stored: it may have arrived.
+        Call this before an enqueue outside a transaction. After a failed send it is too late: the job may have arrived.
 
         Args:
             order_keys: The rows join any table that has pending rows with one of these keys.
@@ -183,7 +187,7 @@ class OutboxProducer:
         return (sent and sent[0].duplicate_of) or job_id
 
     def _check_relays(self, table: OutboxTable) -> None:
-        """Jobs run without relays too, so nothing else shows that they are missing until an outage."""
+        """Warn if no worker reads the table. Jobs are also sent directly, so only an outage would reveal that."""
         if SYSTEM_CLOCK.monotonic() - self._checked_at >= CHECK_INTERVAL_S:
             self._checked_at = SYSTEM_CLOCK.monotonic()
             if (age_ms := table.unclaimed_for_ms()) > _MAX_UNCLAIMED_MS:

@@ -1,7 +1,8 @@
 """Send and delete the rows of an outbox table. Any number of relays can work on one table, and any of them can die.
 
-The marker of a row has no expiry until the row is recorded as done, and the row is deleted only after that. So a
-pending row always finds its marker, and no marker is left without a row that will free it.
+Each worker runs a relay. Sending a row sets its *marker*, a key on the server that makes further sends do nothing. The
+relay then records the row as done, gives the marker an expiry, and deletes the row. In that order, a crash at any point
+neither repeats a job nor leaves a marker behind forever.
 """
 
 from collections import defaultdict

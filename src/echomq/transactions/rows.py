@@ -1,7 +1,7 @@
 """The rows of the outbox table.
 
-A row holds finished calls, not a message. It therefore goes to the same keys from any process, and a worker can relay
-the jobs of tasks and options that it does not know.
+A row holds the encoded keys and arguments of an enqueue, so any worker can send it without knowing the task. Sending it
+sets its *marker*, a key on the server that makes further sends do nothing.
 """
 
 import hashlib
@@ -56,7 +56,7 @@ _ACTIONS: Final = frozenset(Action)
 
 
 class Change(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A change that can wait for a commit. It is not a finished call, because its target has to be found first.
+    """A signal, cancellation or the like that waits for a commit. Its call is built later, once its target is found.
 
     Attributes:
         queue: The queue of the target. That of a workflow may be unknown.
@@ -192,7 +192,7 @@ def message_row(message: Message[Any], route: _Route, now_ms: int, *, has_chosen
 def workflow_row(
     keys: QueueKeys, workflow_id: JobId, calls: Sequence[Call[object]], name: str, *, has_chosen_id: bool
 ) -> OutboxRow:
-    """Return the row that submits a workflow to its home."""
+    """Return the row that submits a workflow to the queue that will store it."""
     return _new_row(keys, workflow_id, name, None, RowData([*map(store_call, calls)], has_chosen_id, is_workflow=True))
 
 

@@ -64,7 +64,7 @@ class TransactionSource(ABC):
 
     @abstractmethod
     def find_fallback(self, unintended: Sequence[Transaction], *, is_required: bool) -> Transaction | None:
-        """Decide a call that has no intended transaction: return one, None to send now, or raise `ambiguity_error`."""
+        """Choose if no open transaction `is_intended`: return one, None to send now, or raise `ambiguity_error`."""
 
     @abstractmethod
     def outbox_databases(self) -> Sequence[Callable[[], Any]]:
@@ -136,7 +136,7 @@ class TransactionalStack(MiddlewareStack):
         return isinstance(middleware, TransactionSource)
 
     def _find_deferral(self, messages: Sequence[Message[Any]]) -> Deferral | None:
-        """The jobs of one call stay together, so the most specific `on_commit` applies to all."""
+        """Find the one transaction for all jobs of a call. A named one wins over True, then None, and then False."""
         values = {message.options.on_commit for message in messages}
         if len(named := values - {True, None, False}) > 1:
             raise InvalidOptionError("on_commit", named, "the same transaction for all jobs of a call")

@@ -1,4 +1,8 @@
-"""Send rows of the outbox to the server. Producers and relays may both send a row, and only the first has an effect."""
+"""Send rows of the outbox to the server. Producers and relays may both send a row, and only the first has an effect.
+
+The first send sets the row's *marker*, a key on the server that later sends find. Markers expire some time after their
+rows are done, so each send has a deadline, which keeps a process that has stalled from repeating a job.
+"""
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
@@ -70,7 +74,7 @@ class RowSender:
 
         Args:
             rows: The rows.
-            read_at_ms: A local time at which no relay had finished with them.
+            read_at_ms: The local time just before they were read or inserted, from which the deadline counts.
             is_durable: Whether to wait for the application's durability level.
             cancels: Whether to only set the markers, so that the rows of these jobs are never sent.
 

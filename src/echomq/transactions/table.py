@@ -1,6 +1,9 @@
 """The SQL of the outbox, which PostgreSQL, MySQL, MariaDB and SQLite all accept.
 
-Times are local. They only schedule work and measure the lag, so clock skew cannot lose a job.
+A row is a job, workflow or change for the *relays* in the workers to send. `marker_id` names the key by which the
+server remembers that it was sent. Rows with the same `order_key` are sent in order, so each names the `previous` one.
+
+Times are from the local clock. They only schedule work and measure the lag, so clock skew cannot lose a job.
 """
 
 from collections.abc import Collection, Sequence
@@ -92,7 +95,10 @@ class OutboxTable:
             self._execute(f"INSERT INTO {TABLE_NAME} ({columns}) VALUES {tuples}", values)
 
     def _join_other_chain(self, row: OutboxRow, last: dict[str, str]) -> None:
-        """Give a row the other name of its key. Concurrent transactions can start a chain under each, so merge them."""
+        """Keep rows in order while encryption is being turned on or off, when an order key has two names.
+
+        The row takes the name that pending rows already use. If they use both, they all get the same one.
+        """
         row.order_key, row.other_key = row.other_key, row.order_key
         if row.order_key and row.other_key and last.pop(row.other_key, None):
             statement = f"UPDATE {TABLE_NAME} SET order_key = %s WHERE order_key = %s"
@@ -176,7 +182,7 @@ class OutboxTable:
         self._change(f"DELETE FROM {TABLE_NAME}", [], rows)
 
     def _change(self, statement: str, values: Sequence[Any], rows: Sequence[ClaimedRow]) -> None:
-        """The id finds a row. The marker id confirms it, because a database can reuse ids after a failover."""
+        """Run a statement on rows. It also matches the marker id, as a database can reuse ids after a failover."""
         if rows:
             listed = _placeholders(rows)
             identities = [*(claimed.id for claimed in rows), *(claimed.row.marker_id for claimed in rows)]

@@ -26,7 +26,7 @@ _MAX_ERROR_LENGTH: Final = 300
 
 
 class OutboxRelays(contextlib.AbstractAsyncContextManager["OutboxRelays"]):
-    """Runs relays during a block. That starts once they have caught up, so that a burst worker finds their jobs."""
+    """Sends the outbox's rows during a block. Entering waits briefly for existing rows, so a burst worker runs them."""
 
     def __init__(self, relays: Sequence[Relay], rng: RandomSource) -> None:
         self._threads = [_RelayThread(relay, rng) for relay in relays]

@@ -11,7 +11,7 @@ from echomq.workflows.submission_aio import load_inputs
 
 
 class NodeAttempt(Attachment):
-    """An attempt of a node. `get_client` returns the client for the home of its workflow."""
+    """An attempt of a node. `get_client` returns the client for the queue that stores its workflow."""
 
     has_dependents = True
 

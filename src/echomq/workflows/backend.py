@@ -58,6 +58,8 @@ class ClientWorkflowBackend:
         return empty_handle() if workflow_id == EMPTY_WORKFLOW_ID else WorkflowHandle(workflow_id, home, self)
 
     def _with_handles(self, types: TypeRegistry) -> TypeRegistry:
+        """Extend `types` with the handles of jobs and workflows, so that a durable step can return and store one."""
+
         def encode_job(job: JobHandle[Any]) -> object:
             return {"id": str(job.job_id), "task": job.definition.name, "queue": job.queue, "is_new": job.is_new}
 

@@ -1,8 +1,10 @@
 """`Workflow`, and the functions that combine workflows.
 
-A workflow is an immutable description. It has entry vertices, which wait for whatever precedes it in a chain, and one
-exit vertex, which completes if it succeeds. A `Node` that is used in several places is one vertex, which is how graphs
-are formed.
+A workflow is an immutable tree of chains, groups and nodes, which `enqueue` turns into a graph. A vertex is a job, or a
+*join* that only waits for other vertices. Each part has *entries*, which wait for whatever precedes it in a chain, and
+one *exit*, which completes if it succeeds. In `group(a, b)`, the entries are `a` and `b`, and the exit is their join.
+
+A `Node` that is used in several places is one vertex. An argument is *open* if another node's result will fill it.
 """
 
 # ruff: noqa: SLF001 - the members are hidden from users, not from this module
@@ -404,7 +406,7 @@ class _Chain(Workflow[Any]):
 
 
 class _Optional(Workflow[Any]):
-    """Its exit is also an entry, so that a failure earlier in a chain is not excused along with its own."""
+    """Implements `optional`. Its exit also waits for what precedes it in a chain, whose failure is not excused."""
 
     __slots__ = ("_finished",)
 

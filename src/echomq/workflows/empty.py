@@ -1,4 +1,7 @@
-"""Workflows without nodes, such as a group over an empty query. They have no application, and so no server."""
+"""Workflows without nodes, such as a group over an empty query.
+
+A workflow finds its application through its tasks, so an empty one cannot reach a server. Its handle answers locally.
+"""
 
 from typing import Any, Final, NoReturn
 
@@ -8,7 +11,7 @@ from echomq.workflows.handle import NO_LAST_NODE, WorkflowHandle, WorkflowStatus
 from echomq.workflows.inputs import assemble, decode_output
 
 EMPTY_WORKFLOW_ID: Final = JobId.from_snowflake(0)
-"""The id of every such workflow, by which `EchoMQ.workflow_handle` recognizes a stored one."""
+"""The id of every such workflow, so that `EchoMQ.workflow_handle` accepts it if an application has saved it."""
 
 
 def empty_handle(name: str = "empty", output: bytes = b"") -> WorkflowHandle[Any]:

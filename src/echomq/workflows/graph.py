@@ -1,4 +1,8 @@
-"""The dependency graph of a workflow, and its conversion to the nodes that the server stores."""
+"""The dependency graph of a workflow, and its conversion to the nodes that the server stores.
+
+`builder.py` supplies the vertices when a workflow is enqueued. The server stores a list of nodes, which refer to each
+other by index. A node is a job, or a *join* that runs nothing and only waits for others, such as the end of a group.
+"""
 
 from collections.abc import Collection, Sequence
 from graphlib import CycleError, TopologicalSorter
@@ -85,7 +89,7 @@ class Graph:
 
     @property
     def ordered_tasks(self) -> dict[str, str]:
-        """Maps each limiter whose line a node joins to the name of that node's task."""
+        """The names of the workflow's tasks that have an ordered limit, by the name of their limiter."""
         tasks = {
             limiter: vertex.message.definition.name
             for vertex, limiter in self._limiters.items()
@@ -114,6 +118,7 @@ class Graph:
             message, job_id = next(jobs)
             inputs = {key: self._describe(source) for key, source in self._inputs.get(vertex, {}).items()}
             options, definition = message.options, message.definition
+            # The server can copy the result of a sole dependency into a JSON payload, which saves the worker a request.
             is_inlined = definition.encoding == "json" and len(dependencies) == 1 and len(inputs) == 1
             is_inlined = is_inlined and next(iter(inputs.values())).node == dependencies[0]
             link = NodeLink.to(home, name, index, inputs, is_inlined=is_inlined)

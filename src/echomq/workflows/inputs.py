@@ -1,4 +1,8 @@
-"""Turn the results of finished nodes into the arguments of a later node, or into a workflow's result."""
+"""Turn the results of finished nodes into the arguments of a later node, or into a workflow's result.
+
+A node's payload is written before those results exist, so it has a `NodeInput` for each such argument. For example,
+`NodeInput(node=2)` stands for the result of node 2, and `NodeInput(range=(0, 9, 1))` for a list of nine results.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass

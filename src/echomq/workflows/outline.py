@@ -1,4 +1,7 @@
-"""A summary of a workflow's graph that stays small however many nodes it has."""
+"""A summary of a workflow's graph that stays small however many nodes it has.
+
+The dashboard and the CLI show it. A group of 1,000 `resize` jobs followed by one `publish` job has two *stages*.
+"""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -59,7 +62,7 @@ class WorkflowOutline(Struct, frozen=True):
 
 
 class OutlineBuilder:
-    """Groups nodes into stages. Joins disappear, and their triggers become conditions on the edges."""
+    """Groups nodes into stages. A node without a job, such as the end of a group, passes its edges on to dependents."""
 
     def __init__(self, info: WorkflowInfo) -> None:
         self._is_grouped = sum(info.counts.values()) > _MAX_SEPARATE_NODES

@@ -1,4 +1,8 @@
-"""The client for workflows."""
+"""The low-level client for the workflows that one queue stores. That queue is called their *home*.
+
+A workflow may be too large for one call, so it is uploaded as a *draft*, which does nothing until a last call commits
+it. A random *submission id* ties these calls together, in case two clients submit the same workflow id.
+"""
 
 import builtins
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -254,7 +258,7 @@ async def _run_submission(
             if isinstance(verdict, EchoMQError):
                 raise verdict
         if (last := Submission(verdicts[-1])) is not Submission.INTERRUPTED:
-            # An advance that did nothing has overtaken a call whose script had to be reloaded.
+            # If `pump` did nothing, it ran before a call that was resent to load its script, and has to be repeated.
             return last, advanced if isinstance(advanced, FlowsAdvanced) and advanced.count else None
         await advance_queues(router.runner, [keys])  # An earlier workflow with this id may still have to be freed.
     hint = "Other clients keep submitting a workflow with this id. Try again, or use another id."

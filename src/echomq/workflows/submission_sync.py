@@ -62,7 +62,7 @@ from echomq.workflows.inputs import (
 from echomq.workflows.queue_sync import Workflows, find_workflow, store_draft
 
 Draft = tuple[JobId, bytes]
-"""The id of a draft workflow, and the submission id that commits it."""
+"""The id of a workflow that is stored but not started, and the submission id that is needed to start it."""
 
 _MIN_WAIT_INTERVAL_S: Final = 0.1
 
@@ -300,7 +300,7 @@ class SyncGraphClient:
         return SyncChildWorkflows(pin(self._get_workflows(keys.queue), [keys]), self._registry, draft)
 
     def draft_child(self, keys: QueueKeys, job_id: JobId, workflow: Workflow[Any]) -> Draft:
-        """Store a workflow for a job's step to start. That write is fenced, so a stale worker starts nothing."""
+        """Store the workflow of a `ctx.wait_for`. Saving the step starts it, so a stale worker starts nothing."""
         workflows, graph = pin(self._get_workflows(keys.queue), [keys]), build_graph(workflow)
         _check_not_behind(pin(self._get_jobs(keys.queue), [keys]), job_id, graph)
         request = WorkflowRequest.create(graph, None, None, None)

@@ -1,9 +1,9 @@
 """Keeps the workflows and flows of one queue moving.
 
-A finished node only leaves an entry in its queue's flow outbox. The nodes that follow are enqueued when a client
-advances the workflows, so a worker does that as soon as it has acknowledged a node. It also does so within a second of
-any other job, which may be the child of a flow. Jobs that were deleted, and workers that died between the two calls,
-are found by the checks and sweeps of `Maintenance`.
+A finished node only leaves its outcome in a list on the server. The nodes that follow are enqueued when a client
+processes that list, which is called *advancing*. A worker does so as soon as it has acknowledged a node, and within a
+second of any other job, which may be the child of a flow. If it dies first, another worker's maintenance does it. A
+periodic *sweep* frees expired workflows, and fails the nodes whose jobs have disappeared.
 """
 
 import asyncio
@@ -77,7 +77,7 @@ class WorkflowServices(Feature):
 
     @property
     def _is_due(self) -> bool:
-        """Whether a job may have reported since the last advance began."""
+        """Whether a node or a flow's child may have finished since the last advance began."""
         return self._is_urgent or self._fetch.ack_batches != self._advanced_ack_batches
 
     def sweep(self, in_use: Collection[str]) -> None:
@@ -95,7 +95,7 @@ class WorkflowServices(Feature):
             service.trigger()
 
     def ack_sent(self, job: ActiveJob, action: AckAction) -> None:
-        """Advance soon if the job reports to a workflow or starts one."""
+        """Advance soon if the job is a node of a workflow, or has begun to wait for one."""
         if job.find(NodeAttempt) is not None or (
             isinstance(action, _MAY_WAIT) and action.wait and action.wait.workflows
         ):

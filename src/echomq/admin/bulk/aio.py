@@ -72,7 +72,7 @@ class _Route(NamedTuple):
 
 
 _Batch = dict[JobId, JobRecord | str | None]
-"""A move keeps the lane of each job. A rerun keeps its record, which the copies may push out of the history."""
+"""Selected jobs, each with its lane for a move, or for a rerun its record, which may leave the history meanwhile."""
 
 _Selected = defaultdict[_Route, _Batch]
 
@@ -212,7 +212,7 @@ class AsyncBulkRunner:
         deletes = request.action in (BulkAction.CANCEL, BulkAction.REMOVE)
         async with self._audit_log.action(f"bulk_{request.action}", **request.audit_target) as action:
             for route, records in selected.items():
-                # Workers run meanwhile. Release the oldest job first, and delete it last, as that unblocks the next.
+                # Workers run meanwhile, so go oldest first. Delete newest first, or a deletion could unblock the next.
                 job_ids = sorted(records, reverse=deletes)
                 for start in range(0, len(job_ids), _BATCH_SIZE):
                     batch = {job_id: records[job_id] for job_id in job_ids[start : start + _BATCH_SIZE]}
@@ -259,7 +259,11 @@ class AsyncBulkRunner:
             yield progress
 
     async def _count_without_arguments(self, request: BulkRequest, matched_tasks: set[str | None]) -> int:
-        """Count the jobs that a default could make match, among the tasks that have matched, or else among all."""
+        """Count the jobs that were enqueued without an argument that the filter compares.
+
+        Defaults are not stored, so `region=eu` misses the jobs for which that is the default. Only `matched_tasks` are
+        searched, unless there are none.
+        """
         if not isinstance(wanted := request.jobs, JobFilter) or wanted.without is not None:
             return 0
         names, job_ids = {path: parse_path(path)[0] for path in wanted.args}, set[JobId]()
@@ -272,7 +276,7 @@ class AsyncBulkRunner:
 
     async def _scan(self, request: BulkRequest) -> AsyncIterator[JobScan]:
         if isinstance(request.jobs, JobFilter):
-            # In that order, arrivals cannot keep the scan from ending. The history can only be read that way.
+            # Newest first, new jobs cannot keep the scan from ending. The history can only be read that way.
             newest_first = request.limit is None or request.action is BulkAction.RERUN
             async for scan in self._inspector.scan(request.jobs, newest_first=newest_first, redactor=request.redactor):
                 yield scan

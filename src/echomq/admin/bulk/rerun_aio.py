@@ -1,7 +1,8 @@
 """Runs completed jobs again, as new jobs with the payloads from the history.
 
-Each copy has a tag, and a header that names the first original, by which a later action finds it. A copy stays in the
-history for longer than its original. Actions that overlap cannot see each other's copies, so these have a unique key.
+The new job is called a copy. It has the tag `rerun` and a header with the original's id, so that a repeated
+`Bulk.rerun` can skip the jobs that already have one. Two reruns at the same time cannot see each other's copies, so
+each copy also has a unique key.
 """
 
 from collections import Counter
@@ -30,7 +31,7 @@ from echomq.serialization.envelope import RERUN_HEADER, copy_payload, decode_env
 from echomq.sharding.directory_aio import AsyncShardDirectory
 
 _TAG: Final = "rerun"
-_UNIQUE_MS: Final = 86_400_000  # An action may wait for its confirmation.
+_UNIQUE_MS: Final = 86_400_000  # The other rerun may wait a long time for its operator to confirm.
 _FAILED: Final = (JobState.RETRYING, JobState.DEAD)
 _COMPLETED: Final = (JobState.COMPLETED,)
 _NOT_COMPLETED: Final = tuple(state for state in LISTED_STATES if state not in _COMPLETED)
@@ -77,7 +78,7 @@ class AsyncRerun:
         return (*(notes or ["The history is empty."]), *await self._describe_misses(wanted)) if wanted else ()
 
     async def select(self, job: JobRecord) -> str | None:
-        """Count a completed job as copied, or return why it must not be."""
+        """Return why a completed job must be skipped, or else None after noting that it is going to be copied."""
         if job.payload is None:
             return "no_payload"
         if (task := peek_task_name(job.payload)) is None or job.external_id is not None:
@@ -102,7 +103,7 @@ class AsyncRerun:
         return ["copied" if isinstance(verdict, Duplicate) else None for verdict in verdicts]
 
     async def _check_task(self, name: str, queue: str, payload: bytes) -> str | None:
-        """Only the application or one of its workers knows whether a task is unique or ordered."""
+        """Return a reason to skip a task's jobs, unless copies are known to respect its `unique` and `limit`."""
         if (task := self._registry.find(name)) is not None:
             shards = len((await self._directory.load_stored(queue)).shards)
             return None if accepts_by_name(task.definition, queue, shards) else "needs_task"

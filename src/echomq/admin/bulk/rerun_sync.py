@@ -1,8 +1,9 @@
 # Generated from rerun_aio.py by tools/generate_sync.py. Do not edit.
 """Runs completed jobs again, as new jobs with the payloads from the history.
 
-Each copy has a tag, and a header that names the first original, by which a later action finds it. A copy stays in the
-history for longer than its original. Actions that overlap cannot see each other's copies, so these have a unique key.
+The new job is called a copy. It has the tag `rerun` and a header with the original's id, so that a repeated
+`Bulk.rerun` can skip the jobs that already have one. Two reruns at the same time cannot see each other's copies, so
+each copy also has a unique key.
 """
 
 from collections import Counter
@@ -31,7 +32,7 @@ from echomq.serialization.envelope import RERUN_HEADER, copy_payload, decode_env
 from echomq.sharding.directory_sync import SyncShardDirectory
 
 _TAG: Final = "rerun"
-_UNIQUE_MS: Final = 86_400_000  # An action may wait for its confirmation.
+_UNIQUE_MS: Final = 86_400_000  # The other rerun may wait a long time for its operator to confirm.
 _FAILED: Final = (JobState.RETRYING, JobState.DEAD)
 _COMPLETED: Final = (JobState.COMPLETED,)
 _NOT_COMPLETED: Final = tuple(state for state in LISTED_STATES if state not in _COMPLETED)
@@ -78,7 +79,7 @@ class SyncRerun:
         return (*(notes or ["The history is empty."]), *self._describe_misses(wanted)) if wanted else ()
 
     def select(self, job: JobRecord) -> str | None:
-        """Count a completed job as copied, or return why it must not be."""
+        """Return why a completed job must be skipped, or else None after noting that it is going to be copied."""
         if job.payload is None:
             return "no_payload"
         if (task := peek_task_name(job.payload)) is None or job.external_id is not None:
@@ -103,7 +104,7 @@ class SyncRerun:
         return ["copied" if isinstance(verdict, Duplicate) else None for verdict in verdicts]
 
     def _check_task(self, name: str, queue: str, payload: bytes) -> str | None:
-        """Only the application or one of its workers knows whether a task is unique or ordered."""
+        """Return a reason to skip a task's jobs, unless copies are known to respect its `unique` and `limit`."""
         if (task := self._registry.find(name)) is not None:
             shards = len((self._directory.load_stored(queue)).shards)
             return None if accepts_by_name(task.definition, queue, shards) else "needs_task"

@@ -53,7 +53,8 @@ class QueueFacts(Struct, frozen=True, kw_only=True):
 
     Attributes:
         workers: The workers of this queue, or None if they are unknown.
-        recent: The last `RECENT_MINUTES`.
+        marks: The recorded deploys and losses of data, oldest first.
+        recent: The statistics of each of the last `RECENT_MINUTES`.
         longest_runs: The longest run of each task in the last day, in seconds. Only needed if there are `long_jobs`.
         oldest_blocked: The oldest blocked job, if any.
     """
@@ -116,7 +117,7 @@ def long_jobs(info: QueueInfo, workers: Sequence[WorkerInfo]) -> list[tuple[Runn
 
 
 def assess_schedule(queue: str, schedule: StoredSchedule, now_ms: int) -> HealthFinding | None:
-    """Return why a schedule creates no jobs, unless it does or has been paused."""
+    """Return why a schedule creates no jobs, or None if it works normally or has been paused."""
     state, subject = schedule.state(now_ms), f"Schedule {schedule.name}"
     if state == "undeclared":
         hint = f"Start one, or run `echomq schedule remove {queue} {schedule.name}`."
@@ -143,7 +144,7 @@ def assess_schedule(queue: str, schedule: StoredSchedule, now_ms: int) -> Health
 
 
 def describe_loss(lost_from_ms: int) -> str:
-    """Say what has happened to a server that went back to this time, which is 0 if it was empty."""
+    """Describe a server's loss of everything written since `lost_from_ms`. 0 means that it lost all data."""
     if not lost_from_ms or (moment := from_unix_ms(lost_from_ms)) is None:
         return "a server came back empty, and all its earlier jobs are gone"
     return (

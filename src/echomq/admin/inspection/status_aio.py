@@ -71,7 +71,7 @@ class AsyncStatusReader:
         return replace(status, task_paused=is_paused, blocker=blocker)
 
     async def _add_workflow(self, keys: QueueKeys, status: JobStatus) -> JobStatus:
-        """A workflow has a row or a result like a job, but no attempts."""
+        """Add the workflow's summary if the id is that of a workflow, which looks like a job without attempts."""
         if status.attempts or status.state not in (JobState.AWAITING_CHILDREN, JobState.COMPLETED):
             return status
         return replace(status, workflow=await self._runner.run(get_workflow(keys, status.job_id)))
@@ -114,7 +114,7 @@ class AsyncStatusReader:
         if not is_ready or status.is_paused:
             return status
         workers = await self._count_workers(keys)
-        # Recounting reads every active job, so leave it to the workers unless the count is obviously wrong.
+        # The lane may only seem full because its count is wrong. Recounting is slow, so only do it if that is likely.
         if status.lane_limit is not None and (not workers or active_in_lane > queue.active):
             miscounts = await find_miscounts(self._runner, [keys])
             if any(each.lane == lane and each.actual < status.lane_limit for each in miscounts):

@@ -1,7 +1,8 @@
 """Applies what operators ask of a worker through `app.workers()`.
 
-The desired state is stored with the worker's first queue. The worker reads it when it is notified, and whenever it may
-have missed a notification, so an idle worker sends nothing for it. Its next report is the confirmation.
+A request, such as a pause, changes the worker's `DesiredState`. That is stored among the keys of its first queue, under
+the worker's *control id*. The worker does not poll: it reads the state when it is notified, or may have missed a
+notification. It confirms the request by including the state in its report to the worker registry.
 
 While the event loop is blocked, the heartbeat thread reads the state and sends the reports instead. The worker then
 stays listed, and can still be stopped or asked for its stacks.

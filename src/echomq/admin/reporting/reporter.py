@@ -183,7 +183,7 @@ class StatusReporter(Reporter):
         self._digest = hashlib.sha256(self._task_list).hexdigest()[:24]
 
     async def confirm(self, runner: CallRunner, control: ReportedControl, *, is_blocked: bool) -> None:
-        """Report at once if that is news. With `is_blocked`, this is called from another thread."""
+        """Send a report at once if the applied state is unconfirmed, or from another thread if the loop is blocked."""
         if (control != self.control or is_blocked or not self._is_confirmed) and not self.is_stopping:
             self.control, self._is_confirmed = control, False
             await self._store(self._build_report(is_blocked=is_blocked), runner)
@@ -212,6 +212,7 @@ class StatusReporter(Reporter):
     async def _store(self, report: WorkerReport, runner: CallRunner) -> None:
         encoded, run = msgspec.json.encode(report), runner.run
         call = partial(report_worker, self._namespace, self.id, encoded, ttl_ms=self._ttl_ms, digest=self._digest)
+        # A report only has a digest of the task list. Send the list itself if the server does not have it.
         if not await run(call()):
             await run(call(task_list=self._task_list))
             self._next_registration = 0  # The server may have lost its data.
@@ -250,7 +251,7 @@ class StatusReporter(Reporter):
 
 
 class MarkWriter(Reporter):
-    """Marks the start of a new release, and notices if the server comes back empty or with older data."""
+    """Records *marks*: the times at which a release was deployed, or the server came back empty or with older data."""
 
     def __init__(
         self, session: Session, options: WorkerOptions, namespace: str | None, inspector: Callable[[], AsyncInspector]
@@ -276,7 +277,7 @@ class MarkWriter(Reporter):
             self._unmarked_release = None
 
     async def _mark_deploy(self, release: str) -> None:
-        """A worker that joins others of its release is no deploy, even if another release has started since."""
+        """Record a deploy, unless this release is the latest one or has workers from before the latest deploy."""
         namespace, run = self._namespace, self._session.aio.run
         deploys = [mark for mark in await run(list_marks(namespace)) if mark.release is not None]
         previous_ms = deploys[-1].at_ms if deploys else 0
@@ -290,7 +291,7 @@ class MarkWriter(Reporter):
 
 
 class SeriesWriter(Reporter):
-    """Adds what one queue's metrics have gained to its series.
+    """Adds the attempts that have finished since its last write to one queue's per-minute statistics on the server.
 
     A worker with many queues writes each less often, so that its cost does not grow with their number.
     """

@@ -21,7 +21,7 @@ _MAX_JOBS: Final = 100
 
 
 class StackReader:
-    """Create it on the worker's event loop. `running_jobs` must be thread-safe."""
+    """Finds the stack of each job. Create it on the worker's event loop. `running_jobs` must be thread-safe."""
 
     def __init__(self, running_jobs: Callable[[], Sequence[ActiveJob]], pool: ProcessPool | None) -> None:
         self._running_jobs = running_jobs

@@ -30,7 +30,7 @@ _QUOTED: Final = r'"(?:[^"\\]|\\.)*+"'
 _WORD: Final = re.compile(rf"[^\s\"]*+{_QUOTED}(?!\S)|\S+")
 _TERM: Final = re.compile(rf'(?P<name>[^:=]+)(?P<operator>[:=])(?P<value>{_QUOTED}|[^"].*)')
 _SAFE_TEXT: Final = re.compile(r"[A-Za-z0-9_]+")  # No encoder escapes these.
-# Values that an encoding, or the representation of a Celery call, may spell differently.
+# Values such as floats and dates, which a payload may spell differently, so that a substring search could miss them.
 _RESPELLED: Final = re.compile(r"true|false|null|-?(inf|nan|\d+[.e][\d.e+-]+|\d{19,})|\d+-\d+-\d+(T.*)?|.*\d:\d\d:.*")
 _MAX_NEEDLES: Final = 3
 _MISSING: Final = object()
@@ -214,8 +214,8 @@ class FilterMatcher:
     """Applies a filter, except for its queues, at the Unix time `now_ms`. It only sees what `redactor` shows.
 
     Attributes:
-        needles: Pairs of bytes. The payload of a matching job contains one of each pair, unless it is compressed.
-            If the first is empty, it lacks the second.
+        needles: Substrings with which the server rules out uncompressed payloads without decoding them. Each pair is a
+            value's JSON and msgpack spelling, of which a match contains one. `(b"", text)` means that it lacks `text`.
     """
 
     def __init__(self, job_filter: JobFilter, *, now_ms: int, redactor: Redactor) -> None:

@@ -164,7 +164,7 @@ class ErrorGrouper:
 
 
 class ScanCursor(Struct, frozen=True, array_like=True):
-    """Where a scan continues: the index of its source, a queue, and a position for each shard that has not ended."""
+    """Where a scan continues. `source` numbers the set being read, and `positions` has each unfinished shard."""
 
     source: Annotated[int, Meta(ge=0)] = 0
     queue: str = ""
@@ -243,7 +243,7 @@ class MergedScan:
         jobs: list[ListedJob] = []
         stopped = {shard for shard, batch in batches.items() if batch.end and batch.end[0] == bound}
         for candidate, shard in heapq.merge(*streams, key=lambda item: item[0].key):
-            # The history is in the order of arrival, so a shard can have keys beyond its own end.
+            # The history is only roughly sorted, so first finish the shards that set the bound, to ensure progress.
             is_beyond = bound is not None and candidate.key > bound and not any(map(unread.get, stopped))
             if len(jobs) >= limit or is_beyond:
                 break

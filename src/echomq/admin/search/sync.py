@@ -47,9 +47,11 @@ _MIN_JOBS_PER_CALL: Final = 100
 
 
 class _Source(NamedTuple):
+    """A place that holds jobs: the set of one state, the index of a tag, or the history."""
+
     name: ScanSource | None  # None is the history.
-    state: StoredState | None  # None if the records tell.
-    size: str  # The field of `JobEstimate`.
+    state: StoredState | None  # The state of all its jobs, or None to take that from each job.
+    size: str  # The field of `JobEstimate` that has its number of jobs.
     is_newest_first: bool = True
 
 
@@ -205,7 +207,11 @@ def _to_record(keys: QueueKeys, job: ScannedJob, state: StoredState | None) -> J
 
 
 def _before(position: ScanPosition) -> int | None:
-    """Return the `before` that continues the history within a batch, or after it if the position names no job."""
+    """Convert a position in the history to the exclusive `before` bound of `read_history`.
+
+    The history is stored in numbered batches, and `score` is such a number. If the position also names a job, the scan
+    stopped inside that batch, which has to be read again.
+    """
     return int(position.score) + bool(position.job_id) if position.score.isdigit() else None
 
 
