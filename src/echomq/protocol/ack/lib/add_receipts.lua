@@ -1,7 +1,8 @@
--- Write a receipt for each of the completed jobs at these positions in ARGV.
+-- Leave a receipt for each completed job that stores no result, so that a caller can tell it from a lost job. `positions`
+-- has the index in ARGV of each id, which its token follows.
 --
--- Jobs whose ids differ only in the last five digits share a key. A key above 1 MiB keeps its expiry time, so that
--- hand-made ids cannot make it grow forever.
+-- Similar ids share a key: job `JOBaaaaaabbbbb` with token 2 appends `bbbbb:2,` to `receipts:JOBaaaaaa`. A key above 1
+-- MiB keeps its expiry time, so that hand-made ids cannot make it grow forever.
 --@use format_int
 local function add_receipts(base, positions, ttl_ms)
   local args, sub, by_prefix, prefixes = ARGV, string.sub, {}, {}

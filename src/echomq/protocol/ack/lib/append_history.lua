@@ -1,8 +1,9 @@
--- Add a batch to the history. Errors are ignored because the jobs have already completed.
+-- Record a batch of completed jobs: store `records` in `history:<number>`, and add an entry (see parse_batch) to the list
+-- `history`. Errors are ignored because the jobs have already completed.
 --
--- Entries hold running totals, so the size of the history is the difference between its two ends. Each total is rounded
--- up to a step of 1/64 of its limit. Trimming makes room for the whole step, so it is only needed when a new one begins.
--- A step has at most 250 jobs, so that it adds fewer batches than one trim can drop.
+-- Entries hold running totals of jobs and bytes, so the size of the history is the difference between its two ends. To
+-- save work, it is only trimmed when a total passes a multiple of its step, which is 1/64 of its limit. That trim makes
+-- room for a whole step. A step has at most 250 jobs, so that it adds fewer batches than one trim can drop.
 --@use format_int
 --@use parse_batch
 local function append_history(base, ids, records, max_jobs, max_bytes, max_age_ms)

@@ -1,6 +1,7 @@
--- Complete the jobs in ARGV, starting at index `jobs_at`.
+-- Complete a batch of jobs. From index `jobs_at`, ARGV has four values for each: id, token, result TTL and result.
 --
--- Returns the reply, the ids of the completed jobs, and the positions in ARGV of those that store no result.
+-- Returns the reply ('completed', 'gone', 'stale' or 'broken' for each job), the ids of the completed jobs, and the
+-- positions in ARGV of those that store no result.
 --@use check_token
 --@use parse_int
 --@use format_int

@@ -13,6 +13,7 @@
 local function plan_follow_ups(base, active_key, rows)
   load_concurrency(base, active_key)
   preload_lanes(base, list_groups(rows))
+  -- A job is late if it completes after its lease was reaped, and so is back in its ready set.
   local late_jobs, children = {}, {}
   local function check(id, job_key, row, is_leased, result)
     local group, lane, parent, corruption = row.group, nil, nil, nil

@@ -1,5 +1,5 @@
--- claim_turn gives the next serviceable lane one turn and returns the claimed jobs. Used by gclaim, gwclaim and
--- gbclaim.
+-- claim_turn claims and returns jobs from one lane: the first on the ring that has any to claim. It implements the base
+-- protocol's gclaim, gwclaim and gbclaim. Workers use `take` instead, which serves many lanes at once.
 --
 -- `share_of(lane)` is the maximum number of jobs. Stale ring entries are dropped and corrupt lanes move to the tail.
 -- Reads at most 100 ring entries and 1000 rows.
@@ -16,6 +16,7 @@
 --@use try_read
 --@use load_queue_throttle
 --@use plan_reopen
+-- Choose the jobs without writing. Returns the names to push back onto the ring, and the lanes that were examined.
 local function plan_turn(base, walk, plan, share_of)
   local tail, visited = {}, {}
   while #plan.jobs == 0 and plan.reads > 0 do

@@ -1,4 +1,4 @@
--- Plan the cleanup of the invalid candidates that load_candidate found.
+-- Prepare to clear away the jobs that a claim found in a ready set but could not claim (see load_candidate).
 --
 -- Misplaced jobs move to their own ready set and corrupt jobs go to `dead`. Returns the dead ids, the number of moved
 -- jobs, and a function that performs the writes. Call it after the ids have left their current set.

@@ -16,10 +16,11 @@ local function find_next_due(base, active_key, deadline, now, is_plain)
   return math.min(due, expiry, deadline or due)
 end
 
--- Decide how long an idle worker may park if something is due at `due_ms`, and return `due` and `wait_ms`.
+-- Decide how long an idle worker may park (block until it is woken) if something is due at `due_ms`. Returns 1 if that
+-- time has come or else 0, and the wait in ms.
 --
--- One parked worker, the timekeeper, wakes early for it. If that is the caller, this also returns the time and the
--- `watch` value. `watching` is the current one.
+-- Only one worker has to wake for it. The key `watch`, whose value is `watching`, names it as `<name> <time>`.
+-- `timekeeper` is the caller's name. If the caller takes the role, this also returns the time and the key's new value.
 local function plan_parking(watching, due_ms, timekeeper, now, max_park_ms)
   local next_ms = math.ceil(due_ms)
   if next_ms <= now then

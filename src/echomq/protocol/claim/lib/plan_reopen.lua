@@ -1,4 +1,5 @@
--- Return up to 100 throttled lanes whose time has come. Call this before loading any lane.
+-- Return up to 100 lanes that a rate limit or timed pause took off the ring, and whose wait is over. Call this before
+-- loading any lane.
 --
 -- A claim treats them as the end of the ring, and rotate_ring moves them there.
 --@use load_lane_limits

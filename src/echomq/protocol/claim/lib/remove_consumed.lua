@@ -1,7 +1,7 @@
--- Remove the ids that serve_lane or serve_oldest consumed from a lane or the flat set.
+-- Remove from a lane or the flat set the ids that a claim has chosen or found invalid.
 --
--- There are up to two ranges: everything before `oldest`, and the run of fresh jobs served out of order. Ids are
--- removed in chunks because unpack is limited to about 8000 values.
+-- They are up to two ranges of `lane.ids`: those before the index `oldest`, and those from `run_start` to `run - 1`,
+-- which serve_lane let overtake retries. They are removed in chunks because unpack is limited to about 8000 values.
 local function remove_consumed(lane)
   local from, stop, next_from = 1, lane.oldest - 1, lane.run_start
   for _ = 1, next_from and 2 or 1 do

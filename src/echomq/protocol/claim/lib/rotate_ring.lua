@@ -1,4 +1,5 @@
--- Move the reopened lanes to the ring, pop the entries that the walk passed, and push the groups in `tail`.
+-- Update the ring after a claim, given its iterator from walk_ring. Append the lanes that are no longer throttled, pop
+-- those that the claim has passed, and append `tail`, the ones among them that get another turn.
 --@use call_in_chunks
 local function rotate_ring(walk, tail)
   local ring_key, passed, reopened = walk.key, walk.passed, walk.reopened

@@ -1,4 +1,6 @@
--- Persist the rotation state that the ring does not capture: the `rota` hash and the `fresh_next` set.
+-- Save where a take stopped, so that the next one continues fairly. In the hash `rota`, `flat` is the number of lanes
+-- ahead of the flat set, `turn` is a lane whose turn was cut short, and `left` is how many jobs that turn has left. The
+-- set `fresh_next` has the lanes that last served a retry, and so owe a new job next.
 --
 -- `stored` holds the previous `rota` fields; only changes are written. A non-empty flat set keeps its position even
 -- when the ring empties, so a new lane queues behind it. A queue that never used lanes has no `rota` hash.

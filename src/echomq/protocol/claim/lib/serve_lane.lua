@@ -1,4 +1,5 @@
--- serve_lane extends serve_oldest with retry interleaving: after a retry, a fresh job of the same priority is next.
+-- serve_lane adds up to `max_count` jobs of a lane to a claim's plan. Retries keep their ids, so they sort first and
+-- could starve the *fresh* jobs, which have not used an attempt. It therefore alternates the two within a priority.
 --
 -- It keeps two cursors into the sorted set. `oldest` advances in set order. `run` advances over a run of consecutive
 -- fresh jobs further back. The run is found by checking the next 50 ids, since fresh jobs and retries can be mixed, and

@@ -1,5 +1,5 @@
--- serve_oldest adds the oldest jobs of a lane or the flat set to the plan and returns how many. It writes nothing.
--- Here "oldest" means first in the set, which is ordered by priority and then by id.
+-- serve_oldest chooses the first jobs of a lane or the flat set for a claim, and returns how many. It writes nothing.
+-- "Oldest" means first in the set, which is ordered by priority and then by id. A "fresh" job is one that is no retry.
 --
 -- Cursor fields of `lane`:
 --   size, depth   waiting jobs at the start of the script, and now

@@ -1,4 +1,4 @@
--- Validate a rule argument (see split_rule), or raise ERR.
+-- Validate an argument with the settings of a gate, or raise ERR. For example, `5||` allows five jobs at a time.
 --@use parse_counter
 --@use parse_rate
 local function check_rule(text)

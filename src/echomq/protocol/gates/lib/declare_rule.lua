@@ -1,4 +1,7 @@
--- Store a declared rule, given the `stored` value, or delete it if `rule` is nil. A change makes all idle gates due.
+-- Store the limit that a worker's code declares for a task (see split_rule), or delete it if `rule` is nil. `stored` is
+-- the current value. Workers keep declaring their rules, so an unchanged one only gets a new timestamp every 10 seconds.
+--
+-- The field '' has the time of the last change, which makes sweep_gates check the idle gates again.
 --@use split_rule
 --@use format_int
 local function declare_rule(rules_key, name, rule, stored, now)

@@ -1,4 +1,5 @@
--- open_gates unblocks as many jobs as the named gates have room for, and sets the time of their next checks.
+-- open_gates unblocks as many jobs as the named gates have room for, and returns the reply of advance_gates. Each such
+-- job gets a reservation, which keeps its slot until a worker claims it. load_gate describes the fields of a gate.
 --
 -- `ended` maps a gate to the ids of jobs that no longer need a reservation. Call check_gate_keys first.
 -- At most 1000 entries of `waiting` are examined. A gate with a corrupt key is left for its next idle check.
@@ -111,6 +112,7 @@ local function open_gates(base, names, ended, now)
     return unlisted or #gate.finished == 100
   end
 
+  -- Return when sweep_gates should check the gate in case no worker advances it, or nil if it has no jobs.
   local function next_check(gate, idle)
     if call('EXISTS', gate.holders, gate.waiting, gate.line) == 0 then
       return nil

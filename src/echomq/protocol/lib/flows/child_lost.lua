@@ -1,8 +1,9 @@
 -- Report to a job's flow parent, if it has one, that the job will not run. Call it while the row still exists, and
 -- after a first write that is allowed at maxmemory.
 --
--- The report goes through the flow outbox even for a local parent, so that no other key has to be validated. It is
--- omitted for a dead job, which was reported when it died, and if the row or the flow outbox is corrupt.
+-- The report is queued in `flow:outbox` for the next pump, so that none of the parent's keys has to be validated. It is
+-- omitted for a dead job, which was reported when it died, and if the row or that list is corrupt. The policy 'id'
+-- ignores the failure, and 'fp' fails the parent.
 --@use read_fields
 --@use failure_entry
 --@use queue_name

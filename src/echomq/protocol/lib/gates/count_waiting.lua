@@ -1,6 +1,7 @@
--- Adjust the number of jobs that wait at all gates of a rule, after a change to one gate's `waiting`.
+-- Add `change` to the number of jobs that a limit blocks. A limit has one gate per key, such as `mail:<hash>`, and their
+-- total is in the field `#mail:` of `gate_rules`.
 --
--- It cannot fail. It avoids HINCRBY, which the producer role lacks.
+-- It cannot fail. It avoids HINCRBY, which the ACL of a producer does not allow.
 --@use try_read
 --@use parse_counter
 --@use format_int

@@ -1,9 +1,9 @@
--- Give a job its place in the line of an ordered gate. It cannot fail, and skips keys of the wrong type.
+-- Add a job to a gate's line: the sorted set of jobs that must run in order. It cannot fail, and skips corrupt keys.
 --
 -- A new job (`is_last`) goes to the end, whatever the clock of its producer says. A job that joins late or again finds
 -- its place by the time in its id. Jobs that have started have negative scores, so neither kind gets ahead of them.
 --
--- A dead node cannot hold up its own workflow, whose later nodes handle that failure. They go in front of it.
+-- If the first job is a dead one of the same workflow, this job goes in front, since it may be what handles that failure.
 --@use try_read
 --@use read_fields
 --@use format_int

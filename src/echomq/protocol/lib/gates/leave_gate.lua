@@ -1,4 +1,4 @@
--- Take a job out of a gate, and make the gate due, or the jobs behind it would wait for the next idle check.
+-- Remove a job from all sets of a gate. The score 0 in `gates` has the next sweep unblock the jobs behind it.
 --
 -- It cannot fail, and skips keys of the wrong type.
 --@use remove_waiting

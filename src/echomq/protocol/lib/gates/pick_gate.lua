@@ -1,10 +1,13 @@
--- Given a gate whose key is the pair `<preferred>+<other>`, return the name for a job to use, and then the other one.
--- Any other gate is returned as it is. It cannot fail.
+-- Choose between the two names that a gate has while encryption is being turned on or off. Its key is then hashed in two
+-- ways, as in `mail:<preferred>+<other>`, and the limit only holds if all jobs use the same name. Returns the name to
+-- use, and then the other one. A gate with a single name is returned as it is. It cannot fail.
 --
--- A name that has a running job, a bucket or a line of started jobs wins, so only one of the two ever has those. Between
--- two lines the newer wins, because the older one can only have dead jobs that were retried. Failing those, a job
--- without a reservation goes where others wait, so that it cannot pass them. One with a reservation takes the preferred
--- name, and the blocked jobs follow it as they ask again.
+-- The first of these that applies decides:
+--
+--   1. The name is in use: it has a running job, a token bucket, or a line (of ordered jobs) whose last job has started.
+--   2. Its line has the newest job. The other line can only have dead jobs that were retried.
+--   3. Other jobs wait there, which this one must not pass. That does not apply if it already has a slot reserved.
+--   4. It is the preferred name. Blocked jobs follow there as they ask again.
 --@use try_read
 local function pick_gate(base, gate, id)
   local limit, preferred, other, lane = string.match(gate, '^([^:]+:)(%x+)%+(%x+)(.*)$')

@@ -1,4 +1,4 @@
--- Remove any number of jobs from a gate's `waiting`, and return whether one was there. It cannot fail.
+-- Remove the given ids from the jobs that a gate blocks, and return whether any was among them. It cannot fail.
 --@use count_waiting
 local function remove_waiting(base, gate, ...)
   local removed = ... and tonumber(redis.pcall('ZREM', base .. 'gate:waiting:' .. gate, ...)) or 0

@@ -1,6 +1,6 @@
 -- Return the gate at which a job has waited, and 'blocked' or 'unblocked'. `job` has the field `wait`.
 --
--- This outlasts claims: an unblocked job keeps its place until `admit` has seen it.
+-- The record of an earlier attempt counts too, because an unblocked job is claimed before it asks its gate again.
 --@use read_wait
 local function wait_gate(job)
   local reason, gate = read_wait(job, 'any')

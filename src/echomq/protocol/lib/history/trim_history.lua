@@ -1,4 +1,5 @@
--- Drop up to 1000 of the oldest batches that are malformed, have expired, or begin below one of these running totals.
+-- Drop up to 1000 of the oldest batches of completed jobs from the history. `min_jobs` and `min_bytes` say how many of
+-- all the jobs and bytes recorded so far have to be gone. Malformed and expired batches at the front are dropped too.
 --@use format_int
 --@use parse_batch
 local function trim_history(index_key, min_jobs, min_bytes)

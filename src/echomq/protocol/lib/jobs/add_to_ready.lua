@@ -1,4 +1,4 @@
--- Add an id to a lane, or to the flat set without one. Requires flush_lanes.
+-- Add an id to a lane, or to the flat set without one. Call flush_lanes afterwards.
 --@use add_to_lane
 --@use changes
 local function add_to_ready(base, id, lane, priority)

@@ -1,4 +1,5 @@
--- Decode an `options` value into a table with `priority` and the named options. It cannot fail.
+-- Decode the options of a new job into a table. The first line is the priority and the others are `<name> <value>`, so
+-- "5\ntags a b" gives `{ priority = 5, tags = 'a b' }`. It cannot fail.
 --@use parse_priority
 local function parse_options(text)
   local options = {}

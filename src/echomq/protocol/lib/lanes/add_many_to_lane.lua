@@ -1,4 +1,4 @@
--- Add ids to a lane, in chunks because unpack is limited to about 8000 values. Requires flush_lanes.
+-- Add ids to a lane, in chunks because unpack is limited to about 8000 values. Call flush_lanes afterwards.
 --
 -- `priorities` maps ids to their priority. Other ids have priority 0.
 local function add_many_to_lane(lane, ids, priorities)

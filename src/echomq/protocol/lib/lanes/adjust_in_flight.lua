@@ -1,4 +1,4 @@
--- Add n to a lane's buffered in-flight count. flush_lanes writes it.
+-- Add n to a loaded lane's count of active jobs, in memory. flush_lanes writes it.
 --
 -- Decrements stop at 0. Increments start from the stored value even if it is negative, as with HINCRBY. A corrupt count
 -- is left unchanged. Only claims increment, so an increment also takes permits from the lane's rate limit.

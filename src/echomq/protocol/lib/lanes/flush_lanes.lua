@@ -1,8 +1,8 @@
--- Write the buffered lane changes. Call this once, after the script's other writes.
+-- Scripts load lanes with load_lane and track their changes in memory. This writes what follows from those changes, and
+-- wakes idle workers for the jobs that have become claimable. Call it once, after the script's other writes.
 --
--- For each loaded lane, in load order, this updates the in-flight count, the ring, `throttled` and the `lanes`
--- registry. It then pushes wake-ups. With `base_only`, it follows the base protocol: no registry, and only wake-ups
--- of value 1.
+-- It updates the counts of active jobs (`gactive`), the ring, `throttled` and the index of lanes with jobs (`lanes`).
+-- With `base_only`, it follows the base protocol: no index, and one wake-up for each lane that enters the ring.
 --
 -- LREM searches from the tail, where the most recently served lane is. Corrupt keys are left untouched.
 --@use load_lane

@@ -26,6 +26,7 @@ local function discard_job(base, id, ending)
   release_key_and_gates(base, id, job)
   abandon_workflow(base, job)
   erase_job(base, id, job)
+  -- A reader of the job's streamed output listens under the job's own id. Tell it which chunk was the last.
   if job.watchers and string.find(' ' .. job.watchers .. ' ', ' ' .. id .. ' ', 1, true) then -- Its output has a reader.
     redis.call('SET', job_key .. ':output:end', string.match(job.output_end or '', '%S+$') or '0-0', 'PX', 60000)
   end

@@ -1,4 +1,5 @@
 -- Mark 1 to 1000 jobs active with a shared deadline. They come from load_candidate and have left their ready sets.
+-- `is_prefetch` marks them as not yet started, so that an expired lease does not cost them an attempt.
 local function lease_jobs(base, active_key, jobs, deadline, is_prefetch)
   local call, leases = redis.call, {}
   -- A small sorted set is searched from its start for each member. For a large batch that costs more than a skip list,

@@ -1,6 +1,6 @@
 -- Add a job to its lane, or to the flat set if `group` is nil, at the priority in its row.
 --
--- The row must exist. `ready_at` is the time, if the job has waited. Requires flush_lanes.
+-- The row must exist. `ready_at` is the time, if the job has waited. Call flush_lanes afterwards.
 --@use parse_priority
 --@use add_to_ready
 local function make_ready(base, id, job_key, group, lane, ready_at)

@@ -1,4 +1,5 @@
--- Return how many jobs a throttle (see load_throttle) lets start within a second, rounded up. It is 1 during a pause.
+-- Return how many jobs a rate limit (see load_throttle) lets start within a second, rounded up, or 1 during a pause.
+-- Monitoring uses it to tell jobs that wait for the limit from those that wait for a worker.
 local function count_startable(throttle)
   if throttle.paused_until then
     return 1

@@ -1,4 +1,5 @@
--- Load the rate limit and timed pause of a queue or lane as a throttle, or return nil if it has neither.
+-- Load a rate limit and a timed pause as one *throttle*, or return nil if there is neither. The limit is a token bucket,
+-- from which each job takes a permit. The rate `10 1000 5` adds 10 permits per 1000 ms, and holds a burst of up to 5.
 --
 --   key             the key of the bucket
 --   left            jobs that may start at `now`
@@ -11,11 +12,11 @@
 --   opens_at()      when the next job may start, given that `left` is 0
 --   save()          writes the bucket if it has changed
 --
--- The bucket is measured in units of 1/period permits, so that all arithmetic is exact: a job adds `period` to the debt
--- and each millisecond removes `count`. See docs/protocol/limits.md.
+-- The *debt* is how far the bucket is from full. To keep the arithmetic exact, a job adds `period` units to it and each
+-- millisecond removes `count`. It is stored as `<rate> <remainder> <time when full>`. See docs/protocol/limits.md.
 --
--- `is_per_call` means that each caller brings its own rate. Two deployed releases then alternate, which must not add
--- permits.
+-- `is_per_call` means that the rate comes from the caller's code. During a deployment, two rates can then alternate on
+-- one bucket, and converting between them must not add permits.
 --@use parse_counter
 --@use try_read
 local function load_throttle(bucket_key, rate, paused_until, now, is_per_call)

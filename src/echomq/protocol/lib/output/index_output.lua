@@ -1,4 +1,5 @@
--- Record the size and lifetime of a job's output, or its removal if `bytes` is nil. It cannot fail after a first write.
+-- Record the size of a job's streamed output and how long it outlives the job, or its removal if `bytes` is nil.
+-- `outputs:sizes` maps each id to `<bytes> <keep_ms>`, and `total` to all bytes. It cannot fail after a first write.
 --@use read_output_size
 --@use format_int
 local function index_output(base, id, bytes, keep_ms)

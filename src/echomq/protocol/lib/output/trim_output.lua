@@ -1,7 +1,8 @@
--- Trim the oldest entries of an output stream until it fits `max_bytes` or has one left, and update its size.
--- A small stream that has no size yet is compacted.
+-- Drop the oldest chunks of a job's streamed output until it fits `max_bytes` or has one left, and record its size. The
+-- first time that a small stream is measured, it is also compacted.
 --
--- It reads each entry that it removes, which the size of a stream bounds. The first write is allowed at maxmemory.
+-- It reads each entry that it removes, so the limit on a stream's size bounds the work. The first write is allowed at
+-- maxmemory.
 --@use output_span
 --@use index_output
 local STREAM_BYTES, COMPACT_STREAM_BYTES = 5000, 600 -- What a stream and its index entries take besides the chunks.

@@ -1,4 +1,5 @@
--- Return the `get_result` reply for a job that has neither a row nor a stored result.
+-- Return the `get_result` reply for a job that has neither a row nor a stored result. It has completed if it has left a
+-- receipt: for job `JOBaaaaaabbbbb` and attempt 2, that is `bbbbb:2,` within the string `receipts:JOBaaaaaa`.
 local receipts_by_key = {}
 
 local function find_receipt(base, id)

@@ -1,7 +1,7 @@
--- Keep a job that has outstanding undos from dying: store its error, and make it ready with new attempts, so that a
--- worker runs them. The job has left `active`. Requires flush_lanes.
+-- Start the rollback of a job that would die now, but has durable steps to undo. Its error is kept in `ending`, and it
+-- becomes ready so that a worker runs the undos. The job has left `active`. Call flush_lanes afterwards.
 --
--- `revived_after` fences off the last attempt; see load_open_attempt.
+-- `unspent` gives it all its attempts back, and `revived_after` keeps the last attempt's worker from failing it again.
 --@use make_ready
 local function begin_undo(base, id, attempts, group, lane, reason, now)
   local job_key = base .. 'job:' .. id

@@ -1,4 +1,7 @@
--- Return the error of a job whose last attempt has ended with `reason`. `job` has `ending`, `undo` and `stage`.
+-- Return the error to store for a job that dies after an attempt has failed with `reason`.
+--
+-- If the job was undoing its durable steps, `job.ending` is the error that started that. `job.undo` is set if undos
+-- remain, and `job.stage` is 'compensated' if any has run.
 local function final_error(job, reason)
   if not job.ending then
     return reason

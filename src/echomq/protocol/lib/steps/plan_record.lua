@@ -1,5 +1,7 @@
--- Prepare to add a record to a job's journal, or to replace one. `family` is 'step' or 'signal'. `record` has `kind`
--- and `value`, and may have `due`, `duration` and `max_bytes`. The duration of a replacement runs from the first write.
+-- Prepare to store or replace a durable step or a signal in a job's row. `family` is 'step' or 'signal'. `record` has
+-- `kind` and `value`, and may have `due`, `duration` and `max_bytes`. A replacement's duration runs from the first write.
+--
+-- The field `step:<name>` is `<number> <kind> <saved at> <due>[+<duration>] <value>`, and `steps` is `<count> <bytes>`.
 --
 -- Returns a function that writes it, and the record without its value. Returns nil if the family is full: it has 2000
 -- records, or `max_bytes` of values. A value of up to 256 bytes still fits then, so a job can always wait or continue.

@@ -1,4 +1,4 @@
--- Make a job ready ahead of its due time, unless it is blocked or a key is corrupt. Requires flush_lanes.
+-- Make a job ready ahead of its due time, unless it is blocked or a key is corrupt. Call flush_lanes afterwards.
 --@use try_read
 --@use read_fields
 --@use load_destination

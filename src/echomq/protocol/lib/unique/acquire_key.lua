@@ -1,7 +1,8 @@
--- Make a new job the holder of a unique key. The caller has checked the types of the key and of the `unique` index.
+-- Give a new job the unique key `did` (deduplication id), so that later enqueues with that key are duplicates. With a
+-- `period` in ms, that can outlast the job. The caller has checked the types of the key and of the `unique` index.
 --
--- `check_at` is the earliest time at which the job can have finished, when `sweep_unique` first looks at the key.
--- If `did` is a pair, the job holds both names, so that it also blocks callers that only know one.
+-- `check_at` is the earliest time at which the job can have finished, when `sweep_unique` first looks at the key. With
+-- encryption, `did` can be two names joined by `+`. The job holds both, to block callers that only know one.
 --@use format_int
 local function acquire_key(base, did, rule, period, id, now, check_at)
   for name in string.gmatch(did, '[^+]+') do

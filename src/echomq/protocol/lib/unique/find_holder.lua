@@ -1,9 +1,10 @@
--- Return the id of the job that holds a unique key, and whether that job is still waiting for its first attempt.
+-- Return the id of the job that holds the unique key `did`, and whether that job has yet to start. A job holds its key
+-- until it starts, or with the rule 'finished' until it ends. If the key has a period, it is also held during that.
 --
 -- The key only names a job, and the job's state decides. No transition that ends a job has to release the key, so it
 -- cannot be left behind by a crash or by another implementation.
 --
--- A key of the wrong type is free. A pair is held if either of its names is.
+-- A key of the wrong type is free. With encryption, `did` can be two names joined by `+`, and is held if either is.
 --@use try_read
 --@use read_fields
 --@use now_ms

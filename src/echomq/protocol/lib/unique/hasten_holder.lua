@@ -1,7 +1,8 @@
--- Make the holder of a unique key due no later than a duplicate that it absorbs. `due` is a Unix time in ms.
+-- When an enqueue is dropped as a duplicate of the delayed unique job `id`, make that job run no later than the duplicate
+-- would have. `due` is that time in Unix ms.
 --
--- Only the delay of an enqueue is cut short: not a backoff or a snooze, and not the hold of a schedule's tick. It
--- cannot fail, and skips keys of the wrong type.
+-- Only the delay of an enqueue is cut short: not a backoff, a snooze or a wait for enqueue hooks. It cannot fail, and
+-- skips keys of the wrong type.
 --@use try_read
 --@use format_int
 --@use load_wake_length

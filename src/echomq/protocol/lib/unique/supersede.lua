@@ -1,6 +1,6 @@
 -- Delete the waiting job `id`, so that its older arguments cannot run after those of the debounced job `successor`.
 --
--- This ends the successor's `follow` wait. Requires flush_lanes.
+-- The successor then no longer waits for it. Call flush_lanes afterwards.
 --@use read_fields
 --@use unlist_job
 --@use discard_job

@@ -1,5 +1,5 @@
--- Have a key of a queue deleted some time after `at_ms`. A guarantee depends on it until then, and under the
--- `volatile-*` policies the server could evict a key that has a TTL. Global keys are few, and are kept.
+-- List a key for delete_expired to delete after `at_ms`. This replaces a TTL for keys that must last until then, since
+-- the `volatile-*` policies can evict any key with a TTL. Keys that belong to no queue are few, and are never deleted.
 local function delete_at(key, at_ms)
   local base, name = string.match(key, '^(emq:{.-}:)(.*)$')
   if base then

@@ -1,4 +1,5 @@
--- Have the next sweep cancel the workflows that a discarded job was awaiting. `job` has `wait` and `awaited`.
+-- When a job is discarded while it waits for workflows that it started, make them due for sweep_workflows, which cancels
+-- them. `job.awaited` is set if it has started any, and `job.wait` lists each as a line `#<id>`.
 --@use read_wait
 local function abandon_workflow(base, job)
   local _, detail = read_wait(job, 'any')

@@ -1,4 +1,5 @@
--- Delete a workflow that is not running. Deleting a large hash would block the server, so the pump empties it first.
+-- Delete a workflow that is not running. With up to 100 nodes, `is_freed` has save_workflows delete its hash at once.
+-- Deleting a larger one would block the server, so later pumps empty it node by node first.
 --@use load_workflow
 --@use set_workflow_state
 local function discard_workflow(workflow)

@@ -1,4 +1,4 @@
--- load_workflow reads the header of a workflow and caches it for the script. save_workflows writes the changes.
+-- load_workflow reads a workflow's state and counts from its hash, and caches them. save_workflows writes the changes.
 --
 -- Returns nil if there is no such workflow, and an error message as well if its key has the wrong type. Other fields
 -- are read on demand through get_field, and written through set_field. See docs/protocol/workflows.md.
@@ -39,8 +39,9 @@ local function set_field(workflow, name, value)
   workflow.fields[name], workflow.changed[name] = value, true
 end
 
--- Work is a stack of (kind, index, offset). The top is a flat list in memory, and the rest is in the fields `w<n>`.
--- An index is a decimal string, because it is mostly used in field names and formatting a number is slow.
+-- A script only advances a workflow by a bounded amount, so what remains to do is a stack of (kind, node index, offset).
+-- `notify 3 0` tells the first dependent of node 3 that it has finished. New items are in memory, and saved ones in the
+-- fields `w<n>`, up to `depth`. An index is a string, because it is mostly used in field names and formatting is slow.
 local function push_work(workflow, kind, index, offset)
   local stack, top = workflow.stack, workflow.top + 3
   stack[top - 2] = kind

@@ -1,4 +1,4 @@
--- Change the state of a workflow and its entry in the index. Requires save_workflows.
+-- Change the state of a workflow and its entry in the index. Call save_workflows afterwards.
 --@use load_workflow
 local function set_workflow_state(workflow, state)
   local index_key = workflow.base .. 'workflows'

@@ -1,4 +1,6 @@
--- See history_records. The minutes of the last 25 hours are measured and dropped by the hour. The hourly totals stay.
+-- Return the estimated bytes of a queue's per-minute statistics of the last 25 hours, and a function that frees about
+-- `excess` bytes of them when memory is short. That deletes an hour's keys at a time, oldest first, and returns their
+-- number. The hourly totals are in other keys, which stay.
 --@use now_ms
 --@use hash_bytes
 local function chart_records(base)

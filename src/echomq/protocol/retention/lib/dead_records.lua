@@ -1,4 +1,5 @@
--- Like workflow_records, for the dead jobs.
+-- Measure a queue's dead jobs for the memory budget. Returns their estimated bytes, their number, and a function that
+-- returns the bytes and id of the job at a position, oldest first.
 --@use try_read
 --@use hash_bytes
 --@use estimate_total

@@ -1,5 +1,5 @@
--- Each kind of record has a function that returns its size in bytes, and a function that drops about so many of them.
--- That returns how many records it has dropped. Its first write is allowed at maxmemory.
+-- Return the bytes of a queue's history of completed jobs, and a function that frees about `excess` bytes when memory is
+-- short. That drops the oldest batches and returns their number. Its first write is allowed at maxmemory.
 --@use try_read
 --@use parse_batch
 --@use trim_history
@@ -8,6 +8,7 @@ local function history_records(base)
   local function read_batch(index)
     return parse_batch((try_read('LRANGE', key, index, index) or {})[1] or '')
   end
+  -- Each entry has a running total of bytes, so the size is the difference between the two ends of the list.
   local _, _, first_end, _, first_bytes = read_batch(0)
   local _, _, last_end = read_batch(-1)
   local start = first_end and first_end - first_bytes

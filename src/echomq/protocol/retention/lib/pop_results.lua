@@ -1,5 +1,6 @@
--- Remove the oldest entries of a task's index of results for as long as `accept(expires_at, bytes, names)` is true, but
--- at most `limit`. Returns the size of those that remain. Its first write is allowed at maxmemory.
+-- The list `results:<task>` tracks a task's stored results in batches, as `<expires_at> <bytes> <names>`, and the hash
+-- `results` has each task's total bytes. Remove up to `limit` of the oldest entries, while `accept` returns true for
+-- their three parts. Returns the task's remaining bytes. The first write is allowed at maxmemory.
 --@use format_int
 local function pop_results(base, task, limit, accept)
   local list_key, sizes_key, count = base .. 'results:' .. task, base .. 'results', 0

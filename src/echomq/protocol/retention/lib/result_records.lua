@@ -1,4 +1,5 @@
--- See history_records. The task with the most bytes loses its oldest results. Also returns `[task, bytes, ...]`.
+-- Measure a queue's stored results for the memory budget. Returns their bytes, a function that frees about `excess`
+-- bytes, and `[task, bytes, ...]`. The function deletes the oldest results of the largest task, and returns how many.
 --@use try_read
 --@use now_ms
 --@use pop_results
@@ -21,6 +22,7 @@ local function result_records(base)
         return false
       end
       for name in string.gmatch(names, '%S+') do
+        -- A name is a job id, or the prefix under which jobs without a result have left their receipts.
         redis.call('DEL', #name == 9 and base .. 'receipts:' .. name or base .. 'job:' .. name .. ':result')
         dropped = dropped + 1
       end

@@ -1,4 +1,5 @@
--- Enqueue a schedule's occurrences and update its statistics. Requires flush_lanes.
+-- Create a job for each due time (tick) of a schedule, and update its statistics. `record` comes from load_schedule. Call
+-- flush_lanes afterwards.
 --
 -- `jobs` are validated and in tick order; each has id, key, tick and fields (from check_new_job). `lane` is nil for the
 -- flat set. If the lane is corrupt, the jobs are dead-lettered with `corruption` as their error.

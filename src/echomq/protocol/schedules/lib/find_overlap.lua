@@ -1,6 +1,6 @@
--- Return the job that keeps a schedule with a unique key from creating another.
+-- Return the id of the job that holds a schedule's unique key (`record.did`), if any. The schedule then skips its run.
 --
--- A tick is not debounced and follows no job, so it must not start beside an unfinished debounced one.
+-- A debounced enqueue would wait for a running job, but a schedule's job cannot, so any unfinished holder counts then.
 --@use find_holder
 local function find_overlap(base, record)
   return (find_holder(base, record.did, record.rule == 'debounce' and 'finished' or record.rule))

@@ -1,5 +1,6 @@
--- hold_ticks schedules the new jobs of a schedule and leaves a notice for each, if a worker has subscribed. The worker
--- that takes a notice promotes its job. Returns whether the jobs are held. It can be a script's first write.
+-- The server creates a schedule's jobs, so no producer has run their enqueue hooks. If the application has such hooks,
+-- delay the jobs and leave a notice for each. The worker that takes it runs the hooks and makes the job ready. Returns
+-- whether the jobs were delayed. It can be a script's first write.
 --@use try_read
 --@use call_in_chunks
 --@use hold_until

@@ -1,4 +1,5 @@
--- Return whether a job has the id of a workflow that is not running. Also validates the keys of the row.
+-- A running workflow has a job row under its own id. Before starting or retrying one, return whether a job already has
+-- that id. Raises if a key of the row has the wrong type.
 local function is_row_taken(workflow)
   local row_key = workflow.base .. 'job:' .. workflow.id
   redis.call('GET', row_key .. ':dependencies') -- type check

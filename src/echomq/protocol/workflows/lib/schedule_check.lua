@@ -1,4 +1,5 @@
--- Set the time of the next check. It visits every node, so larger workflows are checked less often.
+-- Set when a running workflow is next checked for jobs that died or vanished without reporting to it. That visits every
+-- node, so larger workflows are checked less often.
 --@use load_workflow
 --@use now_ms
 local function schedule_check(workflow)

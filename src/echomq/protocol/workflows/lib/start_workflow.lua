@@ -1,4 +1,5 @@
--- Commit a complete draft. The next pump enqueues its roots.
+-- A workflow is uploaded in parts, as a draft. start_workflow starts it once all its nodes are stored. The next pump
+-- enqueues the nodes without dependencies, which are stored as the dependents of the index -1.
 --@use load_workflow
 --@use now_ms
 --@use open_workflow

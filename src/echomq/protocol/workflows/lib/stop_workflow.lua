@@ -1,4 +1,7 @@
--- Request the cancellation of a running workflow. The pump cancels its nodes.
+-- Request the cancellation of a running workflow, unless it already has a `reason`. Later pumps cancel its nodes.
+--
+-- That normally replaces its pending work. With `awaits_stop`, the work is kept: the workflow has to see its jobs stop,
+-- because a clean-up (`always`) node or a parent job waits for that.
 --@use load_workflow
 local function stop_workflow(workflow, reason)
   if not get_field(workflow, 'reason') then
