@@ -1,4 +1,6 @@
-"""Marks the sync methods that contact the server. They are `shielded`, and explain the mistake if they are awaited.
+"""Decorators for the sync methods that contact the server, which give a clear error if one is awaited by mistake.
+
+They also keep a job's timeout from interrupting the method (see `interrupts.py`).
 
 For `await task.enqueue()`, Python's own error only names the type of the return value, which can be anything.
 Making it awaitable is no option either, because frameworks await whatever `inspect.isawaitable` accepts. So the method
@@ -45,17 +47,17 @@ class BlockingCallGuard:
 
 
 def blocking(method: F) -> F:
-    """Mark the sync twin of `a<name>`. If a call is awaited, it does its work and then raises `TypeError`."""
+    """Mark a method such as `enqueue`, whose async version is `aenqueue`. If awaited, it runs and then raises."""
     return _reject_await(method, f"Use `await a{method.__name__}(...)` instead.", runs=True)
 
 
 def blocking_wait(method: F) -> F:
-    """Like `blocking`, but raise at once, because the wait could block the loop that has to end it."""
+    """Like `blocking`, but raise without running, because waiting on the event loop could deadlock."""
     return _reject_await(method, f"Use `await a{method.__name__}(...)` instead.", runs=False)
 
 
 def blocking_client(client: type, async_client: type, factory: str, *, runs: bool = True) -> None:
-    """Apply `blocking` to the methods of a client that are coroutines in its twin, which `app.<factory>` returns."""
+    """Apply `blocking` to each method that is a coroutine in `async_client`, which `app.<factory>` returns."""
     for name, _ in inspect.getmembers(async_client, inspect.iscoroutinefunction):
         if not name.startswith("_") and hasattr(client, name):
             advice = f"Use the client that `app.{factory}(...)` returns instead."

@@ -1,4 +1,8 @@
-"""Tell a declaration that runs again, in a notebook cell or a reloaded module, from a second one that conflicts."""
+"""Decide whether registering a name twice, such as that of a task or a type, is a reload or a conflict.
+
+A notebook cell or a reloaded module that runs again replaces what it has registered before. A duplicate from the same
+run, or from another module, does not.
+"""
 
 import inspect
 from types import CodeType

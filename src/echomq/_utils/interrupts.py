@@ -4,8 +4,8 @@ The interpreter can deliver such an exception between any two instructions, whic
 of a reply, or a step without its record. Every boundary is therefore marked:
 
 - An `interruptible` function belongs to the application: a task, or the function of a step.
-- A `shielded` function is a way back into echomq. An exception that falls due meanwhile is raised when it returns.
-- A shielded function that can wait for long calls `limit_wait`, which raises at a point of its own choosing.
+- A `shielded` function is echomq code that a task calls. A timeout during the call is raised when it returns.
+- A shielded function that can wait for long calls `limit_wait`, which raises the timeout at that safe point.
 
 Outside an `Interrupt` block, none of these has any effect.
 """
@@ -79,7 +79,7 @@ class Interrupt:
             set_async_exception(self._thread_id, type("Interrupted", (BaseException,), {"__new__": lambda *_: error}))
 
     def repeat(self, error: BaseException | None) -> bool:
-        """Request an exception again that the interpreter has discarded. Return False if it is not this one's."""
+        """Request the timeout again after Python has ignored it, as in `__del__`. Return False for any other error."""
         if error is None or error is not self._error:
             return False
         with self._lock:  # Sent from this thread, it would land in the hook.
@@ -88,7 +88,7 @@ class Interrupt:
         return True
 
     def call(self, is_interruptible: bool, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:  # noqa: FBT001
-        """Call a function in the interrupt's thread, and then allow what the caller had allowed."""
+        """Call a function with interruptions allowed or not, and then restore the previous setting."""
         __tracebackhide__ = True
         was_allowed = self._is_allowed
         try:
@@ -139,7 +139,7 @@ def interruptible(function: F) -> F:
 
 
 def shield(function: F) -> F:
-    """Return what the current thread has to call in order not to be interrupted in a function."""
+    """Wrap a function so that the current thread's timeout cannot interrupt it. Without a timeout, return it as is."""
     if (interrupt := _BY_THREAD.get(threading.get_ident())) is None:
         return function
     return cast("F", functools.partial(interrupt.call, False, function))  # noqa: FBT003 - positional-only
@@ -169,7 +169,7 @@ def shielded_iterator(function: F) -> F:
 
 
 def limit_wait(seconds: float) -> float:
-    """Return how much of a wait may pass before the caller has to ask again, or raise the timeout of its job."""
+    """Shorten a wait so that it ends at the job's deadline, or raise the timeout if it is due. Call this in a loop."""
     if (interrupt := _BY_THREAD.get(threading.get_ident())) is None or interrupt.has_raised:
         return seconds
     interrupt.raise_if_due()

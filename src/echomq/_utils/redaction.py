@@ -1,5 +1,7 @@
 """Hide secrets in the job data that people see: in the dashboard, the CLI and the worker's log.
 
+A secret is either *declared*, with a `Secret[...]` annotation, or recognized by its name or its form.
+
 Stored data is never changed. The input is untrusted, so every pattern takes linear time: it either consumes what it
 has scanned, or cannot start again inside it.
 """
@@ -32,7 +34,7 @@ ENCRYPTED: Final = "[encrypted]"
 """Shown in place of a value that this process cannot decrypt."""
 
 ALL_ARGUMENTS: Final = "**"
-"""The path of a secret that can have any name."""
+"""The path that hides every argument, for a task whose `**kwargs` are secret."""
 
 RedactHook = Callable[[str | None, dict[str, Any]], Mapping[str, Any]]
 """Takes a task name, which is None if unknown, and a copy of some job data by name. Returns what may be shown."""
@@ -150,7 +152,7 @@ def is_sensitive(name: object, *, is_number: bool = False) -> bool:
 
 
 class SecretValues:
-    """The declared secrets of a job, which it finds in text as they are, quoted, or encoded for a URL. Internal.
+    """Finds the values of a job's `Secret` arguments in text, even if they are quoted or URL-encoded. Internal.
 
     Messages are often cut short, so any 12 consecutive characters of a secret count. One of up to three characters only
     counts as a whole word.

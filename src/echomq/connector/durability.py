@@ -1,4 +1,4 @@
-"""Durability levels, and the commands that confirm a write. No I/O.
+"""Implement `EchoMQ(durability=...)`: confirm that a write has reached the disk or the replicas. No I/O.
 
 `WAIT` and `WAITAOF` cover the earlier writes of the connection that sends them, and block that connection. Durable
 writes therefore use connections of their own, which hold back each reply until one of those commands, called a
@@ -54,13 +54,13 @@ def durable_options(options: ConnectionOptions, durability: Durability, *, is_em
 
 
 class Confirmation(NamedTuple):
-    """The result of a wait. `problem` is None if it succeeded, and `barrier_reply` if no barrier preceded it."""
+    """The result of a wait: why it failed (or None), and the reply to the barrier write (or None if there was none)."""
 
     problem: str | None
     barrier_reply: Reply
 
     def applies_to(self, call: Call[object], reply: Reply) -> bool:
-        """Return whether this decides a call whose reply arrived during the wait. If not, it needs another one."""
+        """Return False if the call needs a barrier that this successful wait lacked, so that it must wait again."""
         return self.problem is not None or self.barrier_reply is not None or not _needs_barrier(call, reply)
 
     def error_for(self, call: Call[object], reply: Reply) -> OutcomeUnknownError | None:
@@ -73,7 +73,7 @@ class Confirmation(NamedTuple):
 
 
 class Confirmer:
-    """The confirmation sequence of one connection, which sends the commands.
+    """Yields the commands that confirm the writes of one connection. The connection sends them.
 
     Attributes:
         is_available: Whether the last wait succeeded. If not, `check` must precede the next write.
@@ -120,7 +120,7 @@ def _check_policy(reply: Reply, server: str) -> DurabilityError | None:
 
 def _needs_barrier(call: Call[object], reply: Reply) -> bool:
     """Return whether an enqueue may have written nothing. It replies 1 for each job that it creates."""
-    if call.transition.registry == "changes":  # A registration is pipelined with enqueues, but need not be durable.
+    if call.transition.registry == "changes":  # It only updates the list of queues, which need not be durable.
         return False
     if call.transition.confirm in ("always", "instructions"):
         return True

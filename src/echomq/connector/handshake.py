@@ -1,4 +1,8 @@
-"""The connection handshake: protocol negotiation, authentication, database selection and version check. No I/O."""
+"""The connection handshake: protocol negotiation, authentication, database selection and version check. No I/O.
+
+The server stores two versions. The *protocol version* is shared with other implementations. The *data version* covers
+echomq's extensions, and is stored as a list of the versions that have connected, such as `1 2`.
+"""
 
 import re
 from collections.abc import Generator
@@ -186,7 +190,7 @@ def _set_name(name: str | None) -> Step:
 
 
 def _check_data_version(stored: Reply) -> Step:
-    """Check that this echomq release may use the data, and record its version if it is the first of it to connect.
+    """Check that this echomq release may use the data, and add its data version to the stored list if it is missing.
 
     A client that cannot write is checked but not recorded. See docs/protocol/connections.md.
     """

@@ -1,7 +1,8 @@
-"""Run bulk actions in the background.
+"""Run bulk actions, such as retrying or deleting all jobs that match a filter, in the background.
 
 An action runs in the web process that started it. Its progress and its stop request are kept on the server, because
-the next request may reach another process.
+the next request may reach another process. One key has the `BulkRun` as JSON. Another, the lock, has the id of the
+run, which a stop request replaces with `stop`.
 """
 
 import asyncio

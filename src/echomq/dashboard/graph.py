@@ -1,4 +1,8 @@
-"""Lay out the stages of a workflow as a drawing that reads from top to bottom. Units are CSS pixels."""
+"""Lay out the stages of a workflow as a drawing that reads from top to bottom. Units are CSS pixels.
+
+A *stage* groups the nodes that run the same task after the same stages, and is drawn as one box. A *lane* here is a gap
+between boxes through which edges pass, and has nothing to do with the lanes of a queue.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Sequence

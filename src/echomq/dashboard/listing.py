@@ -83,7 +83,10 @@ async def read_errors(request: Request, job_filter: JobFilter) -> ErrorSummary:
 
 
 async def read_queue_info(request: Request, queue: str) -> QueueInfo:
-    """Like `Inspector.queue_info`. With many scheduled jobs, their division may be old or at first an estimate."""
+    """Like `Inspector.queue_info`, but count retrying, sleeping and other scheduled jobs in the background.
+
+    With many scheduled jobs, those counts are an estimate at first, and may be out of date later.
+    """
     merged, scans = get_clients(request).merged_queue(queue), request.state.scans
     totals = await merged.totals()
 
@@ -99,7 +102,7 @@ async def read_queue_info(request: Request, queue: str) -> QueueInfo:
 
 async def _latest(request: Request, key: tuple[object, ...], start: Callable[[], AsyncIterator[T]]) -> T:
     async def merge_small_batches() -> AsyncIterator[T]:
-        """Each state and queue has its own batches, but a page should only come back unfinished for many jobs."""
+        """Skip partial results until many jobs were read, so that a small search finishes within one request."""
         reported = 0
         async for snapshot in start():
             if snapshot.is_complete or snapshot.scanned - reported >= MAX_BATCH_SIZE:

@@ -1,4 +1,4 @@
-"""Read the queue and worker registries, whose cluster node can fail while the queues keep running."""
+"""Read the *registries*, the lists of all queues and workers. Their cluster node can fail while queues keep working."""
 
 from collections.abc import Awaitable
 from typing import TypeVar
@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 class Registry:
-    """Lets pages do without the registries. Such a page gets `request.state.registry_failed`, and says so."""
+    """Lets a page render while those lists are unreachable. `request.state.registry_failed` makes it show a warning."""
 
     def __init__(self, app: EchoMQ) -> None:
         self._app = app

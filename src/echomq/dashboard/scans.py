@@ -1,4 +1,8 @@
-"""Run whole-queue scans in the background, so that no page takes time proportional to the backlog."""
+"""Run whole-queue scans in the background, so that no page takes time proportional to the backlog.
+
+A *pass* reads all of a scan's data once, in batches, and yields its result so far (a *snapshot*) after each. A page
+shows the best snapshot that is available, and gets a newer one when it refreshes itself.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Hashable

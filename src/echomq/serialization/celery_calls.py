@@ -1,8 +1,11 @@
-"""Reads the call that the job of a Celery task stands for, and its periodic tasks, without Celery.
+"""Lets the dashboard and the CLI show Celery tasks and beat schedules without importing Celery.
 
-The real arguments are in an opaque message, which may be a pickle, and may contain what the caller has hidden with
-`argsrepr`. Tools show Celery's representations instead. These are parsed, never evaluated, so that they can be redacted
-by name. `echomq.contrib.celery.jobs` writes the format.
+The job of a Celery task has four string arguments, which `contrib/celery/jobs.py` writes:
+
+    {"celery_id": "<uuid>", "args": "(2, 3)", "kwargs": "{}", "message": "<kombu's message>"}
+
+The body of the message may be a pickle, or contain what the caller has hidden, so tools show `args` and `kwargs`:
+Celery's `argsrepr` and `kwargsrepr`. These are parsed, never evaluated, so that secrets can be redacted by name.
 """
 
 import ast
@@ -20,11 +23,11 @@ from echomq.serialization.codecs import Encoding
 from echomq.serialization.encryption import Keyring, is_encrypted
 
 BEAT_INDEX: Final = "celery-beats"
-"""The election whose state is a JSON list of the elections of all schedulers."""
+"""Each Celery application has a leader election for beat. The election of this name stores their names, as JSON."""
 
 _FIELDS: Final = frozenset({"celery_id", "args", "kwargs", "message"})
 _MAX_LENGTH: Final = 64 * 1024
-# What is not valid Python: strings, in which Celery only escapes quotes; objects in brackets; and omitted items.
+# Finds what `_repair` must turn into valid Python: strings (Celery only escapes quotes), `<object>` and `, ...}`.
 # An unclosed string takes the rest, so that each of its quotes does not start another scan.
 _LEXEME: Final = re.compile(r"""(?:\bb)?'((?:\\'|[^'])*+)'|"[^"]*"|(<[^<>]*>)|(, \.\.\.(?=}))|'(?s:.*)""")
 
@@ -39,9 +42,9 @@ class BeatEntry(msgspec.Struct, frozen=True):
 
 
 def write_beat_entries(entries: Mapping[str, BeatEntry], keyring: Keyring) -> bytes:
-    """Encode the state of a scheduler's election. Equal entries have equal states.
+    """Encode the periodic tasks that the elected beat process stores. Equal entries give equal bytes.
 
-    A schedule is encrypted because it is the `repr` of any object. Every leader can read the last runs.
+    Only `schedule` is encrypted, as it can describe any object. A process without the key can still read the last runs.
     """
 
     def encrypt(entry: BeatEntry) -> BeatEntry:
@@ -51,7 +54,7 @@ def write_beat_entries(entries: Mapping[str, BeatEntry], keyring: Keyring) -> by
 
 
 def read_beat_entries(state: bytes, keyring: Keyring) -> dict[str, BeatEntry]:
-    """Decode the state of a scheduler's election, which may be empty."""
+    """Decode the result of `write_beat_entries`. Empty or invalid data has no entries."""
 
     def decrypt(entry: BeatEntry) -> BeatEntry:
         schedule = keyring.decrypt_text(entry.schedule)

@@ -1,6 +1,6 @@
-"""Serialize the results of durable steps, and the values of signals and chunks.
+"""Serialize the results of `ctx.step`, the values of signals, and the chunks of output that a task streams.
 
-All are JSON with type tags, because the code that reads them can be days younger than the code that wrote them.
+All are JSON with type tags (see `tags.py`), because a later release of the application may read them days afterwards.
 """
 
 import json
@@ -32,7 +32,7 @@ _UNCHECKED_PREFIX: Final = msgspec.json.encode(tagged(UNCHECKED_TAG, 0)).removes
 _LOST_PREFIX: Final = msgspec.json.encode(tagged("error", 0)).removesuffix(b"0}")
 
 OVERSIZED_RESULT: Final = msgspec.json.encode(tagged("error", "the job's results would exceed `max_payload_bytes`"))
-"""Stored instead of a result that does not fit. Even a full journal accepts a value this small."""
+"""Stored instead of a result that does not fit. It is small enough to be accepted beyond that limit."""
 
 
 class LostResultError(InvalidValueError):
@@ -40,7 +40,7 @@ class LostResultError(InvalidValueError):
 
 
 class ResultOf(NamedTuple):
-    """The annotation of a step's result, as opposed to that of a signal, which anyone can send."""
+    """Marks an annotation as that of a step's result, for which `codec_for` returns a `StepCodec`."""
 
     hint: Any
 
@@ -84,8 +84,9 @@ def _is_data_class(cls: type) -> bool:
 class StepCodec(ValueCodec):
     """Stores whatever the function of a step has returned, because calling it again would repeat its effect.
 
-    Where the annotation does not name a class, the stored value does. A value that contradicts the annotation is stored
-    without it, and can be read once that is corrected. Of a value that cannot be serialized, only the reason is stored.
+    Without a return annotation, enums and records are stored with the names of their classes. A value that does not
+    match the annotation is wrapped in an `unchecked` tag, and can be read once the annotation is corrected. A value
+    that cannot be serialized is replaced by `{"$echomq": "error", "value": "<reason>"}`.
     """
 
     __slots__ = ("_named", "_untyped")

@@ -65,7 +65,7 @@ class Keyring:
 
     @property
     def has_one_key(self) -> bool:
-        """Whether whatever this can decrypt was encrypted as it would be now."""
+        """Whether encryption is on with a single key, so that a stored ciphertext can be reused as it is."""
         return self.encrypts and len(self.key_ids) == 1
 
     @classmethod
@@ -95,10 +95,11 @@ class Keyring:
         return cls(keys, hash_secrets.pop())
 
     def hash(self, digest: str) -> str:
-        """Return what to send in place of the unkeyed digest of a key, against which anyone could test a guess.
+        """Hash the digest of a value such as a unique key with a secret, so that nobody can test guesses against it.
 
-        A rotation does not change it. While encryption is being turned on or off, other processes send either the
-        digest or its hash, so this is the pair `<preferred>+<other>`, which the scripts treat as one key.
+        Rotating the encryption keys does not change the result. While encryption is being turned on or off, some
+        processes send the digest and others its hash. This then returns both, as `<preferred>+<other>`, which the
+        scripts treat as one key.
         """
         if not self.key_ids:
             return digest
@@ -108,7 +109,7 @@ class Keyring:
         return f"{hashed}+{digest}" if self.encrypts else f"{digest}+{hashed}"
 
     def is_foreign(self, name: str) -> bool:
-        """Return whether a name is a digest or a hash that `hash` cannot return, because of other settings."""
+        """Return whether a stored result of `hash` comes from a process with another hash secret, or with none."""
         return not (self.lists_plaintext or name.startswith(self._hash_id)) and _DIGEST.fullmatch(name) is not None
 
     def encrypt(self, data: bytes, *, is_repeatable: bool = False) -> bytes:
@@ -118,7 +119,7 @@ class Keyring:
         return b'%b%b"}' % (MARKER, self.seal(data, is_repeatable=is_repeatable).encode())
 
     def decrypt(self, stored: bytes) -> bytes:
-        """Decrypt the values in a stored one, to which the server may have added text of its own."""
+        """Decrypt each encrypted value within `stored`, and keep any text that the server has added around them."""
         return _VALUE.sub(self._decrypt_match, stored) if self.key_ids and MARKER in stored else stored
 
     def decrypt_text(self, stored: str) -> str:
@@ -126,7 +127,10 @@ class Keyring:
         return self.decrypt(stored.encode(errors="replace")).decode(errors="replace") if "$echomq" in stored else stored
 
     def seal(self, data: bytes, context: bytes = b"", *, is_repeatable: bool = False) -> str:
-        """Return a ciphertext that only opens in the same context. A repeatable one is equal for equal data."""
+        """Return a ciphertext that `open` only accepts with the same `context`, such as a task name.
+
+        With `is_repeatable`, equal data gives equal ciphertexts, which can therefore be compared.
+        """
         key_id = self.key_ids[0]
         nonce = bytes(_NONCE_BYTES) if is_repeatable else secrets.token_bytes(_NONCE_BYTES)
         encrypted = self._ciphers[key_id].encrypt(data, [b"echomq " + context, nonce])

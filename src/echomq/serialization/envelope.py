@@ -31,7 +31,7 @@ MAX_DISPLAYED_BYTES: Final = 1024 * 1024
 """Larger arguments and results are not decoded for display, because their objects can take 50 times the memory."""
 
 EARLIER_ATTEMPTS_HEADER: Final = "earlier-attempts"
-"""On a job that retries other jobs, their number."""
+"""The number of earlier attempts that ran as separate jobs, as Celery's retries do."""
 
 RERUN_HEADER: Final = "rerun-of"
 """On the copy of a completed job, the id of the original."""
@@ -50,7 +50,7 @@ _EMPTY_MAP: Final[dict[Encoding, bytes]] = {"json": b"{}", "msgpack": b"\x80"}
 
 
 class NodeInput(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A value that is made of the outcomes of other workflow nodes. One field is set.
+    """Describes an argument of a workflow's job that is built from the outcomes of other nodes. One field is set.
 
     Attributes:
         node: The result of this node.
@@ -74,7 +74,7 @@ class NodeLink(msgspec.Struct, frozen=True, omit_defaults=True):
         node: The index of the job's workflow node.
         shard: The shard of that queue.
         inputs: The arguments that other nodes supply, by stored name.
-        previous: Room for the result of the only dependency, which the server may add. It must end the payload.
+        previous: A list at the very end of the payload, where the server may insert the only dependency's result.
     """
 
     id: Annotated[str, Meta(pattern="^JOB[0-9A-Za-z]{11}$")]
@@ -97,7 +97,7 @@ class _CompressedValue(msgspec.Struct, tag_field="$echomq", tag="$compressed"):
 
 
 class _CompressedArguments(msgspec.Struct):
-    """Looks like an unknown argument of an unknown type, so that a worker which cannot decompress defers the job."""
+    """The `args` of a compressed job. A worker that cannot decompress sees an unknown argument, and defers the job."""
 
     compressed: _CompressedValue = msgspec.field(name="$compressed")
 
@@ -110,7 +110,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         args: The arguments, still encoded.
         encrypted: The ciphertext of `args` and `headers`, which are then null, except for echomq's own headers.
         v: The version of the task's argument schema.
-        by_name: Whether the producer only knew the name of the task, and so not its limit.
+        by_name: Whether the producer only knew the name of the task, and so could not know its `limit` option.
         compression: The format of the arguments, if they are compressed.
         expires_at: The deadline for starting the job, in Unix milliseconds on the server clock.
         expires_in_ms: For the job of a schedule, the deadline for starting it, counted from its tick.

@@ -1,4 +1,4 @@
-"""Reject sets and dicts whose keys were chosen to make building them take quadratic time.
+"""Protect decoding from hash flooding: a payload whose set or dict keys collide, so that it takes quadratic time.
 
 Python only randomizes the hashes of strings and bytes. Counting equal hashes would not be enough, because distinct ones
 can be made to probe the same slots. The keys are therefore inserted into a scratch table, within a budget of CPU time
@@ -133,7 +133,7 @@ def _decode_msgpack_key(key: Raw) -> object:
 
 
 def _check_readable(items: Iterable[Any], read: Callable[[Any], object], *, for_dict: bool) -> None:
-    """Check the keys before the first invalid one, at which msgspec would stop too."""
+    """Decode the items with `read` and check them as keys, up to the first invalid one, where msgspec stops too."""
     keys = []
     with suppress(msgspec.MsgspecError, TypeError, ValueError):
         for item in items:

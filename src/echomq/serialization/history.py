@@ -1,4 +1,9 @@
-"""The stored form of the job history. See docs/protocol/history.md."""
+"""Encode the history: the records of completed jobs and failed attempts that the dashboard and the CLI show.
+
+A worker stores the jobs that it acknowledges together as one *batch*, the msgpack array `[worker, time, [job, ...]]`. A
+job's failed attempts and its *journal* (its durable steps and signals) are compressed lists within its entry. See
+docs/protocol/history.md.
+"""
 
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -28,7 +33,7 @@ _MAX_UNCOMPRESSED_BYTES: Final = 1024 * 1024
 
 
 class StoredAttempt(NamedTuple):
-    """An attempt as it is stored. Times are Unix seconds, and `worker` ends with a space and any release."""
+    """An attempt as it is stored. Times are Unix seconds, and `worker` is `<worker>` or `<worker> <release label>`."""
 
     number: int
     worker: str
@@ -38,7 +43,7 @@ class StoredAttempt(NamedTuple):
 
 
 class CompletedJob(NamedTuple):
-    """A job of the history, decoded just enough to rule it out in a search."""
+    """A job of the history. Its `bytes` fields are still encoded, so that a search can skip it cheaply."""
 
     task: str
     lane: str | None

@@ -1,6 +1,7 @@
 """`Secret`: find the parameters that are declared secret, and their values in a job.
 
-The CLI has no task definitions, so the envelope lists the paths of those values in the stored arguments.
+Logs, the dashboard and the CLI hide these values. The CLI has no task definitions, so a job's payload lists the path of
+each one: `code` for the argument of that name, or `*.1` for the second positional argument.
 """
 
 import inspect
@@ -85,7 +86,11 @@ def check_registered_class(cls: object) -> None:
 def stored_paths(
     parameters: Iterable[tuple[str, Any]], secret: frozenset[str], *, args: str = "*", kwargs: str = ""
 ) -> tuple[str, ...]:
-    """Return everywhere that the secret ones among these names and kinds can be, given the paths of both containers."""
+    """Return each path at which a secret parameter can be stored, whether it is passed by name or by position.
+
+    `parameters` are pairs of a name and an `inspect.Parameter` kind. `args` and `kwargs` are the paths under which
+    positional and keyword arguments are stored.
+    """
     paths = []
     for position, (name, kind) in enumerate(parameters):
         if name not in secret:

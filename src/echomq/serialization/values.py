@@ -142,7 +142,7 @@ class ValueCodec:
         return self._has_custom or (bool(self._types.by_class) and find_tag(encoded) is not None)
 
     def needs_tags(self, value: object) -> bool:
-        """Return whether a value must be tagged even if its untagged form decodes to an equal value."""
+        """Return whether a value needs tags to keep something that `==` ignores, such as the name of its time zone."""
         is_inspected = self._needs_inspection or (self._has_classes and bool(self._types.by_class))
         return is_inspected and self._packer.needs_tags(value)
 
@@ -274,9 +274,10 @@ class ValueCodec:
 
 
 class LenientCodec(ValueCodec):
-    """Warns about a value that does not match the annotation, and passes it on as if it had none.
+    """Warns about a value that does not match the annotation, and then serializes it without the annotation.
 
-    `can_mark` is False for `*args` and `**kwargs`, whose containers are taken apart and so cannot be wrapped in a tag.
+    Such a value is wrapped in an `unchecked` tag, the *mark*, so that the reader ignores the annotation too. `can_mark`
+    is False for `*args` and `**kwargs`, whose containers are taken apart and so cannot be wrapped.
     """
 
     __slots__ = ("_can_mark", "_mark", "_name", "_untyped", "_warn")

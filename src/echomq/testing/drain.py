@@ -362,7 +362,7 @@ class Drain:
             if isinstance(action, BuryAction):
                 record_burial(queue.features.limiters, job)
             await queue.features.limiters.flush()
-            if isinstance(action, BlockAction):  # This was not an attempt.
+            if isinstance(action, BlockAction):  # Not an attempt: a `limit` kept the job from starting.
                 self._started -= 1
                 return
             await queue.features.workflows.advance()  # Even if the drain stops here, workflows reflect the outcome.
@@ -458,7 +458,7 @@ class _DrainedQueue:
     async def _run_maintenance(self) -> None:
         """Reap expired leases, promote due jobs, fire due schedules and advance workflows."""
         options, has_more = self._options, True
-        await self.run_requested_hooks()  # Before a hold can expire, however far the clock has moved.
+        await self.run_requested_hooks()  # First, since a job only waits a limited time for its hook.
         while has_more:
             reaped = await self.jobs.reap(
                 limit=options.maintenance_batch_size, max_attempts=options.max_attempts, max_crashes=options.max_crashes

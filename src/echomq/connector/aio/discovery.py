@@ -1,4 +1,4 @@
-"""Keep the topology of an async connector current."""
+"""Periodically ask the sentinels or cluster nodes for the current primaries, so that calls follow a failover."""
 
 import asyncio
 import contextvars
@@ -23,7 +23,7 @@ class AsyncDiscovery:
 
     Args:
         router: The router to refresh.
-        new_connection: Returns an unopened connection to a source.
+        new_connection: Returns an unopened connection to a sentinel or cluster node.
         on_refresh: Called after each refresh.
     """
 

@@ -1,4 +1,4 @@
-"""An asyncio connection that confirms its writes. `echomq.connector.durability` describes the steps."""
+"""An asyncio connection for the "fsync" and "replicated" levels. `connector/durability.py` describes the steps."""
 
 from collections.abc import Callable
 from functools import partial
@@ -22,7 +22,7 @@ _Write = PendingCall | PendingBatchItem
 
 
 class AsyncDurableConnection(AsyncConnection):
-    """Holds back replies until a wait confirms them. At most one wait is in flight, and all calls share it."""
+    """Holds back replies until a *wait* (`WAIT` or `WAITAOF`) confirms them. All calls share one wait at a time."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -66,7 +66,7 @@ class AsyncDurableConnection(AsyncConnection):
             self._run_steps(self._confirmer.check(), self._submit_unsent)
 
     def _run_steps(self, steps: Steps[T], on_result: Callable[[T], None], replies: list[Reply] | None = None) -> None:
-        """Send the next commands of the steps, and continue when their replies have arrived."""
+        """Send the next commands that a `Confirmer` generator yields, and resume it when their replies have arrived."""
         try:
             commands = next(steps) if replies is None else steps.send(replies)
         except StopIteration as stop:

@@ -1,6 +1,6 @@
 """A dedicated connection on which an idle worker waits for jobs.
 
-There are two ways to wait:
+A script that makes a job ready pushes an item, called a *wake-up*, to a list of its queue. There are two ways to wait:
 
 - `park` waits for a wake-up with BLPOP. The server checks blocking timeouts only about ten times per second, so
   the timeout is enforced locally and the BLPOP may outlive it. The next `park` reuses that BLPOP. A wake-up that
@@ -275,7 +275,7 @@ class LongPollConnection:
                 self._error = _reply_error(command_call((b"BLPOP", self.wakeup_key)), reply)
 
     async def _end_blpop(self) -> bool:
-        """Return whether the BLPOP was blocked. Both commands go in one write, so that the list is not left behind."""
+        """Push to the private list, and return whether a BLPOP took the item. The DEL removes the item otherwise."""
         key, run = self._interrupt_key, self._commands.command
         _, deleted = await asyncio.gather(run("LPUSH", key, 1, key=key), run("DEL", key, key=key))
         return deleted == 0

@@ -61,7 +61,8 @@ class SyncConnection:
     `is_clean` is False while an operation is using the socket. An exception from a signal handler can leave unread
     replies or a partial command behind. The flag then stays False, which makes the connection unusable.
 
-    While the server is silent, `is_replaced` is called twice per second. If it returns True, the wait is abandoned.
+    `is_replaced` returns whether another node has taken over, as after a failover. It is called twice per second while
+    the server is silent, and True ends the wait.
     """
 
     def __init__(

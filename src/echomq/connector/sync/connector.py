@@ -61,9 +61,10 @@ class _Node:
 
 
 class SyncConnector:
-    """Runs one exchange at a time on each node. Thread-safe, and starts no threads.
+    """Keeps a connection to each node, on which threads take turns to send calls and read the replies (an *exchange*).
 
-    Enqueues, steps and the other writes that have a durability level share an exchange if their threads have to wait.
+    Thread-safe, and starts no threads. Enqueues and the other writes to which `durability` applies are collected while
+    the connection is busy, and sent together by `GroupCommit`.
 
     Connects on first use and reconnects automatically, including after a fork. With Sentinel or Cluster, it follows
     redirects and waits for a failover for most of the reply timeout. A call raises `ConnectionFailedError` if it was

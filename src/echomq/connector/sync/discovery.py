@@ -1,4 +1,4 @@
-"""Keep the topology of a synchronous connector current, without a background thread."""
+"""Ask the sentinels or cluster nodes for the current primaries, during calls instead of in a background thread."""
 
 import threading
 from collections.abc import Callable
@@ -24,7 +24,7 @@ class SyncDiscovery:
 
     Args:
         router: The router to refresh.
-        connect: Connects to a source before a deadline.
+        connect: Connects to a sentinel or cluster node before a deadline.
         on_refresh: Called after each refresh.
     """
 

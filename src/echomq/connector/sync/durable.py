@@ -1,6 +1,6 @@
-"""A synchronous connection that confirms its writes, and the batching that lets threads share a round trip.
+"""A synchronous connection for the "fsync" and "replicated" levels, and batching that lets threads share a round trip.
 
-`echomq.connector.durability` describes the steps.
+An *exchange* sends some calls and reads their replies. `connector/durability.py` explains how they are confirmed.
 """
 
 import threading
@@ -93,8 +93,8 @@ class GroupCommit:
     Every lock is taken by a `with` statement, so an exception from a signal handler cannot strand the other threads.
 
     Args:
-        run_all: Sends calls, given the seconds of their timeout that are used up. Only the wait for an exchange that
-            has failed counts, so that an outage costs one timeout and another thread's large batch causes none.
+        run_all: Sends calls, given the seconds to deduct from their timeout. That is how long they have waited if the
+            previous exchange failed, so that an outage does not cost them two timeouts, and otherwise 0.
     """
 
     def __init__(self, run_all: Callable[[Sequence[AnyCall], float], list[Any]]) -> None:

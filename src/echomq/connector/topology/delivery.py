@@ -28,13 +28,13 @@ _MAX_FAIL_FAST_RESENDS: Final = 2
 
 
 class Hop(Struct, frozen=True):
-    """The next step for some of the calls of a `Delivery`.
+    """One step of a `Delivery`: send some of its calls to a node, or wait and then route them again.
 
     Attributes:
         node: Where to send the calls. If None, wait for `delay_s`, make sure that the topology is known, and `split`.
         indexes: The positions of the calls, in ascending order.
         attempt: How many earlier hops these calls have had, including those that failed before sending.
-        asking: Whether each one must be preceded by ASKING.
+        asking: Whether to send ASKING before each call, as a cluster requires after an ASK redirect.
         delay_s: How long to wait first. Only applies if `node` is None.
     """
 

@@ -1,4 +1,4 @@
-"""The routing state of a connector: its topology, when to refresh it, and which source to query.
+"""Track which server has which keys (the *topology*), by asking a sentinel or a cluster node (a *source*).
 
 Errors alone cannot keep a topology current. A frozen or partitioned primary sends none, and neither does one that
 Sentinel has just replaced. The topology is therefore refreshed periodically, and more often while a node is failing.

@@ -38,14 +38,14 @@ _RETRY_S: Final = 10
 _DEDUPLICATION_S: Final = 3600
 _MAX_LISTED_ELECTIONS: Final = 20
 _MAX_LISTED_ENTRIES: Final = 1000
-# The server replaces the memory or the file of these. Any other scheduler class has storage of its own.
+# These keep the last runs in memory or in a file, so echomq stores them on the server. Others have their own storage.
 _LOCAL_SCHEDULERS: Final = (Scheduler, PersistentScheduler)
 _BEAT_RANK: Final = 10**14  # Above any worker's start time.
 
 
 @dataclass(slots=True)
 class _Timer:
-    """When to ask an entry again. A scheduler may keep listing `source` after `entry` has succeeded it."""
+    """When to call an entry's `is_due` again. Each run replaces `entry`, but the scheduler may still list `source`."""
 
     source: ScheduleEntry
     entry: ScheduleEntry
@@ -75,7 +75,10 @@ class Beat:
         self._saved: bytes | None = None
 
     def step(self, send_due: Callable[[], float] | None = None) -> float:
-        """Campaign, send the due tasks if elected, and return the seconds until the next step. Does not raise."""
+        """Try to become or stay the leader, and if so send the due tasks. Return the seconds until the next step.
+
+        `send_due` is the `tick` method of a scheduler that overrides it, such as RedBeat. Does not raise.
+        """
         try:
             election = self._shared.campaign(self._election, self._candidate, ttl=_TERM_S, rank=self._rank)
             if election.leader != self._candidate:
@@ -104,7 +107,7 @@ class Beat:
             self._shared.campaign(self._election, self._candidate, ttl=0)
 
     def _run_own_loop(self, send_due: Callable[[], float]) -> float:
-        """Let a scheduler decide by itself. Once nothing is due, store its entries for the dashboard."""
+        """Call a scheduler's own `tick`. Once nothing is due, store its entries for the dashboard."""
         if (wait := send_due() or 0) > 0:
             self._save(self._service.scheduler.schedule)
         return min(wait, _RENEW_S)
@@ -278,7 +281,7 @@ def read_status(celery: Celery, app: EchoMQ) -> tuple[str | None, dict[str, Beat
 
 
 def _recover() -> float:
-    """Return the delay after an error. Django never replaces a broken connection outside of a request."""
+    """Close Django's database connections, which may be broken after an error, and return the delay before a retry."""
     with suppress(Exception):
         internals.close_django_connections()
     return _RETRY_S

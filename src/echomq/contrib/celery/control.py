@@ -1,4 +1,4 @@
-"""Extends the remote control commands that concern tasks which wait on the server. Celery answers all others alone."""
+"""Makes `revoke`, `inspect scheduled` and `inspect reserved` cover tasks that wait on the server, not in a worker."""
 
 import logging
 from collections.abc import Callable, Iterator, Mapping

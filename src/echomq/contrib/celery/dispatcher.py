@@ -1,4 +1,7 @@
-"""Carries out the sidecar's requests in Celery's main process, and translates the outcomes of tasks."""
+"""Runs in Celery's main process: passes each job from the sidecar to Celery's pool, and replies with its outcome.
+
+The sidecar (`sidecar.py`) is the process that claims the jobs. `ipc.py` defines its requests and the replies.
+"""
 
 import logging
 import re
@@ -178,21 +181,21 @@ def _watch_request(request: Request, **_: object) -> None:
 
 
 def _to_reply(delivery: _Delivery, request: Request, state: str, info: Any) -> Reply:
-    """Translate the arguments of the callback of `internals.watch_request`."""
+    """Return the reply for a task that has ended, given its Celery state and the `ExceptionInfo` of a failure."""
     reply, task = partial(Reply, delivery.number), request.task
     error = None if info is None else internals.unwrap_exception(info)
-    if state == states.SUCCESS:  # A plain counter does not show whether it includes this member.
+    if state == states.SUCCESS:  # Some result backends would count a chord member again if it ran twice.
         return reply(must_not_repeat=bool(request.chord) and not internals.counts_chord_members_once(task.backend))
     if state == states.REVOKED:
         return reply(Outcome.EXPIRED if not request.time_start and request.maybe_expire() else Outcome.REVOKED)
-    # If its process has died after storing the result, the redelivery finds that and makes sure that its chord ends.
+    # The pool process may have died after storing the result. A chord member is then redelivered to finish its chord.
     has_result = isinstance(error, WorkerLostError) and internals.stored_state(request, request.id) == states.SUCCESS
     if has_result and not request.chord:
         return reply()
     is_cut_off = state == states.RETRY or (isinstance(error, WorkerLostError) and internals.is_terminating())
     if has_result or is_cut_off or (delivery.is_requeued and isinstance(error, Reject)):
         return reply(Outcome.INTERRUPTED)
-    # After these two, another job may carry on under the same id, which must not look lost.
+    # After `Ignore` or `Retry`, a new job may have the same task id, so a redelivery must not report that id as lost.
     if isinstance(error, Ignore):
         return reply(must_not_repeat=not task.acks_late)
     if internals.was_retried(request):
@@ -214,7 +217,7 @@ def _classify_failure(delivery: _Delivery, request: Request, info: Any) -> Outco
 
 
 def _capture_failure(info: Any) -> ExceptionInfo:
-    """Describe a task's exception. If it was pickled, only `info` has its frames, and only as text its cause."""
+    """Describe a task's exception. Pickling drops its traceback and its cause, so these are read from `info`."""
     error, cause = internals.unwrap_exception(info), None
     if causes := _CAUSE.findall(info.traceback):
         path, message = causes[-1]
@@ -247,7 +250,7 @@ def _check_redelivery(run: Run, request: Request) -> Reply | None:
 
 def _recover_earlier_run(request: Request) -> str | None:
     """Return a task's stored state. If it has succeeded, make sure that its chord ends."""
-    # Outlast the claim of a process that died while sending the chord's body. Until then, nobody else would send it.
+    # A process that died while sending the chord's body still has the backend's lock on it. Wait until that expires.
     while request.chord and internals.is_chord_claimed(request):
         time.sleep(_POLL_INTERVAL_S)
     if (state := internals.stored_state(request, request.id)) == states.SUCCESS and request.chord:

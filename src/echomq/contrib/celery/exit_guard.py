@@ -1,9 +1,9 @@
-"""Ends Celery's main process as soon as its sidecar dies, so that no task goes on without its lease.
+"""Ends Celery's main process as soon as the sidecar dies, because that process renews the leases of its running tasks.
 
 No Python code can be relied on for that: a solo or gevent task occupies the main thread, any task can hold the GIL, a
 worker that forks must have no threads, and Celery's event loop stops during a reconnection or a warm shutdown.
 
-The sidecar therefore holds the only copy of one end of a silent socket. When that closes, the kernel sends `SIGIO` for
+The sidecar therefore holds the only copy of one end of an idle socket. When that closes, the kernel sends `SIGIO` for
 the other end, and the handler is the C library's `_exit`. `SIGKILL` would not end the first process of a container.
 Celery's pool processes die with their parent, as after any kill.
 """

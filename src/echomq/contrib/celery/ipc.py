@@ -45,7 +45,7 @@ class TaskSettings(msgspec.Struct, frozen=True):
 
 
 class Settings(_Message):
-    """What to consume, by echomq's names."""
+    """The queues and tasks of the Celery worker, named as by `safe_name`, and the size of its pool."""
 
     queues: list[str]
     strict_priority: bool
@@ -56,7 +56,7 @@ class Settings(_Message):
 
 
 class Pause(_Message):
-    """Reports that of the tasks sent so far, only the `held` ones can run.
+    """Asks for no more tasks. `held` has the numbers of the `Run` requests that Celery keeps. It drops the others.
 
     After a final pause, the sidecar exits once every request has its reply.
     """
@@ -107,17 +107,17 @@ class Run(_Message):
     arguments: dict[str, str]
     is_first_claim: bool = True
     is_redelivered: bool = False
-    """What the task sees. Waiting for a rate limit does not count."""
+    """The task's `delivery_info["redelivered"]`. Returning to the queue for a rate limit does not count."""
     was_cut_off: bool = False
     """Whether an earlier attempt has started, although the task must only start once."""
     has_failed_before: bool = False
     """Whether the job was dead, and an operator has retried it."""
     pauses: int = 0
-    """How many the sidecar had received. If another was on its way, that has withdrawn this request."""
+    """How many `Pause` messages the sidecar had received. If Celery has sent more, it ignores this request."""
 
 
 class Report(_Message):
-    """A request to record the end of a task that it has not seen end."""
+    """Asks Celery to update the result backend and send signals for a task that has ended outside of its pool."""
 
     number: int
     arguments: dict[str, str]

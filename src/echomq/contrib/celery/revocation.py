@@ -1,8 +1,9 @@
-"""Stores revoked task ids and stamps on the server, where they outlast the workers.
+"""Stores revoked task ids and stamped headers on the server, where they outlast the workers.
 
-A revocation is a marker, which a worker looks up before it runs a task. So that an application that does not revoke
-need not pay for that, one more marker says that there have been revocations, and workers cache its age briefly. The
-call that sets it outwaits those caches, so no revoked task starts once a call has returned.
+A revocation is a *marker*: a string such as `id <task id>` in a set that also records its age. A worker looks up a
+task's markers before it runs the task. To save that round trip in applications that never revoke, a *flag* says whether
+there have been revocations, and workers cache it for half a second. After setting the flag, `revoke` sleeps until those
+caches have expired, so no revoked task starts once it has returned.
 """
 
 import hashlib
@@ -18,7 +19,7 @@ from echomq import EchoMQ
 from echomq.contrib.celery.jobs import decode_message
 
 EXPORTED: Final = "exported to another broker"
-"""The reason for a cancellation that does not revoke the task."""
+"""The reason with which `migration.py` cancels a job that it has copied. Its task is not reported as revoked."""
 REPORTED: Final = "celery.revoked.reported"
 """The set of markers for the jobs whose revocation Celery has been told of."""
 

@@ -5,8 +5,9 @@ Celery's main process, and waits for the outcome. That process therefore forks w
 whatever its pool, can delay a heartbeat.
 
 echomq delivers a job again whenever an attempt is cut off, whereas Celery acknowledges a message before it runs unless
-the task has `acks_late`. The start of such a task is therefore recorded in a checkpoint. An attempt that finds one has
-the task reported as lost, unless the job has been dead since and was retried on purpose.
+the task has `acks_late`. A task without `acks_late` must not start twice, so its attempt first saves its fencing token
+as the job's checkpoint. A later attempt that finds the token reports `WorkerLostError` instead of running the task,
+unless the job was dead-lettered in between and an operator has retried it.
 """
 
 import asyncio
@@ -139,7 +140,7 @@ class _Channel(logging.Handler):
 
 
 class _Runner(Middleware):
-    """Has Celery run each job, and reports the jobs that end without it."""
+    """Has Celery run each job, and tells it about jobs that end without running, such as cancelled ones."""
 
     def __init__(self, app: EchoMQ, channel: _Channel, *, global_rate_limits: bool) -> None:
         self.settings = Settings([], strict_priority=False, concurrency=0, tasks={})
@@ -272,7 +273,7 @@ class _Runner(Middleware):
             await self._report_once(job.job_id, Report(next(self._channel.numbers), arguments, "cancelled"))
 
     async def _report_once(self, job_id: JobId, report: Report) -> None:
-        """A revoked job can be retried, and its chord must not count it again."""
+        """Report a revocation at most once, so that a chord does not count a revoked job again after a retry."""
         shared, markers = self._app.ashared(), [str(job_id)]
         if not await shared.get_markers(REPORTED, markers):
             await self._channel.request(report)

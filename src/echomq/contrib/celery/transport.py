@@ -1,8 +1,8 @@
 """The kombu transport, which enqueues Celery's task messages as jobs.
 
 It extends kombu's Redis transport, and leaves every other message to that: events, remote control, broadcasts and the
-replies of `rpc://`. Tools such as Flower therefore work without the setting, unless the application encrypts its data.
-Workers receive jobs from their sidecar.
+replies of `rpc://`. Tools such as Flower therefore work with plain Redis settings, unless the data is encrypted.
+Workers do not receive jobs through this transport, but from a child process (see `sidecar.py`).
 """
 
 import inspect
@@ -50,7 +50,10 @@ _PARAMETER_NAMES: Final[dict[str, list[str]]] = {}
 
 
 class Channel(EncryptingChannel):
-    """Turns task messages into jobs. While those are deferred to a commit, it does not use the server. Internal."""
+    """Turns task messages into jobs. Internal.
+
+    Inside `Transport.deferring`, jobs wait for a database commit, and sending them must work while the server is down.
+    """
 
     connection: "Transport"
     connection_class: Any
@@ -111,7 +114,7 @@ class Channel(EncryptingChannel):
             headers[options.lane_header] = lane
 
     def _declare_task_queues(self) -> None:
-        """No worker may have declared them yet, and Celery never declares the exchange of a `Broadcast`."""
+        """Declare `task_queues` for routing. No worker may have done so, and Celery skips a `Broadcast`'s exchange."""
         if not self._has_bindings:
             for queue in internals.configured_queues(self.connection.client):
                 (queue.exchange if internals.is_broadcast(queue) else queue)(self).declare()
@@ -173,7 +176,7 @@ class _SentinelChannel(Channel, redis.SentinelChannel):  # type: ignore[misc]
 
 
 class _ClusterChannel(Channel):
-    """kombu cannot use a cluster, so its keys share a slot, and it connects to the primary of that."""
+    """kombu has no cluster support, so this puts all of its keys in one hash slot, and connects to that slot's node."""
 
     from_transport_options = tuple(set(Channel.from_transport_options) - {"global_keyprefix"})
 

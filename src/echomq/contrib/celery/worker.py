@@ -1,4 +1,8 @@
-"""The bootsteps that connect Celery's own worker to a sidecar. The transport adds them."""
+"""The bootsteps that `transport.py` adds to `celery worker`. They run in Celery's main process.
+
+They start the *sidecar*, a child process that claims jobs and renews their leases, and tell it which queues and tasks
+the worker has. The jobs that it sends back over a socket go to `dispatcher.py`.
+"""
 
 import gc
 import logging
@@ -318,7 +322,7 @@ class ConsumerStep(bootsteps.StartStopStep):  # type: ignore[misc]
             self._step.sidecar.pause(is_final=False)
 
     def _check_later(self, timer: Any, stops: int) -> None:
-        """Check until the next stop. Whether a repeating timer survives that depends on the pool and the version."""
+        """Call `WorkerStep.check` every second until `stop`. Celery does not reliably cancel a repeating timer then."""
 
         def check() -> None:
             if stops == self._stops:

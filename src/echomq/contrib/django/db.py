@@ -1,4 +1,9 @@
-"""Enqueue jobs when the transaction commits, and manage database connections around jobs."""
+"""Enqueue jobs when the transaction commits, and manage database connections around jobs.
+
+An enqueue inside `atomic()` becomes an `on_commit` callback. With the outbox, it is also inserted into a table just
+before the commit, so that a worker can send it if this process dies. `transactions/selection.py` chooses the
+transaction, and defines the `Transaction` and `TransactionSource` interfaces.
+"""
 
 import logging
 import threading
@@ -59,25 +64,25 @@ class DatabaseMiddleware(Middleware, TransactionSource):
             _record_connection(connection)
 
     def outbox_databases(self) -> Sequence[Callable[[], Any]]:
-        """See `TransactionSource`."""
+        """Return a factory for each database from whose outbox table workers send jobs."""
         return [partial(_RelayDatabase, alias) for alias in self._outbox.aliases]
 
     def open_transactions(self) -> Sequence[Transaction]:
-        """See `TransactionSource`."""
+        """Return the transactions that enclose the caller."""
         return _open_transactions(self._outbox)
 
     def accepts(self, name: object) -> bool:
-        """See `TransactionSource`."""
+        """Return whether an `on_commit` value could be a database alias."""
         return isinstance(name, str)
 
     def find_named(self, name: str) -> Transaction | None:
-        """See `TransactionSource`."""
+        """Return the open transaction of the database with this alias, if any."""
         if name not in connections:
             raise InvalidOptionError("on_commit", name, f"one of the aliases in DATABASES: {', '.join(connections)}")
         return next((each for each in _open_transactions(self._outbox) if each.connection.alias == name), None)
 
     def find_fallback(self, unintended: Sequence[Transaction], *, is_required: bool) -> Transaction | None:
-        """See `TransactionSource`. A request commits its transactions even if it has only read."""
+        """Use a transaction that `ATOMIC_REQUESTS` has opened, since Django commits it even if it has only read."""
         if len(unintended) > 1:
             raise ambiguity_error("several transactions are open")
         return unintended[0] if unintended else None
@@ -204,7 +209,8 @@ class _Transaction(NamedTuple):
         self.outbox.watch(connection)
         if connection in connections.all(initialized_only=True):
             return Deferral(self._call_on_commit)
-        # That thread also runs the ORM calls of concurrent coroutines, whose rollbacks must not discard this job.
+        # The connection belongs to the thread that called `async_to_sync`. That thread also runs the ORM calls of
+        # concurrent coroutines, whose rollbacks must not discard this job.
         # Between those calls, only transactions that enclose the caller are open.
         return Deferral(self._call_on_commit, sync_to_async(self._call_on_commit))
 
@@ -303,7 +309,7 @@ class _Outbox:
     def watch(self, connection: BaseDatabaseWrapper) -> None:
         """Wrap the connection's `commit`, because Django has no hook that runs before it.
 
-        Inserting each row at its call would need none, but rows would then not be in the order of their commits.
+        If each enqueue inserted its row at once instead, the rows would not be in the order of their commits.
         """
         if self.aliases and connection.alias not in self.aliases:
             hint = 'Add it to ECHOMQ["OUTBOX_DATABASES"] and migrate it, or name another transaction.'

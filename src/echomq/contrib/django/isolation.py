@@ -22,7 +22,7 @@ class IsolationMiddleware(Middleware):
         self._app = app
         self._lock = threading.Lock()
         self._override: ExitStack | None = None
-        block_real_servers_when(is_under_test)  # Covers the calls that have no hook.
+        block_real_servers_when(is_under_test)  # Calls other than enqueues raise instead of reaching the server.
 
     def _before_enqueue(self) -> None:
         """Switch servers if the test environment was set up or torn down since the last job."""

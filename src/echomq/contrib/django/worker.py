@@ -20,7 +20,7 @@ for _params in getattr(settings, "TASKS", {}).values():
 if (_backend := sys.modules.get("echomq.contrib.django.backend")) is not None:
     _backend.prepare_worker()
 
-# Jobs run in other threads, and a pool that an import has created has no health checks.
+# Close what the imports have opened. Jobs use other threads, and need pools that are created with health checks on.
 for _connection in connections.all(initialized_only=True):
     _connection.close()
     if hasattr(_connection, "close_pool"):

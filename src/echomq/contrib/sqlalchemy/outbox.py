@@ -1,4 +1,4 @@
-"""The outbox table, and its database as relays see it."""
+"""The outbox table, which stores jobs as part of a transaction, and the connection on which workers read it."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -67,7 +67,7 @@ def _to_text(statement: str) -> sa.TextClause:
 
 
 class RelayDatabase:
-    """Implements `Database` with a pool of its own, so that busy tasks cannot keep a relay from connecting.
+    """The `Database` of the relay, which sends the stored jobs. It has its own pool, which tasks cannot exhaust.
 
     The connections of an async engine belong to one event loop, so it also has its own loop.
     """

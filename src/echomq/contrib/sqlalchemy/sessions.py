@@ -1,4 +1,8 @@
-"""Report to an application which SQLAlchemy transactions a call may join."""
+"""`install`, and the middleware that finds the SQLAlchemy transaction whose commit an enqueue should wait for.
+
+It implements the interfaces in `transactions/selection.py`. There, to *join* a transaction is to wait for its commit.
+One is *unintended* if SQLAlchemy has begun it automatically for a read, so that it may never be committed.
+"""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress

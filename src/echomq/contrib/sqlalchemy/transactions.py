@@ -1,4 +1,4 @@
-"""Follow the transactions of sessions and connections, and make the calls that wait for one when it commits.
+"""Track transactions through SQLAlchemy's events, and hold back *calls*, such as enqueues, until they commit.
 
 SQLAlchemy has no current session, so a context variable lists the transactions that this thread or task has used.
 """
@@ -94,7 +94,7 @@ class Tracked(ABC):
 
     @property
     def is_reload(self) -> bool:
-        """Whether it has only loaded attributes since a commit, which has expired them."""
+        """Whether SQLAlchemy has begun it only to reload attributes that the previous commit had expired."""
         return False
 
     @property
@@ -106,7 +106,7 @@ class Tracked(ABC):
 
     @abstractmethod
     def binds(self) -> Sequence[Engine | Connection]:
-        """Return the databases that it is about."""
+        """Return the engines or connections that the transaction uses."""
 
     @abstractmethod
     def _is_explicit(self) -> bool: ...
@@ -146,7 +146,7 @@ class Tracked(ABC):
                 producer.store(functions, partial(execute, self._connect(binding)))
 
     def end(self, *, is_committed: bool) -> None:
-        """Make the calls, or drop them."""
+        """Send the waiting calls after a commit, or drop them after a rollback."""
         sends, self.sends, self.is_open = self.sends, [], False
         if sends and is_committed:
             send_all = partial(_send_all, [send.function for send in sends])
@@ -203,7 +203,10 @@ class _OfConnection(Tracked):
         return cast("Connection", self._connection())
 
     def commit(self, connection: Connection) -> None:
-        """Commit now, because no event follows the commit of a connection. SQLAlchemy's own then has no effect."""
+        """Commit through the driver, and then send the calls.
+
+        A connection only has an event before its commit, and none after it. SQLAlchemy's own commit then has no effect.
+        """
         if self.sends or self.owner.sends:
             driver_error = connection.dialect.loaded_dbapi.Error
             try:
@@ -299,7 +302,10 @@ class _OfSession(Tracked):
             self.end(is_committed=is_committed)
 
     def _hand_over(self) -> None:
-        """Leave the calls, whose rows are stored, to the connection's own transaction. That of a test never commits."""
+        """If the session is bound to a connection with an outer transaction, make the calls wait for that one.
+
+        Their outbox rows are already inserted. Tests are exempt, because their outer transaction never commits.
+        """
         bind = self._session.bind
         outer = _by_connection.get(bind) if isinstance(bind, Connection) else None
         if outer is not None and self.sends and not state_of(self.sends[0].binding.app).backend.sessions.is_overridden:
@@ -327,7 +333,7 @@ def _calling_task() -> asyncio.Task[Any] | None:
     """Return the caller's asyncio task, or the one that is waiting for its AnyIO worker thread.
 
     FastAPI runs each sync dependency, view and background task of a request in its own copy of the context, so only
-    that task connects them. Nothing public shows it. The thread has the shielded scope of its call, or the parent.
+    that task connects them. AnyIO has no public way to find it, so it is read from the cancel scope of the thread.
     """
     if (task := running_task()) is not None:
         return task

@@ -1,4 +1,4 @@
-"""The tour's ASGI application."""
+"""The web application behind `echomq tour`, a tutorial that runs transitions and shows what they do to the keys."""
 
 import asyncio
 from collections.abc import Mapping
@@ -24,7 +24,7 @@ from echomq.dashboard.web import choice_param, create_site, int_param, render, u
 T = TypeVar("T")
 
 MAX_RERUNS: Final = 50
-"""How many of the reader's own runs keep their address, and how many pages of free play."""
+"""How many reruns of chapters, and how many states of free play, stay in memory. The URLs of older ones expire."""
 
 
 class Tour:

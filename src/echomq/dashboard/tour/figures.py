@@ -1,4 +1,4 @@
-"""Turn recorded exchanges into what the templates draw. No I/O."""
+"""Turn the tour's *exchanges* (a command, its reply, and the keys before and after) into what its pages draw."""
 
 import inspect
 import math

@@ -1,4 +1,4 @@
-"""The lines of the scripts that several pages point out."""
+"""The lines of Lua that several pages of the protocol tour highlight: a file, the text to find in it, and a note."""
 
 from typing import Final
 

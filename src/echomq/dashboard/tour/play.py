@@ -1,4 +1,4 @@
-"""Free play: the reader chooses the transitions, in any order.
+"""The free play page of the protocol tour, whose buttons run transitions on a temporary queue in any order.
 
 Each action restores the keys that the previous one left, runs on them and deletes them again. The server therefore
 holds nothing while the reader thinks, and every earlier page can still be continued.

@@ -1,4 +1,4 @@
-"""Run transitions on a scratch queue and capture what was sent, what was returned and what changed."""
+"""Run the protocol tour's transitions on a temporary queue, and record each command, its reply and what it changed."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence

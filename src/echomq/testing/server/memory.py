@@ -77,7 +77,10 @@ class MemoryServer:
                 self._listeners[on_message].difference_update(channels)
 
     def _prepare_sweep(self, base: bytes) -> None:
-        """Hide finished workflows from the sweep that would delete them, or give it those that were hidden."""
+        """Keep the `sweep_workflows` script from deleting finished workflows while `expires_results` is off.
+
+        They are taken out of the set of due workflows that it reads, and put back once expiry is turned on.
+        """
         kept = self._kept_workflows.setdefault(base, set())
         due = self._store.get(base + b"workflows:due", SortedSet, create=self.expires_results and bool(kept))
         if self.expires_results:

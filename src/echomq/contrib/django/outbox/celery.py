@@ -1,7 +1,7 @@
-"""Makes Celery's `delay_on_commit` and `apply_async_on_commit` use the outbox.
+"""Makes Celery's `delay_on_commit` and `apply_async_on_commit` store the job in the outbox table, in the transaction.
 
-Celery only calls the transport after the commit, which is too late to store a row. Since it loads the transport on
-first use, that cannot install this itself.
+Celery's own methods send the task after the commit, which is too late for that. They are patched when Django starts,
+because Celery does not import echomq's transport until the first send.
 """
 
 import warnings

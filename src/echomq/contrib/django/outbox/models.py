@@ -6,7 +6,7 @@ from django.db import models
 
 
 class Row(models.Model):
-    """A job or workflow that waits for a worker to confirm that it has been sent."""
+    """An enqueue that was saved in the application's transaction, until a worker confirms that the server has it."""
 
     id = models.BigAutoField(primary_key=True)
     marker_id = models.CharField(max_length=32)
