@@ -1,5 +1,5 @@
--- Leave a receipt for each completed job that stores no result, so that a caller can tell it from a lost job. `positions`
--- has the index in ARGV of each id, which its token follows.
+-- Leave a receipt for each completed job that stores no result, so that a caller can tell it from a lost job.
+-- `positions` has the index in ARGV of each id, which its token follows.
 --
 -- Similar ids share a key: job `JOBaaaaaabbbbb` with token 2 appends `bbbbb:2,` to `receipts:JOBaaaaaa`. A key above 1
 -- MiB keeps its expiry time, so that hand-made ids cannot make it grow forever.

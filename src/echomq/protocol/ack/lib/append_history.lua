@@ -1,5 +1,5 @@
--- Record a batch of completed jobs: store `records` in `history:<number>`, and add an entry (see parse_batch) to the list
--- `history`. Errors are ignored because the jobs have already completed.
+-- Record a batch of completed jobs: store `records` in `history:<number>`, and add an entry (see parse_batch) to the
+-- list `history`. Errors are ignored because the jobs have already completed.
 --
 -- Entries hold running totals of jobs and bytes, so the size of the history is the difference between its two ends. To
 -- save work, it is only trimmed when a total passes a multiple of its step, which is 1/64 of its limit. That trim makes

@@ -1,9 +1,9 @@
--- Prepare to update the lanes of a batch of completed jobs. complete_jobs tries this before the slower plan_follow_ups if
--- all the jobs are active and have no parent, and the queue has no concurrency limit. It writes nothing.
+-- Prepare to update the lanes of a batch of completed jobs. complete_jobs tries this before the slower plan_follow_ups
+-- if all the jobs are active and have no parent, and the queue has no concurrency limit. It writes nothing.
 --
 -- Returns a function that takes the jobs' statuses, lowers each lane's count of active jobs in `gactive`, and removes
--- empty lanes from `lanes`. Returns nil if more may have to change: if any lane has a limit, is paused or is alternating
--- retries with new jobs (`fresh_next`), or if a key is corrupt.
+-- empty lanes from `lanes`. Returns nil if more may have to change: if any lane has a limit, is paused or is
+-- alternating retries with new jobs (`fresh_next`), or if a key is corrupt.
 --@use parse_counter
 --@use list_groups
 local function plan_lane_counts(base, rows)

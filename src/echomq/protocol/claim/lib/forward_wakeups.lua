@@ -1,9 +1,9 @@
--- Wake more workers after a claim that has left jobs behind. Idle workers block on the list `wake`, whose entries say how
--- many jobs there are to claim. A worker that has popped `10` and claimed 4 passes on the other 6. It pushes them as two
--- halves, so that workers wake exponentially while the list stays short.
+-- Wake more workers after a claim that has left jobs behind. Idle workers block on the list `wake`, whose entries say
+-- how many jobs there are to claim. A worker that has popped `10` and claimed 4 passes on the other 6. It pushes them
+-- as two halves, so that workers wake exponentially while the list stays short.
 --
--- `wakeups` is the popped entry, and an invalid one counts as 1. It is `beat` if the worker's wait timed out. The rest is
--- then estimated: the flat set, one job per lane on the ring, and `count_lane_jobs()` more in the lanes just served.
+-- `wakeups` is the popped entry, and an invalid one counts as 1. It is `beat` if the worker's wait timed out. The rest
+-- is then estimated: the flat set, one job per lane on the ring, and `count_lane_jobs()` more in the lanes just served.
 --@use parse_counter
 local function forward_wakeups(base, wakeups, claimed, count_lane_jobs)
   local wake_key, rest = base .. 'wake', nil

@@ -2,8 +2,8 @@
 -- and `name` is what the reply calls it.
 --
 -- Returns the reply entry `{id, payload or false, token, name}` and whether the job is fresh, that is, no attempt has
--- counted against its limit yet. Returns nil if it cannot be claimed. A job that is corrupt or belongs in another set is
--- then appended to `invalid` for plan_cleanup.
+-- counted against its limit yet. Returns nil if it cannot be claimed. A job that is corrupt or belongs in another set
+-- is then appended to `invalid` for plan_cleanup.
 --@use parse_counter
 local function load_candidate(base, id, group, name, invalid)
   local row = redis.pcall('HMGET', base .. 'job:' .. id, 'attempts', 'payload', 'group', 'unspent')

@@ -1,5 +1,5 @@
--- Apply the lanes' settings to a claim by plan_equal_turns. Each of `lanes`, whose names are `groups`, gets `has_weight`
--- and, as its `room`, the number of jobs that its concurrency and rate limits let start now.
+-- Apply the lanes' settings to a claim by plan_equal_turns. Each of `lanes`, whose names are `groups`, gets
+-- `has_weight` and, as its `room`, the number of jobs that its concurrency and rate limits let start now.
 --
 -- Returns false if a key is corrupt or one of the lanes does not belong on the ring.
 --@use parse_counter

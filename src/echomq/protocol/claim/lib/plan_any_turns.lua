@@ -1,5 +1,5 @@
--- Choose up to `capacity` jobs for `take`, from the lanes and the flat set in turn, without writing. This is the general
--- case, for when the faster plan_flat and plan_equal_turns do not apply.
+-- Choose up to `capacity` jobs for `take`, from the lanes and the flat set in turn, without writing. This is the
+-- general case, for when the faster plan_flat and plan_equal_turns do not apply.
 --
 -- The hash `rota` says where the last take stopped (see save_rotation). `reopened` lists the lanes that a limit has
 -- stopped holding back, and is nil if the queue has no saved rotation or lane settings. The return values are:

@@ -1,8 +1,8 @@
--- A fast path of `take` for a queue whose ready jobs are all in lanes: choose one job from each lane in turn. `groups` is
--- the front of the ring, and `is_plain` means that the queue is known to have no lane settings.
+-- A fast path of `take` for a queue whose ready jobs are all in lanes: choose one job from each lane in turn. `groups`
+-- is the front of the ring, and `is_plain` means that the queue is known to have no lane settings.
 --
--- Returns the jobs, whether more can be claimed, and a function that does the writes. Returns nil, which leaves the work
--- to plan_any_turns, if it finds a retry or any inconsistency, or if a lane's weight would make a difference.
+-- Returns the jobs, whether more can be claimed, and a function that does the writes. Returns nil, which leaves the
+-- work to plan_any_turns, if it finds a retry or any inconsistency, or if a lane's weight would make a difference.
 --@use parse_counter
 --@use load_candidate
 --@use adjust_in_flight

@@ -1,5 +1,5 @@
--- Count one new job against the limits on how many may wait in its queue and lane, or return the `full` reply if there is
--- no room. This writes, so call it after all validation.
+-- Count one new job against the limits on how many may wait in its queue and lane, or return the `full` reply if there
+-- is no room. This writes, so call it after all validation.
 --@use load_backlog
 local function check_backlog(base, group)
   local backlog = load_backlog(base, 1)

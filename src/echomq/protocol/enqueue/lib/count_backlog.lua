@@ -19,8 +19,8 @@ local function count_backlog(base, limit, wanted)
   local function number(text)
     return text and parse_counter(text) or 0
   end
-  -- `left` is the number of jobs that have left the backlog. The pass has reached the lane `cursor` and has `counted` so
-  -- many jobs. `pass_total` and `pass_left` are the values of `total` and `left` when it began.
+  -- `left` is the number of jobs that have left the backlog. The pass has reached the lane `cursor` and has `counted`
+  -- so many jobs. `pass_total` and `pass_left` are the values of `total` and `left` when it began.
   local flat = size('pending')
   local left = size('active') + size('schedule') + number(try_read('HGET', base .. 'metrics:completed', 'count'))
     + number(try_read('HGET', base .. 'metrics:failed', 'count'))

@@ -1,5 +1,6 @@
 -- Store the limit that a worker's code declares for a task (see split_rule), or delete it if `rule` is nil. `stored` is
--- the current value. Workers keep declaring their rules, so an unchanged one only gets a new timestamp every 10 seconds.
+-- the current value. Workers keep declaring their rules, so an unchanged one only gets a new timestamp every 10
+-- seconds.
 --
 -- The field '' has the time of the last change, which makes sweep_gates check the idle gates again.
 --@use split_rule

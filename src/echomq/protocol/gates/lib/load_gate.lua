@@ -1,7 +1,7 @@
 -- load_gate reads a gate, the limiter of one task or key. It raises for a corrupt key and writes nothing.
 --
--- A gate has three sorted sets. `holders` has the jobs that are running, or have a slot reserved until they are claimed.
--- `waiting` has the blocked jobs. If jobs must run in order, `line` has all unfinished ones. The result has:
+-- A gate has three sorted sets. `holders` has the jobs that are running, or have a slot reserved until they are
+-- claimed. `waiting` has the blocked jobs. If jobs must run in order, `line` has all unfinished ones. The result has:
 --
 --   holders, waiting, line   its keys
 --   concurrency, throttle, is_paused, is_ordered   its rule; `is_open` if it has none
@@ -10,7 +10,7 @@
 --   stale      the ids of the other holders
 --   head       the first unfinished job of the line; nil if there is none among the first 100, which are `finished`
 --
--- A holder only counts while its job is active or its reservation lasts, so nothing that ends a job has to free its slot.
+-- A holder only counts while its job is active or its reservation lasts, so ending a job need not free its slot.
 --@use split_rule
 --@use load_throttle
 local RESERVATION_MS = 5000

@@ -1,7 +1,7 @@
 -- Record a child's completion on its flow parent, which comes from load_parent.
 --
--- A parent with a `queue` gets it later, through the list `flow:outbox`. Otherwise HSETNX makes this idempotent. A child
--- in `:unsuccessful` failed earlier without failing the parent, and was counted then.
+-- A parent with a `queue` gets it later, through the list `flow:outbox`. Otherwise HSETNX makes this idempotent. A
+-- child in `:unsuccessful` failed earlier without failing the parent, and was counted then.
 --@use resolve_dependency
 local function child_completed(base, parent, id, result)
   if parent.queue then

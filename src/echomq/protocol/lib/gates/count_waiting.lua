@@ -1,5 +1,5 @@
--- Add `change` to the number of jobs that a limit blocks. A limit has one gate per key, such as `mail:<hash>`, and their
--- total is in the field `#mail:` of `gate_rules`.
+-- Add `change` to the number of jobs that a limit blocks. A limit has one gate per key, such as `mail:<hash>`, and
+-- their total is in the field `#mail:` of `gate_rules`.
 --
 -- It cannot fail. It avoids HINCRBY, which the ACL of a producer does not allow.
 --@use try_read

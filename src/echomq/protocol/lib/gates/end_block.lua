@@ -1,8 +1,8 @@
--- Stop a job waiting at a gate, because an operator has promoted or rescheduled it. It asks the gate again after its next
--- claim. `job` has the row's `attempts`, `wait` and `gate`.
+-- Stop a job waiting at a gate, because an operator has promoted or rescheduled it. It asks the gate again after its
+-- next claim. `job` has the row's `attempts`, `wait` and `gate`.
 --
--- It keeps its place if jobs run in order, but gives up any reserved slot. The score 0 in `gates` has the next sweep pass
--- that slot on. It cannot fail.
+-- It keeps its place if jobs run in order, but gives up any reserved slot. The score 0 in `gates` has the next sweep
+-- pass that slot on. It cannot fail.
 --@use wait_gate
 --@use remove_waiting
 --@use set_wait

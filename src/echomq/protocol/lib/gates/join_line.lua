@@ -3,7 +3,7 @@
 -- A new job (`is_last`) goes to the end, whatever the clock of its producer says. A job that joins late or again finds
 -- its place by the time in its id. Jobs that have started have negative scores, so neither kind gets ahead of them.
 --
--- If the first job is a dead one of the same workflow, this job goes in front, since it may be what handles that failure.
+-- If the first job is a dead one of the same workflow, this job goes in front, since it may handle that failure.
 --@use try_read
 --@use read_fields
 --@use format_int

@@ -1,5 +1,5 @@
--- Return a lane's score in `gate_lanes`, the sorted set of blocked jobs that have a lane. It is 52 bits of a hash of the
--- lane's name, so that one ZCOUNT gives the number of blocked jobs in that lane.
+-- Return a lane's score in `gate_lanes`, the sorted set of blocked jobs that have a lane. It is 52 bits of a hash of
+-- the lane's name, so that one ZCOUNT gives the number of blocked jobs in that lane.
 --@use format_int
 local function lane_score(group)
   local hash = redis.sha1hex(group)

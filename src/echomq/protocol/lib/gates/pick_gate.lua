@@ -1,10 +1,10 @@
--- Choose between the two names that a gate has while encryption is being turned on or off. Its key is then hashed in two
--- ways, as in `mail:<preferred>+<other>`, and the limit only holds if all jobs use the same name. Returns the name to
--- use, and then the other one. A gate with a single name is returned as it is. It cannot fail.
+-- Choose between the two names that a gate has while encryption is being turned on or off. Its key is then hashed in
+-- two ways, as in `mail:<preferred>+<other>`, and the limit only holds if all jobs use the same name. Returns the name
+-- to use, and then the other one. A gate with a single name is returned as it is. It cannot fail.
 --
 -- The first of these that applies decides:
 --
---   1. The name is in use: it has a running job, a token bucket, or a line (of ordered jobs) whose last job has started.
+--   1. The name is in use: it has a running job, a token bucket, or a line of ordered jobs whose last one has started.
 --   2. Its line has the newest job. The other line can only have dead jobs that were retried.
 --   3. Other jobs wait there, which this one must not pass. That does not apply if it already has a slot reserved.
 --   4. It is the preferred name. Blocked jobs follow there as they ask again.

@@ -1,4 +1,4 @@
--- Check whether a job has used all of its attempts. `unspent` is the number of those that do not count against the limit.
+-- Check whether a job has used all of its attempts. `unspent` is how many do not count against the limit.
 --
 -- The row's max_attempts overrides the caller's; with neither, attempts are unlimited. Returns whether none are left,
 -- and an error message if a counter is corrupt.

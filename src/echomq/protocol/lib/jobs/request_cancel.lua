@@ -1,7 +1,7 @@
 -- Ask the worker of an active job to stop it. This is safe as a script's first write.
 --
--- A claimed job that its gate has not yet let start (by the score 0 among its holders) never will, so it leaves the gate.
--- One with durable steps keeps its place, because it may have undos to run.
+-- A claimed job that its gate has not yet let start (by the score 0 among its holders) never will, so it leaves the
+-- gate. One with durable steps keeps its place, because it may have undos to run.
 --@use to_utf8
 local function request_cancel(base, id, reason)
   local job_key = base .. 'job:' .. id

@@ -1,7 +1,7 @@
 -- Delete a job that has succeeded and has left its set, store its result, count it and notify its dependents.
 --
--- `job` has the row's `attempts` and `watchers`. `parent` comes from load_parent. The job's unique key and gates need no
--- update, because their readers check whether the job still exists. Call flush_lanes afterwards.
+-- `job` has the row's `attempts` and `watchers`. `parent` comes from load_parent. The job's unique key and gates need
+-- no update, because their readers check whether the job still exists. Call flush_lanes afterwards.
 --@use now_ms
 --@use delete_flow_keys
 local function complete_job(base, id, job, parent, result, ttl_ms)

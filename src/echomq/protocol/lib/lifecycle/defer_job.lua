@@ -1,8 +1,8 @@
 -- Put a job into `schedule` after the caller has removed it from its previous set. The optional `token`, `reason` and
 -- `detail` record why it waits (see set_wait).
 --
--- `due` is its score. The caller has checked the key's type. A job that a gate blocks gets an infinite score instead, so
--- that it never becomes due and one ZCOUNT counts such jobs.
+-- `due` is its score. The caller has checked the key's type. A job that a gate blocks gets an infinite score instead,
+-- so that it never becomes due and one ZCOUNT counts such jobs.
 --@use set_wait
 local function defer_job(base, id, due, token, reason, detail)
   local job_key = base .. 'job:' .. id

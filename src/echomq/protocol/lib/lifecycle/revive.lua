@@ -1,9 +1,9 @@
 -- Retry a job that the caller has removed from `dead`: make it ready, and clear its error, crashes and cancellation.
 --
--- With `fresh`, the job gets all its attempts back. `attempts` is the fencing token and must never decrease, so `unspent`
--- records how many do not count. `revived_after` keeps the last attempt's worker from failing the job again. Setting
--- `started` keeps a job that expired or was refused from ending that way again. A job that died with undos left to run
--- keeps `ending`, its original error, so that it continues with those.
+-- With `fresh`, the job gets all its attempts back. `attempts` is the fencing token and must never decrease, so
+-- `unspent` records how many do not count. `revived_after` keeps the last attempt's worker from failing the job again.
+-- Setting `started` keeps a job that expired or was refused from ending that way again. A job that died with undos left
+-- to run keeps `ending`, its original error, so that it continues with those.
 --@use make_ready
 --@use now_ms
 --@use read_fields

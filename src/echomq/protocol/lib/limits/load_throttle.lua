@@ -1,5 +1,6 @@
--- Load a rate limit and a timed pause as one *throttle*, or return nil if there is neither. The limit is a token bucket,
--- from which each job takes a permit. The rate `10 1000 5` adds 10 permits per 1000 ms, and holds a burst of up to 5.
+-- Load a rate limit and a timed pause as one *throttle*, or return nil if there is neither. The limit is a token
+-- bucket, from which each job takes a permit. The rate `10 1000 5` adds 10 permits per 1000 ms, and holds a burst of up
+-- to 5.
 --
 --   key             the key of the bucket
 --   left            jobs that may start at `now`

@@ -1,5 +1,5 @@
--- Leave a notice that asks a worker to run the `on_discard` hooks for a job, if the application has any. Call it after a
--- first write that is allowed at maxmemory. It cannot fail: a list of the wrong type loses the notice.
+-- Leave a notice that asks a worker to run the `on_discard` hooks for a job, if the application has any. Call it after
+-- a first write that is allowed at maxmemory. It cannot fail: a list of the wrong type loses the notice.
 local function add_discard(base, id, reason, detail, payload)
   if redis.call('EXISTS', base .. 'subscribed:discards') == 1 then
     local key = base .. 'notices:discards'

@@ -1,8 +1,8 @@
 -- Wake idle workers for `wakeups` newly claimable jobs. They block on the list `wake`, which holds at most 64 entries.
 -- Each is a number of jobs, and the worker that pops it passes on what it does not claim.
 --
--- As in the base protocol, each of the `entered` lanes that joined the ring adds a `1`. The remaining count goes into one
--- more entry, which is popped first. That is omitted if the list has entries, since no worker is waiting then.
+-- As in the base protocol, each of the `entered` lanes that joined the ring adds a `1`. The remaining count goes into
+-- one more entry, which is popped first. That is omitted if the list has entries, since no worker is waiting then.
 --@use load_wake_length
 local function push_wakeups(base, entered, wakeups)
   local wake_length = (entered > 0 or wakeups > 0) and load_wake_length(base)

@@ -1,5 +1,6 @@
 -- Prepare to store or replace a durable step or a signal in a job's row. `family` is 'step' or 'signal'. `record` has
--- `kind` and `value`, and may have `due`, `duration` and `max_bytes`. A replacement's duration runs from the first write.
+-- `kind` and `value`, and may have `due`, `duration` and `max_bytes`. A replacement's duration runs from the first
+-- write.
 --
 -- The field `step:<name>` is `<number> <kind> <saved at> <due>[+<duration>] <value>`, and `steps` is `<count> <bytes>`.
 --

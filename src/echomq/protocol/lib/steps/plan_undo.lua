@@ -1,5 +1,6 @@
--- Prepare a change to the row's `undo` field, which lists the steps to undo if the job fails, and return a function that
--- writes it. `1 3?` means that the step with the number 1 has finished, and that 3 has begun but has no outcome yet.
+-- Prepare a change to the row's `undo` field, which lists the steps to undo if the job fails, and return a function
+-- that writes it. `1 3?` means that the step with the number 1 has finished, and that 3 has begun but has no outcome
+-- yet.
 --
 -- `begin` adds the step `name` with a `?`, `undoable` moves it to the end without one, and the other changes remove it.
 -- `irreversible` also removes all finished steps. Repeating a change has no further effect. A step's number is that of

@@ -1,5 +1,5 @@
--- A job that took its unique key from an unfinished one, as in debouncing, must not run beside it. Return the id of that
--- earlier job, if any, when `job` is about to become ready. `job` has the row's `attempts` and `wait`.
+-- A job that took its unique key from an unfinished one, as in debouncing, must not run beside it. Return the id of
+-- that earlier job, if any, when `job` is about to become ready. `job` has the row's `attempts` and `wait`.
 --
 -- The second value is how many ms to wait before checking again, or nil if `job` may replace the earlier one now. One
 -- that is partway through its durable steps is only replaced while it waits for an ordinary retry and has no undos.

@@ -1,5 +1,5 @@
--- When an enqueue is dropped as a duplicate of the delayed unique job `id`, make that job run no later than the duplicate
--- would have. `due` is that time in Unix ms.
+-- When an enqueue is dropped as a duplicate of the delayed unique job `id`, make that job run no later than the
+-- duplicate would have. `due` is that time in Unix ms.
 --
 -- Only the delay of an enqueue is cut short: not a backoff, a snooze or a wait for enqueue hooks. It cannot fail, and
 -- skips keys of the wrong type.

@@ -1,5 +1,5 @@
--- When a job is discarded while it waits for workflows that it started, make them due for sweep_workflows, which cancels
--- them. `job.awaited` is set if it has started any, and `job.wait` lists each as a line `#<id>`.
+-- When a job is discarded while it waits for workflows that it started, make them due for sweep_workflows, which
+-- cancels them. `job.awaited` is set if it has started any, and `job.wait` lists each as a line `#<id>`.
 --@use read_wait
 local function abandon_workflow(base, job)
   local _, detail = read_wait(job, 'any')

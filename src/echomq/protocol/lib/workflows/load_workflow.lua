@@ -39,9 +39,10 @@ local function set_field(workflow, name, value)
   workflow.fields[name], workflow.changed[name] = value, true
 end
 
--- A script only advances a workflow by a bounded amount, so what remains to do is a stack of (kind, node index, offset).
--- `notify 3 0` tells the first dependent of node 3 that it has finished. New items are in memory, and saved ones in the
--- fields `w<n>`, up to `depth`. An index is a string, because it is mostly used in field names and formatting is slow.
+-- A script only advances a workflow by a bounded amount, so what remains to do is a stack of (kind, node index,
+-- offset). `notify 3 0` tells the first dependent of node 3 that it has finished. New items are in memory, and saved
+-- ones in the fields `w<n>`, up to `depth`. An index is a string, because it is mostly used in field names and
+-- formatting is slow.
 local function push_work(workflow, kind, index, offset)
   local stack, top = workflow.stack, workflow.top + 3
   stack[top - 2] = kind

@@ -1,9 +1,9 @@
--- Shrink a queue's streamed output toward `keep` bytes by one batch, when memory is short. Returns how many streams were
--- cut or deleted, and the `skipped` for the next call.
+-- Shrink a queue's streamed output toward `keep` bytes by one batch, when memory is short. Returns how many streams
+-- were cut or deleted, and the `skipped` for the next call.
 --
--- It goes through the streams twice, starting with the least recently written, and `skipped` is its position across both
--- passes. The first deletes the output of jobs that are not active. The second cuts what is left to equal shares, or
--- deletes it if a share cannot even hold an empty stream.
+-- It goes through the streams twice, starting with the least recently written, and `skipped` is its position across
+-- both passes. The first deletes the output of jobs that are not active. The second cuts what is left to equal shares,
+-- or deletes it if a share cannot even hold an empty stream.
 --@use read_fields
 --@use try_read
 --@use delete_output

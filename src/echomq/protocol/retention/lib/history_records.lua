@@ -1,5 +1,5 @@
--- Return the bytes of a queue's history of completed jobs, and a function that frees about `excess` bytes when memory is
--- short. That drops the oldest batches and returns their number. Its first write is allowed at maxmemory.
+-- Return the bytes of a queue's history of completed jobs, and a function that frees about `excess` bytes when memory
+-- is short. That drops the oldest batches and returns their number. Its first write is allowed at maxmemory.
 --@use try_read
 --@use parse_batch
 --@use trim_history

@@ -1,5 +1,5 @@
--- Measure a queue's finished workflows for the memory budget. Returns their estimated bytes, their number, and a function
--- that returns the bytes and id at a position. The first node (`p0`, `r0`) is taken as typical of a workflow.
+-- Measure a queue's finished workflows for the memory budget. Returns their estimated bytes, their number, and a
+-- function that returns the bytes and id at a position. The first node (`p0`, `r0`) is taken as typical of a workflow.
 --@use try_read
 --@use count_before
 --@use estimate_total

@@ -1,5 +1,5 @@
--- Create a job for each due time (tick) of a schedule, and update its statistics. `record` comes from load_schedule. Call
--- flush_lanes afterwards.
+-- Create a job for each due time (tick) of a schedule, and update its statistics. `record` comes from load_schedule.
+-- Call flush_lanes afterwards.
 --
 -- `jobs` are validated and in tick order; each has id, key, tick and fields (from check_new_job). `lane` is nil for the
 -- flat set. If the lane is corrupt, the jobs are dead-lettered with `corruption` as their error.

@@ -1,8 +1,8 @@
 -- load_schedule reads and validates a schedule record. Returns nil if missing, or nil and an error message if corrupt.
 --
--- The result has the stored fields (see docs/protocol/schedules.md), the `key`, and the parsed numbers every, phase, cap,
--- grace, max, fires and dropped. For unique jobs, it also has their key `did`, its `rule` and its `period`. It runs in
--- loops, so it avoids creating closures.
+-- The result has the stored fields (see docs/protocol/schedules.md), the `key`, and the parsed numbers every, phase,
+-- cap, grace, max, fires and dropped. For unique jobs, it also has their key `did`, its `rule` and its `period`. It
+-- runs in loops, so it avoids creating closures.
 --@use parse_counter
 --@use bad_counter_message
 --@use schedule_fields

@@ -2,8 +2,8 @@
 -- follows: it tells the node's dependents, enqueues those that are ready, and in the end finishes the workflow.
 --
 -- For node 3, the workflow's hash has its definition in `d3`, job in `p3`, dependencies in `a3`, dependents in `e3`,
--- state in `s3` and result in `r3`. `reason` is set by a cancellation, and `awaits_stop` if that waits for running jobs.
--- A *replay* evaluates the graph again after a retry. See docs/protocol/workflows.md.
+-- state in `s3` and result in `r3`. `reason` is set by a cancellation, and `awaits_stop` if that waits for running
+-- jobs. A *replay* evaluates the graph again after a retry. See docs/protocol/workflows.md.
 --@use load_workflow
 --@use set_workflow_state
 --@use open_workflow
@@ -89,8 +89,8 @@ local function take_foreign_outcome(workflow, suffix, id)
   return value
 end
 
--- Ask for a replay by setting `stale`. It visits every node, so a large workflow whose other dead jobs may be retried too
--- postpones it ('0') until an early sweep.
+-- Ask for a replay by setting `stale`. It visits every node, so a large workflow whose other dead jobs may be retried
+-- too postpones it ('0') until an early sweep.
 local function request_replay(workflow)
   local size = get_number(workflow, 'size')
   if size <= 100 or get_number(workflow, 'failed') == 0 then

@@ -1,5 +1,6 @@
--- A workflow's jobs can be on other queues, so it acts on them by *instructions*: enqueue a job, cancel it, or check that
--- it is still alive. Apply one from a workflow on `source`, which may be this queue. See docs/protocol/workflows.md.
+-- A workflow's jobs can be on other queues, so it acts on them by *instructions*: enqueue a job, cancel it, or check
+-- that it is still alive. Apply one from a workflow on `source`, which may be this queue. See
+-- docs/protocol/workflows.md.
 --
 -- Call check_instruction_keys before the first write and flush_instructions at the end. A problem with one job is
 -- reported as the failure of that job, so that it cannot hold up other instructions.
@@ -119,8 +120,8 @@ local function cancel_job(base, workflow_id, id, reason)
   discard_job(base, id, { reason = 'cancelled', detail = reason, notify_parent = function() end })
 end
 
--- Return an error if the job is dead or missing. A completed job is missing too, but its own report reaches the workflow
--- first, and this one is then ignored.
+-- Return an error if the job is dead or missing. A completed job is missing too, but its own report reaches the
+-- workflow first, and this one is then ignored.
 local function check_job(base, workflow_id, id)
   local row, problem = read_node_row(base .. 'job:' .. id, workflow_id)
   if not row then

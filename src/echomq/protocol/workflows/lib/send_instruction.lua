@@ -1,5 +1,6 @@
 -- send_instruction stores a workflow's request to another queue, such as to enqueue a job there. That queue may be on
--- another server, so a client delivers the list later. Instructions are numbered, so that the target can ignore repeats.
+-- another server, so a client delivers the list later. Instructions are numbered, so that the target can ignore
+-- repeats.
 --
 -- `workflows:sent` holds the sequence number of the first instruction of each list. It is raised to the time in
 -- microseconds whenever a list starts, so that numbers are not reused after this queue has lost its data.
