@@ -1,4 +1,7 @@
-"""The `Context` backend in a task process. `runner.py` answers its requests."""
+"""Implements `ctx.progress`, `ctx.emit` and `ctx.step` in a task process, by sending requests to the worker.
+
+`runner.py` answers them. The *journal* is the job's stored list of steps and signals, with one record for each.
+"""
 
 import mmap
 from collections.abc import Callable, Mapping
@@ -23,7 +26,7 @@ class IpcContextBackend(StepBackend):
     Only child workflows use this process's own connection.
     """
 
-    _always_loads_journal = True  # That is how the worker learns that a cancellation has to wait for a step.
+    _always_loads_journal = True  # The request tells the worker that the job has steps, which delay a cancellation.
 
     def __init__(
         self,
@@ -63,6 +66,7 @@ class IpcContextBackend(StepBackend):
         self.emit(job, type_name, value)
 
     def _change_output(self, job: ActiveJob, change: OutputChange) -> None:
+        """Forward a change to the job's output, unless no attempt has emitted anything that it could affect."""
         self._has_emitted |= change.action == "emit"
         if self._has_emitted or job.earlier.output_parts is not None:
             self._exchange(job, UpdateRequest(self._run_id, "output", change=change))

@@ -70,7 +70,7 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True, array_like=True, tag
 
 
 class UpdateRequest(msgspec.Struct, frozen=True, tag=True):
-    """Asks the worker to send progress or output, to store a step, or to load the journal."""
+    """Asks the worker to send progress or output, to store a step, or to load the stored steps (the journal)."""
 
     run_id: int
     kind: Literal["progress", "output", "journal"]
@@ -112,7 +112,7 @@ class RunResult(msgspec.Struct, tag=True, omit_defaults=True):
     """The error and the delay in milliseconds that the task passed to `Context.record_retry` before it returned."""
     has_standard_streams: bool = True
     has_ended_program: bool = False
-    """Whether a program of the task process ended during a failed attempt."""
+    """Whether a subprocess of the task ended during a failed attempt, which a shutdown signal may have caused."""
 
 
 ProcessMessage = UpdateRequest | WaitReport | RunResult

@@ -16,7 +16,7 @@ from echomq.steps.replay import JournalReply
 
 
 class PoolRunner:
-    """Implements `ProcessRunner`."""
+    """Runs a queue's jobs with `executor="process"` in the pool. It lives in the worker, and `Executor` calls it."""
 
     def __init__(
         self, pool: ProcessPool, resources: WorkerResources, steps: LocalStepBackend, progress: ProgressSender
@@ -61,7 +61,7 @@ class PoolRunner:
         return result.value
 
     async def _forward_update(self, job: ActiveJob, request: UpdateRequest) -> UpdateReply:
-        """Send an update on behalf of a task process."""
+        """Carry out a task's request for its steps (the journal), output or progress, and tell it whether to stop."""
         journal: JournalReply = "lost"
         try:
             if request.kind == "journal":

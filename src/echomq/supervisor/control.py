@@ -4,8 +4,8 @@
                 <-------------  WorkerReady
     Handover ---------------->                  once before the first fetch, and whenever a process was replaced
                 <-------------  CredentialsUpdate   regularly, if the application has a credentials callback
-                <-------------  DesiredState    whenever an operator has changed it
-    ShutdownRequest --------->                  for each phase, so that a signal always comes from someone else
+                <-------------  DesiredState    when an operator pauses, resizes, drains or stops the worker
+    ShutdownRequest --------->                  once for each phase of a shutdown
     HealthRequest ----------->
                 <-------------  HealthReport
                 <-------------  MetricsReport   every second and before exiting, with --metrics-port

@@ -1,4 +1,4 @@
-"""Start each worker process in the release that a link such as `current -> releases/1` points to at that moment.
+"""Supports deployments that switch a symlink, such as `current -> releases/1`: new processes use its new target.
 
 The system resolves the working directory once, so only `$PWD` still names the link. A worker process is given resolved
 paths, which keeps its later imports and its task processes in one release when the link is switched again.
@@ -39,6 +39,7 @@ class ReleaseLocator:
         targets = {link: Path(os.path.realpath(link)) for link in self._links}
 
         def move(entry: str) -> str:
+            """Return the same path in the current release, if it is below a link or that link's original target."""
             for link, target in targets.items():
                 for root in (link, self._links[link]):
                     if Path(entry).is_relative_to(root):

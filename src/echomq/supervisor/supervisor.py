@@ -4,8 +4,8 @@ The supervisor never imports the application, so no task can block it.
 
 A credentials callback is user code too, so worker processes call it and send the result over the control channel.
 
-What an operator asks of a process also holds for its replacements. They share a control id, and each starts with the
-desired state that the last one has passed on, which the server may have lost.
+An operator can pause, resize, drain or stop a worker process remotely. The supervisor remembers this `DesiredState`
+and passes it to the process's replacements, along with the control id under which they receive further requests.
 """
 
 import asyncio
@@ -85,7 +85,7 @@ class Supervisor:
         self._desired = dict.fromkeys(range(1, config.processes + 1), DesiredState())
         self._stopping = asyncio.Event()
         self._out_of_time = asyncio.Event()
-        self._is_quiet = False
+        self._is_quiet = False  # Set by SIGTSTP: finish the running jobs, start no more, and wait to be stopped.
         self._interrupts = InterruptCounter()
         self._wakeup = asyncio.Event()  # Cuts restart delays short. Replaced whenever the processes are shut down.
         self._reason = REASON_IDLE
@@ -241,7 +241,7 @@ class Supervisor:
         return await watchdog.recover_jobs()
 
     async def _hand_over(self, watchdog: Watchdog, timed_out: list[TimedOutJob]) -> None:
-        """Have a running process fail the jobs that got another one replaced. Their handlers are gone by now."""
+        """Ask a live process to fail the timed-out jobs of an exited one, and renew their leases until it has."""
         self._timed_out.update(dict.fromkeys(timed_out))
 
         async def repeat_until_failed() -> None:

@@ -120,7 +120,7 @@ class Watchdog:
         ]
 
     async def recover_after_crash(self) -> None:
-        """Return the jobs of a crashed process to their queues. Only a job that was running alone is charged."""
+        """Requeue the jobs of a crashed process. If only one was running, it is to blame and loses an attempt."""
         records = self._table.records()
         running = [record for record in records if record.state is RecordState.RUNNING]
         if len(running) == 1:

@@ -15,11 +15,11 @@ from echomq.supervisor.loader import wrap_lifespan
 from echomq.wiring.consumers import poll_scale
 from echomq.wiring.worker import ManagedWorker, Supervision
 
-_BURST_POLL_INTERVAL_S: Final = 0.2  # Short, because a burst only ends after one more empty fetch.
+_BURST_POLL_INTERVAL_S: Final = 0.2  # Short, because `--burst` only exits after one more empty fetch.
 
 
 class CommandLineWorker(ManagedWorker):
-    """The worker that the command line describes, with what its process and its supervisor need to know."""
+    """A `Worker` that is configured from the command's flags, with the extra methods that `process.py` needs."""
 
     def __init__(
         self, app: EchoMQ, queues: Mapping[str, int], config: RuntimeConfig, supervision: Supervision | None
@@ -46,7 +46,7 @@ class CommandLineWorker(ManagedWorker):
         return self._job_limit is not None and not self._job_limit.remaining
 
     def find_job(self, task: "asyncio.Task[Any] | None") -> ActiveJob | None:
-        """Return the job that occupies the event loop, whose current task is `task`. Thread-safe."""
+        """Return the job to blame for a blocked event loop, given the loop's current asyncio task. Thread-safe."""
         consumers = self._consumers
         jobs = () if consumers is None else consumers.running_jobs()
         found = next((job for job in jobs if job.is_decoding or (task is not None and job.asyncio_task is task)), None)
@@ -54,6 +54,6 @@ class CommandLineWorker(ManagedWorker):
         return None if found is None else min(found.members, key=lambda job: job.lease.table is None, default=None)
 
     def fail_timed_out(self, key_prefix: bytes, job_id: JobId, token: Token, *, reason: str | None) -> None:
-        """Fail an attempt whose process was replaced."""
+        """Fail an attempt that timed out in another worker process, which the supervisor has replaced."""
         if self._consumers is not None:
             self._consumers.fail_timed_out(key_prefix, job_id, token, reason=reason)

@@ -18,7 +18,7 @@ from echomq.task_api.task import Task
 
 
 class MutableTaskRegistry(TaskRegistry[Task[..., Any]]):
-    """The whole registry, as `AppState.registry`. Users and the engine only see the base class.
+    """Adds registration to `TaskRegistry`, the read-only view that users and the engine get.
 
     Attributes:
         on_replace: Called with the declaration of a task that was redefined, that task and its replacement.
@@ -74,7 +74,7 @@ class MutableTaskRegistry(TaskRegistry[Task[..., Any]]):
         return self._references[key]
 
     def find_secret_paths(self, name: str) -> tuple[str, ...]:
-        """Return the `secret_paths` of a registered task. One with invalid annotations hides everything."""
+        """Return which stored arguments of a task are `Secret`. If its annotations are invalid, all count as secret."""
         try:
             return () if (task := self._by_name.get(name)) is None else task.definition.secret_paths
         except InvalidTaskError:

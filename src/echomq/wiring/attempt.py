@@ -1,4 +1,7 @@
-"""Attaches the features to the attempts of one queue, for a worker and for a test's drain."""
+"""Builds the objects through which a queue's running jobs use steps, output, limits, workflows and task processes.
+
+The engine cannot import those features, so a worker, or `drain()` in a test, passes them in as `AttemptFeatures`.
+"""
 
 from collections.abc import Mapping
 from functools import lru_cache, partial
@@ -23,7 +26,7 @@ from echomq.workflows.queue_aio import AsyncWorkflows
 
 
 def create_queue_resources(app: EchoMQ, keys: QueueKeys, active: ActiveJobSet) -> QueueResources:
-    """Return the resources of one shard, which the engine treats as an ordinary queue."""
+    """Return the keys and connections of a queue, or of one shard. `RateLimited` pauses the other shards too."""
     backend = state_of(app).backend
     shard_count = backend.aio.directory.declared_count(keys.queue) or 1
     others = [QueueKeys(keys.queue, keys.namespace, index) for index in range(shard_count) if index != keys.shard]
@@ -61,7 +64,7 @@ class QueueFeatures:
     ) -> None:
         @lru_cache(maxsize=1024)
         def workflows(name: str, index: int) -> AsyncWorkflows:
-            # A workflow's home may be a queue whose shards this application does not declare.
+            # Address the shard that stores the workflow directly, since this application may not know its queue.
             return pin(AsyncWorkflows(name, queue.runner), [QueueKeys(name, queue.keys.namespace, index)])
 
         def attach_workflow_node(job: ActiveJob, link: NodeLink) -> None:

@@ -1,4 +1,8 @@
-"""Connect tasks and job handles, which do no I/O themselves, to the current session."""
+"""Connect tasks and job handles, which do no I/O themselves, to the current session.
+
+An application has one `ClientBackend`. It holds the sync and async clients (`clients_aio.py`), and implements the waits
+for results, events and output, whose sync versions cannot be generated.
+"""
 
 import asyncio
 import math
@@ -71,7 +75,7 @@ class ClientBackend:
         sync: The synchronous clients of the application.
         aio: Its asyncio clients.
         deferred_jobs: Its jobs that wait for a commit.
-        deferred_workflows: Its workflows that do.
+        deferred_workflows: Its workflows that wait for a commit.
     """
 
     def __init__(self, sessions: SessionManager, settings: ClientSettings, counts: ShardCounts) -> None:
@@ -284,6 +288,7 @@ def _describe_briefly(state: StoredState) -> str:
     return "the job is waiting to run later" if state is StoredState.SCHEDULED else f"the job is {state}"
 
 
+# Mark each sync client as blocking, and name the async client and the method of `EchoMQ` to use on an event loop.
 blocking_client(AuditLog, AsyncAuditLog, "aaudit_log")
 blocking_client(Bulk, AsyncBulk, "abulk")
 blocking_client(ConsumerClient, AsyncConsumerClient, "ajobs")

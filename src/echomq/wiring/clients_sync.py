@@ -1,5 +1,10 @@
 # Generated from clients_aio.py by tools/generate_sync.py. Do not edit.
-"""Create the clients of an application, and run the requests of job handles."""
+"""Create the clients of an application, and run the requests of job handles.
+
+A handle's job need not be in its queue. It may be *deferred* (in this process's memory until a commit), in the *outbox*
+(a table in the application's database) or in another queue, so each request also looks there. A `Change` is a
+cancellation, signal or other update that itself waits for a commit.
+"""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -199,7 +204,7 @@ class SyncClients:
         )
 
     def _send_deferred(self, select: Callable[[Any], Callable[..., Any]], *arguments: object) -> Any:
-        """Call a method of the synchronous clients, which send all that was deferred, even by `aenqueue`."""
+        """Call the method that `select` picks from the sync clients. Commit callbacks are sync, even for `aenqueue`."""
         return shield(select(self._backend.sync))(*arguments)
 
     def schedules(self, queue: str) -> Schedules:
@@ -510,7 +515,7 @@ class SyncClients:
             check_task(row.payload, handle.job_id, handle.definition.names)
 
     def read_outcome(self, handle: JobHandle[Any], outcome: TerminalState | str) -> TerminalState | str:
-        """Decrypt what a result waiter has received, and correct `Gone` for a job whose receipt has expired."""
+        """Decrypt a job's outcome. If it is `Gone` and its task stores no results, look for it in the history."""
         if not isinstance(outcome, Gone) or handle.definition.result_ttl_ms is not None:
             return decrypt_verdict(self._sessions.keyring, outcome)
         record = find_completed(self.jobs_for(handle), handle.job_id)

@@ -54,7 +54,7 @@ def scale_poll_interval(app: EchoMQ, queues: Collection[str], options: WorkerOpt
 
 
 def group_name(app: EchoMQ, queues: Collection[str], options: WorkerOptions, *, is_raw: bool) -> str:
-    """Return a digest of everything that a worker's sweeps depend on."""
+    """Return a digest of a worker's queues and declarations. Workers with the same one elect a common leader."""
     facts: list[object] = [*queues, options.dead_ttl_ms, options.cleanup_interval_ms, options.lease_ms]
     if not is_raw:
         tasks = [task.definition for task in app.registry]

@@ -1,4 +1,4 @@
-"""Detects jobs that wait for the result of a job that cannot start, because the waiting jobs occupy every slot.
+"""Detects a deadlock in which all of a worker's slots hold jobs that wait for the results of jobs that need a slot.
 
 `JobHandle.result` reports each long wait at regular intervals. Failing one of the waiting jobs frees a slot, which
 lets the awaited jobs run.

@@ -40,12 +40,11 @@ from echomq.schedules.scheduler import ScheduleFilter
 _INTERVAL_MS: Final = 5_000
 _TTL_MS: Final = 15_000
 
-# A queue that is not sharded has no count to restore. But while it is unused, another process can create it
-# with shards.
+# An unsharded queue is checked this many times less often, only in case another process creates it with shards.
 _UNSHARDED_INTERVALS: Final = 3
 _CHECKS_PER_INTERVAL: Final = 3
 
-# While a schedule is in another queue, nobody fires it between the exit of that queue's workers and the next renewal.
+# Renew this often while another release runs a schedule in a different queue, to take it over soon after that stops.
 _STANDBY_INTERVAL_MS: Final = 500
 
 _STARTUP_TIMEOUT_S: Final = 1.0
@@ -235,6 +234,7 @@ class Declarations:
                 LOG.warning(message, queue, queue)
 
     async def _reconcile(self, keys: QueueKeys, schedules: Sequence[DeclaredSchedule]) -> BatchResult:
+        """Write a shard's declared limits, and those of its schedules that are missing or outdated on the server."""
         await self._first_renewal.wait()
         await self._state.backend.aio.limits.store(keys.queue, keys.shard)
         versions = [(schedule.new.name, schedule.version) for schedule in schedules if schedule.in_effect]
@@ -267,7 +267,7 @@ def _declare_limited_tasks(app: EchoMQ, queues: Collection[str]) -> Iterator[Dec
 
 
 def _declare_schedule(app: EchoMQ, periodic: PeriodicTask) -> DeclaredSchedule:
-    """Name what a schedule has to hold: its place in its queue, and its identity, which it keeps in another queue."""
+    """Declare a schedule by queue and name, and also by task, so that it is recognized after a change of queue."""
     new, queue = periodic.to_schedule(), periodic.queue
     layout = state_of(app).backend.aio.directory.layout_of(queue, state_of(app).shard_count(queue))
     keys = layout.for_schedule(new.name, new.lane)

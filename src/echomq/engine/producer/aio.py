@@ -1,7 +1,7 @@
 """Turn task messages into enqueue calls, and their verdicts into job handles.
 
 A job passes three stages: the `on_enqueue` hooks, which can defer it, the `around_send` hooks, and the write to the
-server. Without hooks, only the last one is left.
+server. Without hooks, only the write happens. The protocols below are what features add to an enqueue.
 """
 
 import logging
@@ -52,7 +52,7 @@ class AsyncDeferrer(Protocol):
     async def defer(
         self, messages: Sequence[Message[R]], originals: Sequence[Message[R] | None], deferral: Deferral | None
     ) -> list[JobHandle[R]] | None:
-        """Take over the arguments of the producer's `send` and return handles, or return None to have them sent now."""
+        """Take the jobs and return their handles, or None to have them sent now. `send` documents the arguments."""
         ...
 
 
@@ -70,7 +70,7 @@ class AsyncQueueDeclarer(Protocol):
 
 
 class AsyncRouter(Protocol):
-    """Resolves the queue names that are not in `Session.queue_keys`."""
+    """Finds the keys for a queue name that is not cached in `Session.queue_keys`. It may stand for several queues."""
 
     async def find_destination(self, queue: str, first: NewJob) -> Destination:
         """Return where the jobs for this name go, or raise if none may be sent."""
@@ -212,7 +212,7 @@ class AsyncProducer(AsyncJobWriter):
         return await self._write_messages(messages)
 
     async def _enqueue_with_hooks(self, originals: Sequence[Message[R]], *, is_bulk: bool) -> list[JobHandle[R]]:
-        """Give each job its id and run `on_enqueue`. This also rejects an `on_commit` that no middleware reads."""
+        """Give each job its id, run `on_enqueue`, and defer or send the jobs. An unsupported `on_commit` raises."""
         unnamed = [message if message.options.job_id is None else None for message in originals]
         with self._middleware.minting(originals):
             ids = iter(await self._deferrer.mint_ids(len(unnamed) - unnamed.count(None)))
@@ -234,7 +234,7 @@ class AsyncProducer(AsyncJobWriter):
 
         Args:
             messages: The jobs, with their ids.
-            originals: For each job whose id was never sent before, its message as the caller passed it.
+            originals: The caller's own message for each job that may get another id after a collision, or else None.
             is_bulk: Whether even a single job fails with the errors of `enqueue_many`.
             retries: How often a job whose new id turns out to exist starts over with another.
         """
@@ -247,7 +247,7 @@ class AsyncProducer(AsyncJobWriter):
             job_ids += [handle.job_id for handle in handles]
         for index, (message, original, handle) in enumerate(zip(messages, originals, handles, strict=True)):
             if not handle.is_new and handle.job_id == id_of(message) and original is not None and retries:
-                # The old id is not discarded: the job that has it will report its own outcome.
+                # The new id collided. `on_discard` is not run for it, because it belongs to another, live job.
                 job_id = await self.minter.mint_after_collision(handle.job_id)
                 again, _ = self._middleware.run_enqueue_hooks([with_options(original, job_id=job_id)])
                 [handles[index]] = await self.send(again, [original], retries=retries - 1)
@@ -259,7 +259,7 @@ class AsyncProducer(AsyncJobWriter):
         return handles
 
     async def subscribe_to_discards(self, queues: Iterable[str]) -> None:
-        """Have queues keep hook requests for discarded jobs even before a worker starts. Errors are only logged."""
+        """Have the server record discarded jobs for `on_discard`, even before a worker starts. Only logs errors."""
         subscription = Subscription(discards=True)
         for queue in queues:
             try:

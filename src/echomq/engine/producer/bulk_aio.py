@@ -1,4 +1,7 @@
-"""Send many jobs in pipelined batches, without letting one overtake another of its order key."""
+"""Split the jobs of `enqueue_many` into calls, and send those in pipelines, one per round trip.
+
+Jobs with the same `order_key` share an ordered limit or a debounce key, so they have to reach the server in order.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterator, Sequence
@@ -45,7 +48,7 @@ def plan_round_trips(
 async def run_round_trips(
     runner: AsyncCallRunner, round_trips: list[Sequence[_Part]], verdicts: list[_Verdict | None], jobs: Sequence[NewJob]
 ) -> EchoMQError | None:
-    """Fill in the verdicts and return any error. Only a backlog limit lets the later round trips be sent."""
+    """Send the calls, fill in `verdicts` and return any error. Stops at an error other than `QueueFullError`."""
     failure = None
     rejected_keys: set[str] = set()
     for planned in round_trips:
@@ -71,6 +74,7 @@ async def run_round_trips(
 
 
 def _plan_stage(destination: Destination, jobs: Sequence[NewJob], positions: Sequence[int]) -> list[Sequence[_Part]]:
+    """Return the round trips of one stage: the batches first, then a call for each delayed or unique job."""
     batchable = [index for index in positions if jobs[index].is_batchable]
     by_queue = defaultdict[QueueKeys, list[int]](list)
     if isinstance(destination, QueueKeys):
@@ -118,7 +122,7 @@ def _split_stages(jobs: Sequence[NewJob], positions: Sequence[int]) -> Iterator[
 
 
 def _without_keys(parts: Sequence[_Part], jobs: Sequence[NewJob], order_keys: Container[str]) -> list[_Part]:
-    """Leave out the jobs that would overtake a rejected one."""
+    """Leave out the jobs with these order keys, which would overtake a job that a full queue has rejected."""
     remaining = []
     for positions, call in parts:
         selected = [jobs[index].order_key not in order_keys for index in positions]

@@ -1,4 +1,8 @@
-"""Mint job ids, and lease the node id that makes them unique."""
+"""Create ("mint") job ids in the producer's process.
+
+An id holds a timestamp, a counter and a *node id*: a number that the process leases from the server so that no other
+process creates the same ids. `session/node_id_lease.py` decides when to lease one, and this module sends the request.
+"""
 
 from collections.abc import Callable
 from operator import methodcaller
@@ -44,7 +48,7 @@ class AsyncMinter:
         return ids
 
     async def mint_after_collision(self, job_id: JobId) -> JobId:
-        """Return an id from another node id, because this new one belongs to another process's job."""
+        """Switch to another node id and return a new id, because another process has also minted `job_id`."""
         parsed = JobId.parse(job_id)
         self._node_id_lease().report_collision(parsed)
         return await self.mint()
@@ -66,7 +70,7 @@ class AsyncMinter:
     async def _request_lease(self, lease: NodeIdLease, request: LeaseRequest) -> None:
         try:
             lease.accept(request, await self._runner.run(request.call))
-        except (LeaseUnreachableError, OutOfMemoryError):  # The enqueue itself tries to make room.
+        except (LeaseUnreachableError, OutOfMemoryError):  # The enqueue may still succeed, so do not fail it.
             lease.proceed_unleased(request)
         except OutcomeUnknownError as error:
             # An orphaned lease just expires. The caller's job was certainly not sent.

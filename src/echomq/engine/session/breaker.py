@@ -1,4 +1,7 @@
-"""A circuit breaker for enqueues, so that an outage does not hold every web request for the whole retry timeout."""
+"""A circuit breaker for enqueues, so that an outage does not hold every web request for the whole retry timeout.
+
+While it is open, a caller only waits briefly for a *probe*: a shared attempt to connect, made in a background thread.
+"""
 
 import os
 import threading
@@ -35,7 +38,7 @@ class CircuitBreaker:
         self._probe: _Probe | None = None
 
     def record(self, result: object) -> None:
-        """Take in the final result of an operation."""
+        """Open the breaker if an operation has ended, after all its retries, with an unreachable server."""
         if isinstance(result, EchoMQError) and result.is_unreachable:
             self._failed_at, self.failure = SYSTEM_CLOCK.monotonic(), str(result)
 

@@ -1,8 +1,8 @@
 """Encrypts the application's data in calls, and decrypts it in verdicts.
 
-These two tables decide what is encrypted. The clients above them only see plain data, so their size limits and
-comparisons do not depend on encryption, and the scripts below them treat the data as opaque. A worker's `HistoryWriter`
-encrypts its own records, because taking them apart again here would slow down every job.
+If the application has keys, the runner passes each call through `with_encryption`, which looks up its transition in
+`ENCRYPTED_ARGS` and `_DECRYPTED_REPLIES`. Callers only see plain data, so their size limits and comparisons do not
+depend on encryption. A worker's `HistoryWriter` encrypts its own records, because doing it here would slow every job.
 """
 
 import re
@@ -28,26 +28,27 @@ _CAUSE: Final = re.compile(f"(?:(?:{CANCELLED}|{COMPENSATED}|{EXPIRED}|refused)(
 _STEP_KINDS: Final = (RecordKind.STAGE, RecordKind.DECLARED, RecordKind.WAIT, RecordKind.RECEIVED, RecordKind.WORKFLOW)
 _READABLE_KINDS: Final = frozenset(kind.encode() for kind in _STEP_KINDS)  # Their values are names and ids.
 _READABLE_TARGETS: Final = frozenset({"queue", "lane", "task", "name", "job_id", "workflow_id"})
-_MAX_CHUNK_GROWTH: Final = 4  # The shortest chunk grows the most: from 37 to 119 bytes of its stream's limit.
+_MAX_CHUNK_GROWTH: Final = 4  # Scales the output's size limit: at worst, encryption turns 37 bytes into 119.
 
 
 def _encrypt_text(keyring: Keyring, text: bytes) -> bytes:
-    """Text can come from outside. A ciphertext that was copied into it must never be decrypted for its sender."""
+    """Encrypt untrusted text. It is escaped first, so that nobody can have a ciphertext decrypted by pasting it in."""
     return keyring.encrypt(escape_marker(text))
 
 
 def _encrypt_error(keyring: Keyring, error: bytes) -> bytes:
-    """Keep the cause, on which a retry of the job depends."""
+    """Encrypt an error except for a prefix such as `cancelled: `, on which a retry of the job depends."""
     cause = _CAUSE.match(error)[0]  # type: ignore[index]
     return cause + _encrypt_text(keyring, error[len(cause) :])
 
 
 def _encrypt_template(keyring: Keyring, payload: bytes) -> bytes:
-    """The server compares templates to tell whether a schedule has changed."""
+    """Encrypt a schedule's payload the same way each time, because the server compares it to detect a change."""
     return encrypt_payload(keyring, payload, is_repeatable=True)
 
 
 def _encrypt_workflow_job(keyring: Keyring, job: bytes) -> bytes:
+    """Encrypt the payload of a workflow's job, which follows four NUL-terminated settings."""
     *settings, payload = job.split(b"\0", 4)
     return b"\0".join([*settings, encrypt_payload(keyring, payload)])
 
@@ -58,12 +59,13 @@ def _encrypt_signal(keyring: Keyring, stored: bytes) -> bytes:
 
 
 def _encrypt_chunk(keyring: Keyring, chunk: bytes) -> bytes:
+    """Encrypt the value in a chunk of a job's output, which is stored as `<type> <part> <value>`."""
     type_name, part, value = chunk.split(b" ", 2)
     return b" ".join([type_name, part, keyring.encrypt(value)])
 
 
 def _encrypt_audit_entry(keyring: Keyring, encoded: bytes) -> bytes:
-    """A reason or a filter can repeat the data of a job. `AuditLog.read` decrypts them."""
+    """Encrypt the fields that can quote a job's data, such as a reason or a filter. `AuditLog.read` decrypts them."""
     entry = msgspec.json.decode(encoded)
     for name in entry["target"].keys() - _READABLE_TARGETS:
         entry["target"][name] = keyring.encrypt(entry["target"][name].encode()).decode()
@@ -102,7 +104,7 @@ ENCRYPTED_ARGS: Final[Mapping[str, Mapping[str, Callable[[Keyring, bytes], bytes
 }
 """For each transition that takes application data, the arguments that hold it and how to encrypt them."""
 
-# A move leaves jobs encrypted. Long polls and result waiters have no runner, so their callers decrypt.
+# The transitions whose verdicts are decrypted. Those that move jobs between queues are left out, as they only copy.
 _DECRYPTED_REPLIES: Final = frozenset(
     {
         *("claim", "gclaim", "gwclaim", "gbclaim", "take", "take_notices"),

@@ -1,5 +1,7 @@
 """Lease the node id that makes a process's job ids unique. Callers do the I/O.
 
+A job id holds a timestamp, a counter and a 10-bit *node id*, which stands for the process that creates ("mints") it.
+
 A lease grants exclusive use of a node id for timestamps up to a high-water mark, and the next holder starts above that
 mark. Uniqueness therefore does not depend on synchronized clocks.
 

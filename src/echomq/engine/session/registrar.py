@@ -1,4 +1,4 @@
-"""Keeps the queues that a process writes to in the queue registry.
+"""Keeps the queues that a process writes to in the registry: the server's list of queues, which tools read.
 
 A write cannot tell that its queue was obliterated or that the server lost its data, so each queue is registered again
 by the first write after every second. With one primary, the registration is pipelined with that write. In a cluster the
@@ -31,7 +31,7 @@ _log: Final = logging.getLogger("echomq.connector")
 
 
 class QueueCheck(NamedTuple):
-    """A call that precedes a write whenever its queue is registered, and the receiver of its verdict or error."""
+    """A feature's call to send ahead of each write that registers its queue, and a callback for its result."""
 
     call: Call[Any]
     receive: Callable[[object], None]
@@ -77,7 +77,7 @@ class QueueRegistrar:
         return due
 
     def record_result(self, queues: Sequence[QueueKeys], result: object) -> None:
-        """Take note of a registration's verdict or error."""
+        """After a failed registration, have the next write try again, or one a minute later if an ACL forbids it."""
         if not isinstance(result, Exception):
             return
         _log.debug("Failed to register queue %s: %s", queues[0].queue, result)

@@ -1,4 +1,8 @@
-"""The state of enqueues that are retried, after a full backlog or a connection error."""
+"""Bookkeeping for enqueues that are sent again, shared by the async and sync code.
+
+`producer/backpressure_aio.py` uses `CapacityWait` and `UnsentJobs` while a queue is at its `max_backlog`.
+`retry_aio.py` uses `Presence` and `PendingEnqueue` after a connection error, when a job may or may not be stored.
+"""
 
 from collections import deque
 from collections.abc import Sequence
@@ -19,7 +23,7 @@ _MAX_DELAY_MS: Final = 250
 
 
 class CapacityWait:
-    """The delays between the tries of one call."""
+    """The growing delays between the tries of an enqueue into a full queue, until `wait_for_capacity` is over."""
 
     def __init__(self, timeout_ms: int) -> None:
         self.backoff = ExponentialBackoff(SYSTEM_RANDOM, initial_ms=_INITIAL_DELAY_MS, max_ms=_MAX_DELAY_MS)
@@ -37,9 +41,10 @@ class CapacityWait:
 
 
 class UnsentJobs:
-    """The positions of the jobs to send, by queue and lane. Lanes take turns, so a full one blocks no other.
+    """The jobs of an `enqueue_many` that a full queue has rejected, as positions in its list of messages.
 
-    The jobs of an ordered key stay together, as if that were their lane.
+    Lanes take turns to be resent, so that a full one blocks no other. Jobs that share an ordered limit are treated as
+    one lane, which keeps them in order.
     """
 
     def __init__(self, messages: Sequence[Message[Any]]) -> None:
@@ -66,7 +71,7 @@ class UnsentJobs:
 
 
 class Presence(Enum):
-    """What the server has under a job id."""
+    """What a lookup finds under a job's id after the reply to its enqueue was lost."""
 
     MISSING = auto()
     SAME_JOB = auto()  # The same payload, or a finished job, whose payload cannot be compared.

@@ -1,4 +1,9 @@
-"""Run calls on the current session, with the policy that their transition declares."""
+"""Send an application's calls to the server. Three fields of a call's `Transition` decide how.
+
+`retry` says whether it is sent again after a transient error (`retry_aio.py`). `confirm` says whether it waits for the
+disk or replicas, on the `aio_writer` connection. `registry` says whether it can create a queue, which then has to be
+added to the server's list of queues (`registrar.py`), or whether it reads or changes that list.
+"""
 
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
@@ -67,7 +72,7 @@ class AsyncSessionRunner:
             and session.breaker.failure is None
             and not session.registrar.is_due(call, started := SYSTEM_CLOCK.monotonic())
         ):
-            try:  # Nearly every single enqueue ends here, without the lists of a pipeline.
+            try:  # The fast path for a single enqueue. It only creates a retrier if the first try fails.
                 verdict = await session.aio_writer.run(call)
             except EchoMQError as error:
                 first_error = error
@@ -113,7 +118,7 @@ class AsyncSessionRunner:
         return clock.cached_ms() or await self.retry(clock.anow_ms)
 
     async def sleep(self, seconds: float) -> None:
-        """Wait for the server to change. The clock of an in-memory server stands still, so that takes no time."""
+        """Pause between two polls of the server. Tests skip the pause, as an in-memory server's clock stands still."""
         await AsyncWaits.sleep(0 if self._sessions.current.is_simulated else seconds)
 
     async def wait(self, future: "Future[None]") -> None:
@@ -121,10 +126,10 @@ class AsyncSessionRunner:
         await AsyncWaits.for_lease(future)
 
     async def _run_advances(self, calls: Sequence[Call[Any]]) -> list[Any]:
-        """Advance flows in a pipeline, and repeat at the durability level the calls that instruct other queues.
+        """Advance workflows, and make their *instructions* durable: the numbered requests to pass on to other queues.
 
-        If a failover undid an instruction that had been delivered, its queue would enqueue the job again, or give the
-        number to another instruction, which the target would ignore. Other calls need not wait for a confirmation.
+        A call that returns any is repeated on the durable connection before they are delivered. Otherwise a failover
+        could undo a delivered one. Its job would then be enqueued again, or its number be reused and ignored.
         """
         session = self._sessions.current
         results = await session.aio.run_all(calls)

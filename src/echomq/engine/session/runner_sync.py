@@ -1,5 +1,10 @@
 # Generated from runner_aio.py by tools/generate_sync.py. Do not edit.
-"""Run calls on the current session, with the policy that their transition declares."""
+"""Send an application's calls to the server. Three fields of a call's `Transition` decide how.
+
+`retry` says whether it is sent again after a transient error (`retry_aio.py`). `confirm` says whether it waits for the
+disk or replicas, on the `aio_writer` connection. `registry` says whether it can create a queue, which then has to be
+added to the server's list of queues (`registrar.py`), or whether it reads or changes that list.
+"""
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -66,7 +71,7 @@ class SyncSessionRunner:
             and session.breaker.failure is None
             and not session.registrar.is_due(call, started := SYSTEM_CLOCK.monotonic())
         ):
-            try:  # Nearly every single enqueue ends here, without the lists of a pipeline.
+            try:  # The fast path for a single enqueue. It only creates a retrier if the first try fails.
                 verdict = session.sync_writer.run(call)
             except EchoMQError as error:
                 first_error = error
@@ -112,7 +117,7 @@ class SyncSessionRunner:
         return clock.cached_ms() or self.retry(clock.now_ms)
 
     def sleep(self, seconds: float) -> None:
-        """Wait for the server to change. The clock of an in-memory server stands still, so that takes no time."""
+        """Pause between two polls of the server. Tests skip the pause, as an in-memory server's clock stands still."""
         SyncWaits.sleep(0 if self._sessions.current.is_simulated else seconds)
 
     def wait(self, future: "Future[None]") -> None:
@@ -120,10 +125,10 @@ class SyncSessionRunner:
         SyncWaits.for_lease(future)
 
     def _run_advances(self, calls: Sequence[Call[Any]]) -> list[Any]:
-        """Advance flows in a pipeline, and repeat at the durability level the calls that instruct other queues.
+        """Advance workflows, and make their *instructions* durable: the numbered requests to pass on to other queues.
 
-        If a failover undid an instruction that had been delivered, its queue would enqueue the job again, or give the
-        number to another instruction, which the target would ignore. Other calls need not wait for a confirmation.
+        A call that returns any is repeated on the durable connection before they are delivered. Otherwise a failover
+        could undo a delivered one. Its job would then be enqueued again, or its number be reused and ignored.
         """
         session = self._sessions.current
         results = session.sync.run_all(calls)

@@ -72,7 +72,7 @@ def _tolerate_outage() -> Iterator[None]:
 
 
 class EnqueuePolicy(Struct, frozen=True):
-    """How long an enqueue is retried, and how it is confirmed. `durability` is None at the memory level."""
+    """How long an enqueue is retried, and whether it waits for the disk or replicas. With None, it does not."""
 
     retry_timeout_s: float
     durability: Durability | None = None
@@ -98,7 +98,7 @@ class Session:
         self.aio = AsyncConnectionManager(address, options, async_fake)
         self.sync = SyncConnectionManager(address, options, sync_fake)
         self.aio_writer, self.sync_writer = self.aio, self.sync
-        if policy.durability is not None:  # A wait blocks its connection, so durable writes get their own.
+        if policy.durability is not None:  # Waiting for the disk or replicas blocks a connection, so use another.
             writer_options = durable_options(options, policy.durability, is_embedded=address.url is None)
             self.aio_writer = AsyncConnectionManager(address, writer_options)
             self.sync_writer = SyncConnectionManager(address, writer_options)
@@ -107,11 +107,11 @@ class Session:
         self.breaker = CircuitBreaker(self._probe)
         self.retry_log = LogThrottle(initial=5, maximum=60)
         self.server_clock = ServerClock(self.aio, self.sync, clock=clock)
-        # The queues that producers write to without asking their router, which fills this in.
+        # The keys by queue name, cached by the producers' router so that later enqueues need not ask it.
         self.queue_keys: dict[str, QueueKeys] = {}
         # By queue, the monotonic time at which a producer next stores the declared limits. Infinite once it has.
         self.limits_due_at: dict[str, float] = {}
-        # By queue, the monotonic time at which a producer next subscribes to hook requests for discarded jobs.
+        # By queue, the monotonic time at which a producer next asks the server to record discarded jobs.
         self.subscribed_until: dict[str, float] = {}
         # By task and queue, the monotonic time at which a producer next checks that it may enqueue by name.
         self.references_due_at: dict[tuple[str, str], float] = {}
@@ -294,7 +294,7 @@ class SessionManager:
         return f"{self.current.address}{'' if self.namespace is None else f' (namespace {self.namespace})'}"
 
     def open(self) -> None:
-        """Connect the running event loop, starting a new session if the current one is closed."""
+        """Connect to the server, starting a new session if the current one is closed."""
         self._ensure_session().sync.connector(connect=True)
 
     async def aopen(self) -> None:

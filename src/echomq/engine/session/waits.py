@@ -1,4 +1,7 @@
-"""The waits that differ between asyncio and threads. Async modules use one class, and generated ones the other."""
+"""The operations that need different code for asyncio and for threads.
+
+An `x_aio.py` module calls `AsyncWaits`, and the generator replaces that name with `SyncWaits` in `x_sync.py`.
+"""
 
 import asyncio
 import inspect
@@ -29,7 +32,7 @@ class SyncWaits:
 
     @staticmethod
     def call_step(function: Callable[[], Any]) -> Any:
-        """Return the result of the function of a step."""
+        """Call the function that a task has passed to `ctx.step`, and allow the job's timeout to interrupt it."""
         return interruptible(function)()
 
     @staticmethod
@@ -64,7 +67,7 @@ class SyncWaits:
 
     @staticmethod
     def for_registrations(registrar: QueueRegistrar) -> None:
-        """Wait a limited time until the registrations in the background have been sent."""
+        """Wait a limited time until the registrar's thread has added this process's queues to the server's list."""
         registrar.wait()
 
 

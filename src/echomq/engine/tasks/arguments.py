@@ -5,7 +5,8 @@ that knows the signature names every argument that it can, so parameters can be 
 while jobs are queued. Omitted arguments are not stored; the function's default applies when the job runs.
 
 Each task gets a generated `msgspec.Struct` with one field per parameter, which binds, encodes and decodes an ordinary
-call in one step each. Any other call, and any call that fails, is processed one argument at a time.
+call in one step each. Any other call, and any call that fails, is processed one argument at a time. That includes
+values that need *tags*: markers in the payload that record a type which the annotation does not imply.
 """
 
 import inspect
@@ -52,7 +53,7 @@ _PARAMETER_IN_TEXT: Final = re.compile(r"argument:? '(\w+)'$")
 
 
 class OpenArgument(NamedTuple):
-    """An argument whose value is supplied later. `key` is its stored name, or `*N` for positional item N."""
+    """An argument that a workflow fills in later with a result. `key` is its stored name, or `*N` for position N."""
 
     key: str
     name: str
@@ -169,7 +170,7 @@ class ArgumentCodec:
     def fill_missing(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], value: object
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """If a call lacks a required argument, pass `value` for the first required parameter without a keyword."""
+        """Pass `value`, the previous result in a chain, for the first required parameter if the call lacks one."""
         required = [param for param in self._required if param.name not in kwargs] if kwargs else self._required
         positional = [param for param in required if param.kind in _POSITIONAL_KINDS]
         if len(args) < len(positional) and (args or positional[0].name not in self._keywords):
@@ -281,7 +282,7 @@ class ArgumentCodec:
         return self._struct(**values)
 
     def select(self, arguments: Arguments, paths: Sequence[tuple[str, ...]]) -> bytes:
-        """Return bytes that are the same for calls with equal values at these paths, whatever their names are.
+        """Return the key of a task's `limit`: bytes that only depend on the values at paths such as `order.id`.
 
         Raises:
             InvalidArgumentsError: An argument has nothing at its path, or its encoding is randomized.
@@ -299,9 +300,9 @@ class ArgumentCodec:
     def check_repeatable(
         self, encoded: bytes, names: Iterable[str], derive: Callable[[bytes], object], remedy: str
     ) -> None:
-        """Raise `InvalidArgumentsError` unless equal values of these arguments give equal results of `derive`.
+        """Raise `InvalidArgumentsError` if a custom encoder gives different output each time, as encryption does.
 
-        `derive` receives stored arguments that consist of one of them.
+        Each named argument is encoded twice, and what `derive` makes of the two, such as a job's tags, must be equal.
         """
         for name in {name if name in self._codecs else self._var_keyword or "" for name in names} - {""}:
             if not self._codecs[name].may_use_custom_encoder(encoded):

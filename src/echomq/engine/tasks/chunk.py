@@ -20,8 +20,8 @@ class Chunk:
             `reset` supersedes the earlier chunks of its `part`, or all of them if that is None. `gap` means that chunks
             are missing here. `idle` means that nothing has happened for `keepalive`.
         value: What the task has emitted. None for `reset`, `gap` and `idle`.
-        part: Identifies the chunks that are superseded together. A part keeps its place when it is reset. Part 0 is
-            never reset by itself.
+        part: Groups the chunks that a reader discards together if the code that emitted them, such as a step, runs
+            again. The new chunks take their place. Part 0 is only reset along with all others.
         cursor: Pass it as `after` to continue behind this chunk.
     """
 
@@ -41,7 +41,7 @@ class Chunk:
 
 
 def _to_json(value: Any) -> object:
-    """Convert any decoded value. If one raised, a browser would reconnect and fail at the same chunk forever."""
+    """Convert any value to JSON data. This must not raise, or a browser would retry the same chunk forever."""
     if isinstance(value, float) and not math.isfinite(value):
         return str(value)
     if value is None or isinstance(value, str | int | float):

@@ -197,7 +197,7 @@ def build_job(message: Message[Any], job_id: JobId, payload: bytes, expires_at: 
 
 
 def ordered_limiter(message: Message[Any]) -> str | None:
-    """Return the limiter whose line the job joins, or None if its task is not ordered."""
+    """Return the name shared by the jobs that must run in order with this one, or None without an ordered limit."""
     limit = message.definition.limit
     return (
         hash_limiter(message.definition.keyring, _limiter(message, limit))
@@ -213,7 +213,7 @@ def _limiter(message: Message[Any], limit: Limit) -> str:
 
 
 def _spans_limiters(message: Message[Any]) -> bool:
-    """Return whether a duplicate of the job can have another key of the task's limit."""
+    """Return whether the key of `limit` uses an argument that `unique` ignores, so duplicates can differ in it."""
     limit, unique = message.definition.limit, message.options.unique
     if limit is None or unique is None:
         return False

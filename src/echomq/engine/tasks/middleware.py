@@ -280,7 +280,7 @@ class MiddlewareStack:
         self.has_producer_hooks = False
         self._has_integration = False
         self.subscription = Subscription()
-        """The hook requests that the server has to keep for this middleware."""
+        """Whether the server has to report the jobs of schedules (`ticks`) and discarded jobs for these hooks."""
 
     def __iter__(self) -> Iterator[Middleware]:
         return (middleware for middleware, _ in self._items)
@@ -372,11 +372,11 @@ class MiddlewareStack:
         return results, deferral
 
     def _is_integration(self, _middleware: Middleware, /) -> bool:
-        """Return whether `_find_deferral` honors `on_commit` for this middleware. For subclasses."""
+        """Return whether the middleware is a database integration. `TransactionalStack` overrides this."""
         return False
 
     def _find_deferral(self, _messages: Sequence[Message[Any]], /) -> Deferral | None:
-        """Return how the jobs wait without a hook that defers them. For subclasses."""
+        """Return how to make the jobs wait for an open database transaction. `TransactionalStack` overrides this."""
         return None
 
     @contextmanager
@@ -416,7 +416,7 @@ class MiddlewareStack:
 
     @contextmanager
     def run_tick_hooks(self, request: EnqueueRequest) -> Iterator[None]:
-        """Run `on_enqueue` for the job of a schedule, and wrap its promotion in `around_send`."""
+        """Run `on_enqueue` for a job that a schedule has created, and `around_send` while the caller makes it ready."""
         interested = self._for_ticks()
         for middleware in interested:
             middleware.on_enqueue(request)

@@ -198,7 +198,7 @@ class Fail(ControlFlow):
 
 
 class DeadLetter(Fail):
-    """Ends a job whose steps have made `error` final. Without an error, `reason` is all that is stored."""
+    """Raised by durable steps to dead-letter a job. `is_compensated` means that a later step may have cleaned up."""
 
     def __init__(self, reason: str, error: BaseException | None = None, *, is_compensated: bool = False) -> None:
         super().__init__(reason)

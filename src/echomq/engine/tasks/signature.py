@@ -155,7 +155,7 @@ def inspect_signature(
     injected = [param.name for param in parameters if isinstance(param, InjectedParameter)]
     secret = find_secret_parameters(function, skipped=[*supplied, *injected])
     secret = frozenset([ITEM_PARAMETER]) if is_batch and secret else secret
-    # An integration whose function takes another one's call as data says where the secrets of that call are.
+    # An integration's function may wrap another call, as for a Celery task. It then locates the secrets itself.
     paths = getattr(function, "find_secret_paths", lambda: stored_paths(stored.items(), secret))()
     return TaskSignature(parameters, returns, tuple(supplied), is_decorated, accepts_keywords, secret, paths)
 

@@ -75,7 +75,7 @@ class SharedServices:
         session: Provides the connections.
         clock: Source of monotonic time.
         heartbeat: Renews the leases. `ConsumerSet` starts and stops it.
-        leadership: Shows whether this worker sweeps.
+        leadership: Shows whether this worker was elected to do the queues' periodic cleanup.
         history: Encodes the records of finished attempts.
         storage: Counts what finished jobs leave on the server.
         metrics: Receives the finished attempts, by queue. Empty if metrics are off.
@@ -100,11 +100,11 @@ class QueueConsumer:
     Args:
         queue: The keys, connections and state of the queue.
         resources: What the worker's queues share to run jobs.
-        shared: What else they share.
+        shared: The worker's connections and background services.
         context: What its services have in common.
-        features: What attaches to this consumer.
+        features: The background work of features such as schedules and workflows.
         slots: This queue's share of the worker's slots.
-        attempts: What the jobs may use.
+        attempts: The entry points of the features that a running job can use.
         tasks: The tasks that are expected in the queue.
 
     Attributes:

@@ -19,7 +19,7 @@ _HEARTBEAT_STOP_TIMEOUT_MS: Final = 2_000
 
 
 class ConsumedQueue:
-    """What takes one share of the `SlotPool`. Here that is a single consumer, but a subclass may divide the share."""
+    """One of the worker's queues as the `SlotPool` sees it. It has one consumer, but a subclass may have several."""
 
     def __init__(self, consumer: QueueConsumer) -> None:
         self.consumers = [consumer]
@@ -29,7 +29,7 @@ class ConsumedQueue:
         self.consumers[0].run_queue.start_next()
 
     def wake_fetcher(self) -> None:
-        """Report that the share has free slots."""
+        """Tell the fetcher that the pool has free slots for this queue."""
         self.consumers[0].run_queue.wake_fetcher()
 
     def health(self) -> ConsumerHealth:
@@ -87,13 +87,13 @@ class ConsumerSet:
         return [job for job in claimed if job.batch is not None and job.batch.phase is Phase.WAITING]
 
     def fail_timed_out(self, key_prefix: bytes, job_id: JobId, token: Token, *, reason: str | None) -> None:
-        """Pass an attempt whose process was replaced to the consumer of its queue, if there still is one."""
+        """Fail an attempt that timed out in another worker process, which the supervisor has replaced."""
         for consumer in self.consumers:
             if consumer.queue.keys.base == key_prefix:
                 consumer.recovery.fail_timed_out(job_id, token, reason=reason)
 
     async def wait_for_inherited(self) -> None:
-        """Fail the inherited attempts before any queue fetches, since a new job might block the event loop."""
+        """Finish the work of `fail_timed_out` before any queue fetches, since a new job might block the event loop."""
         await asyncio.gather(*(consumer.recovery.wait_for_inherited() for consumer in self.consumers))
 
     def health(self) -> Sequence[ConsumerHealth]:

@@ -13,7 +13,7 @@ class DueWork(NamedTuple):
     """Work that makes jobs pending at times that the server knows. `Maintenance` runs it when it is due.
 
     Attributes:
-        kind: Its name in the replies of `find_due` and `list_features`.
+        kind: The server's name for it, such as "schedules".
         name: Its name in the log.
         step: Processes one batch.
         is_late: Returns whether to run it although the server has reported nothing.
@@ -26,7 +26,7 @@ class DueWork(NamedTuple):
 
 
 class FetchCondition(Protocol):
-    """State that the server must have before jobs are claimed, and that it can lose in a restart."""
+    """State, such as a queue's limits, that the server needs before jobs are claimed, and can lose in a restart."""
 
     @property
     def is_met(self) -> bool:
@@ -40,7 +40,9 @@ class FetchCondition(Protocol):
 
 
 class Feature:
-    """The consumer starts the `services`, reports the events below, and calls `close` last. All are optional.
+    """Base class for the background work of a feature, such as firing schedules. Every member is optional.
+
+    The consumer starts the `services`, reports the events below, and calls `close` last.
 
     Attributes:
         services: Run beside the fetcher.
@@ -56,14 +58,14 @@ class Feature:
 
     @property
     def is_busy(self) -> bool:
-        """Whether work that may lead to more jobs is due or in progress, which keeps a burst worker from exiting."""
+        """Whether work that may lead to more jobs is due or in progress, which keeps `--burst` from exiting."""
         return False
 
     def sweep(self, in_use: Collection[str]) -> None:
-        """React to the names from `list_features`."""
+        """React to the periodic report of which features have data in the queue, such as "schedules" or "unique"."""
 
     def work_due(self, name: str, delay_ms: int) -> None:
-        """React to an entry from `find_due`."""
+        """React to the server's report that a kind of work, such as "workflows", is due after this delay."""
 
     def job_started(self, job: ActiveJob) -> None:
         """React to the start of an attempt."""

@@ -20,6 +20,7 @@ from echomq.protocol.records import Token
 
 NO_POSITION: Final = -1
 
+# A record is: job id, state, needs_loop, queue number, token (0 if unused), lease deadline, hard deadline.
 # The last three fields are aligned 64-bit words, which are updated individually.
 _RECORD: Final = struct.Struct("14sB?qqqq")
 _WORD_BYTES: Final = 8

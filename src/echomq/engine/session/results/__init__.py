@@ -1,1 +1,1 @@
-"""Waiting for job results and streaming job events."""
+"""Waiting for the results of jobs."""

@@ -1,4 +1,4 @@
-"""Constants and helpers shared by the async and sync result waiters."""
+"""Constants and helpers of the async and sync result waiters, which `JobHandle.result` uses to wait for a job."""
 
 from typing import Final
 
@@ -28,7 +28,7 @@ MAX_POLL_INTERVAL_S: Final = 1.0
 def parse_notification(message: bytes) -> TerminalState | JobId | None:
     """Return the terminal state, the job id if the state must be fetched separately, or None for unrelated messages."""
     notification = decode_notification(message)
-    if isinstance(notification, Failed) and notification.attempts > 1:  # This may include claims that never started.
+    if isinstance(notification, Failed) and notification.attempts > 1:  # This count may include unstarted claims.
         return notification.job_id
     return Removed(notification.job_id) if isinstance(notification, Gone) else notification
 

@@ -16,7 +16,7 @@ _PLACEHOLDER: Final = re.compile(r"\{([^{}]*)\}")
 
 
 def check_tag_templates(templates: object, function: Callable[..., object] | None) -> tuple[str, ...]:
-    """Validate the `tags` option of a task. `function` is None if its parameters are not those of a job."""
+    """Validate the `tags` option of a task. `function` is None for a batch task, whose names are not checked."""
     if not isinstance(templates, list | tuple) or not all(isinstance(template, str) for template in templates):
         raise InvalidOptionError("tags", templates, 'a list of tags, such as ["order:{order_id}"]')
     check_tags([_PLACEHOLDER.sub("…", template) for template in templates])

@@ -1,4 +1,4 @@
-"""The `limit` option, and the name under which a job carries it. `echomq.limits` enforces it."""
+"""The `limit` option of a task. Jobs that share a limit name the same *limiter*, which `echomq.limits` enforces."""
 
 import hashlib
 import re
@@ -151,13 +151,13 @@ def key_parameters(limit: Limit) -> frozenset[str]:
 
 
 def limiter_name(limit: Limit, task: str, lane: str | None, key: bytes) -> str:
-    """Return the name of a job's limiter, given its canonical key, which is hashed: it may be a secret."""
+    """Return `<limit or task>:<digest of key>[:<lane>]`. `key` holds the values of the arguments in `Limit.key`."""
     name = f"{limit.name or task}:{hashlib.sha256(key).hexdigest()[:24] if limit.paths else ''}"
     return f"{name}:{lane}" if limit.per_lane and lane is not None else name
 
 
 def hash_limiter(keyring: Keyring, limiter: str) -> str:
-    """Return the name that the server gets for a limiter from `limiter_name`."""
+    """Hash the digest in a `limiter_name` with the encryption keys, if any, so that guesses cannot be tested."""
     if not keyring.key_ids:
         return limiter
     name, digest, *lane = limiter.split(":", 2)

@@ -1,4 +1,4 @@
-"""The `on_commit` option, and how a send is deferred. `echomq.transactions` finds the transaction."""
+"""The `on_commit` option, which delays an enqueue until a database commit. `echomq.transactions` implements it."""
 
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple, Protocol, runtime_checkable
@@ -18,7 +18,7 @@ OnCommit = bool | str | _Committable | None
 
 
 class Deferral(NamedTuple):
-    """The arguments of `EnqueueRequest.defer`. Internal."""
+    """Callbacks, such as Django's `transaction.on_commit`, that arrange for jobs to be sent later. Internal."""
 
     schedule: Callable[[_Send], object]
     schedule_async: Callable[[_Send], Awaitable[object]] | None = None

@@ -173,7 +173,7 @@ class Acker(Service):
         return len(self._queued) + len(self._retry_timers) + self._in_flight
 
     def pauses(self, lane: str | None) -> bool:
-        """Return whether one of `unsent_pauses` applies to a lane."""
+        """Return whether a job has raised `RateLimited` for this lane or its queue, and the pause is still unsent."""
         return any(ack.job.lane in (None, lane) for ack in self.unsent_pauses)
 
     @property
@@ -438,7 +438,7 @@ async def _pause(queue: QueueResources, lane: str | None, duration_ms: int) -> N
 
 
 async def _has_begun_undos(queue: QueueResources, ack: PendingAck) -> bool:
-    """Return whether a final failure whose reply was lost has started undos, so that the job is not dead yet."""
+    """Return whether a failure whose reply was lost has left the job alive, to run the `undo` of its steps first."""
     if not (ack.is_final and ack.job.may_need_cleanup):
         return False
     (info,) = await queue.run(get_attempt_info, [ack.job.job_id])
@@ -447,7 +447,7 @@ async def _has_begun_undos(queue: QueueResources, ack: PendingAck) -> bool:
 
 
 def _verdict_before_undos(ack: PendingAck) -> Scheduled | Released:
-    """No attempt has failed if a cancelled job has undos to run first."""
+    """Describe a job that has to undo its steps before it is dead: as released if cancelled, or else as retried."""
     job, action = ack.job, ack.action
     is_cancelled = isinstance(action, BuryAction) and job.error is None and parse_dead_reason(action.error) is not None
     return Released(job.job_id) if is_cancelled else Scheduled(job.job_id, is_undoing=True)

@@ -40,10 +40,14 @@ class AckDelay:
         self._candidates = 0
         self._counted_since_ms = clock.monotonic_ms()
         self._allowed_until_ms = self._suspended_until_ms = 0
-        self._is_on_trial = False
+        self._is_on_trial = False  # Whether delays have just been allowed, and await a second check.
 
     def admit(self, job: ActiveJob, action: AckAction) -> bool:
-        """Count an acknowledgement, and return whether it may be delayed."""
+        """Return whether an acknowledgement may be delayed, and count it if it is a candidate.
+
+        A candidate is a success without a result in an idle queue. Its lease must be provisional, which means that the
+        server has not been told of the start, and would not count a crash against the job.
+        """
         if not (self._fetch.is_idle and type(action) is Completion and job.lease.is_provisional):
             return False
         if action.result is not None and job.result is not None:
@@ -57,7 +61,7 @@ class AckDelay:
         return self._clock.monotonic_ms() < self._allowed_until_ms
 
     def start_check(self) -> bool:
-        """Return whether to call `check` for the batch that is about to be sent."""
+        """Return whether to `check` the next batch: about once a second, if candidates are frequent enough."""
         now_ms = self._clock.monotonic_ms()
         elapsed_ms = now_ms - self._counted_since_ms
         if elapsed_ms < _CHECK_INTERVAL_MS and not (self._is_on_trial and self._candidates):
@@ -67,7 +71,7 @@ class AckDelay:
         return is_frequent and now_ms >= self._suspended_until_ms
 
     async def check(self, job_ids: Sequence[JobId]) -> None:
-        """Allow or suspend delays, depending on jobs that have finished and have not been acknowledged yet."""
+        """Ask the server whether anything waits for these jobs. If so, stop delaying for a minute, or else allow it."""
         now_ms = self._clock.monotonic_ms()
         was_allowed, is_awaited = now_ms < self._allowed_until_ms, True
         with suppress(EchoMQError):

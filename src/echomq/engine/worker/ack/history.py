@@ -1,4 +1,9 @@
-"""Builds the history records that accompany acknowledgements, and counts what they store. No I/O."""
+"""Builds the history records that accompany acknowledgements, and counts what they store. No I/O.
+
+A completed job leaves a record in the history, and either its result or a *receipt*, which only says that it completed.
+Receipts share one key per id prefix. The server also has an *index* of each task's results and receipts, which lets
+`history/budget.py` measure them and drop them when memory is short.
+"""
 
 import os
 import socket
@@ -32,7 +37,7 @@ _MAX_NAMES: Final = 100
 _MAX_UNSENT_CALLS: Final = 1_000
 _RECEIPT_PREFIX_LENGTH: Final = 9
 
-# What the server needs, apart from payloads and results.
+# Estimates of the server's memory per key, receipt and dead job, not counting payloads and results.
 _KEY_BYTES: Final = 300
 _RECEIPT_BYTES: Final = 16
 _DEAD_BYTES: Final = 3_000
@@ -97,7 +102,7 @@ class HistoryWriter:
                 payload = None
             elif payload and (request := job.request) and (paths := request.definition.secret_paths):
                 listed = request.envelope.secrets or ()
-                if listed != paths:  # The producer did not know them.
+                if listed != paths:  # The payload must list all secret arguments, so that tools hide them.
                     payload = replace_secrets(payload, sorted({*paths, *listed}))
             has_values = mode is True and definition is not None and definition.result_ttl_ms is not None
             if result is not None and (not has_values or len(result) > max_bytes):
@@ -166,7 +171,7 @@ class StorageMeter:
 
     Args:
         on_index_due: Called when `take_index_calls` has enough to send.
-        on_check_due: Called when `written_bytes` has reached `check_at_bytes`, which the owner then raises.
+        on_check_due: Asks for a check of the memory budget, because `written_bytes` has reached `check_at_bytes`.
     """
 
     def __init__(self, on_index_due: Callable[[], None], on_check_due: Callable[[], None]) -> None:
@@ -224,5 +229,6 @@ class StorageMeter:
             self._on_check_due()
 
     def _seal(self, keys: QueueKeys, task: str, results: _Results) -> None:
+        """Queue the call that adds a group of results to the index, unless all of them have expired."""
         if (ttl_ms := results.expires_at_ms - SYSTEM_CLOCK.monotonic_ms()) > 0:
             self._unsent.append(index_results(keys, task, results.names, size=results.size, ttl_ms=ttl_ms))

@@ -13,7 +13,7 @@ the table:
   run beside it. The exception is a lost lease, when there is nothing left to acknowledge.
 
 Of several reasons to stop, the one with the highest precedence counts, whichever came first: a cancellation outranks a
-release, which outranks a timeout. `execution/executor.py` has the table of the resulting acknowledgements.
+release, which outranks a timeout. `execution/actions.py` has the table of the resulting acknowledgements.
 """
 
 from dataclasses import dataclass, field

@@ -1,4 +1,8 @@
-"""Chooses the `AckAction` for what a handler returned or raised, taking into account why it was told to stop."""
+"""Chooses the `AckAction` for what a handler returned or raised, taking into account why it was told to stop.
+
+Normally, a result completes the job and an exception goes to its retry policy. If the worker has told the handler to
+stop, because of a timeout, a shutdown or a cancellation, `_OUTCOMES` says whether that reason overrules the handler.
+"""
 
 import asyncio
 from collections.abc import Mapping
@@ -48,7 +52,7 @@ class _Ending(Enum):
 class _Outcome(Enum):
     OWN = auto()  # Complete the job or apply its retry policy, as without a stop.
     RELEASE = auto()  # Requeue it without using an attempt.
-    CANCEL = auto()  # Dead-letter it. A job that needs a cleanup is released instead, and its next claim ends it.
+    CANCEL = auto()  # Dead-letter it. A job that may have steps to undo is released, and its next claim ends it.
 
 
 _OUTCOMES: Final[Mapping[_Ending, Mapping[Event, _Outcome]]] = {
@@ -94,7 +98,7 @@ class ActionChooser:
         self._rng = rng
 
     def for_result(self, job: ActiveJob, invoker: Invoker, value: object, *, is_final: bool = False) -> AckAction:
-        """Return the action for a return value, or raise `InvalidResultError`. No stop discards one that `is_final`."""
+        """Return the action for a return value, or raise `InvalidResultError`. `is_final` ignores any stop reason."""
         if type(job) is ActiveBatch:  # Only marks the call as successful. Its jobs get their own actions.
             return Completion(job.job_id, job.token, None, None)
         if not (is_final or job.completes_with(value)):
@@ -123,7 +127,10 @@ class ActionChooser:
         return action if revised is None else revised
 
     def apply_recorded_retry(self, job: ActiveJob) -> None:
-        """Turn a success into a failure. This comes last, so that no stop reason runs the job beside its retry."""
+        """Report a success as a failed attempt if the task has enqueued its own retry (`Context.record_retry`).
+
+        Call this after `apply_stop`, which could otherwise release the job and so run it beside that retry.
+        """
         if job.recorded_retry is not None and type(job.action) is Completion:
             job.error, delay_ms = job.recorded_retry
             job.action = RetryAction(delay_ms, 0, job.secrets.hide(format_error(job.error)), superseded=True)

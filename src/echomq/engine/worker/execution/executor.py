@@ -10,7 +10,7 @@ and interrupts the handler: a coroutine gets `CancelledError`, a task process is
 checks `Context.cancelled`. Only a timeout differs, which raises `JobTimeoutError` in a thread or a task process
 (`_utils/interrupts.py`). When the handler exits, `ActionChooser` decides from how it ended and from the stop reason
 with the highest precedence, by the table in `actions.py`. A handler obeys a stop by raising `CancelledError`, or by
-returning None after it has seen the stop. A cancellation waits while an `Attachment` resists it.
+returning None after it has seen the stop. An `Attachment` can make a cancellation wait, as for a running step.
 
 An `ActiveBatch` is started and timed like a job. Its jobs are stopped individually, and the batch is interrupted once
 all of them have been.
@@ -83,7 +83,7 @@ class Executor:
         running: The jobs and batches that occupy a slot, as an ordered set.
         stuck: Those among them whose handler did not stop in time.
         awaiting_process: Those that are waiting because all task processes are in use.
-        features: What the jobs may use.
+        features: The entry points of the features that a running job can use.
         preparer: Decodes the jobs.
         actions: Chooses their actions.
         hooks: The hooks for outcomes, which are dispatched after a job has been acknowledged.
@@ -153,7 +153,7 @@ class Executor:
         for member in job.members or (job,):
             self._apply(member, event, message)
         if job.stopped_by is Event.CANCEL and event is not Event.CANCEL and job.resists_cancellation:
-            self._apply(job, Event.CANCEL_TIMEOUT)  # A timeout or a shutdown ends its resistance.
+            self._apply(job, Event.CANCEL_TIMEOUT)  # A timeout or a shutdown does not wait for a running step.
 
     def fail(self, job: ActiveJob, error: BaseException) -> None:
         """End a job whose preparation or handler has raised. Does nothing if it has already finished."""
@@ -304,7 +304,7 @@ class Executor:
         self._time_slice_end = None
 
     def _report_late_starts(self, previous: set[ActiveJob]) -> None:
-        """Report the jobs that were already running at the previous check, and whose start needed no report."""
+        """Tell the server of jobs that have run since the previous check, so that a crash now counts against them."""
         started = {job for unit in self.running for job in unit.members if job.has_started and job.lease.is_provisional}
         self.preparer.report_late_starts(started & previous)
         self._late_report_timer = None

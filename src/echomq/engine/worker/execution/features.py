@@ -1,6 +1,7 @@
 """What an executor is given: the worker's resources, and the features of its queue from `wiring/attempt.py`.
 
-`AttemptFeatures` has the ways in. From then on, a feature takes part in an attempt through its `Attachment`.
+The engine cannot import features, so it calls an entry point in `AttemptFeatures` when it finds that a job uses one.
+The feature can then add an `Attachment` to the job, through which it takes part in the rest of the attempt.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -21,7 +22,7 @@ from echomq.serialization.envelope import NodeLink
 
 
 class JobBackend(ContextBackend, Protocol):
-    """A `Context` backend that can finish what a failed handler has begun through it."""
+    """A `Context` backend that is called when the handler raises, so that it can finish or undo the job's steps."""
 
     def conclude(self, job: ActiveJob, error: BaseException) -> BaseException:
         """Return the exception that decides the outcome of an attempt whose handler has raised `error`."""
@@ -36,7 +37,7 @@ class TaskProcesses(Protocol):
     has_short_jobs: bool
 
     def fetch_limit(self, unidentified: int, *, only_processes: bool) -> int:
-        """Return how many jobs to claim from a queue that has process tasks."""
+        """Return how many jobs to claim. `unidentified` counts the claimed jobs that may yet need a process."""
 
     def add_listener(self, callback: Callable[[], None]) -> None:
         """Register a function to call whenever `fetch_limit` may have increased."""
@@ -68,9 +69,9 @@ class AttemptFeatures:
         processes: If None, process tasks run in threads.
         attach_workflow_node: Called, before it is decoded, for a job that is part of a workflow.
         attach_limits: Called for a decoded job whose task is unique or may be limited. Idempotent.
-        may_block: Returns whether a limit may refuse the job that has this payload. Only `max_jobs` asks.
+        may_block: Returns whether a limit may refuse the job with this payload, so that `max_jobs` counts it later.
         end_steps: Called for a job with steps that has failed for good or was cancelled. Returns whether it has undos.
-        resume_output: Called at the start of a job whose earlier attempts have left these parts of its output.
+        resume_output: Called at the start of a job whose earlier attempts have used `ctx.emit`, with their state.
         close: Waits up to this many seconds for what the hooks of finished jobs have left to send.
     """
 

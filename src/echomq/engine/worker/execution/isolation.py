@@ -1,5 +1,6 @@
 """Runs a job that may be crashing its workers alone, so that the next crash identifies it and harms no other job.
 
+Such a job is called a *suspect*, and `prepare.py` decides which jobs are.
 See "What a crash costs" in docs/concepts/leases.md.
 """
 
@@ -21,7 +22,7 @@ _REPLACED_DRAIN_TIMEOUT_S: Final = 3600.0
 
 
 class Replacement(NamedTuple):
-    """Lets a supervised process leave the other jobs to a new one.
+    """Has the supervisor start another worker process, so that the queue is served while a suspect runs alone.
 
     Attributes:
         request: Drains this process and has another one started.
@@ -88,7 +89,7 @@ class Isolation:
         return not self.is_closed
 
     def close(self) -> None:
-        """Turn away the suspects that have not started. Not for a draining worker, which may be draining for one."""
+        """Refuse the waiting suspects at a shutdown. Draining does not call this, as a suspect may have caused it."""
         self.is_closed = True
 
     def release(self, job: ActiveJob) -> None:

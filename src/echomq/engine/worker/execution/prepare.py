@@ -1,7 +1,10 @@
-"""Prepares a claimed job: loads earlier attempts, decodes the payload, checks expiry and limits, and isolates suspects.
+"""Prepares a claimed job: loads earlier attempts, decodes the payload, and checks expiry and limits.
 
-Every claim is provisional: the server counts its lease expiry only after the start has been reported. See "What a
-crash costs" in docs/concepts/leases.md.
+A claim is *provisional* until the worker reports the job's start: if its lease expires before that, the job loses no
+attempt. Most first attempts skip that report to save a round trip. The token counts claims, so 1 means the first.
+
+A *suspect* is a job that may have crashed a worker, and has to run alone (`isolation.py`). See "What a crash costs" in
+docs/concepts/leases.md.
 """
 
 import asyncio
@@ -141,7 +144,7 @@ class JobPreparer:
         return self._is_late(job) or self._must_mark_started(job)
 
     def _is_late(self, job: ActiveJob) -> bool:
-        """Return whether the job needs a new rate limit permit. Joining a batch is a start."""
+        """Return whether the job has waited so long since its claim that the rate limits must be checked again."""
         received_at = job.lease.received_at
         if received_at is None or received_at < self._unlimited_until:
             return False
@@ -167,10 +170,10 @@ class JobPreparer:
             await self._mark_started(job)
 
     def _must_mark_started(self, job: ActiveJob) -> bool:
-        """Return whether the claim must not stay provisional.
+        """Return whether the start has to be reported, because a crash must not leave this run uncounted.
 
-        Only a first claim can do without, and only if an uncounted run neither exceeds a limit nor lets the job expire.
-        The limit of a raw job is unknown. If this process has stalled for a whole lease, another may have the job.
+        That applies to a repeated claim, a job that can expire, and one that may only run or crash once. It also
+        applies if the limit is unknown (`Worker.raw`), or if the lease has run out and another worker may have the job.
         """
         if not job.lease.is_provisional:
             return False

@@ -56,7 +56,7 @@ class ProgramMonitor:
         self._signalled_at = min(self._signalled_at, SYSTEM_CLOCK.monotonic())
 
     def record_stop(self) -> None:
-        """Record that the whole command is stopping. Otherwise a job that signals its own group would never fail."""
+        """Record that the worker is really shutting down. A signal alone is no proof, because a job can send one."""
         self._is_stopping = True
 
     def record_end(self) -> None:
@@ -64,7 +64,7 @@ class ProgramMonitor:
         self._ended_at = SYSTEM_CLOCK.monotonic()
 
     def may_explain(self, error: BaseException, *, since: float) -> bool:
-        """Return whether a program has ended since a time on the monotonic clock, and the error is open to doubt."""
+        """Return whether a program has ended since a monotonic time. False for a deliberate error such as `Fail`."""
         if not self._users or (dictates_action(error) and not issubclass(type(error), Retry)):
             return False
         self._sample()

@@ -1,1 +1,1 @@
-"""Decides when `worker.fetcher` claims jobs and how many: slots, prefetching, batching and idle waits."""
+"""Decides when a worker claims jobs and how many: slots, prefetching, batching and idle waits."""

@@ -2,14 +2,13 @@
 
 Each iteration waits for free slots and claims a batch of jobs, or waits for jobs if the last reply left none behind.
 
-A wake-up reaches only one worker, so it must never be dropped. Its unused count goes with the next fetch, and the
-server wakes other workers for the jobs that remain. A worker that has no free slots or is shutting down returns the
-wake-up instead. If a wake-up is lost anyway, for example in a crash, `poll_interval` bounds the delay.
+An idle worker waits with `BLPOP` for a *wake-up*: a list entry that holds the number of new jobs. Only one worker
+receives it, so it must never be dropped. The number goes with the next fetch, and the server wakes other workers for
+the jobs that remain. A worker that is full or stopping pushes it back. After a crash, `poll_interval` bounds the delay.
 
-`fetch/idle.py` describes the two ways to wait. A long poll is the normal one. The loop parks instead if it has no slot
-to spare, or if a `BLPOP` would have to end at a due time, which the server's timer is too coarse for.
-
-A worker with several queues always parks, on one connection for all of them. See `fetch/wakeups.py`.
+The loop normally *long polls*: it pipelines a fetch behind the `BLPOP`. It *parks*, sending only the `BLPOP`, if it has
+no slot to spare, if the worker has several queues (`wakeups.py`), or if the wait must end at an exact time. That is the
+case for the *timekeeper*, the one idle worker that the server has told when the next delayed job is due (`idle.py`).
 """
 
 import asyncio
@@ -139,7 +138,7 @@ class Fetcher(Service):
         self._is_due = False  # whether the due timer has fired and has not been acted on
 
     def job_scheduled(self, delay_ms: int) -> None:
-        """Report that this worker has rescheduled a job. Once it stops, it wakes another to keep the due time."""
+        """Fetch when a job that this worker has rescheduled is due. If it is stopping, wake another worker for that."""
         if self.is_stopping:
             self._handovers.append(asyncio.create_task(self._wakeups.hand_over()))
         else:
@@ -150,7 +149,7 @@ class Fetcher(Service):
         await asyncio.gather(*self._handovers)
 
     def end_long_poll(self) -> None:
-        """Stop waiting for as many jobs as there was capacity for when the wait began."""
+        """Interrupt a long poll after a change of capacity, because it asks for the former number of jobs."""
         self._waiter.interrupt()
 
     def stop(self) -> None:

@@ -45,7 +45,7 @@ class RunQueue:
         acker: Sends the acknowledgements.
         slots: This queue's share of the worker's slots.
         clock: Source of monotonic time.
-        attempts: What the jobs may use.
+        attempts: The entry points of the features that a running job can use.
         tasks: The tasks that are expected in the queue.
         job_limit: The worker's `max_jobs` limit, if any.
         observers: The features to tell of each start.

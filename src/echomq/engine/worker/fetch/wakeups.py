@@ -1,8 +1,10 @@
 """One blocking connection for all queues of a worker.
 
-A single `BLPOP` waits on the wake-up lists of all of them. Adding a list means interrupting it, so a queue's list stays
-while the queue fetches: it will probably park again. It only leaves when it receives a wake-up that it was not waiting
-for, which keeps a busy worker from taking the wake-ups of idle ones.
+When jobs arrive, the server pushes a *wake-up* to a list of their queue. An idle fetcher *parks*: it waits for one.
+
+A single `BLPOP` waits on the lists of all queues. Adding a list means interrupting it, so a list stays in the command
+while its queue fetches. It is only removed when a wake-up arrives while the queue is not parked, which keeps a busy
+worker from taking the wake-ups of idle ones.
 
 A command cannot span the slots of a cluster, so there each queue has its own connection. The same applies if the server
 rejects the command, as a cluster proxy does.

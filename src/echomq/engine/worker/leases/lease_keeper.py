@@ -56,6 +56,7 @@ class LeaseKeeper(threading.Thread):
             await self._connector.close()
 
     async def _keep(self, job: ActiveJob, unit: ActiveJob) -> None:
+        """Renew a job's lease, then release it. `unit` is what runs the handler: the job itself, or its batch."""
         run, timeout_ms = self._connector.run, renewal_timeout_ms(self._lease_ms)
         renew_at_ms = 0  # Connect at once, because an exiting interpreter can no longer resolve host names.
         while job.lease.is_valid(now_ms := self._clock.monotonic_ms()):

@@ -1,6 +1,8 @@
-"""Runs the hooks of jobs that the server creates or discards by itself.
+"""Runs middleware hooks for the jobs that the server creates or discards, where no application code is running.
 
-The server leaves a *hook request* for each such job, and one worker takes it. See docs/protocol/notices.md.
+While a worker is subscribed, the server leaves a *hook request* for each such job, and one worker takes it. A discarded
+job gets `on_discard`. The job of a schedule, a *tick*, is held back until its enqueue hooks have run. Each
+`take_notices` call renews the subscription, and with `limit=0` does nothing else. See docs/protocol/notices.md.
 """
 
 from collections.abc import Awaitable, Callable, Collection
@@ -43,7 +45,7 @@ class HookRequestReader:
         self._hooks = hooks
         self._subscription = hooks.middleware.subscription
         self.is_enabled = self._subscription.ticks or self._subscription.discards
-        self._steps_owed = int(self.is_enabled)  # One at the start, and one for each `fire` that held jobs.
+        self._steps_owed = int(self.is_enabled)  # Reads to make: one now, and one after each `fire` that held jobs.
         self.expects_requests = self._subscription.discards
 
     @property
@@ -52,7 +54,7 @@ class HookRequestReader:
         return self._steps_owed > 0
 
     async def fire(self, fire: Callable[[], Awaitable[BatchResult]], on_held: Callable[[], None]) -> BatchResult:
-        """Call `fire` once the server holds the jobs of schedules, and then `on_held` if `step` has work to do."""
+        """Subscribe, let `fire` create the jobs of due schedules, and call `on_held` if those now wait for hooks."""
         if self._subscription.ticks:  # Every time, because an outage may have ended the subscription.
             await self._queue.run(take_notices, self._subscription, limit=0)
         result = await fire()
@@ -115,7 +117,7 @@ class HookRequestReader:
 
 
 class HookRequestService(Feature):
-    """Runs a `HookRequestReader` that is enabled."""
+    """Polls for hook requests in the background. It only exists if the middleware has a hook for them."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Elects one of several interchangeable workers to sweep their queues, so that the cost does not grow with the fleet.
+"""Elects a leader among interchangeable workers, so that not all of them do their queues' periodic cleanup (sweeps).
 
 Workers are interchangeable if they have the same queues and the same code. The election only saves work: every step is
 atomic on the server, so a worker that is in doubt acts as the leader. A term is shorter than a lease, so if the leader
@@ -24,8 +24,8 @@ class Leadership(Service):
 
     Attributes:
         is_leader: False only while another worker is known to lead.
-        consumer_count: The number of the worker's consumers.
-        on_contact: Called after each reply from a server that holds all of their queues.
+        consumer_count: The number of the worker's `QueueConsumer` objects, normally one per queue.
+        on_contact: Called after each reply if one server holds all queues, to tell their reapers that it is up.
     """
 
     exit_timeout_ms = 500
@@ -42,7 +42,7 @@ class Leadership(Service):
         self._term_ms = min(lease_ms // 2, _MAX_TERM_MS)
 
     def gap_ms(self, interval_ms: float) -> float:
-        """Return the `min_gap_ms` of a queue's service. In a follower, all queues together run once per interval."""
+        """Return the minimum pause of a queue's periodic service. A follower serves about one queue per interval."""
         return 0 if self.is_leader else interval_ms * (self.consumer_count - 1)
 
     async def _serve(self) -> None:
@@ -57,7 +57,7 @@ class Leadership(Service):
         try:
             self.is_leader = bool(await self._connections.run(lead_sweeps(*self._candidacy, ttl_ms=self._term_ms)))
         except EchoMQError as error:  # The other services report it.
-            # If all queues are unavailable too, every worker would sweep them at the end of the outage.
+            # When in doubt, lead. An outage of the only server is exempt, or all workers would sweep when it ends.
             self.is_leader |= not (error.is_transient and self.has_one_server())
             return
         for callback in self.on_contact if self.has_one_server() else ():

@@ -47,7 +47,7 @@ class Maintenance:
 
     Attributes:
         services: The caller starts and stops them.
-        recovery_window: Has to be told of each reply to a fetch.
+        recovery_window: Postpones reaping after an outage. The fetcher tells it of each reply from the server.
     """
 
     def __init__(
@@ -129,11 +129,11 @@ class Maintenance:
             return self._max_check_gap_ms() if options.poll_interval_ms > _SWEEP_INTERVAL_MS else _NEVER
         if fetch.fetches != self._fetches_at_last_check:  # The worker is busy with this queue.
             return 0
-        # It could not start this queue's jobs anyway. All such queues together get one check per interval.
+        # The worker has had no slot for this queue. All such queues together get one check per interval.
         return min(options.maintenance_interval_ms * (self._leadership.consumer_count - 1), self._max_check_gap_ms())
 
     def _max_check_gap_ms(self) -> float:
-        """Only the leader must keep checking, for the lease of a worker that has died since the last fetch."""
+        """Return the longest pause between checks. Only the leader has one, to notice the leases of dead workers."""
         if not self._leadership.is_leader:
             return _NEVER
         if self._leadership.has_one_server():

@@ -98,7 +98,7 @@ class Reaper:
     async def _reap_after_window(self) -> BatchResult:
         window = self.window
         if window.is_enabled():
-            # Probe with a read first. A call that is waiting for a connection runs as soon as the outage ends.
+            # Send any read first. A reap sent during an outage would run as soon as that ends, before any renewal.
             await self._queue.run(is_paused)
             window.record_contact()
             if wait_ms := window.request_reap():

@@ -1,4 +1,8 @@
-"""Ends the attempts that another worker process started and could not finish."""
+"""Ends the attempts that another worker process started and could not finish.
+
+When the supervisor replaces a process because of a timeout, this worker *inherits* the attempt and applies the retry
+policy. When the reaper finds the expired leases of a dead worker, this worker runs the hooks and tells the features.
+"""
 
 import asyncio
 import contextlib
