@@ -1,4 +1,8 @@
-"""The records of the per-minute series. See docs/protocol/monitoring.md."""
+"""The format of the job statistics that workers store per minute and hour. See docs/protocol/monitoring.md.
+
+A *record* has the numbers of one task in one such *period*: counts of outcomes, and histograms of waiting and running
+times. It is stored as `<column> <value>` pairs, so `2 40 3 1` means 40 completions and 1 failure.
+"""
 
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple

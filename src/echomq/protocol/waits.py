@@ -1,4 +1,8 @@
-"""Why a job waits, which its row records in the field `wait`. See docs/protocol/jobs.md."""
+"""Why a job waits, which its row records in the field `wait`. See docs/protocol/jobs.md.
+
+The field is `<token> <kind> <detail>`, such as `3 sleep cooldown` for a job that sleeps in the step `cooldown`. It only
+applies while the token equals the row's `attempts`, so the next claim ends it without a write.
+"""
 
 from collections.abc import Mapping
 from contextlib import suppress
@@ -36,7 +40,7 @@ class Wait(Struct, frozen=True):
 
 
 def read_wait(row: Mapping[bytes, bytes]) -> Wait | None:
-    """Return the wait of a row. Without a record for its token, a scheduled job is in a wait of the base protocol."""
+    """Return why a job waits. If `wait` is missing or outdated, a scheduled job waits for a retry or a delay."""
     token, _, record = row.get(b"wait", b"").partition(b" ")
     if token == row[b"attempts"]:
         kind, _, detail = record.decode(errors="replace").partition(" ")

@@ -16,8 +16,8 @@
 --   `EMQSTALE`: the caller does not hold the job
 --   `WRONGTYPE`: a key has the wrong type
 --
--- A late completion is accepted while the reaped job is still unclaimed. A flow parent receives the result, or the job
--- id if there is none.
+-- A worker whose lease has expired can still complete the job, until another worker claims it. A flow parent receives
+-- the result, or the job id if there is none.
 --@use load_attempt
 --@use stale_error
 --@use parse_int

@@ -16,7 +16,9 @@
 -- Reply:
 --   `[status, ...]`: as for `complete_many`
 --
--- Only completed jobs are indexed. An error while writing the history or a receipt does not affect the completions.
+-- A completion deletes the job's row. A *receipt* is a short-lived note that lets `get_result` still confirm the
+-- completion of a job that stores no result. The history only lists the jobs that this call has completed. An error
+-- while writing the history or a receipt does not affect the completions.
 --@use parse_int
 --@use complete_jobs
 

@@ -10,7 +10,7 @@
 --   mode         `in` for a delay, `at` for a timestamp
 --   value        delay in ms, or Unix time in ms
 --   [unspent]    1 to exclude this attempt from the attempt limit
---   [unknown]    consecutive deferrals for an unknown task, including this one
+--   [unknown]    how often in a row a worker has delayed the job because it lacks the task, including now
 --   [unstarted]  1 if the handler never started; requires `unspent`
 --   [unbatched]  1 if the job must not share a batch again
 -- Reply:
@@ -60,7 +60,7 @@ if not end_lease(active_key, base, id, group, lane) then
   return stale_error()
 end
 if unspent == '1' then
-  -- If the lease has been reaped, the attempt may be uncounted already.
+  -- `unspent` counts the attempts that the limit ignores. `reap` may have added this one already, hence the cap.
   redis.call('HSET', job_key, 'unspent', math.min(uncounted + 1, tonumber(job.attempts)))
   if unstarted == '1' then
     redis.call('HSET', job_key, 'unstarted_claims', format_int((parse_counter(job.unstarted_claims or '0') or 0) + 1))

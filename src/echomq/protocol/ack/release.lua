@@ -16,7 +16,8 @@
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: a key has the wrong type
 --
--- `attempts` is the fencing token and cannot decrease, so `unspent` is incremented instead.
+-- A worker calls this for a job that it will not finish, for example in a shutdown. The row's `attempts` is also the
+-- fencing token and cannot decrease, so this increments `unspent`: the number of attempts that the limit ignores.
 --@use load_attempt
 --@use end_lease
 --@use or_raise

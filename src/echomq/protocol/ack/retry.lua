@@ -23,8 +23,10 @@
 --
 -- Repeating the final call returns EMQSTALE, even after `reprocess`, so a failure is counted and reported to a flow
 -- parent only once.
--- A cancelled job that has the field `resume`, because its workflow has been retried, is revived as it dies, unless it
--- has begun to clean up.
+--
+-- In two cases, a job without attempts left becomes ready instead of dead. If its durable steps have to be undone (the
+-- row has `undo`), it runs again to do so, and `ending` keeps its error meanwhile. If it was cancelled but its workflow
+-- has since been retried (the row has `resume`), it gets new attempts, unless it has begun to clean up.
 --@use load_open_attempt
 --@use stale_error
 --@use parse_int

@@ -7,6 +7,9 @@
 -- Reply:
 --   `[entry, ...]`: `[unspent, checkpoint, cancel, unknown, started, unstarted_claims, crashes, failures]` or a status
 --
+-- A worker calls this before it runs jobs that have been claimed before. The values come from the
+-- [job's row](jobs.md#the-row), and `AttemptInfo` describes each of them.
+--
 -- The status is "gone" or "broken". `checkpoint`, `cancel` and `failures` may be null; missing counters are "0".
 -- `unknown` is also "0" unless the previous attempt was deferred for an unknown task.
 --

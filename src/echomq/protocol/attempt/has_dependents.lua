@@ -8,7 +8,8 @@
 --   `1`: the queue has a concurrency limit, lane limits or unique keys, or a job has a listener or a parent
 --   `0`: delaying the completions would hold nothing up
 --
--- A key of the wrong type counts as a dependent.
+-- A busy worker delays its acknowledgements briefly to send more of them at once, and checks here that this slows
+-- nothing else down. A *listener* is a client that waits for the result. A key of the wrong type counts as a dependent.
 
 local call, pcall = redis.call, redis.pcall
 if #ARGV - more_args_at + 1 > 1000 then

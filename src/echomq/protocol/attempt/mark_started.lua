@@ -9,7 +9,8 @@
 -- Reply:
 --   `[id, ...]`: jobs that were not marked because they are stale, missing, not active or corrupt
 --
--- Removes the field `prefetched` and copies the token to `started`.
+-- A job that was claimed with `prefetch` may wait inside the worker, and loses no attempt if the worker dies meanwhile.
+-- This ends that exemption: it removes the row's field `prefetched` and copies the token to `started`.
 --@use load_attempt
 
 if (#ARGV - more_args_at + 1) / more_args_width > 1000 then

@@ -32,8 +32,8 @@ class AttemptInfo(Struct, frozen=True):
         max_attempts: The job's own attempt limit, if it has one.
         is_unbatched: Whether the job must run in a batch of its own.
         has_steps: Whether it has begun any durable step.
-        output_parts: The parts of its output that may still be superseded.
-        ending: The error that it is dead-lettered with once its undos have run, if those are due.
+        output_parts: Which sections of its streamed output readers must discard if the code that wrote them reruns.
+        ending: The job's final error, if it has failed for good and only runs again to undo its durable steps.
         known_crashes: Those among `crashes` that a worker has reported, because it knows that this job caused them.
     """
 

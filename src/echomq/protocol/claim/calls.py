@@ -2,6 +2,10 @@
 
 The caller must acknowledge each job or renew its lease within `lease_ms`. If the reply to a claim is lost, its jobs
 stay leased until they are reaped.
+
+A worker that finds no job *parks*: it blocks on the queue's `wake` list until a transition pushes a *wake-up*, which is
+the number of workers to wake. Nothing is pushed when a delayed job becomes due, so one parked worker, the *timekeeper*,
+ends its wait at the next due time.
 """
 
 from typing import Final

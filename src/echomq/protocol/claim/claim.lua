@@ -11,8 +11,9 @@
 --   `[]`: no job is ready
 --   `WRONGTYPE`: the row is not a hash
 --
--- Honors the queue's rate limit and timed pause, but not `pause`. Examines up to 1000 ids, dropping ghosts and moving
--- jobs that belong to a lane there. Both are rare, so it reads one id first and then widens the window.
+-- This is the base protocol's claim; echomq's workers use `take`. It honors the queue's rate limit and timed pause, but
+-- not `pause`. Examines up to 1000 ids, dropping ghosts and moving jobs that belong to a lane there. Both are rare, so
+-- it reads one id first and then widens the window.
 --@use is_wrong_type
 --@use parse_int
 --@use now_ms

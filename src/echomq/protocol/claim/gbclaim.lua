@@ -1,7 +1,7 @@
 -- gbclaim: Lease a batch of jobs from the next lane, with a shared deadline.
 --
 -- Keys:
---   ring      serviceable lanes in turn order (list)
+--   ring      lanes that can start a job, in turn order (list)
 --   active    active jobs by lease deadline (zset)
 --   [meta]    queue settings; omit to skip the pause check (hash)
 -- Args:
@@ -9,7 +9,7 @@
 --   lease_ms  lease duration from now
 --   [cap]     maximum jobs, 1 to 1000 (default 100)
 -- Reply:
---   `[[id, payload, token, group], ...]`: the claimed jobs, or empty if no lane is serviceable
+--   `[[id, payload, token, group], ...]`: the claimed jobs, or empty if no lane can start a job
 --   `["paused"]`: the queue is paused
 --@use parse_int
 --@use parse_limit

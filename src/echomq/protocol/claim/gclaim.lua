@@ -1,7 +1,7 @@
 -- gclaim: Lease the first job of the next lane.
 --
 -- Keys:
---   ring      serviceable lanes in turn order (list)
+--   ring      lanes that can start a job, in turn order (list)
 --   active    active jobs by lease deadline (zset)
 --   [meta]    queue settings; omit to skip the pause check (hash)
 -- Args:
@@ -9,7 +9,7 @@
 --   lease_ms  lease duration from now
 -- Reply:
 --   `[id, payload, token, group]`: the claimed job
---   `[]`: no lane is serviceable
+--   `[]`: no lane can start a job
 --   `["paused"]`: the queue is paused
 --@use parse_int
 --@use claim_turn

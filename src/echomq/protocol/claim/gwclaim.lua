@@ -1,14 +1,14 @@
 -- gwclaim: Lease as many jobs from the next lane as its weight allows, with a shared deadline.
 --
 -- Keys:
---   ring      serviceable lanes in turn order (list)
+--   ring      lanes that can start a job, in turn order (list)
 --   active    active jobs by lease deadline (zset)
 --   [meta]    queue settings; omit to skip the pause check (hash)
 -- Args:
 --   base      the queue's key prefix
 --   lease_ms  lease duration from now
 -- Reply:
---   `[[id, payload, token, group], ...]`: at most 1000 jobs, or empty if no lane is serviceable
+--   `[[id, payload, token, group], ...]`: at most 1000 jobs, or empty if no lane can start a job
 --   `["paused"]`: the queue is paused
 --@use parse_int
 --@use claim_turn

@@ -1,11 +1,11 @@
 -- take: Lease jobs from the lanes and the flat set by weighted round-robin.
 --
 -- Keys:
---   ring       serviceable lanes in turn order (list)
+--   ring       lanes that can start a job, in turn order (list)
 --   pending    ready jobs without a lane (zset)
 --   active     active jobs by lease deadline (zset)
 --   meta       queue settings (hash)
---   wake       wake-ups (list)
+--   wake       wake-ups, on which idle workers block (list)
 --   dead       dead jobs (zset)
 --   base       the queue's key prefix
 -- Args:
@@ -19,6 +19,10 @@
 --   `[status, more, due, wait_ms, [corrupt ids], [[id, payload, token, group], ...]]`: group is empty for the flat set
 --   `["paused"]`: the queue is paused
 --   `WRONGTYPE`: a key has the wrong type
+--
+-- This is how workers fetch jobs. One that gets none *parks*: it blocks on `wake` until a transition pushes a
+-- *wake-up*, which is the number of workers to wake. Nothing is pushed when a delayed job becomes due, so one parked
+-- worker, the *timekeeper*, gets a `wait_ms` that ends at that time. The key `watch` holds its name.
 --
 -- The status is "taken", "empty" or "full" (a limit or timed pause of the whole queue allows no job). If `more` is 1,
 -- more jobs can be claimed. If `due` is 1, run maintenance. Otherwise the caller may park for `wait_ms`.
@@ -71,7 +75,8 @@ local groups = capacity > 0 and unread_keys > 0 and call('LRANGE', ring_key, '0'
 unread_keys = unread_keys - (groups[1] and 1 or 0)
 local is_plain = unread_keys == 0
 
--- The fronts show the order of the turns, unless a throttled lane is returning or an earlier take saved its position.
+-- `ids` and `groups` are already in the order in which to serve them, unless a lane returns to the ring after waiting
+-- for a limit, or an earlier call has saved its position in the rotation.
 local may_have_wakeups, reopened, is_in_order = false, nil, true
 if not is_plain then
   --@use or_raise
@@ -83,8 +88,8 @@ if not is_plain then
   end
 end
 
--- Choose the jobs. plan_any_turns describes the results. The first two planners are shortcuts, and return nil unless
--- they arrive at the same ones.
+-- Choose the jobs. A planner only reads, and returns a function `commit` that writes. plan_any_turns handles every
+-- queue. The other two are faster, and return nil if they cannot make the same choice.
 local jobs, has_backlog, commit, corrupt
 if is_in_order and not groups[1] then
   --@use plan_flat

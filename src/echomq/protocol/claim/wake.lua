@@ -1,8 +1,8 @@
 -- wake: Pass a wake-up on to another worker when the caller stops waiting for jobs.
 --
 -- Keys:
---   wake       wake-ups (list)
---   ring       serviceable lanes in turn order (list)
+--   wake       wake-ups, on which idle workers block (list)
+--   ring       lanes that can start a job, in turn order (list)
 --   pending    ready jobs without a lane (zset)
 --   base       the queue's key prefix
 -- Args:
@@ -12,9 +12,10 @@
 --   `1`: a wake-up was pushed
 --   `0`: a wake-up is already queued, or there is nothing to do
 --
--- If the caller is the timekeeper, it gives up that role, and another worker is woken to take over if anything can
--- become due. Any other caller that gives its name may have scheduled jobs that only it knows of, so those count as
--- work. DEL comes first so that this works at maxmemory.
+-- Idle workers block on the list `wake`. One of them, the *timekeeper*, also ends its wait when the next job is due,
+-- and the key `watch` holds its name. If the caller is the timekeeper, it gives up that role, and another worker is
+-- woken to take over if anything can become due. Any other caller that gives its name may have just scheduled a job,
+-- whose due time no other worker knows, so one is woken for that too. DEL comes first so that this works at maxmemory.
 --@use parse_int
 --@use or_raise
 --@use try_read

@@ -1,4 +1,8 @@
-"""The transition that decides between the declarations of workers with different code."""
+"""The transition that decides whose schedules and limits apply while old and new workers overlap in a deploy.
+
+Every few seconds, each worker *declares* what its code defines. Each item has a *subject*, such as `limits mail`, and a
+*version*, which identifies its settings. The reply says which version of each subject workers should write.
+"""
 
 import hashlib
 from collections.abc import Sequence

@@ -14,6 +14,10 @@
 -- Reply:
 --   `[[version, epoch, location, previous location], ...]`: one per subject; empty if no live release holds it
 --
+-- During a deploy, old and new workers may define different schedules and limits, and this decides whose apply. Each
+-- worker calls it every few seconds. A *subject* is one such definition, for example `limits mail`. Workers with the
+-- same definitions form a *release*, which is live while any of them is.
+--
 -- A newly deployed release takes over all its subjects. After that, it only takes those whose release is no longer
 -- live, so overlapping releases do not alternate. A release is new if it has not been live for a minute, which a
 -- restart of its workers does not take. The epoch rises whenever the version changes. No argument but a subject may
@@ -40,6 +44,7 @@ if ttl then
   if ttl > 0 then
     call('ZADD', declarers_key, format_int(expiry), member)
   else
+    -- The worker is stopping, so its release now expires with the last of its other workers.
     local live = call('ZRANGE', declarers_key, now, '+inf', 'BYSCORE', 'LIMIT', 0, 10000, 'WITHSCORES')
     for i = 1, #live, 2 do
       expiry = string.sub(live[i], 1, #release + 1) == release .. ' ' and tonumber(live[i + 1]) or expiry
@@ -56,6 +61,7 @@ local function is_live(name)
   return liveness[name]
 end
 
+-- Read the subjects 1000 at a time, and take over those that the caller's release is entitled to.
 local reply, entries = {}, nil
 for i = more_args_at, #ARGV, more_args_width do
   if #reply % 1000 == 0 then

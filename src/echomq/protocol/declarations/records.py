@@ -1,15 +1,15 @@
-"""Records for declarations."""
+"""Records for `declare`, which decides whose schedules and limits apply while old and new workers overlap."""
 
 from msgspec import Struct
 
 
 class Declared(Struct, frozen=True):
-    """A worker's declaration of one subject, such as a schedule.
+    """One thing that a worker's code defines, such as a schedule or the limits of a queue.
 
     Attributes:
-        subject: What is declared. Only one declaration of a subject is in effect at a time.
+        subject: Its name, such as `limits mail`. Only one declaration of a subject is in effect at a time.
         version: Identifies the declared value, including its location. No spaces.
-        location: Where the value is stored, if that can change. No spaces.
+        location: Where the value is stored, if a deploy can change that, such as the queue of a schedule. No spaces.
     """
 
     subject: str

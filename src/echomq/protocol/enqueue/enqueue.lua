@@ -3,7 +3,7 @@
 -- Keys:
 --   job             job row (hash)
 --   pending         ready jobs without a lane (zset)
---   [wake]          wake-ups (list)
+--   [wake]          wake-ups, on which idle workers block (list)
 -- Args:
 --   id              job id
 --   payload         opaque bytes
@@ -21,7 +21,8 @@
 --@use create_job
 
 local base = string.sub(pending_key, 1, -#'pending' - 1)
--- The same command shows whether there can be wake-ups. A worker that is waiting has left none.
+-- Idle workers block on the list `wake`, so one can only be waiting if that is empty. To save commands, one EXISTS
+-- covers that list and the keys that could reject the job: its row, a backlog limit and the marks of resent ids.
 local found_keys = count_enqueue_keys(base, job_key, wake_key or job_key)
 local wake_length = wake_key and (found_keys == 0 and 0 or redis.pcall('LLEN', wake_key))
 local may_be_limited = found_keys > (wake_key and wake_length ~= 0 and 1 or 0)

@@ -11,7 +11,7 @@
 --   {children}      the number of its children in all queues; a job with children waits for them
 --   {parent}        the parent's id, or empty
 --   {parent_queue}  the parent's queue, or empty for this one
---   {policy}        `id` if the parent ignores this job's failure, or else `fp`
+--   {policy}        `id` if the parent ignores this job's failure, or `fp` if the parent then fails too
 --   {options}       [priority and other options](jobs.md#options), or empty
 -- Reply:
 --   `[status, ...]`: per job, 1 if added or 0 if not
@@ -20,7 +20,7 @@
 --
 -- A job is not added if it exists or has a stored result, or if its parent is in this queue and is not waiting for it.
 -- If such a job will never report to the parent, because it has finished or belongs to another parent, its outcome is
--- appended to the flow outbox.
+-- appended to the *flow outbox*, the list of outcomes that `pump` passes on to parents.
 --@use parse_int
 --@use is_late_copy
 --@use create_job
@@ -37,6 +37,7 @@ end
 local replies, added, new_jobs, entries = {}, {}, {}, {}
 local has_resent_ids = call('EXISTS', base .. 'resent') == 1
 
+-- Return whether the parent is new, or is still waiting for the outcome of this child.
 local function is_expected(id, parent)
   if added[parent] then
     return true
@@ -46,6 +47,7 @@ local function is_expected(id, parent)
     and call('HEXISTS', key .. ':unsuccessful', id) == 0
 end
 
+-- Decide what to add, without writing. A `rejection` of 0 means that the job already exists.
 for pos = more_args_at, #ARGV, more_args_width do
   local id, payload, max_attempts, group, children, parent, parent_queue, policy, options = unpack(ARGV, pos, pos + 8)
   local key = base .. 'job:' .. id

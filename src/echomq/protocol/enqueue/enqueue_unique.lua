@@ -14,7 +14,7 @@
 --   mode          `in` for a delay, `at` for a timestamp, or empty for a job that is ready
 --   value         delay in ms, Unix time in ms, or empty
 --   did           deduplication id
---   rule          `finished`, `started` or `debounce`
+--   rule          hold the key until the job has `finished` or `started`; `debounce` is a variant of `started`
 --   period_ms     minimum time for which the key is held, or 0
 --   max_delay_ms  how long `debounce` may postpone the job in total, or empty
 --   options       [priority and other options](jobs.md#options), or empty
@@ -27,11 +27,12 @@
 --   `EMQKIND`: an id does not start with JOB
 --   `WRONGTYPE`: a key has the wrong type
 --
--- The holder gets the higher of the two priorities and, until it has been claimed, the earlier due time. With
--- `debounce`, it gets the new payload, attempt limit and due time instead, and a new job follows an unfinished one.
+-- If a job holds the key, that *holder* is updated instead. It gets the higher of the two priorities and, until it has
+-- been claimed, the earlier due time. With `debounce`, it gets the new payload, attempt limit and due time.
 --
--- A holder that is being cancelled, or has expired without starting, does not count. The new job follows it if it
--- may be running.
+-- A holder that is being cancelled, or has expired without starting, does not count. If it may be running, the new job
+-- *follows* it: it is created as scheduled, and `promote` does not make it ready while the other runs. With `debounce`,
+-- a new job also follows one that has started and not finished.
 --@use now_ms
 --@use due_time
 --@use format_int
@@ -64,6 +65,7 @@ call('ZCARD', unique_key) -- type check
 call('ZCARD', schedule_key) -- type check
 local wake_length = or_raise(load_wake_length(base))
 
+-- Find the holder, and decide whether it counts. `is_fresh` means that it has not started.
 local holder, is_fresh = find_holder(base, did, rule)
 local holder_key, replaces = holder and base .. 'job:' .. holder, rule == 'debounce' and is_fresh
 local job = holder and read_fields(holder_key, 'attempts', 'state', 'wait', 'cancel', 'expires_at', 'started',
@@ -120,9 +122,10 @@ end
 --@use make_ready
 --@use flush_lanes
 
+-- The key is free, so create the job. `predecessor` is the job that it has to follow, if any.
 predecessor = predecessor or rule == 'debounce' and find_holder(base, did, 'finished')
 if predecessor then
-  due = due or now -- Only `promote` keeps the two apart.
+  due = due or now -- Schedule it, because only `promote` checks whether the predecessor still runs.
 end
 local lane_name = group ~= '' and group or nil
 local lane = not due and load_destination(base, lane_name)

@@ -3,11 +3,11 @@
 -- Keys:
 --   job             job row (hash)
 --   lane            ready jobs of the lane (zset)
---   ring            serviceable lanes in turn order (list)
+--   ring            lanes that can start a job, in turn order (list)
 --   paused          paused lanes (set)
 --   glimit          concurrency limit per lane (hash)
 --   gactive         active job count per lane (hash)
---   wake            wake-ups (list)
+--   wake            wake-ups, on which idle workers block (list)
 --   [lanes]         registry of lanes with jobs (zset)
 -- Args:
 --   id              job id
@@ -34,8 +34,8 @@ if reply then
   return reply
 end
 
--- Fast path: no lane is limited or paused, so a lane is on the ring whenever it has waiting jobs. Not creating
--- the fragments below saves over a quarter of the instructions.
+-- Fast path: no lane is limited or paused, so a lane is on the ring whenever it has waiting jobs. Returning before the
+-- includes below saves over a quarter of the script's CPU instructions.
 if lanes_key and not may_be_limited then
   --@use parse_counter
   local try, set_key = redis.pcall, base .. 'g:' .. group .. ':pending'

@@ -8,7 +8,9 @@
 --   `count`: number of ids
 --   `WRONGTYPE`: `resent` is not a string
 --
--- The marks last for 10 minutes. See [Resending](jobs.md#resending).
+-- A producer calls this before it repeats an enqueue that got no reply. The first request may still arrive, even after
+-- the job has completed and its id is free again. For 10 minutes, enqueues therefore treat a marked id as a duplicate
+-- if its job is known to have completed. See [Resending](jobs.md#resending).
 local count, ttl_ms = #ARGV - more_args_at + 1, '600000'
 if count > 1000 then
   return redis.error_reply('ERR mark_resent takes at most 1000 job ids')

@@ -63,7 +63,7 @@ class NewJob(Struct, frozen=True, gc=False):
         unique: Drop the job if another one holds this key.
         last_error: For a scheduled job that retries a failed one, that job's error. It is then listed as retrying.
         limiter: Its task's limiter. The jobs of a limiter are routed together.
-        is_ordered: Whether the job joins the line of that limiter.
+        is_ordered: Whether that limiter runs its jobs one at a time, in the order in which they were enqueued.
         plain_limiter: The name that the limiter has without encryption. It only routes the job, and defaults to
             `limiter`.
     """

@@ -9,8 +9,9 @@
 -- Reply:
 --   `count`: keys checked; call again if it equals the limit
 --
--- This only frees memory. A key that no job holds never blocks an enqueue. The key of a dead debounced job stays,
--- because it shows `reprocess` that there has been no newer one.
+-- A completed unique job leaves its key `de:<deduplication id>` behind, so workers call this periodically. It only
+-- frees memory, since a key that no job holds never blocks an enqueue. The key of a dead debounced job stays, because
+-- it shows `reprocess` that there has been no newer one.
 --@use parse_int
 --@use parse_limit
 --@use now_ms

@@ -1,4 +1,4 @@
--- admit: Ask whether a claimed job may start, and if so, take a slot and a permit at each of its gates.
+-- admit: Ask whether a claimed job may start, and if so, count it against the limits of its task.
 --
 -- Keys:
 --   job         job row (hash)
@@ -9,20 +9,25 @@
 -- Args:
 --   id          job id
 --   token       fencing token from the claim
---   gate        the gate of the task's declared limit, or empty
---   rule        the rule of that limit, which is stored
---   task        the gate of an operator's rule, or empty
+--   gate        the gate of the limit in the task's code, `<limit>:<key>`, or empty
+--   rule        the concurrency, rate and mode of that limit, which are stored
+--   task        the task's name if an operator has paused or limited it, or empty; it names a second gate
 -- Reply:
 --   `["admitted", advance, late]`: the job may start; if `advance` is 1, call `advance_gates` now
 --   `["refused", gate]`: acknowledge the job with `block`
 --   `["stale"]`: the caller does not hold the job, or the job is cancelled and has no steps to clean up
 --   `WRONGTYPE`: a key has the wrong type
 --
--- `late` is 1 if the job was enqueued without its ordered gate, and has only now joined the line. It is 2 if the job
--- had another gate than this one or this [pair](encryption.md#hashed-keys), and either has a hashed key.
+-- A [gate](gates.md) enforces one limit, and a job has to pass up to two. A gate's *holders* are its running jobs and
+-- the jobs with a *reservation*, which keeps a slot free for a few seconds. An ordered gate also has a *line* of jobs,
+-- of which only the first may start.
 --
 -- A job that the operator's limit refuses keeps a reservation at its other gate, so that the two do not pass jobs back
--- and forth. One that is refused for a pause keeps nothing. A job whose key has changed leaves its former gate.
+-- and forth. One that is refused for a pause keeps nothing.
+--
+-- `late` reports that the producer and the worker disagree. It is 1 if the job was enqueued without its ordered gate,
+-- and has only now joined the line. It is 2 if the job was enqueued for another gate, and either name has a key that
+-- [encryption has hashed](encryption.md#hashed-keys).
 --@use set_wait
 --@use now_ms
 --@use load_gate
@@ -76,6 +81,7 @@ local function has_room(each)
     and (not each.throttle or each.throttle.left > others))
 end
 
+-- Find the gate that refuses the job, if any.
 local closed = operator and operator.is_paused and operator
 for _, each in ipairs({ declared or false, operator }) do
   closed = closed or (each and not has_room(each) and each)
@@ -96,6 +102,7 @@ if declared then
     end
   end
 end
+-- Count the job at each gate. A holder's score is 0 if it runs, and otherwise the end of its reservation.
 local needs_advance = false
 for _, each in ipairs({ declared or false, operator }) do
   if each then

@@ -4,10 +4,13 @@
 --   base    the queue's key prefix
 -- Args:
 --   {gate}  gate name, which may repeat, or empty for the gate in the job's row
---   {id}    a job whose attempt has ended and that gives up any reservation there, or empty
+--   {id}    a job whose attempt has ended and that gives up any slot reserved for it there, or empty
 -- Reply:
---   `[released, due_in_ms, more, has_gates]`: `due_in_ms` is when a job that waits for a permit is due, or -1
+--   `[released, due_in_ms, more, has_gates]`: `due_in_ms` is when a job that waits for a rate limit is due, or -1
 --   `WRONGTYPE`: a key of the queue has the wrong type
+--
+-- A gate enforces a task's limit, and the jobs that it refuses are blocked. Acknowledgements do not unblock them, so a
+-- worker calls this after it has acknowledged a job of a limited task. `released` counts the jobs that became ready.
 --
 -- If `more` is 1, a gate has room for more jobs and is due for `sweep_gates`. Calling this at any time is harmless.
 --@use now_ms

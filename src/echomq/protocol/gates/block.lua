@@ -18,7 +18,9 @@
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: a key has the wrong type
 --
--- A job without steps that was cancelled after `admit` is due at once instead, so that the next claim ends it.
+-- A worker calls this when `admit` has refused a job because of its task's limit. The job waits until `advance_gates`
+-- finds room for it. If it was cancelled after `admit` and has no durable steps to clean up, it is due at once instead,
+-- so that the next claim ends it.
 --@use load_attempt
 --@use end_lease
 --@use or_raise
@@ -82,7 +84,7 @@ else
 end
 call('ZADD', gates_key, 0, gate)
 flush_lanes(base_key)
--- The timekeeper expects the next job or permit later, so a worker has to plan again.
+-- A job can now start earlier than the idle workers expect. Forget their planned wake-up time (`watch`), and wake one.
 if is_due or (throttle and throttle.rate) or (lane and lane.throttle and lane.throttle.rate) then
   call('DEL', base_key .. 'watch')
   push_wakeups(base_key, 0, 1)

@@ -1,4 +1,9 @@
-"""Transitions that admit, block and unblock the jobs of limited tasks."""
+"""Transitions that admit, block and unblock the jobs of limited tasks.
+
+After claiming such a job, a worker calls `admit`. If that refuses, the worker sets the job aside with `block`. After
+either outcome is acknowledged, `advance_gates` makes as many blocked jobs ready as there is room for. A *rule* holds a
+limit's settings. It is either *declared* in the task's code, or set at run time by an operator.
+"""
 
 from collections.abc import Mapping, Sequence
 from functools import partial

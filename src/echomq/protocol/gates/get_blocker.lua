@@ -1,4 +1,4 @@
--- get_blocker: Describe the gate at which a job is blocked, or waits for a permit.
+-- get_blocker: Explain which limit of its task keeps a job from starting.
 --
 -- Keys:
 --   job   job row (hash)
@@ -10,8 +10,8 @@
 --   `[]`: the job does not wait at a gate
 --   `WRONGTYPE`: a key has the wrong type
 --
--- `slots` is the concurrency limit, `opens_at` the time of the next permit, and `head` the first job of an ordered
--- gate.
+-- `slots` is the concurrency limit if that is reached, and `opens_at` is when the rate limit next allows a job. If the
+-- gate runs its jobs in order, `head` is the job whose turn it is.
 --@use read_row
 --@use now_ms
 --@use load_gate
@@ -23,6 +23,7 @@ if not job then
 end
 local name, now = wait_gate(job), now_ms()
 local gate = name and load_gate(base_key, name, now)
+-- The next job of a rate limit is not blocked. It is scheduled, with a slot reserved for that future time.
 if not gate or not (is_blocked(base_key, id) or (forget_holder(gate, id) or 0) > now + RESERVATION_MS) then
   return {}
 end

@@ -1,11 +1,12 @@
--- get_task_rules: Read the rules that operators have set and that workers have declared.
+-- get_task_rules: List the limits and pauses of tasks, both those set by operators and those declared in code.
 --
 -- Keys:
 --   gate_rules  rules by name (hash)
 -- Reply:
 --   `[[name, concurrency, rate, mode, waiting], ...]`: the name of a declared rule ends with a colon
 --
--- `waiting` counts the jobs at all gates of the rule. Invalid rules are skipped.
+-- A rule is stored as `<concurrency>|<rate>|<mode>`, and skipped if it is invalid. `waiting` is the number of jobs that
+-- it blocks, which the field `#<name>` holds.
 --@use parse_counter
 --@use split_rule
 

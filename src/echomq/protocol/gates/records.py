@@ -1,4 +1,4 @@
-"""Records for limiters."""
+"""Records for limiters. A limiter enforces a task's `limit` for one key, or an operator's limit or pause of a task."""
 
 from enum import StrEnum
 from typing import Final
@@ -9,7 +9,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.limits.records import RateLimit
 
 MAX_LIMITER_CONCURRENCY: Final = 1_000
-"""The highest concurrency of a limiter, all of whose holders are validated in one call."""
+"""The highest concurrency of a limiter, because a single script call checks all of its running jobs."""
 
 
 class LimiterMode(StrEnum):
@@ -18,9 +18,9 @@ class LimiterMode(StrEnum):
     ANY = ""
     PAUSED = "paused"
     BLOCK = "block"
-    """Only the first of its line, in which a dead job keeps its place."""
+    """One at a time, in the order of their enqueues. A dead job blocks those after it."""
     SKIP = "skip"
-    """Only the first of its line that is not dead."""
+    """Like `BLOCK`, but a dead job is skipped."""
 
 
 class LimiterRule(Struct, frozen=True):
@@ -36,7 +36,7 @@ class StoredRule(Struct, frozen=True):
 
     Attributes:
         name: The name of the task, or of the declared limit.
-        is_declared: Whether workers have declared the rule. Otherwise an operator has set it.
+        is_declared: Whether the rule comes from a task's code. Otherwise an operator has set it.
         waiting: The number of jobs that it blocks, over all its limiters.
     """
 
@@ -83,7 +83,7 @@ class LimitersAdvanced(Struct, frozen=True):
 
 
 class Blocker(Struct, frozen=True):
-    """What keeps a job at a limiter. Fields that do not are None.
+    """Why a limiter does not let a job start. A field is None unless it is one of the reasons.
 
     Attributes:
         limiter: The name of the limiter. That of a declared limit contains a colon.

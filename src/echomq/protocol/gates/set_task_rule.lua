@@ -16,7 +16,9 @@
 --   `ERR`: 200 other tasks have a rule
 --   `WRONGTYPE`: a key has the wrong type
 --
--- The names of all tasks with a rule are copied to `ruled_tasks` in `meta`, from where `take` reports them.
+-- Operators use this at run time. The rule is stored as `<concurrency>|<rate>|<mode>`, such as `5||paused`, so `||`
+-- means no rule. The names of all tasks with a rule are copied to `ruled_tasks` in `meta`, from where `take` reports
+-- them.
 --@use split_rule
 --@use check_rule
 

@@ -1,4 +1,4 @@
--- sweep_gates: Renew declared rules, delete those that nobody declares, and advance up to 100 gates that are due.
+-- sweep_gates: Keep the stored limits of tasks in line with the code, and unblock jobs at up to 100 gates.
 --
 -- Keys:
 --   gates       gate names by the time of their next check (zset)
@@ -11,8 +11,10 @@
 --   `[released, due_in_ms, more, has_gates]`: as for `advance_gates`
 --   `WRONGTYPE`: a key of the queue has the wrong type
 --
--- A declared rule is deleted once no worker has declared it for a minute, which frees the jobs that it blocks. An idle
--- gate is due after a declared rule has changed, and otherwise every 5 minutes.
+-- Workers call this every second while the queue has gates, in case one has died before its `advance_gates`. They pass
+-- the limits that their code *declares*. A rule that no worker has declared for a minute is deleted, which frees the
+-- jobs that it blocks. An *idle* gate, where no job runs or is about to, is checked after a declared rule has changed,
+-- and otherwise every 5 minutes.
 --@use now_ms
 --@use check_rule
 --@use declare_rule
@@ -36,6 +38,7 @@ for i = 1, #stored, 2 do
     declare_rule(gate_rules_key, name, declared[name], stored[i + 1], now)
   end
 end
+-- Besides rules, the hash has the time of the last change (the empty field) and counts of blocked jobs (`#<name>`).
 local changed_at = parse_counter(call('HGET', gate_rules_key, '') or '0') or 0
 local names = call('ZRANGE', gates_key, '-inf', now, 'BYSCORE', 'LIMIT', 0, 100)
 local last_idle = format_int(idle_score(math.max(now - 300000, changed_at - 1)))

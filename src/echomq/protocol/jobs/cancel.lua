@@ -20,7 +20,8 @@
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: a key has the wrong type
 --
--- Only the worker can end an active job. A flow parent treats a deleted child as failed, or it would wait forever.
+-- Only the worker can end an active job. A waiting job with durable steps may have to undo them, so it is left to a
+-- worker too. A flow parent treats a deleted child as failed, or it would wait forever.
 --@use read_row
 --@use plan_child_failure
 --@use unlist_job

@@ -7,7 +7,7 @@
 -- Args:
 --   id        job id
 -- Reply:
---   `["promoted"]`: the job is ready, or only waits for the unique job that it follows
+--   `["promoted"]`: the job is ready, or only waits for an earlier job with the same unique key
 --   `["not_scheduled"]`: the job is in another state
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: a key has the wrong type
@@ -32,6 +32,8 @@ if not redis.call('ZSCORE', schedule_key, id) then
 end
 local group = job.group or nil
 local lane = load_destination(base_key, group)
+-- A unique job must not overlap with an earlier one that had its key. If that is still in progress, `recheck_ms` is set
+-- and this job stays scheduled. If it is only waiting, this job replaces it.
 local predecessor, recheck_ms = find_predecessor(base_key, job)
 
 -- ZREM first: it is allowed at maxmemory, and so is every write after the first.

@@ -51,7 +51,7 @@ class AlreadyDead(Struct, frozen=True):
 class Locked(Struct, frozen=True):
     """The job is being moved, or another client implementation has locked it. Try again later.
 
-    `remove` also returns this for a running job that holds back others. Use `cancel` instead.
+    `remove` also returns this for a running job that others must not overlap with. Use `cancel` instead.
     """
 
     job_id: JobId
@@ -70,7 +70,7 @@ class Reprocessed(Struct, frozen=True):
 
 
 class Compensated(Struct, frozen=True):
-    """The job stays dead, because a retry would not reverse its clean-up. `force=True` retries it regardless."""
+    """The job stays dead, because it has undone steps that a retry would skip as finished. `force=True` overrides."""
 
     job_id: JobId
 

@@ -17,6 +17,9 @@
 --   `["changed"]`: the job has completed, or its row has another state than `state`
 --   `EMQLOCK`: another client has locked the job, it is being moved, or it is running and holds back other jobs
 --
+-- Deleting a running job does not stop its code. That is therefore refused if it would let another job start too early,
+-- for example under a concurrency limit or with the same unique key.
+--
 -- Also deletes corrupt and partial rows. The lane's bookkeeping is updated as far as its keys are valid. A flow
 -- parent treats the job as failed.
 --@use read_fields

@@ -7,7 +7,7 @@
 -- Args:
 --   id       job id
 --   [fresh]  1 to reset the attempt count, or empty
---   [force]  1 to continue a job that has cleaned up, or empty
+--   [force]  1 to retry even a job that has undone its durable steps, or empty
 -- Reply:
 --   `1`: the job is ready
 --   `-1`: the job does not exist
@@ -40,6 +40,7 @@ end
 if job.moved_to then
   return { 'locked' }
 end
+-- A retry skips finished steps even if they have been undone. A job that died partway through its undos resumes those.
 if job.stage == 'compensated' and not (job.ending and job.undo) and force ~= '1' then
   return { 'compensated' }
 end
@@ -48,6 +49,7 @@ local lane = load_destination(base, group)
 if not parse_counter(job.attempts) then
   return redis.error_reply(bad_counter_message(job_key, 'attempts'))
 end
+-- A dead unique job has to get its key back. While encryption is being turned on or off, that has two names: `a+b`.
 local has_lost_key = false
 for name in string.gmatch(job.unique or '', '[^+]+') do
   has_lost_key = has_lost_key or try_read('GET', base .. 'de:' .. name) ~= id

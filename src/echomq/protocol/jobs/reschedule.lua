@@ -3,7 +3,7 @@
 -- Keys:
 --   job       job row (hash)
 --   schedule  scheduled jobs by due time (zset)
---   [wake]    wake-ups (list)
+--   [wake]    wake-ups, on which idle workers block (list)
 -- Args:
 --   id        job id
 --   mode      `in` for a delay, `at` for a timestamp

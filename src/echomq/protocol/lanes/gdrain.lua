@@ -3,7 +3,7 @@
 -- Keys:
 --   base     the queue's key prefix
 --   lane     ready jobs of the lane (zset)
---   ring     serviceable lanes in turn order (list)
+--   ring     lanes that can start a job, in turn order (list)
 -- Args:
 --   group    lane name
 --   [limit]  maximum jobs, 1 to 1000 (default 1000)

@@ -3,9 +3,9 @@
 -- Keys:
 --   glimit   concurrency limit per lane (hash)
 --   gactive  active job count per lane (hash)
---   ring     serviceable lanes in turn order (list)
+--   ring     lanes that can start a job, in turn order (list)
 --   paused   paused lanes (set)
---   wake     wake-ups (list)
+--   wake     wake-ups, on which idle workers block (list)
 -- Args:
 --   base     the queue's key prefix
 --   group    lane name

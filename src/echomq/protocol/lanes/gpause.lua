@@ -2,7 +2,7 @@
 --
 -- Keys:
 --   paused  paused lanes (set)
---   ring    serviceable lanes in turn order (list)
+--   ring    lanes that can start a job, in turn order (list)
 -- Args:
 --   group   lane name
 -- Reply:

@@ -3,11 +3,11 @@
 -- Keys:
 --   job          job row (hash)
 --   lane         ready jobs of the destination lane (zset)
---   ring         serviceable lanes in turn order (list)
+--   ring         lanes that can start a job, in turn order (list)
 --   paused       paused lanes (set)
 --   glimit       concurrency limit per lane (hash)
 --   gactive      active job count per lane (hash)
---   wake         wake-ups (list)
+--   wake         wake-ups, on which idle workers block (list)
 -- Args:
 --   id           job id
 --   destination  name of the destination lane

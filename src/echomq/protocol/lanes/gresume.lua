@@ -2,10 +2,10 @@
 --
 -- Keys:
 --   paused   paused lanes (set)
---   ring     serviceable lanes in turn order (list)
+--   ring     lanes that can start a job, in turn order (list)
 --   glimit   concurrency limit per lane (hash)
 --   gactive  active job count per lane (hash)
---   wake     wake-ups (list)
+--   wake     wake-ups, on which idle workers block (list)
 -- Args:
 --   base     the queue's key prefix
 --   group    lane name

@@ -9,10 +9,11 @@
 -- Reply:
 --   `["lanes", cursor, [[group, depth, in_flight, limit, weight, paused, oldest id], ...]]`: an empty cursor is the end
 --
--- Unset values are empty strings and corrupt keys read as missing. Registered lanes come first, in byte order. Lanes
--- found only in `paused`, `gactive`, `glimit`, `gweight`, `grate`, `gbacklog` or `ring` follow, and may be missed or
--- repeated if those keys change. At most 1000 entries are examined, so a page can be empty before the end. The cursor
--- `paused`, followed by a space, skips the registered lanes. A registered lane without jobs or settings is left out.
+-- Unset values are empty strings and corrupt keys read as missing. No single key lists every lane. The *registered*
+-- ones, which the key `lanes` lists as having jobs, come first, in byte order. Lanes found only in `paused`, `gactive`,
+-- `glimit`, `gweight`, `grate`, `gbacklog` or `ring` follow, and may be missed or repeated if those keys change. At
+-- most 1000 entries are examined, so a page can be empty before the end. The cursor `paused`, followed by a space,
+-- skips the registered lanes. A registered lane without jobs or settings is left out.
 --@use parse_limit
 --@use parse_counter
 --@use try_read

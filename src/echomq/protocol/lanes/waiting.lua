@@ -1,4 +1,4 @@
--- waiting: Summarize the jobs waiting in one batch of registered lanes.
+-- waiting: Summarize the jobs waiting in one batch of lanes, since no total over the lanes is stored.
 --
 -- Keys:
 --   base   the queue's key prefix

@@ -9,8 +9,10 @@
 --   `1`: call again
 --   `WRONGTYPE`: a key has the wrong type
 --
--- The pass follows the `lanes` registry, whose order does not change. The field `recheck` of `gdefaults` holds the last
--- name examined. Corrupt lanes are skipped.
+-- A *throttled* lane has left the ring until its limits allow another job. After `set_limits` has changed the defaults,
+-- that may be earlier, so the client repeats this call until all lanes are checked. The pass follows the `lanes`
+-- registry, whose order does not change. The field `recheck` of `gdefaults` holds the last name examined. Corrupt lanes
+-- are skipped.
 --@use parse_limit
 --@use range_after
 --@use load_lane
@@ -27,6 +29,7 @@ call('HLEN', base .. 'glimit') -- type check
 local groups = call('ZRANGE', base .. 'lanes', range_after(after), '+', 'BYLEX', 'LIMIT', 0, max_count)
 for i, score in ipairs(#groups > 0 and call('ZMSCORE', base .. 'throttled', unpack(groups)) or {}) do
   if score then
+    -- flush_lanes applies the current limits to every lane that has been loaded.
     load_lane(base, groups[i])
   end
 end

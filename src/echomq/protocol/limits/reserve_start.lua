@@ -1,4 +1,4 @@
--- reserve_start: Exchange the rate limit permits of a job that is starting late for current ones.
+-- reserve_start: Count a job against the rate limits at the time of its start instead of its claim.
 --
 -- Keys:
 --   job      job row (hash)
@@ -12,7 +12,9 @@
 --   `nil`: neither the queue nor any of its lanes has a rate limit
 --   `WRONGTYPE`: a key has the wrong type
 --
--- An empty bucket is overdrawn, so the job goes ahead of those that have not been claimed yet.
+-- A claim takes a permit from the token buckets of the queue and the lane. Jobs that then wait inside a worker could
+-- start together and exceed the rate, so the worker exchanges their permits for current ones. An empty bucket is
+-- overdrawn, so the job goes ahead of those that have not been claimed yet.
 --@use load_attempt
 --@use parse_int
 --@use now_ms

@@ -12,7 +12,8 @@
 --   `1`: updated; call `recheck_lanes`
 --   `WRONGTYPE`: a key has the wrong type
 --
--- Parked workers are woken if the queue's rate changes.
+-- Idle workers are woken if the queue's rate changes. Lanes that already wait for a default limit (`throttled`) can be
+-- too many for one call, so this only sets the cursor `recheck`, from which `recheck_lanes` goes through them.
 --@use parse_int
 --@use format_int
 --@use parse_rate

@@ -1,4 +1,4 @@
--- set_max_backlog: Set or remove a backlog limit.
+-- set_max_backlog: Set or remove a backlog limit, the number of ready jobs at which enqueues are rejected.
 --
 -- Keys:
 --   backlog   backlog limits and count of the queue (hash)
@@ -12,7 +12,8 @@
 --   `WRONGTYPE`: a key is not a hash
 --
 -- Jobs beyond the limit stay. `backlog` exists exactly while there is any limit, so that an enqueue has only one key to
--- check. HDEL comes first so that this works at maxmemory.
+-- check. Its field `overrides` keeps it in existence while lanes have their own limits. HDEL comes first so that this
+-- works at maxmemory.
 --@use parse_int
 
 if scope ~= 'max' and scope ~= 'lane_max' and (scope ~= 'lane' or not group or group == '') then
@@ -33,6 +34,7 @@ redis.call('HDEL', key, field)
 if value ~= '' then
   redis.call('HSET', key, field, value)
 elseif scope == 'max' then
+  -- Enqueues keep a running count of the queue's jobs in these fields, which only that limit needs.
   redis.call('HDEL', backlog_key, 'total', 'cursor', 'counted', 'pass_total', 'pass_left', 'search')
 end
 if redis.call('EXISTS', gbacklog_key) == 1 then

@@ -257,7 +257,7 @@ LEAD_SWEEPS = Transition(name="lead_sweeps", keys=("leader",), args=("id", "ttl_
 
 
 def lead_sweeps(namespace: str | None, group: str, worker_id: str, *, ttl_ms: int) -> Call[int]:
-    """Return 1 if this worker leads its group for `ttl_ms`, and otherwise 0. Safe to retry."""
+    """Return 1 if this worker does the maintenance for its `group` of workers for `ttl_ms`, else 0. Safe to retry."""
     args = worker_id.encode(), check_number("ttl_ms", ttl_ms, maximum=3_600_000)
     return Call(
         LEAD_SWEEPS,

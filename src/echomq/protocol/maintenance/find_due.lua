@@ -1,4 +1,4 @@
--- find_due: Tell when a queue next needs each kind of prompt maintenance.
+-- find_due: Tell a worker when it next has to reap leases, promote jobs, fire schedules or advance workflows.
 --
 -- Keys:
 --   base  the queue's key prefix
@@ -8,7 +8,7 @@
 -- A key of the wrong type is due at once, so that the transition that uses it reports the error.
 --@use now_ms
 
--- Each of these is a sorted set of due times.
+-- Each pair is a name in the reply and the key suffix of a sorted set of due times.
 local TIMED = {
   { 'leases', 'active' }, { 'delayed', 'schedule' }, { 'schedules', 'schedules' }, { 'workflows', 'workflows:due' },
   { 'schedules', 'repeat' },
@@ -19,6 +19,7 @@ for _, entry in ipairs(TIMED) do
   keys[#keys + 1] = base_key .. suffix
 end
 
+-- Most of the keys are usually missing. Count those that exist, and stop reading once all of them are found.
 local unread_keys, due, now = redis.call('EXISTS', unpack(keys)), {}, nil
 for _, entry in ipairs(TIMED) do
   local name, suffix = unpack(entry)

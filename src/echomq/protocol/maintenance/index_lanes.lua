@@ -8,9 +8,10 @@
 -- Reply:
 --   `["indexed", cursor, changes]`: the number of lanes added or removed; an empty cursor is the end
 --
--- Adds the lanes with jobs that it finds in `ring`, `paused` and `gactive`, and removes those without jobs. A pass can
--- miss a lane that moves meanwhile. Readers call this, so it reports no changes if the user may not write. Corrupt keys
--- are left alone.
+-- The registry is a sorted set of the lanes that have jobs. Statistics rely on it, but other implementations do not
+-- maintain it. This adds the lanes with jobs that it finds in `ring`, `paused` and `gactive`, and removes those without
+-- jobs. A pass can miss a lane that moves meanwhile. Monitoring tools call this too, so a read-only ACL user gets a
+-- reply without changes instead of an error. Corrupt keys are left alone.
 --@use parse_limit
 --@use parse_counter
 --@use try_read
@@ -19,7 +20,8 @@
 --@use find_unindexed_lanes
 
 local base, registry_key, max_count = base_key, base_key .. 'lanes', parse_limit('limit', limit, 1000)
--- A cursor is that of find_unindexed_lanes, followed by `>` and the last registered lane examined, if more follow.
+-- A cursor such as `- - - >acme` has two parts: three positions for find_unindexed_lanes, which finds the lanes to add,
+-- and `>` with the last lane that was checked for removal, if more follow.
 local search, has_more, after = nil, '>', ''
 if cursor ~= '' then
   search, has_more, after = string.match(cursor, '^(%S+ %S+ %S+) (>?)(.*)$')

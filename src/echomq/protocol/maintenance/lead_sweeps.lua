@@ -1,4 +1,4 @@
--- lead_sweeps: Become or remain the worker that sweeps the queues of a group of interchangeable workers.
+-- lead_sweeps: Elect one of several interchangeable workers to do the periodic maintenance of their queues.
 --
 -- Keys:
 --   leader  the leader's id, which expires with its term (string)
@@ -9,7 +9,8 @@
 --   `1`: the caller leads
 --   `0`: it does not
 --
--- This only saves work, so the key may be evicted. Unlike that of `campaign`, it does not outlive its workers.
+-- The leader calls this again to renew its term. Maintenance is safe to run in several workers at once, so the election
+-- only saves work, and it does no harm if the server evicts the key.
 --@use parse_int
 --@use format_int
 

@@ -1,11 +1,11 @@
--- list_features: Tell which features that need periodic checks a queue has keys of.
+-- list_features: List the features that a queue uses, so that workers can skip the maintenance of the others.
 --
 -- Keys:
 --   base  the queue's key prefix
 -- Reply:
 --   `[name, ...]`: any of "dead", "expiries", "gates", "lanes", "output", "schedules", "tags", "unique" and "workflows", which includes the flow outbox
 --
--- For a queue that uses none of them, this replaces the checks with one command.
+-- A feature is in use if any of its keys exists. A queue that uses none costs a single EXISTS.
 
 local base = base_key
 local FEATURES = {

@@ -9,8 +9,9 @@
 -- Reply:
 --   `count`: due ids; call again if it equals the limit
 --
--- Ghosts are dropped. Jobs with a corrupt row or lane are dead-lettered. A unique job that follows another
--- either supersedes it or stays scheduled; see [unique jobs](unique.md#following).
+-- Ghosts are dropped. Jobs with a corrupt row or lane are dead-lettered. A unique job may have a *predecessor*, an
+-- unfinished job that had the same key. It stays scheduled while that is in progress, and replaces (supersedes) one
+-- that is only waiting; see [unique jobs](unique.md#following).
 --@use is_wrong_type
 --@use parse_limit
 --@use now_ms

@@ -6,6 +6,9 @@
 --   limit  maximum keys, 1 to 1000
 -- Reply:
 --   `count`: keys deleted; call again if it equals the limit
+--
+-- A full server may evict any key that has a TTL. Keys that must not disappear early are therefore listed in the sorted
+-- set `expiries` by their deletion time, and workers call this periodically to delete those that are due.
 --@use parse_limit
 --@use delete_expired
 

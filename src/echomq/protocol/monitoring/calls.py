@@ -1,4 +1,9 @@
-"""Transitions for the queue and worker registries, worker control, the series, life-cycle events and the audit log."""
+"""Transitions for the queue and worker registries, worker control, the series, life-cycle events and the audit log.
+
+The *registries* list the queues in use and the live workers, each of which sends a periodic status *report*. A worker's
+*desired state* is what an operator has asked of it, such as a pause. The *series* are job statistics per minute and
+hour, and a *mark* records the time of a deploy or of a loss of data.
+"""
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -317,7 +322,10 @@ CHECK_CONTINUITY = Transition(
 
 
 def check_continuity(namespace: str | None, seen_ms: int) -> Call[tuple[int, int | None]]:
-    """Return the next `seen_ms`, and the time that the server has gone back to, if it has. Safe to retry."""
+    """Check whether the server has lost data since the call that returned `seen_ms`. Safe to retry.
+
+    The verdict is the next `seen_ms`, and the time after which writes were lost, or None.
+    """
     keys = shared_key("continuity", namespace, "workers"), shared_key("markers", namespace, _MARKS)
     return Call(CHECK_CONTINUITY, keys, (check_number("seen_ms", seen_ms),), _decode_continuity, _WORKERS)
 

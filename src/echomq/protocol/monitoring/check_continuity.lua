@@ -8,7 +8,9 @@
 -- Reply:
 --   `[seen, lost_from]`: `lost_from` is the time that the server went back to, 0 if it is empty, or -1 if nothing was lost
 --
--- The mark is `loss <time of the first call after it> <lost_from>`, which is the same for every worker that notices.
+-- Workers call this periodically, and each call stores its time. If the caller's previous time is missing, a restart or
+-- a failover has lost it, along with other writes. The loss is added to `marks` as
+-- `loss <time of the first call after it> <lost_from>`, which is the same for every worker that notices.
 --@use parse_int
 --@use now_ms
 --@use format_int

@@ -1,4 +1,4 @@
--- read_control: Read a worker's desired state.
+-- read_control: Read what operators have asked a worker to do with `set_control`, such as to pause or stop.
 --
 -- Keys:
 --   control  the desired state (hash)

@@ -1,4 +1,4 @@
--- read_reports: Read up to 1000 worker reports or task lists.
+-- read_reports: Read up to 1000 of the status reports and task lists that workers store with `report_worker`.
 --
 -- Keys:
 --   report   a report or a task list (string)

@@ -1,4 +1,4 @@
--- read_series: Read the records of one task for up to 1000 periods, or those of all tasks for up to 20.
+-- read_series: Read the job statistics of one task for up to 1000 minutes or hours, or those of all tasks for up to 20.
 --
 -- Keys:
 --   base      the queue's key prefix
@@ -7,7 +7,7 @@
 --   task      the task name if the scope is `one`, or `*` for the sum of all tasks
 --   {period}  `m<minute>` or `h<hour>`, counted from the Unix epoch
 -- Reply:
---   `["series", [[task, record, ...], ...]]`: the records of each period
+--   `["series", [[task, record, ...], ...]]`: the records of each period, as `record_series` has stored them
 
 if #ARGV - more_args_at >= (scope == 'all' and 20 or 1000) then
   return redis.error_reply('ERR read_series takes at most 1000 periods for one task, or 20 for all')

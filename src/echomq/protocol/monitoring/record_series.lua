@@ -1,4 +1,4 @@
--- record_series: Merge up to 202 records into the series of a queue.
+-- record_series: Add a worker's job statistics, up to 202 records, to the queue's totals for a minute and its hour.
 --
 -- Keys:
 --   minute    the records of the minute by task name (hash)
@@ -9,8 +9,9 @@
 -- Reply:
 --   `count`: records merged
 --
--- Columns 0 and 1 keep the larger value, and the others are added up. A period that has 200 task names counts further
--- ones as `(other)`. Both keys expire 25 hours after their last write.
+-- `protocol/series.py` numbers the columns. For example, `2 40 3 1` means 40 completions and 1 failure. Columns 0 and 1
+-- are the longest wait and run, so they keep the larger value, and the others are added up. A period that has 200 task
+-- names counts further ones as `(other)`. Both keys expire 25 hours after their last write.
 
 local call, gmatch, tonumber = redis.call, string.gmatch, tonumber
 local count = (#ARGV - more_args_at + 1) / 2

@@ -1,9 +1,9 @@
--- report_worker: Store a worker's report.
+-- report_worker: Store a worker's periodic status report, which keeps it in the list of live workers.
 --
 -- Keys:
 --   workers      worker ids by expiry (zset)
 --   worker       the worker's report (string)
---   tasks        the task list that the report refers to (string)
+--   tasks        the worker's task list, which workers with the same tasks share (string)
 -- Args:
 --   id           worker id
 --   report       opaque bytes

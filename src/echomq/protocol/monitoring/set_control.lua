@@ -9,6 +9,9 @@
 --   value    a non-negative integer
 -- Reply:
 --   `1`: stored, for a day
+--
+-- This is how an operator controls a running worker. The request is stored, and the message only prompts the worker to
+-- call `read_control`, so a worker that misses the message can still find the request.
 --@use parse_int
 --@use format_int
 

@@ -13,7 +13,9 @@
 --   `["leased", node, after, mark]`: the caller may mint timestamps in (after, mark]
 --   `["exhausted", wait_ms]`: all node ids are leased, and the first lease expires in wait_ms
 --
--- Numbers are strings. The ranges of successive holders never overlap, so ids are unique regardless of clock skew.
+-- A job id consists of a timestamp, a *node id* from 0 to 1023 and a counter, so each process that creates ids needs a
+-- node id of its own. Its *high-water mark* is the latest timestamp that it may use. The next holder starts after that,
+-- so ids are unique regardless of clock skew. Numbers in the reply are strings.
 --@use parse_int
 --@use now_ms
 

@@ -1,4 +1,4 @@
-"""Records for node id leases."""
+"""Records for leasing a node id: the number in a job id that keeps the ids of different processes apart."""
 
 from msgspec import Struct
 

@@ -11,7 +11,9 @@
 --   `["returned"]`: released
 --   `["not_held"]`: the caller is not the owner
 --
--- The high-water mark is lowered to last_ms so that the next holder can mint from there. It is never raised.
+-- A node id is the part of a job id that tells processes apart; see `lease_node`. Its high-water mark, the latest
+-- timestamp that the holder may put in an id, is lowered to last_ms so that the next holder can mint from there. It is
+-- never raised.
 --@use parse_int
 --@use now_ms
 

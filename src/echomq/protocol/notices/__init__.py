@@ -1,4 +1,4 @@
-"""A *notice* is a hook request: it reports a job that the middleware would not see otherwise.
+"""A *notice* asks a worker to run the middleware hooks for a job that the server itself has created or deleted.
 
 See docs/protocol/notices.md.
 """

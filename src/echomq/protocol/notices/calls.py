@@ -1,4 +1,8 @@
-"""The transition that subscribes to notices and takes them."""
+"""The transition that subscribes to notices and takes them.
+
+Middleware cannot run when the server itself creates a schedule's job (a *tick*) or deletes a job (a *discard*). While
+there is a subscription, the server leaves a *notice* instead, and the worker that takes it runs the hooks.
+"""
 
 from echomq._utils.validation import check_number
 from echomq.protocol.call import Arg, Call, Reply, Transition
@@ -26,7 +30,7 @@ def _decode_notices(reply: Reply) -> Notices:
 
 
 def _decode_discard(entry: Reply) -> DiscardNotice | None:
-    """Return None for an entry that this version cannot read, which must not cost the others."""
+    """Return None for an entry that this version cannot read, so that the rest of the batch is not lost."""
     try:
         job_id, reason, detail, *payload = decode_bytes(entry).split(b"\0", 3)
         text = detail.decode("utf-8", "ignore")

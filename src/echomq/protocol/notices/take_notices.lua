@@ -9,7 +9,11 @@
 -- Reply:
 --   `[[id, ...], [discard, ...], more, schedules]`: `more` is 1 if notices remain, and `schedules` if the queue has any
 --
--- The hold of each returned id starts again. A job that is no longer held is left out.
+-- Middleware cannot run when the server itself creates a schedule's job or deletes a job. While there is a
+-- subscription, the server leaves a *notice* instead, and the worker that takes it runs the hooks.
+--
+-- A schedule's job is *held*, that is, delayed by 30 seconds, so that its enqueue hooks run before it starts. That
+-- delay restarts for each returned id. A job that is no longer held is left out.
 --@use parse_int
 --@use now_ms
 --@use try_read

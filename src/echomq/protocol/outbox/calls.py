@@ -1,4 +1,8 @@
-"""Transitions that send a row of a transactional outbox at most once, however many clients try."""
+"""Transitions that send a row of a transactional outbox at most once, however many clients try.
+
+The outbox is a table in the application's SQL database, and each row holds an encoded enqueue. Sending a row also sets
+a key on the server, its *marker*, which makes any later send of that row do nothing.
+"""
 
 from collections.abc import Sequence
 from functools import partial

@@ -7,6 +7,9 @@
 --   {marker_id}  up to 1000 marker ids
 -- Reply:
 --   `count`: number of markers that exist
+--
+-- `relay` sets a *marker* key for each row of the SQL outbox table that it sends, so that the row is not sent twice. A
+-- client calls this once the table records the rows as done.
 --@use parse_int
 --@use now_ms
 --@use delete_at

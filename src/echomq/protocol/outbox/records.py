@@ -1,4 +1,4 @@
-"""Records for relaying the rows of a transactional outbox."""
+"""Records for `relay`, which sends an enqueue that was stored as a row of an SQL table, the transactional outbox."""
 
 from enum import StrEnum
 
@@ -16,14 +16,14 @@ class StoredCall(Struct, frozen=True, array_like=True):
 
 
 class MarkRule(StrEnum):
-    """Which replies of the inner transition mean that the row has been sent."""
+    """When `relay` marks a row as sent, after which sending it again does nothing."""
 
     NEVER = "never"
-    """None, because more calls follow."""
+    """Not after this call, because the row has further calls."""
     CREATED = "created"
-    """An existing id belongs to another job, because this one was newly minted."""
+    """Unless the job's id exists. The id was generated, so that would be a collision with an unrelated job."""
     EXISTS = "exists"
-    """An existing id is this job, because the caller chose it."""
+    """Even if the job's id exists. The application chose the id, so that is the same job."""
     CANCEL = "cancel"
     """The row counts as sent without running the transition."""
 

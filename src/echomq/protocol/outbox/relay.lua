@@ -6,7 +6,7 @@
 --   {key}       the keys of the transition
 -- Args:
 --   deadline    Unix time in ms after which the row must be read again
---   mark        `created` if a reply of 0 is an id collision, `exists` if a success, `never` sets no marker, `cancel` only sets it
+--   mark        when to set the marker: `created`, `exists`, `never` or `cancel`
 --   transition  `enqueue`, `genqueue`, `schedule`, `enqueue_unique`, `draft_workflow`, `commit_workflow` or `none`
 --   {argument}  the arguments of the transition
 -- Reply:
@@ -15,6 +15,12 @@
 --   `["late"]`: the deadline has passed
 --   `["blocked"]`: the previous row has not been sent
 --   `reply`: any other reply of the transition; the row has not been sent
+--
+-- The table is in the application's SQL database, and several clients may send the same row. The marker makes only the
+-- first send count. It is deleted eventually, so the deadline rejects a client that read the row long ago.
+--
+-- `created` sets the marker if the job is created or another holds its unique key. `exists` also sets it if the job's
+-- id exists. `never` is for a call that is not the row's last, and `cancel` sets it without running the transition.
 --@use parse_int
 --@use now_ms
 
@@ -35,6 +41,7 @@ elseif previous_key ~= marker_key and (redis.call('GET', previous_key) or 'cance
   return { 'blocked' }
 end
 
+-- The directive below adds the script of each supported transition to this table, as a function.
 local wrapped = { none = function() return 1 end }
 --@wrapped
 if not wrapped[transition] then
@@ -54,6 +61,7 @@ elseif reply == 1 then
   duplicate_of = ''
 elseif type(reply) == 'string' then
   --@use delete_at
+  -- The reply is the id of the job that holds the unique key.
   duplicate_of = reply
   -- A job handle knows only the job id, and cannot find the marker once the row is deleted.
   local job_marker = string.match(marker_key, '^.*:') .. inner_args[1]

@@ -12,18 +12,21 @@
 --   keep_ms  how long the output outlives the job
 --   limit    the bytes to which the stream is trimmed
 --   budget   the [retention budget](history.md#retention-budget) in bytes, or 0 if it is not known
---   parts    the new value of the row's `output` field, or empty to keep it
+--   parts    opaque state for the next attempt, stored in the row's `output` field; empty keeps it
 --   force    1 to write even at maxmemory, but not to start a stream
---   {chunk}  a chunk of up to 128 KiB; an empty one only takes a number
+--   {chunk}  a chunk of up to 128 KiB; an empty one is counted but not stored
 -- Reply:
 --   `["appended"]`: the chunks are stored, now or by an earlier call
 --   `["stale"]`: the job was claimed again
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: the row is not a hash
 --
--- If numbers were skipped, because the writer has dropped chunks or a failover has lost them, a `gap` chunk comes first.
--- The oldest chunks beyond `limit` are trimmed. So are those beyond an active job's share of the budget, if the queue's
--- output has outrun that by a quarter. A failed publish is ignored.
+-- A *chunk* is a value or a log line that a running task streams to its callers. The worker numbers them, so a repeated
+-- call stores nothing twice. If numbers were skipped, because the worker has dropped chunks or a failover has lost
+-- them, a `gap` chunk comes first.
+--
+-- The oldest chunks beyond `limit` are trimmed. If the queue's output exceeds the budget by a quarter, the stream is
+-- also trimmed to the budget divided by the number of active jobs. A failed publish is ignored.
 --@use load_attempt
 --@use parse_int
 --@use format_int
@@ -40,6 +43,8 @@ local job, status, rejection = load_attempt(job_key, token, 'output_end')
 if not job then
   return status == 'broken' and rejection or { status }
 end
+-- `output_end` describes the last chunk as `<writer> <number> <time>-<offset>`. The last part is its id in the stream,
+-- where the offset is the total size of the chunks so far.
 local last_writer, last_number, time, offset = string.match(job.output_end or '', '^(%w+) (%d+) (%d+)%-(%d+)$')
 local stored = last_writer == writer and tonumber(last_number) or 0
 if number + count - 1 <= stored then

@@ -11,10 +11,13 @@
 --   `[state, watched, restarted, missing, [chunk id, chunk, ...]]`: the state is "waiting", "ended" or "gone"
 --   `WRONGTYPE`: the row is not a hash
 --
--- `watched` is 1 if the job's own id is among its listeners. `restarted` is 1 if the stream does not continue from
--- `after`, so that the chunks are its first ones. `missing` is 1 if chunks that came before those have been lost.
--- If neither the job nor its stream is left, nothing is restarted, and `missing` is 0 only if `after` is known to be
--- the end.
+-- A *chunk* is a value or a log line that the task has streamed. Its id is `<time>-<offset>`, where the offset is the
+-- total size of the output up to its end. The state is "waiting" while the job can add more.
+--
+-- `watched` is 1 if `watch_many` has already asked for the job's end to be published to its readers. `restarted` is 1
+-- if the stream does not continue from `after`, for example after trimming, so the reply starts at its oldest chunk.
+-- `missing` is 1 if chunks before the returned ones have been lost. If neither the job nor its stream is left,
+-- `missing` is 0 only if `after` is known to be the end.
 --@use read_row
 --@use read_fields
 --@use output_span
@@ -45,6 +48,7 @@ elseif not (is_continued or start) then
   --@use byte_less
   --@use try_read
   local is_completed = has_completed(base, id)
+  -- The job may never have had output. `lost_output` is the highest job id whose output was dropped to free memory.
   local may_be_lost = not byte_less(read_fields(base .. 'retention', 'lost_output').lost_output or '', id)
   local last = is_completed and not may_be_lost and '0-0' or try_read('GET', output_key .. ':end')
   return { is_completed and 'ended' or 'gone', 0, 0, last == after and 0 or 1, {} }

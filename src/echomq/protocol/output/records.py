@@ -1,4 +1,8 @@
-"""Records for the output of jobs."""
+"""Records for the output that a running task streams to its callers.
+
+Each value is a *chunk*, stored as `<type> <part> <data>`. A *part* numbers the chunks of one run of a step or of the
+task. If that code runs again, a `reset` chunk tells readers to discard the part. A `gap` stands for lost chunks.
+"""
 
 import re
 from typing import Final, Literal

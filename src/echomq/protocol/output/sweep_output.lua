@@ -1,4 +1,4 @@
--- sweep_output: Delete one batch of expired [output](output.md), and start the lifetime of that of finished jobs.
+-- sweep_output: Delete the streamed [output](output.md) of one batch of jobs that finished long enough ago.
 --
 -- Keys:
 --   base   the queue's key prefix
@@ -7,7 +7,9 @@
 -- Reply:
 --   `count`: jobs handled; call again if it equals the limit
 --
--- A completion does not touch the output, so this notices that the row is missing. Works at maxmemory.
+-- A completion does not touch the output, so workers call this periodically. `outputs` has job ids by the time of their
+-- next check. The first check that finds a job's row missing schedules another after the output's `keep_ms`, and sets
+-- that to 0. The second then deletes the output. Works at maxmemory.
 --@use parse_limit
 --@use now_ms
 --@use read_fields

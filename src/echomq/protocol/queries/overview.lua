@@ -7,10 +7,10 @@
 --
 -- The counts are: pending jobs without a lane, active jobs, expired leases, scheduled jobs, due jobs, dead jobs, the
 -- completed and failed totals, registered lanes, due schedules, repeatable jobs and gates, and blocked jobs, which are
--- not scheduled. `since` is the earliest of the times at which a job without a lane became ready (judging
--- by the first jobs of each priority), a job became due or a lease expired. `startable` is the number of jobs that the
--- queue's rate limit or timed pause lets start within a second, and at least 1. Corrupt keys count as empty. The
--- completed total leaves out superseded jobs.
+-- not scheduled. `since` is the earliest of the times at which a job without a lane became ready (judging by the first
+-- jobs of each priority), a job became due or a lease expired. `startable` is the number of jobs that the queue's rate
+-- limit or timed pause lets start within a second, and at least 1. Corrupt keys count as empty. The completed total
+-- leaves out the failed jobs that were completed because another job retries them (`superseded`).
 --@use now_ms
 --@use parse_counter
 --@use try_read

@@ -1,4 +1,4 @@
--- declared_limits: Read the declaration of limits that was last applied to this queue, and optionally replace it.
+-- declared_limits: Read or replace the record of which limits the application's code last set for this queue.
 --
 -- Keys:
 --   meta         queue settings (hash)

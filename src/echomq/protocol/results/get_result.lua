@@ -5,7 +5,7 @@
 --   result  stored result (hash)
 -- Reply:
 --   `["completed", result, attempts, completed_at]`: a result is stored
---   `["completed", "", attempts, "0"]`: the job has a receipt
+--   `["completed", "", attempts, "0"]`: the job stored no result, but a short-lived *receipt* shows that it completed
 --   `["dead", error, attempts]`: the job is dead
 --   `["waiting", state, attempts]`: the job has not finished, or is being moved
 --   `["gone"]`: there is no job, stored result or receipt

@@ -9,7 +9,9 @@
 -- Reply:
 --   `[next, [[number, ids, records], ...]]`: pass `next` as `before` until it is 0; `ids` is space-separated
 --
--- Expired batches are skipped. A call examines at most 1000 batches and stops after reading 4 MiB.
+-- A *batch* is the jobs of one `complete_recorded` call. Its entry in the index has its number and the job ids, and the
+-- key `history:<number>` has the details (`records`). Expired batches are skipped. A call examines at most 1000 batches
+-- and stops after reading 4 MiB.
 --@use parse_int
 --@use parse_limit
 --@use parse_batch

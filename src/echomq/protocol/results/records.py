@@ -7,7 +7,7 @@ from echomq.protocol.states import StoredState
 
 
 class Finished(Struct, frozen=True):
-    """The stored result of a completed job. If it only has a receipt, `result` is empty and `completed_at_ms` 0."""
+    """The stored result of a completed job. If it has stored none, `result` is empty and `completed_at_ms` 0."""
 
     job_id: JobId
     result: bytes
@@ -16,7 +16,7 @@ class Finished(Struct, frozen=True):
 
 
 class Failed(Struct, frozen=True):
-    """The job is dead. `error` is from its last attempt. A read leaves unstarted claims out of `attempts`."""
+    """The job is dead. `error` is from its last attempt. `get_result` only counts `attempts` that started."""
 
     job_id: JobId
     error: str

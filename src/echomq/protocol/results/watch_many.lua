@@ -8,8 +8,9 @@
 -- Reply:
 --   `[entry, ...]`: per job, the reply of `get_result`, or `["broken"]` if the row or result is corrupt
 --
--- A job keeps its 8 most recent listeners. The reply stops after 4 MiB of results and errors, with at least one entry;
--- request the rest again.
+-- A *listener* is a client that waits for results. When a job ends, its outcome is published on the channel
+-- `done:<listener>` of each name in its row's `watchers`. A job keeps its 8 most recent listeners. The reply stops
+-- after 4 MiB of results and errors, with at least one entry; request the rest again.
 --@use read_fields
 --@use find_receipt
 --@use count_attempts

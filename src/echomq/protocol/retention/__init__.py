@@ -1,1 +1,1 @@
-"""The memory that records of the past take, and dropping the oldest of them."""
+"""Measuring the memory that finished jobs leave in use, such as their results, and deleting the oldest data."""

@@ -1,4 +1,8 @@
-"""Transitions that measure and drop the records of finished work."""
+"""Transitions that measure and drop the records of finished work.
+
+*Records* are what finished jobs leave on the server, such as results, history and dead jobs. `history/budget.py` uses
+these calls to keep them within a memory *budget*. A *receipt* notes the completion of a job that stores no result.
+"""
 
 from collections.abc import Iterable
 

@@ -9,18 +9,22 @@
 -- Reply:
 --   `[dropped, skip]`: call again unless nothing was dropped and `skip` is unchanged
 --
--- It keeps a workflow whose job may ask for its result again, a dead job that holds back an ordered key, and a dead job
--- whose workflow would repeat its durable steps. So are those with outstanding undos.
+-- Workers call this when the data of finished jobs exceeds its memory budget. Some records are still needed, and `skip`
+-- counts them so that the next call starts after them. A workflow stays while the job that started it exists. A dead
+-- job stays if it blocks the later jobs of an ordered limit, has steps left to undo, is being moved, or has durable
+-- steps that a retry of its workflow would otherwise repeat.
 --@use parse_int
 --@use try_read
 --@use format_int
 
 local base, keep, skipped = base_key, parse_int('keep_bytes', keep_bytes, 0), parse_int('skip', skip, 0)
 
+-- The arguments come from a `*_records` function: the current size, and a function that frees a number of bytes.
 local function drop_excess(size, drop)
   return { size > keep and drop(size - keep) or 0, skipped }
 end
 
+-- Choose the ids to drop among `count` records that total `size` bytes. `read_at` returns the size and id of one.
 local function select_oldest(is_needed, size, count, read_at)
   local ids, read = {}, 0
   for position = skipped, math.min(skipped + 100, count) - 1 do

@@ -9,6 +9,10 @@
 --   names   the ids of the results and the prefixes of the receipts, separated by spaces; at most 4096 bytes
 -- Reply:
 --   `bytes`: the size of all indexed results of the task
+--
+-- Completions do not list the results that they store, or the *receipts* that stand in for absent results. Workers
+-- report them here in batches instead. Each call appends `<expiry> <bytes> <names>` to the list `results:<task>`,
+-- removes expired entries, and updates the task's total in the hash `results`.
 --@use parse_int
 --@use format_int
 --@use now_ms

@@ -1,4 +1,4 @@
--- measure_records: Estimate the memory that each kind of record takes.
+-- measure_records: Estimate the memory that finished jobs leave in use, so that a worker can decide what to drop.
 --
 -- Keys:
 --   base      the queue's key prefix
@@ -7,7 +7,8 @@
 -- Reply:
 --   `[history, charts, workflows, output, results, dead, budget, dropped, [task, bytes, ...]]`: six sizes, the stored budget or 0, the number of dead jobs dropped so far, and the results by task
 --
--- With a budget, the estimates that need samples are stored too, and reused while they cannot have changed much.
+-- The sizes of charts and dead jobs come from samples, which are slow to take. A call with a budget therefore caches
+-- them for up to ten minutes, and that of the dead jobs only while their number stays the same.
 --@use parse_int
 --@use parse_counter
 --@use format_int
@@ -25,6 +26,7 @@ local given = budget and parse_int('budget', budget, 1)
 local stored, dropped, last_charts, last_dead =
   unpack(redis.call('HMGET', state_key, 'budget', 'dropped_dead', 'charts', 'dead'))
 
+-- A cached size is stored as `<version><bytes>`. Return the bytes if the version is still the same.
 local function reuse(last, version)
   return given and tonumber(string.match(last or '', '^' .. version .. '(%d+)$') or '')
 end

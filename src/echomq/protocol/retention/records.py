@@ -1,4 +1,4 @@
-"""The kinds of record that the retention budget covers, and their sizes."""
+"""The kinds of data that finished jobs leave on the server, which workers keep within a memory budget."""
 
 from typing import Final, Literal, get_args
 
@@ -16,7 +16,7 @@ class QueueMemory(Struct, frozen=True):
     Attributes:
         sizes: Bytes by kind: `history`, `charts`, `workflows`, `output`, `results` and `dead`.
         results: The bytes of results by task. Each worker reports them in portions of about 128 KiB.
-        budget: The bytes that all queues on this one's server may take. None until that is used to a third.
+        budget: The bytes that all queues on this one's server may take. None until a third of it is in use.
         dropped_dead: How many dead jobs have been dropped to free memory.
     """
 
@@ -27,7 +27,7 @@ class QueueMemory(Struct, frozen=True):
 
 
 class Dropped(Struct, frozen=True):
-    """One batch of `drop_records`. `skip` continues it."""
+    """`count` records were deleted. Pass `skip`, the number of old ones that have to stay, to the next call."""
 
     count: int
     skip: int

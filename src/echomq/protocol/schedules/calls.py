@@ -2,6 +2,8 @@
 
 Cron ticks are computed on the client from `after_ms`, the caller's estimate of the server time. If that gives the wrong
 tick, the verdict is `StaleReferenceTime`; call again with its `now_ms`.
+
+A *tick* is a time at which a schedule is due, and an *occurrence* is the job that is enqueued for it.
 """
 
 import re

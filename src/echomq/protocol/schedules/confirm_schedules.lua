@@ -4,11 +4,13 @@
 --   schedules  schedule names by next run (zset)
 -- Args:
 --   {name}     schedule name, up to 1000
---   {version}  the declared version
+--   {version}  identifies the schedule's settings in the worker's code
 -- Reply:
 --   `[name, ...]`: the schedules that are missing or were registered with another version
 --
--- `declared_at` is written at most every ten seconds, however many workers there are.
+-- Workers call this every few seconds for the schedules in their code, which restores any that the server has lost. The
+-- time in `declared_at` shows operators whether any worker still has a schedule. It is written at most every ten
+-- seconds, however many workers there are.
 --@use now_ms
 --@use format_int
 --@use parse_counter

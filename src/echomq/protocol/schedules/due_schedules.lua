@@ -11,8 +11,9 @@
 --   `["due", now, next, [schedule, ...], [corrupt names], repeats]`: times are strings
 --
 -- Each schedule is `[name, score, every_ms, phase_ms, cron, zone, skipped, repeated, missed, grace_ms, most]`, with
--- empty strings for missing fields. `next` is the first score not returned, or empty. `repeats` is the number of due
--- repeatable jobs, or 1 if their key has the wrong type.
+-- empty strings for missing fields. `register_schedule` describes them. A worker passes each schedule on to
+-- `fire_schedule`. `next` is the first score not returned, or empty. `repeats` is the number of due repeatable jobs, or
+-- 1 if their key has the wrong type.
 --
 -- Names without a record are dropped atomically, so a concurrent registration is never lost. Corrupt records get the
 -- score `inf` so that they are reported only once.

@@ -10,7 +10,9 @@
 --   `["fired", more, [[name, id], ...], [corrupt names]]`: call again if `more` is 1
 --   `EMQKIND`: an id does not start with JOB
 --
--- Uses the server clock and preserves each phase. Corrupt records are left unchanged.
+-- A *repeatable job* is the base protocol's simpler form of a schedule: the hash `repeat:<name>`, with an interval
+-- (`every_ms`) and a payload (`template`). Each due one gets a single job, and its next run advances by whole intervals
+-- until it is in the future on the server clock. Corrupt records are left unchanged.
 --@use parse_counter
 --@use now_ms
 --@use format_int

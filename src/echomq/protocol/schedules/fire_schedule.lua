@@ -19,6 +19,9 @@
 --   `["gone"]`: the schedule does not exist
 --   `EMQKIND`: an id does not start with JOB
 --
+-- A *tick* is a time at which the schedule is due, and an *occurrence* is its job. Any worker may call this after
+-- `due_schedules`. The script computes the ticks of an interval, but has no time zone data for those of cron.
+--
 -- The outcome is "enqueued", "duplicate", "overlap" or "dead". The compare-and-set on due_ms fires each tick only once.
 --@use or_raise
 --@use parse_int
@@ -101,6 +104,7 @@ end
 local entries, jobs, taken = {}, {}, {}
 local overlaps = record.overlap == 'skip' and record.last_id and is_unfinished(record.last_id)
 local holder
+-- If the jobs are unique, `did` is their key, and no tick fires while another job holds it.
 if record.did then
   call('ZCARD', base_key .. 'unique') -- type check
   holder = find_overlap(base_key, record)

@@ -6,13 +6,14 @@
 --   handover   `<epoch> <state>` of the last handover (string)
 -- Args:
 --   name       schedule name
---   epoch      the epoch of the declaration that moves it
+--   epoch      from `declare`; it is higher for each newer definition of the schedule
 -- Reply:
 --   `state`: for `register_schedule`, or empty if there is nothing to hand over
 --
--- The state includes the next run, so each tick fires either here or at the new location. `handover` is kept for ten
--- minutes. It answers retries, and stops workers with an older declaration from registering the schedule here again.
--- A schedule that was registered at run time or in a later epoch stays.
+-- When a deploy moves a schedule, for example to another queue, a worker calls this at the old location and passes the
+-- reply to `register_schedule` at the new one. The state includes the next run, so each tick fires either here or at
+-- the new location. `handover` is kept for ten minutes. It answers retries, and stops workers with an older declaration
+-- from registering the schedule here again. A schedule that was registered at run time or in a later epoch stays.
 --@use parse_int
 --@use parse_counter
 --@use format_int
@@ -33,6 +34,7 @@ end
 -- DEL first: it is allowed at maxmemory, and so is every write after the first.
 call('DEL', handover_key)
 state = tonumber(last or 0) == own and state or ''
+-- Only a schedule that is defined in code has a `source`.
 if row.source then
   state = (score or '') .. '|'
   for _, field in ipairs(handover_fields) do

@@ -3,7 +3,7 @@
 -- Keys:
 --   record        schedule record (hash)
 --   schedules     schedule names by next run (zset)
---   wake          wake-ups (list)
+--   wake          wake-ups, on which idle workers block (list)
 --   [handover]    see `hand_over_schedule` (string)
 -- Args:
 --   name          schedule name
@@ -22,19 +22,22 @@
 --   most          maximum ticks to catch up in mode `all`
 --   overlap       `allow` or `skip`
 --   source        the application that declares the schedule, or empty
---   unique        `<did> <rule> <period_ms>` for unique jobs, or empty
+--   unique        `<deduplication id> <rule> <period_ms>` for unique jobs, or empty
 --   after_ms      the caller's estimate of the server time (cron only, otherwise empty)
 --   next_ms       first tick after after_ms (cron only, otherwise empty)
---   [version]     the version of the declaration; comes with `handover` and the other two
---   [epoch]       the epoch of the declaration
+--   [version]     identifies the settings in a worker's code; comes with `handover`, `epoch` and `state`
+--   [epoch]       from `declare`; it is higher for each newer version
 --   [state]       the reply of `hand_over_schedule`, or empty
 -- Reply:
 --   `[change, next]`: change is "created", "kept", "updated", "retimed" or "moved"; `next` is empty while paused
 --   `["now", now]`: recompute after_ms and next_ms from this server time
 --   `["superseded", ""]`: a later declaration has moved the schedule elsewhere
 --
--- An unchanged trigger keeps its next run, so restarting workers does not shift schedules. Settings that were
--- registered without a source over those of a version stay until another version is registered.
+-- A *tick* is a time at which the schedule is due. If the interval or cron settings are unchanged, so is the next run,
+-- so restarting workers does not shift schedules.
+--
+-- Workers register the schedules in their code with a `source` and a `version`. A change at run time has neither, and
+-- overrides the code's settings until a worker registers another version.
 --@use parse_counter
 --@use now_ms
 --@use schedule_time
@@ -49,6 +52,7 @@
 --@use or_raise
 --@use read_fields
 
+-- The settings that a registration replaces. The first six determine the ticks.
 local DECLARED = { 'every_ms', 'phase_ms', 'cron', 'zone', 'skipped', 'repeated', 'template', 'group', 'max_attempts',
   'priority', 'missed', 'grace_ms', 'most', 'overlap', 'source', 'unique', 'options' }
 local every = every_ms ~= '' and parse_int('every_ms', every_ms, 1, 1e12) or nil
@@ -148,6 +152,7 @@ if every and given.phase_ms == '' then
   given.phase_ms = format_int(is_paused and now + every or tick)
 end
 local next_run = not is_paused and format_int(recompute and tick or current) or ''
+-- Collect the fields to set and those to delete, and write them.
 local fields, absent = {}, {}
 if source ~= '' then
   fields = { 'declared_at', format_int(clock) }

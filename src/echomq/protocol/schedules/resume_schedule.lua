@@ -3,7 +3,7 @@
 -- Keys:
 --   record     schedule record (hash)
 --   schedules  schedule names by next run (zset)
---   wake       wake-ups (list)
+--   wake       wake-ups, on which idle workers block (list)
 -- Args:
 --   name       schedule name
 --   after_ms   the caller's estimate of the server time (cron only, otherwise empty)

@@ -1,4 +1,4 @@
--- run_schedule: Enqueue one occurrence of a schedule now.
+-- run_schedule: Enqueue a schedule's job now, in addition to its regular runs.
 --
 -- Keys:
 --   record   schedule record (hash)
@@ -8,7 +8,7 @@
 -- Args:
 --   name     schedule name
 --   id       job id
---   [tick]   time the occurrence represents (default now)
+--   [tick]   the scheduled time to record in the job (default now)
 -- Reply:
 --   `["enqueued", tick]`: the tick is a string
 --   `["duplicate"]`: a job with this id exists
@@ -41,6 +41,7 @@ elseif not record then
 elseif reply then
   return { 'duplicate' }
 end
+-- If the jobs are unique, `did` is their key. A delayed job that holds it becomes due instead.
 if record.did then
   redis.call('ZCARD', base_key .. 'unique') -- type check
   local holder = find_overlap(base_key, record)

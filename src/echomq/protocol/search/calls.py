@@ -1,4 +1,8 @@
-"""Transitions that search for jobs and maintain the tag index. See docs/protocol/search.md."""
+"""Transitions that search for jobs and maintain the tag index. See docs/protocol/search.md.
+
+A search scans the jobs in batches. The server only compares bytes in their payloads, so it returns candidates, which
+`admin/search/` decodes and filters exactly. Only tags, the labels given at an enqueue, have an index.
+"""
 
 from collections.abc import Sequence
 from itertools import chain
@@ -108,7 +112,7 @@ COUNT_SCHEDULED = Transition(name="count_scheduled", keys=("base",), args=("star
 
 
 def count_scheduled(keys: QueueKeys, *, start: int = 0, count: int = 1000) -> Call[ScheduledCounts]:
-    """Count `count` scheduled jobs from the rank `start` on by their wait. Exact for up to 1,000. Read-only."""
+    """Tell what `count` scheduled jobs from index `start` are waiting for. Exact for up to 1,000. Read-only."""
     args = (check_number("start", start), check_number("count", count, minimum=1))
     return COUNT_SCHEDULED.for_queue(keys, args, _decode_scheduled_counts)
 

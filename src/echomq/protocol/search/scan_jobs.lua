@@ -11,10 +11,13 @@
 --   after_group   the position from the previous reply, or empty
 --   after_score   likewise
 --   after_id      likewise
---   {text}        bytes that the payload must contain
---   {binary}      bytes that it may contain instead; if `text` is empty, a key that its arguments must lack
+--   {text}        a search term as it appears in a JSON payload
+--   {binary}      the same in a binary payload; if `text` is empty, a key that the job's arguments must lack
 -- Reply:
 --   `[examined, position, [[position, examined, at, row], ...]]`: a position is `[group, score, id]`, or `[]` at the end
+--
+-- This is the server's half of a job search. It does not decode payloads, so it only rules out the jobs whose payload
+-- lacks both forms of a term. The client applies the exact filter to the rest.
 --
 -- `pending` walks the flat set and then the lanes in byte order. `blocked` is the part of the `schedule` set with an
 -- infinite score, and the source `schedule` is the rest, which `retrying`, `sleeping`, `awaiting_signal`,
@@ -84,8 +87,8 @@ local function add_job(position, id)
   found[#found + 1] = { position, examined, at, row }
 end
 
--- Examine a page of a set, or of the tag index without one. It may have one job more than is left, which shows that
--- the scan continues. In that case, this returns the position.
+-- Examine the ids of a set, or of the tag index if `set_key` is nil. Callers read one id more than the limit allows. If
+-- any id is left over, return the position at which the next call continues.
 local function examine(set_key, lane, ids)
   local first, last, step = 1, #ids, 1
   if is_backwards and set_key then

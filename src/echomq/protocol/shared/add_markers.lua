@@ -7,6 +7,8 @@
 --   {marker}  1 to 1000 markers
 -- Reply:
 --   `count`: number of markers that are new
+--
+-- A *marker* is any string that all processes of an application can look up, such as the id of a revoked Celery task.
 --@use parse_int
 --@use now_ms
 --@use trim_lowest

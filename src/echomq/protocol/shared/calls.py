@@ -1,4 +1,8 @@
-"""Transitions for sets of markers, named rate limits and elections."""
+"""Transitions for sets of markers, named rate limits and elections.
+
+These implement `app.shared()`, and belong to no queue. A *marker* is a string that is stored with the time when it was
+added, such as the id of a revoked Celery task. An *election* chooses one process as the leader for a limited term.
+"""
 
 from collections.abc import Sequence
 from functools import partial

@@ -1,4 +1,4 @@
--- get_markers: Read when markers were added to a set.
+-- get_markers: Look up strings (markers) in a set that `add_markers` fills, and return when each was added.
 --
 -- Keys:
 --   markers  markers by the time they were added (zset)

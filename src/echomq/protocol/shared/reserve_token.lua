@@ -7,6 +7,8 @@
 --   max_wait_ms  take the permit only if it is due within this time
 -- Reply:
 --   `wait_ms`: time until the next permit is due
+--
+-- This is a token bucket for `app.shared()`, which belongs to no queue. The caller waits for `wait_ms` before it acts.
 --@use parse_int
 --@use now_ms
 --@use load_throttle
@@ -19,9 +21,10 @@ end
 redis.call('GET', bucket_key) -- type check
 local wait_ms = throttle.opens_at() - now
 local is_taken = wait_ms <= max_wait
+-- A bucket that was stored with another rate has been converted to this one, and must be saved in any case.
 if is_taken or throttle.is_converted then
   throttle.spend(is_taken and 1 or 0)
-  redis.call('DEL', bucket_key) -- Allowed at maxmemory, as is every later write. Limited jobs must drain too.
+  redis.call('DEL', bucket_key) -- It is allowed at maxmemory, and so is every write after the first.
   throttle.save()
 end
 return wait_ms

@@ -1,4 +1,8 @@
-"""Transitions for durable steps, sleeps and signals."""
+"""Transitions for durable steps, sleeps and signals.
+
+A job's *journal* stores the outcome of each call such as `ctx.step` or `ctx.sleep`, so that a later attempt does not
+repeat it. It also stores *signals*, the messages that are sent to the job. See docs/protocol/steps.md.
+"""
 
 import hashlib
 from functools import partial

@@ -6,7 +6,8 @@
 --   `[now_ms, [field, value, ...]]`: the server's time, and the [journal's fields](steps.md#records)
 --   `WRONGTYPE`: the row is not a hash
 --
--- A job that does not exist has no fields.
+-- A worker reads this *journal* when a job runs again, to skip the durable steps that have finished and to find the
+-- messages (signals) that were sent to the job. A job that does not exist has no fields.
 --@use read_row
 --@use now_ms
 

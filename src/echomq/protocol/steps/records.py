@@ -1,4 +1,12 @@
-"""The records of a job's journal, and the verdicts of its transitions."""
+"""The records of a job's journal, and the verdicts of its transitions.
+
+The *journal* has a record for each call such as `ctx.step` or `ctx.sleep`, so that a later attempt does not repeat it,
+and for each *signal*, a message sent to the job. A record is a field of the job's row, such as `step:charge`, with the
+value `<number> <kind> <saved at> <due>[+<duration>] <value>`.
+
+An *undo* is a function that reverses a finished step if the job fails for good or is cancelled. It is *outstanding*
+until it has run, after which the job is *compensated*. A *revival* is a retry of a dead job.
+"""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -15,7 +23,7 @@ MAX_RECORDS: Final = 2000
 """How many steps a job can have, and how many signals."""
 
 MIN_STEP_BYTES: Final = 1024 * 1024
-"""The values of a job's steps can total this, or else the application's `max_payload_bytes`."""
+"""The limit for the values of all steps of a job, unless the application's `max_payload_bytes` is higher."""
 
 SMALL_VALUE_BYTES: Final = 256
 """A value of this size is stored even beyond that limit."""
@@ -41,7 +49,7 @@ class RecordKind(StrEnum):
         CURSOR: An iteration. The value is its position, or empty once it has ended.
         KEYS: The hashed keys of some finished items of an iteration.
         CHECKPOINT: The checkpoint. It has a row field of its own, which every attempt reads.
-        STAGE: The job's stage, which has a row field too.
+        STAGE: Whether the job is compensated. This has a row field of its own too.
         SIGNAL: A signal that was sent to the job.
     """
 
@@ -115,7 +123,7 @@ class NewRecord(Struct, frozen=True):
     Attributes:
         revival: See `Record`. A record with a due time has none.
         duration_ms: How long a new step has taken.
-        is_progress: Whether the write restores the job's attempts.
+        is_progress: Whether the job has advanced, so that its earlier attempts stop counting against its limit.
         submission: The submission id that starts the draft workflow whose id is the value.
         undo: What changes along with the record.
     """

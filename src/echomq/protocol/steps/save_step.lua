@@ -13,7 +13,7 @@
 --   value      the record's due time: a delay in ms, or Unix time in ms
 --   data       the record's value, such as a result
 --   duration   how long a new step has taken, in ms
---   progress   1 to restore the job's attempts
+--   progress   1 if the job has advanced, so that its earlier attempts stop counting against its limit
 --   max_bytes  the limit for the values of all steps
 --   [undo]     a change to the [outstanding undos](steps.md#undos), or empty
 -- Reply:
@@ -24,12 +24,15 @@
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: the row is not a hash
 --
--- Works at maxmemory, because the step's side effect has already happened.
+-- The *journal* is the row's `step:<name>` fields. It records calls such as `ctx.step` and `ctx.sleep`, so that a later
+-- attempt does not repeat them. The kinds `checkpoint` and `stage` set the field of that name instead. This works at
+-- maxmemory, because the step's side effect has already happened.
 --@use load_step_writer
 --@use due_time
 --@use parse_int
 --@use plan_record
 
+-- Each helper validates and returns a function that writes, so nothing changes until every check has passed.
 local begin_write, rejection = load_step_writer(base_key, active_key, id, token)
 if not begin_write then
   return rejection

@@ -17,6 +17,9 @@
 --   `["locked"]`: the job is being moved to another queue
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: a key has the wrong type
+--
+-- A *signal* is a message to one job, such as an approval. It is kept in the row, so it may arrive before the task
+-- waits.
 --@use read_row
 --@use plan_record
 --@use load_destination
@@ -24,6 +27,7 @@
 --@use flush_lanes
 --@use read_wait
 
+-- While encryption is being turned on or off, the identity has two forms, `a+b`. Either one makes this a duplicate.
 local preferred, other = string.match(identity, '^(%x+)%+(%x+)$')
 local call, key = redis.call, name .. ' ' .. (preferred or identity)
 local job, row_err = read_row(job_key, 'attempts', 'group', 'moved_to', 'wait', 'signal:' .. key)
@@ -40,6 +44,7 @@ local write = plan_record(job_key, 'signal', key, { kind = 'signal', value = val
 if not write then
   return { 'full' }
 end
+-- The detail has one line each for the waiting step, its signals and any `#<workflow id>`. Keep only the signals.
 local reason, detail = read_wait(job)
 local awaited = reason == 'signal' and string.gsub(string.match(detail, '\n.*') or '', '\n#.*', '')
 local is_waiting = awaited and call('ZSCORE', schedule_key, id)

@@ -13,12 +13,14 @@
 --   due       Unix time in ms at which the wait ends
 --   seen      how many of the job's signals the caller has read
 --   failure   the error of a step that will be retried, or empty
---   cleanup   1 if the caller knows that the job is ending
+--   cleanup   1 if the job is already cleaning up, so that a cancellation does not end the wait
 -- Reply:
 --   `1`: the job is scheduled, or is ready because the wait may already be over
 --   `EMQSTALE job gone`: the job does not exist
 --   `EMQSTALE`: the caller does not hold the job
 --   `WRONGTYPE`: a key has the wrong type
+--
+-- A worker calls this when a durable task has to wait, as in `ctx.sleep`, so that the job occupies no worker meanwhile.
 --
 -- The job is ready at once if it is due, or if the caller has missed a cancellation, a signal or the end of a workflow.
 -- `last_error` is cleared unless a step waits for its retry.
@@ -75,7 +77,7 @@ if failure ~= '' then
 elseif reason ~= 'backoff' then
   call('HDEL', job_key, 'last_error')
 end
--- If the lease has been reaped, the attempt may be uncounted already.
+-- `unspent` counts the attempts that the limit ignores. `reap` may have added this one already, hence the cap.
 call('HSET', job_key, 'unspent', math.min(uncounted + 1, tonumber(job.attempts)), 'steps', job.steps or '0 0')
 if has_news or due_ms <= now then
   set_wait(job_key, token, reason, detail)

@@ -1,4 +1,10 @@
-"""Transitions that store, advance and read workflows. See docs/protocol/workflows.md."""
+"""Transitions that store, advance and read workflows. See docs/protocol/workflows.md.
+
+A workflow is a graph of *nodes*. Each is a job, or a *join* that only waits for other nodes. A client uploads it in
+batches as a *draft*, and then commits it. A finished job leaves its outcome in its queue's *flow outbox*, from which
+`pump` enqueues the next nodes. A script can only write to one queue, so `pump` returns *instructions* for the others,
+which the client passes to `deliver`.
+"""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -11,7 +11,8 @@
 --   `0`: another workflow or a job has this id
 --   `-1`: the nodes are not all drafted with this submission id; start again
 --
--- The next `pump` enqueues the roots.
+-- A large workflow takes several `draft_workflow` calls to upload, and this makes it start either whole or not at all.
+-- The next `pump` enqueues the nodes that have no dependencies.
 --@use or_raise
 --@use load_workflow
 --@use check_workflow_keys

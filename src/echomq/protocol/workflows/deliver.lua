@@ -9,7 +9,12 @@
 -- Reply:
 --   `length`: the length of this queue's flow outbox; if it is not 0, `pump` this queue
 --
--- An instruction whose number has been seen is ignored, so a job is not enqueued again even after it has completed.
+-- A workflow's jobs can be in several queues, but a script can only write to one. An *instruction* asks this queue to
+-- enqueue, cancel or check a job (`<kind> <workflow id> <job id> <data>`, joined by NUL). Or it is a `report` of a
+-- job's outcome, which goes to the *flow outbox*, the list that this queue's `pump` reads.
+--
+-- `workflows:received` has the next number expected from each source. An instruction whose number has been seen is
+-- ignored, so a job is not enqueued again even after it has completed.
 --@use parse_int
 --@use format_int
 --@use now_ms

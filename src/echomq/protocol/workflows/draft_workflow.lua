@@ -23,6 +23,9 @@
 --   `-1`: another submission has taken over the id, or the earlier nodes are missing; start again
 --   `EMQKIND`: the id does not start with JOB
 --
+-- A client uploads a workflow in batches, and then starts it with `commit_workflow`. Each *node* is a job, or a *join*
+-- that only waits for other nodes. Its *trigger* says which outcomes of its dependencies let it run.
+--
 -- Indexes have six digits each. The arguments from `jobs` to `roots` are only stored if `first` is 0. The sweep frees a
 -- workflow that is not committed within an hour.
 --@use parse_int
@@ -62,6 +65,8 @@ local function add(name, value)
   fields[used + 2] = value
   used = used + 2
 end
+-- The workflow is one hash. Node 7 has the fields `d7` (definition), `p7` (job), `a7` (dependencies) and `e7`
+-- (dependents), and `j<job id>` maps its job back to 7. `e-1` lists the roots.
 for offset = 0, count - 1 do
   local pos, index = more_args_at + offset * 4, string.format('%d', from + offset)
   local job = string.match(ARGV[pos], '^%Z*%z%Z*%z(%Z*)%z%Z*%z')
@@ -85,6 +90,7 @@ if from == 0 then
   redis.call('HDEL', key, 'awaits_stop') -- It may be left from a draft that this one replaces.
 end
 if has_always then
+  -- An `always` node runs even after a cancellation, which therefore has to wait for the running jobs to stop.
   add('awaits_stop', 1)
 end
 call_in_chunks('HSET', key, fields)

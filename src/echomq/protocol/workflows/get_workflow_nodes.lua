@@ -21,6 +21,7 @@ if not state or state == 'draft' or state == 'deleted' then
 end
 for pos = more_args_at, #ARGV do
   local index = ARGV[pos]
+  -- These fields are the node's definition, dependencies, status, and result or error. See docs/protocol/workflows.md.
   local values = redis.call('HMGET', key, 'd' .. index, 'a' .. index, 's' .. index, 'r' .. index)
   local _, dependencies, _, value = unpack(values)
   replies[#replies + 1], bytes = values, bytes + #(dependencies or '') + #(value or '')

@@ -1,4 +1,4 @@
--- pump: Deliver one batch of the flow outbox, advance workflows, and read the instructions for other queues.
+-- pump: Pass the outcomes of finished jobs to their workflows or flow parents, and enqueue the jobs that can now run.
 --
 -- Keys:
 --   base        the queue's key prefix
@@ -8,6 +8,10 @@
 --   {sequence}  the sequence number after the last delivered instruction
 -- Reply:
 --   `[count, more, [[target, sequence, [instruction, ...]], ...]]`: work done, 1 if more remains, what to `deliver`
+--
+-- A child job that ends leaves an entry in its queue's *flow outbox*, a list that workers process with this call. A
+-- script can only write to one queue, so work for another is returned as numbered *instructions*. The caller passes
+-- them to `deliver` on that queue and confirms them in its next call. Until then, every call returns them again.
 --
 -- Any number of clients can pump a queue at once. Entries that cannot be delivered move to `flow:rejected`.
 --@use parse_limit
@@ -42,6 +46,7 @@ local function read_head(key, max_items, max_bytes)
   return items
 end
 
+-- Delete the instructions for a queue that the caller has delivered: those numbered below `sequence`.
 local function acknowledge(target, sequence)
   local list_key, first = base .. 'workflows:dispatch:' .. target, first_sequence(base, target)
   local count = math.min(sequence - first, try_read('LLEN', list_key) or 0)
@@ -112,6 +117,7 @@ for _, entry in ipairs(entries) do
     reject_entry(base, entry)
   end
 end
+-- Also load the workflows that have work left from earlier calls. load_workflow adds them to `loaded_workflows`.
 for _, id in ipairs(redis.call('ZRANGE', busy_key, 0, math.ceil(max_count / 10) - 1)) do
   if not load_workflow(base, id) then
     redis.call('ZREM', busy_key, id)

@@ -1,4 +1,8 @@
-"""Records for workflows. See docs/protocol/workflows.md."""
+"""Records for workflows. See docs/protocol/workflows.md.
+
+A workflow is a graph of *nodes*. Each is a job, or a *join* that only waits for other nodes. An *instruction* is what a
+workflow asks of another queue, such as to enqueue a node's job.
+"""
 
 from enum import Enum, StrEnum, auto
 
@@ -53,7 +57,7 @@ class WorkflowState(StrEnum):
 
 
 class NodeJob(Struct, frozen=True, gc=False):
-    """The job of a node. When the node is enqueued, `delay_ms` starts and it joins the line of `ordered_limiter`."""
+    """The job of a node. Its delay, and its place in the order of `ordered_limiter`, count from its enqueue."""
 
     job_id: JobId
     queue: str

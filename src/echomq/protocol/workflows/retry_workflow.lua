@@ -1,4 +1,4 @@
--- retry_workflow: Have the pump run the nodes of a failed or cancelled workflow that have not completed.
+-- retry_workflow: Restart a failed or cancelled workflow. Later `pump` calls rerun the nodes that did not complete.
 --
 -- Keys:
 --   base  the queue's key prefix

@@ -16,6 +16,9 @@
 --   `["stale"]`: the caller does not hold the job, or the draft is not its own
 --   `["gone"]`: the job does not exist
 --   `WRONGTYPE`: a key has the wrong type
+--
+-- A running task uses this to start a workflow that it has uploaded with `draft_workflow`. The start and the record in
+-- the job's journal of durable steps are atomic, so a later attempt finds the workflow instead of starting another.
 --@use load_step_writer
 --@use or_raise
 --@use load_workflow

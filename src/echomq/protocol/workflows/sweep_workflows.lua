@@ -7,8 +7,9 @@
 -- Reply:
 --   `count`: the number of workflows that were due
 --
--- A running workflow is cancelled if its row, or the job that waits for it, has been removed. A finished one is kept
--- for as long as the job that started it exists.
+-- Workers call this periodically. The check finds jobs that have died or disappeared without reporting it. A running
+-- workflow has a job row, so that clients can wait for it like a job. It is cancelled if that row, or the job that
+-- waits for it, has been removed. A finished one is kept for as long as the job that started it exists.
 --@use parse_limit
 --@use now_ms
 
@@ -54,6 +55,7 @@ for _, id in ipairs(ids) do
   else
     local parent, is_listed = get_field(workflow, 'parent'), has_row(id)
     schedule_check(workflow)
+    -- A failed node has completed after a manual retry. The value 1 lets the pump evaluate the graph again.
     if get_field(workflow, 'stale') then
       set_field(workflow, 'stale', '1')
     end
