@@ -504,13 +504,29 @@ class ResultTimeoutError(EchoMQError, TimeoutError):
 
 
 class ResultNotFoundError(EchoMQError):
-    """The job was removed or moved, its result has expired, or it never existed."""
+    """The job was removed or moved, its result has expired, or it never existed.
 
-    def __init__(self, job_id: str, task: str, reason: str | None = None) -> None:
+    Attributes:
+        new_queue: The queue to which the job was moved within the last day, or None.
+        new_job_id: The id that it has there, or None. Pass it to `Task.handle` to follow the job.
+    """
+
+    def __init__(
+        self,
+        job_id: str,
+        task: str,
+        reason: str | None = None,
+        *,
+        new_queue: str | None = None,
+        new_job_id: str | None = None,
+    ) -> None:
         reason = reason or "it was removed, its result has expired (see `result_ttl`), or it was never sent"
-        super().__init__(f"No result for job {job_id} ({task}): {reason}")
+        moved = f"Job {job_id} ({task}) was moved to queue {new_queue}, where it is job {new_job_id}"
+        super().__init__(moved if new_job_id else f"No result for job {job_id} ({task}): {reason}")
         self.job_id = job_id
         self.task = task
+        self.new_queue = new_queue
+        self.new_job_id = new_job_id
 
 
 # Workers

@@ -12,9 +12,11 @@ _FIELDS_WITH_IDS = {"job_id", "target", "before", "after", "jobs", "details", "b
 
 def handle_of_copy(handle: JobHandle[Any], error: ResultNotFoundError) -> JobHandle[Any]:
     """Return a handle for the job that the error of a moved job names. Raise any other error."""
-    if not (match := re.search(r"moved to queue (\S+), where it is job (\w+)", str(error))):
+    if error.new_job_id is None or error.new_queue is None:
         raise error
-    return JobHandle(JobId.parse(match[2]), handle.definition.on_queue(match[1]), handle.is_new, handle.backend)
+    return JobHandle(
+        JobId.parse(error.new_job_id), handle.definition.on_queue(error.new_queue), handle.is_new, handle.backend
+    )
 
 
 def merge_copies(history: History) -> None:

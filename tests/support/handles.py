@@ -7,5 +7,5 @@ from echomq import JobHandle
 
 def shard_of(handle: JobHandle[Any]) -> int:
     """Return the shard that a job was just sent to."""
-    assert handle.keys is not None
-    return handle.keys.shard
+    assert handle.routed_to is not None
+    return handle.routed_to.shard

@@ -10,7 +10,7 @@ from difflib import get_close_matches
 from itertools import islice
 from typing import Final
 
-from echomq.app import EchoMQ
+from echomq.app import EchoMQ, state_of
 from echomq.audit.entries import Actor, acting_as
 from echomq.cli.exit_codes import CommandError
 from echomq.cli.output import notice
@@ -77,6 +77,8 @@ def warn_if_lane_unknown(app: EchoMQ, queue: str, info: LaneInfo) -> bool:
 
 def job_not_found(app: EchoMQ, queue: str | None, job_id: JobId | str) -> CommandError:
     """Create the error for a missing job. It names the server, in case the URL is the mistake."""
+    if isinstance(job_id, JobId) and (move := state_of(app).backend.sync.describe_move(job_id, queue)):
+        return CommandError(f"job {move}")
     if queue is None:
         hint = "if its queue is missing from `echomq queue list`, name the queue before the id"
         return CommandError(f"job {job_id} not found in any registered queue on {app.server}; {hint}")

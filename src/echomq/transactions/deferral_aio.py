@@ -134,7 +134,9 @@ class AsyncJobDeferrer:
             await self._references.check([message.definition])
             await self._router.find_destination(queue, job)  # Raises now what the send would.
         keys = self._router.expected_keys(queue, job)
-        return DeferredHandle.expecting(JobHandle[R](job.job_id, message.definition, backend=self._backend, keys=keys))
+        return DeferredHandle.expecting(
+            JobHandle[R](job.job_id, message.definition, backend=self._backend, routed_to=keys)
+        )
 
 
 def _describe_unsent(message: Message[Any], payload: bytes) -> Unsent[JobStatus]:

@@ -135,7 +135,9 @@ class SyncJobDeferrer:
             self._references.check([message.definition])
             self._router.find_destination(queue, job)  # Raises now what the send would.
         keys = self._router.expected_keys(queue, job)
-        return DeferredHandle.expecting(JobHandle[R](job.job_id, message.definition, backend=self._backend, keys=keys))
+        return DeferredHandle.expecting(
+            JobHandle[R](job.job_id, message.definition, backend=self._backend, routed_to=keys)
+        )
 
 
 def _describe_unsent(message: Message[Any], payload: bytes) -> Unsent[JobStatus]:

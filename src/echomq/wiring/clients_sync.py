@@ -15,6 +15,7 @@ from typing import Any, Final, Protocol, TypeVar
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import task_mismatch_error
 from echomq._utils.interrupts import shield
+from echomq.admin.bulk.moves_sync import describe_move
 from echomq.admin.bulk.sync import Bulk, SyncBulkRunner
 from echomq.admin.inspection.health import HealthFinding
 from echomq.admin.inspection.inspector_sync import Inspector, assess_queue
@@ -54,11 +55,12 @@ from echomq.limits.sync import SyncLimitDeclarer
 from echomq.output.snapshot import StoredOutput
 from echomq.output.sync import SyncOutputReader, SyncWorkflowOutputReader, read_stored_output
 from echomq.protocol import Cancelled, Deferred, Finished, Gone, JournalFull, Locked
+from echomq.protocol.call import Call
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel
 from echomq.protocol.jobs.records import Removed
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.moves.calls import get_move
+from echomq.protocol.moves.calls import JobCopy, get_move
 from echomq.protocol.notices.records import DiscardReason
 from echomq.protocol.queries.records import StoredJob
 from echomq.protocol.results.calls import get_result
@@ -132,6 +134,7 @@ class SyncClients:
         self.namespaces = partial(read_namespaces, runner)
         self.merged_queue = partial(SyncMergedQueue, runner, directory, self._read_servers)
         self._list_queues = SyncActivityReader(runner, sessions.now_ms, namespace=namespace).queues
+        self.describe_move = partial(describe_move, self._stored_jobs, self._list_queues)
         self.create_advancer = partial(SyncFlowAdvancer, runner)
         self.shared = SharedState(runner, namespace)
         self.lanes = partial(Lanes, runner=runner, namespace=namespace, directory=directory)
@@ -281,7 +284,9 @@ class SyncClients:
 
     def jobs_for(self, handle: JobHandle[Any]) -> Jobs:
         """Return the client for the job's shard if the job handle knows it, and otherwise for the whole queue."""
-        return self._jobs(handle.queue) if handle.keys is None else self._shard(handle.queue, handle.keys.shard)
+        return (
+            self._jobs(handle.queue) if handle.routed_to is None else self._shard(handle.queue, handle.routed_to.shard)
+        )
 
     def possible_keys(self, handle: JobHandle[Any]) -> Sequence[QueueKeys]:
         """Return the keys of each shard that may have the job."""
@@ -296,8 +301,7 @@ class SyncClients:
         """Raise an error that names the copy of a missing job, if it was moved to another queue."""
         for keys in self.possible_keys(handle):
             if copy := self.runner.run(get_move(keys, handle.job_id)):
-                reason = f"it was moved to queue {copy.target.queue}, where it is job {copy.job_id}"
-                raise ResultNotFoundError(str(handle.job_id), handle.definition.name, reason)
+                raise _moved_error(handle, copy)
 
     def _find_missing(self, handle: JobHandle[Any], *, cancels: bool = False) -> JobHandle[Any] | RowOutcome | None:
         """Return the handle with which to repeat a request for a missing job, if it is elsewhere or in the outbox."""
@@ -311,7 +315,7 @@ class SyncClients:
         self.check_task(handle)
         if found == handle.job_id:
             found = follow_duplicate(self.runner, self.possible_keys(handle), found)
-        sent = JobHandle[Any](found, handle.definition, handle.is_new, self._backend, handle.keys)
+        sent = JobHandle[Any](found, handle.definition, handle.is_new, self._backend, handle.routed_to)
         return self._search_queues(sent) or sent
 
     def _search_queues(self, handle: JobHandle[Any]) -> JobHandle[Any] | None:
@@ -324,11 +328,13 @@ class SyncClients:
             for jobs in queues
             for index in range(jobs.declared_shards or 1)
         ]
-        verdicts = self.runner.run_all([get_result(keys, handle.job_id) for keys in shards])
-        for keys, verdict in zip(shards, verdicts, strict=True):
+        calls: list[Call[Any]] = [read(keys, handle.job_id) for read in (get_result, get_move) for keys in shards]
+        for keys, verdict in zip(shards * 2, self.runner.run_all(calls), strict=True):
             if isinstance(verdict, EchoMQError) and verdict.is_transient:
                 raise verdict
-            if not isinstance(verdict, Gone | EchoMQError):  # The user may have no access to a queue.
+            if isinstance(verdict, JobCopy):
+                raise _moved_error(handle, verdict)
+            if not isinstance(verdict, Gone | EchoMQError | None):  # The user may have no access to a queue.
                 self.check_task(found := self._handle_on(keys, handle))
                 return found
         return None
@@ -365,20 +371,20 @@ class SyncClients:
     def result(self, handle: JobHandle[Any], timeout_ms: int | None) -> Any:
         """Wait for the job to finish and return its result."""
         remaining_ms = self._backend.deferred_jobs.wait(handle.job_id, timeout_ms)
-        started, may_be_unsent = SYSTEM_CLOCK.monotonic(), True
+        started, awaited = SYSTEM_CLOCK.monotonic(), handle
         outcome = self._backend.wait_finished(handle, remaining_ms)
-        while may_be_unsent and isinstance(outcome, Gone):
+        while awaited is handle and isinstance(outcome, Gone):
             if (found := self._find_missing(handle)) is None:
                 break
             left_ms = remaining_ms and max(remaining_ms - int((SYSTEM_CLOCK.monotonic() - started) * 1000), 0)
             if isinstance(found, JobHandle):
-                outcome, may_be_unsent = self._backend.wait_finished(found, left_ms), False
+                outcome, awaited = self._backend.wait_finished(found, left_ms), found
             elif left_ms == 0:
                 outcome = "it is waiting in the outbox"
             else:
                 SyncWaits.sleep(min(left_ms or _OUTBOX_POLL_INTERVAL_MS, _OUTBOX_POLL_INTERVAL_MS) / 1000)
         if isinstance(outcome, Gone | Removed):
-            self.check_not_moved(handle)
+            self.check_not_moved(awaited)
         if isinstance(outcome, str):
             assert timeout_ms is not None
             raise ResultTimeoutError(str(handle.job_id), handle.definition.name, timeout_ms, outcome)
@@ -393,7 +399,10 @@ class SyncClients:
         if status.state is not JobState.ABSENT or (found := self._find_missing(handle)) is None:
             return status
         if isinstance(found, JobHandle):
-            return self._status_reader.status(self.jobs_for(found), found.job_id, names=names)
+            status = self._status_reader.status(self.jobs_for(found), found.job_id, names=names)
+            if status.state is JobState.ABSENT:
+                self.check_not_moved(found)
+            return status
         task = handle.definition.name
         return JobStatus(job_id=handle.job_id, state=JobState.PENDING, queue=handle.queue, task=task, awaits_relay=True)
 
@@ -498,7 +507,11 @@ class SyncClients:
         verdict = change(self.jobs_for(handle), handle.job_id)
         if not isinstance(verdict, Gone) or (found := self._find_missing(handle, cancels=cancels)) is None:
             return verdict
-        return found if isinstance(found, RowOutcome) else change(self.jobs_for(found), found.job_id)
+        if isinstance(found, RowOutcome):
+            return found
+        if isinstance(verdict := change(self.jobs_for(found), found.job_id), Gone):
+            self.check_not_moved(found)
+        return verdict
 
     def unsent_status(self, handle: JobHandle[Any]) -> JobStatus | None:
         """Return the status of a job that waits for a commit, or None if the server has the answer."""
@@ -525,6 +538,11 @@ class SyncClients:
         """A running workflow has the row of a job, so the result waiters can wait for it."""
         row = JobHandle[Any](workflow_id, self._workflow_row(queue), backend=self._backend)
         return self._backend.wait_finished(row, timeout_ms)
+
+
+def _moved_error(handle: JobHandle[Any], copy: JobCopy) -> ResultNotFoundError:
+    task = handle.definition.name
+    return ResultNotFoundError(str(handle.job_id), task, new_queue=copy.target.queue, new_job_id=str(copy.job_id))
 
 
 def create_retention(connections: SyncConnectionManager, namespace: str | None) -> SyncRetention:

@@ -14,6 +14,7 @@ from echomq.protocol.jobs.records import Removed, StateChanged
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import purge, repair, sweep_expired
 from echomq.protocol.moves.calls import MOVABLE, JobCopy, accept_move, begin_move, expire_move, finish_move, get_move
+from echomq.protocol.output.calls import read_output
 from echomq.protocol.queries.calls import get_state
 from echomq.protocol.records import Token
 from echomq.protocol.results.calls import get_result
@@ -122,7 +123,6 @@ def test_second_move_returns_the_first_copy(case: Case) -> None:
         ("schedule", "schedule"),
         ("gate", "limited"),
         ("steps", "steps"),
-        ("output_end", "output"),
     ],
 )
 def test_job_that_is_tied_to_its_queue_stays(case: Case, field: str, reason: str) -> None:
@@ -141,6 +141,29 @@ def test_only_unlocked_jobs_in_the_expected_state_are_moved(case: Case) -> None:
 def test_any_due_time_of_another_client_is_accepted(case: Case, due: bytes) -> None:
     copy = JobCopy(TARGET, J1, b"scheduled", due, (b"attempts", b"0"))
     assert case.body.run(accept_move(copy, read_at_ms=case.body.at_ms(0))) == 1
+
+
+def test_output_keeps_its_cursors(case: Case) -> None:
+    row, output = (b"attempts", b"1", b"output_end", b"w 2 5-76"), (b"9000", b"5-38", b"gap 0 ", b"5-76", b"gap 0 ")
+    case.body.run(accept_move(JobCopy(case.keys, J1, b"dead", b"0", row, output), read_at_ms=case.body.at_ms(0)))
+    assert tuple(begin(case, StoredState.DEAD).output) == output
+    case.body.run(finish_move(case.keys, J1, J2))
+    assert_jobs(case)
+
+
+def test_dropped_output_is_still_missing_after_the_copy_completes(case: Case) -> None:
+    case.given(case.seed().pending(J1, output_end=b"w 1 1-38"))
+    case.body.run(accept_move(begin(case), read_at_ms=case.body.at_ms(0)))
+    case.body.run(claim(TARGET, lease_ms=HOUR))
+    case.body.run(complete(TARGET, J2, Token(1)))
+    assert case.body.run(read_output(TARGET, J2, after="0-0")).is_missing
+    assert TARGET.base + b"retention" in case.body.dump()
+
+
+@pytest.mark.parametrize("chunks", [[b"5-38"], [b"x", b"c"], [b"5-38", b"c", b"5-38", b"c"]])
+def test_malformed_output_is_refused(case: Case, chunks: list[bytes]) -> None:
+    copy = JobCopy(case.keys, J1, b"dead", b"0", (b"attempts", b"1"), [b"9000", *chunks])
+    case.assert_error_code(accept_move(copy, read_at_ms=case.body.at_ms(0)), "ERR")
 
 
 def test_check_changes_nothing(case: Case) -> None:

@@ -212,6 +212,14 @@ async def test_bad_request_gets_a_message(client: httpx.AsyncClient, path: str, 
     assert (response.status_code, "data-error-message" in response.text) == (status, True)
 
 
+async def test_page_of_a_moved_job_names_the_copy(app: EchoMQ, client: httpx.AsyncClient) -> None:
+    job_id = (await app.ajobs("mail").enqueue(b"x")).job_id
+    await app.abulk().move([job_id], to="slow")
+    (copy,) = (await app.ajobs("slow").browse("pending")).jobs
+    for path in (f"/jobs?q={job_id}", f"/jobs/{job_id}?queue=mail"):
+        assert str(copy.job_id) in (await client.get(path)).text
+
+
 async def test_pages_report_an_unreachable_server() -> None:
     app = EchoMQ(
         f"redis://127.0.0.1:{free_port()}", connection=ConnectionOptions(connect_timeout=0.1, reply_timeout=0.1)

@@ -27,7 +27,7 @@ from tests.simulator.checks.facts import (
     unique_key,
     uniqueness,
 )
-from tests.simulator.history import Action, Emit, Hook, Leftovers, Listed, Wait
+from tests.simulator.history import Action, Hook, Leftovers, Listed, Wait
 from tests.simulator.plan import RERUN, SIGNAL_TIMEOUT, TAG
 
 _HOOKS: dict[str, Verdict] = {"success": "completed", "failure": "dead"}
@@ -327,8 +327,7 @@ def _is_moved(facts: Facts, action: Action, job: Job, before: Listed, after: Lis
         return not is_waiting or (after.state, after.due, after.error) == (before.state, before.due, before.error)
     serials = {run.serial for run in job.runs if run.start <= action.end}
     has_steps = any(step.kind not in ("checkpoint", "progress") for serial in serials for step in facts.steps[serial])
-    has_output = any(emit.serial in serials for emit in facts.history.all(Emit))
-    return before.state in ("active", "blocked") or has_steps or has_output or _is_bound(facts, job, action.end)
+    return before.state in ("active", "blocked") or has_steps or _is_bound(facts, job, action.end)
 
 
 def _is_bound(facts: Facts, job: Job, time: float) -> bool:

@@ -216,9 +216,11 @@ def test_moved_job_is_found_by_its_tag(app: EchoMQ, send: Task[[int], int]) -> N
     assert found.record.queue == "slow"
 
 
-def test_old_handle_names_the_copy(app: EchoMQ, send: Task[[int], int]) -> None:
-    job = send.enqueue(1)
-    app.bulk().move("queue:mail", to="wide")
+@pytest.mark.parametrize("is_from_id", [False, True])
+def test_old_handle_names_the_copy(app: EchoMQ, send: Task[[int], int], is_from_id: bool) -> None:
+    job = send.options(queue="slow", delay=500).enqueue(1)
+    job = send.handle(job.job_id) if is_from_id else job
+    app.bulk().move("queue:slow", to="wide")
     (copy,) = app.inspector().jobs("queue:wide").jobs
     assert copy.record.job_id != job.job_id
     uses: list[Callable[[], object]] = [
@@ -227,10 +229,12 @@ def test_old_handle_names_the_copy(app: EchoMQ, send: Task[[int], int]) -> None:
         job.cancel,
         lambda: job.signal("go"),
         lambda: list(job.output()),
+        lambda: list(job.events()),
     ]
     for use in uses:
-        with pytest.raises(ResultNotFoundError, match=f"wide.*{copy.record.job_id}"):
+        with pytest.raises(ResultNotFoundError, match=f"wide.*{copy.record.job_id}") as raised:
             use()
+        assert (raised.value.new_queue, raised.value.new_job_id) == ("wide", str(copy.record.job_id))
 
 
 def test_interrupted_move_of_a_failed_job_outlasts_cleanup(memory: MemoryApp, app: EchoMQ) -> None:

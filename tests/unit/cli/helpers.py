@@ -8,6 +8,7 @@ from typing import Any, Self, TypeVar, cast
 
 from echomq import EchoMQ
 from echomq._utils.errors import NoPermissionError
+from echomq.admin.bulk.moves_sync import describe_move
 from echomq.admin.bulk.sync import SyncBulkRunner
 from echomq.admin.inspection.inspector_sync import Inspector
 from echomq.admin.inspection.merged_sync import SyncMergedQueue
@@ -66,6 +67,7 @@ class FakeApp:
         clients = SimpleNamespace(
             merged_queue=self._merged_queue,
             bulk_runner=self._bulk_runner,
+            describe_move=partial(describe_move, self.jobs, lambda: self.inspector().queues()),
             namespaces=partial(read_namespaces, self),
             runner=self,
             references=SyncReferenceChecker(self, None, dict),

@@ -279,6 +279,14 @@ def test_move_takes_ids_and_fails_if_one_stays(app: FakeApp, jobs: Jobs) -> None
     assert cli(f"job move {copy.job_id} --to slow --json").data["skipped"] == {"same_queue": 1}
 
 
+@pytest.mark.parametrize("command", ["show", "retry", "cancel", "retry mail", "cancel mail", "why mail"])
+def test_old_id_of_a_moved_job_names_the_copy(app: FakeApp, jobs: Jobs, command: str) -> None:
+    job_id = pending_job(jobs)
+    cli(f"job move {job_id} --to slow")
+    (copy,) = app.jobs("slow").browse("pending").jobs
+    assert str(copy.job_id) in cli(f"job {command} {job_id}", code=ExitCode.PRECONDITION_FAILED).notices[0]
+
+
 def test_cancel_by_filter_needs_confirmation(jobs: Jobs) -> None:
     pending_job(jobs)
     cli("job cancel mail", code=ExitCode.NOT_CONFIRMED)

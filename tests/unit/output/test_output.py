@@ -11,6 +11,7 @@ from fractions import Fraction
 from itertools import takewhile
 from typing import Any
 
+import msgspec
 import pytest
 
 from echomq import Context, EchoMQ, Fail, JobHandle, JobId, Middleware, Retry
@@ -217,7 +218,7 @@ def test_chunks_are_final_exactly_if_their_checkpoint_was_saved(
     assert run(test, task) == [0, 1, 2, 3]
 
 
-def test_dead_job_keeps_its_output_and_cannot_be_moved(test: MemoryApp) -> None:
+def test_dead_job_keeps_its_output_and_takes_it_to_another_queue(test: MemoryApp) -> None:
     class Report(Middleware):
         def on_failure(self, ctx: Context, error: BaseException) -> None:
             ctx.log("from the hook")
@@ -232,9 +233,10 @@ def test_dead_job_keeps_its_output_and_cannot_be_moved(test: MemoryApp) -> None:
     test.drain()
     first, *others = job.output()
     assert [chunk.value for chunk in others] == ["b", "from the hook"]
-    assert test.app.bulk().move("queue:default state:dead", to="other").skipped == {"output": 1}
-    assert list(job.output(after=first.cursor)) == others
-    assert [test.app.inspector().memory(queue).sizes["output"] > 0 for queue in ("default", "other")] == [True, False]
+    assert test.app.bulk().move("queue:default state:dead", to="other").changed == 1
+    (copy,) = test.app.jobs("other").browse("dead").jobs
+    assert list(msgspec.structs.replace(job, job_id=copy.job_id, is_new=False).output(after=first.cursor)) == others
+    assert [test.app.inspector().memory(queue).sizes["output"] > 0 for queue in ("default", "other")] == [False, True]
 
 
 @pytest.mark.parametrize("loss", ["expired", "dropped"])

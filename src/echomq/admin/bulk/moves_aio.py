@@ -1,14 +1,16 @@
 """Move jobs to another queue by copying and removing them. See docs/protocol/moves.md."""
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.moves.calls import JobCopy, accept_move, begin_move, expire_move, finish_move
+from echomq.protocol.moves.calls import JobCopy, accept_move, begin_move, expire_move, finish_move, get_move
 from echomq.protocol.states import StoredState
+from echomq.queues.base_aio import router_of
+from echomq.queues.jobs_aio import AsyncJobs
 
 
 async def move_jobs(
@@ -37,3 +39,18 @@ async def move_jobs(
         if isinstance(reply, EchoMQError):
             raise reply
     return [*verdicts]
+
+
+async def describe_move(
+    get_jobs: Callable[[str], Awaitable[AsyncJobs]],
+    list_queues: Callable[[], Awaitable[list[str]]],
+    job_id: JobId,
+    queue: str | None,
+) -> str | None:
+    """Tell an operator where a missing job is now, if it was moved out of this queue, or out of any."""
+    for name in [queue] if queue else await list_queues():
+        router = router_of(await get_jobs(name))
+        for keys in await router.list_keys():
+            if copy := await router.runner.run(get_move(keys, job_id)):
+                return f"{job_id} was moved to queue {copy.target.queue}, where it is job {copy.job_id}"
+    return None

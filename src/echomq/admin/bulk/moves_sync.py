@@ -1,15 +1,17 @@
 # Generated from moves_aio.py by tools/generate_sync.py. Do not edit.
 """Move jobs to another queue by copying and removing them. See docs/protocol/moves.md."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.errors import EchoMQError
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.moves.calls import JobCopy, accept_move, begin_move, expire_move, finish_move
+from echomq.protocol.moves.calls import JobCopy, accept_move, begin_move, expire_move, finish_move, get_move
 from echomq.protocol.states import StoredState
+from echomq.queues.base_sync import router_of
+from echomq.queues.jobs_sync import Jobs
 
 
 def move_jobs(
@@ -38,3 +40,18 @@ def move_jobs(
         if isinstance(reply, EchoMQError):
             raise reply
     return [*verdicts]
+
+
+def describe_move(
+    get_jobs: Callable[[str], Jobs],
+    list_queues: Callable[[], list[str]],
+    job_id: JobId,
+    queue: str | None,
+) -> str | None:
+    """Tell an operator where a missing job is now, if it was moved out of this queue, or out of any."""
+    for name in [queue] if queue else list_queues():
+        router = router_of(get_jobs(name))
+        for keys in router.list_keys():
+            if copy := router.runner.run(get_move(keys, job_id)):
+                return f"{job_id} was moved to queue {copy.target.queue}, where it is job {copy.job_id}"
+    return None

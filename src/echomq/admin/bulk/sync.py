@@ -129,8 +129,8 @@ class Bulk:
     def move(self, jobs: JobSelection, *, to: str, **options: Unpack[BulkOptions]) -> BulkProgress:
         """Replace waiting and dead jobs with copies in the queue `to`, which have new ids.
 
-        A copy has the job's state, due time, lane, priority and attempts. Active jobs are skipped, and so are those
-        with steps or output, and those that a workflow, a schedule or a key binds to their queue.
+        A copy has the job's state, due time, lane, priority, attempts and output. Active jobs are skipped, and so are
+        those with steps, and those that a workflow, a schedule or a key binds to their queue.
 
         An interruption can leave jobs dead, with the error `unfinished move`. The next move out of the same queue
         completes their move first.

@@ -71,7 +71,7 @@ async def _job_page(request: Request) -> Response:
     """Show everything that is known about a job."""
     app, params = get_app(request), request.query_params
     log_start = int_param(params, "log", minimum=0, maximum=_MAX_LOG_START)
-    details = await _find(request, request.path_params["job_id"], text_param(params, "queue"))
+    details = await find_job(request, request.path_params["job_id"], text_param(params, "queue"))
     try:
         output, output_error = (
             await state_of(app).backend.aio.stored_output(details.record.queue, details.record.job_id),
@@ -176,11 +176,13 @@ async def _delete_job(request: Request, form: FormData) -> ActionResult:
     return _no_effect(request, jobs, verdict)
 
 
-async def _find(request: Request, job_id: str, queue: str | None) -> JobDetails:
+async def find_job(request: Request, job_id: str, queue: str | None) -> JobDetails:
+    """Return a job, or answer with a page that says where it has gone."""
     if (details := await get_app(request).ainspector().job(job_id, queue=queue)) is None:
         where = "any queue" if queue is None else f"queue {queue}"
         message = f"There is no job {job_id} in {where}. It was deleted, or it completed and is not in the history."
-        raise HTTPException(HTTPStatus.NOT_FOUND, message)
+        move = await state_of(get_app(request)).backend.aio.describe_move(JobId.parse(job_id), queue)
+        raise HTTPException(HTTPStatus.NOT_FOUND, f"Job {move}." if move else message)
     return details
 
 

@@ -14,6 +14,7 @@ from echomq.admin.search.filters import JobFilter
 from echomq.admin.search.results import ErrorGroup
 from echomq.app import state_of
 from echomq.dashboard.listing import read_errors, read_jobs
+from echomq.dashboard.views.jobs import find_job
 from echomq.dashboard.web import get_app, paginate, read_each, render, text_param, url
 from echomq.errors import ValidationError
 from echomq.protocol.ids import JobId
@@ -76,9 +77,7 @@ async def _redirect_to_id(request: Request, job_id: JobId) -> Response:
     inspector = get_app(request).ainspector()
     if (workflow := await inspector.workflow(job_id)) is not None:
         return _redirect(request, "workflow", workflow_id=workflow.workflow_id, queue=workflow.queue)
-    if (job := await inspector.job(job_id)) is None:
-        message = f"There is no job {job_id} in any queue. It was deleted, or it completed and is not in the history."
-        raise HTTPException(HTTPStatus.NOT_FOUND, message)
+    job = await find_job(request, str(job_id), None)
     return _redirect(request, "job", job_id=job_id, queue=job.record.queue)
 
 

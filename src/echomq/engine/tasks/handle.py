@@ -50,7 +50,7 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
     definition: TaskDefinition
     is_new: bool = True
     backend: "HandleBackend | None" = None
-    keys: QueueKeys | None = None  # Where a router has sent the job, which saves looking for it.
+    routed_to: QueueKeys | None = None  # Where a router has sent the job, which saves looking for it.
 
     if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
         get = AttributeHint("`job.result()` or `await job.aresult()`")
@@ -224,7 +224,7 @@ class DeferredHandle(JobHandle[R], frozen=True, eq=False):
     if not TYPE_CHECKING:  # To type checkers, these remain the read-only fields of the base class.
         job_id = property(lambda self: self.targets[-1].job_id)
         is_new = property(lambda self: self.targets[-1].is_new)
-        keys = property(lambda self: self.targets[-1].keys)
+        routed_to = property(lambda self: self.targets[-1].routed_to)
 
     @classmethod
     def expecting(cls, handle: JobHandle[R]) -> "DeferredHandle[R]":
@@ -237,7 +237,7 @@ class DeferredHandle(JobHandle[R], frozen=True, eq=False):
 
     def resolve_duplicate(self, job_id: JobId) -> None:
         """Follow the existing job that the send has found in this one's queue."""
-        self.resolve(JobHandle(job_id, self.definition, is_new=False, backend=self.backend, keys=self.keys))
+        self.resolve(JobHandle(job_id, self.definition, is_new=False, backend=self.backend, routed_to=self.routed_to))
 
 
 class _HandleClient(Protocol[_Status_co, _Cancel_co]):

@@ -11,7 +11,8 @@
 --   group       lane name, or empty for the flat set
 --   options     its [tags](jobs.md#options), or empty
 --   read_at_ms  the server's time before `begin_move` returned the copy; at most 30 minutes ago
---   {value}     the row's fields and values
+--   row_length  how many of the values belong to the row
+--   {value}     the row's fields and values, and then the `output` of `begin_move`
 -- Reply:
 --   `1`: stored
 --   `0`: it was stored before, and may have completed since
@@ -26,10 +27,22 @@
 --@use delete_at
 --@use now_ms
 --@use parse_int
+--@use delete_output
+--@use trim_output
+--@use mark_output_lost
 
-local call, base, fields = redis.call, base_key, {}
+local call, base, fields, output = redis.call, base_key, {}, {}
+local output_at = more_args_at + parse_int('row_length', row_length, 0)
 for at = more_args_at, #ARGV do
-  fields[#fields + 1] = ARGV[at]
+  table.insert(at < output_at and fields or output, ARGV[at])
+end
+local keep_ms, time, offset = output[1] and parse_int('keep_ms', output[1], 0), 0, 0
+for i = 2, #output, 2 do
+  local next_time, next_offset = string.match(output[i], '^(%d+)%-(%d+)$')
+  if not (next_time and output[i + 1]) then
+    return redis.error_reply('ERR accept_move takes an id and a value for each chunk')
+  end
+  time, offset = parse_int('chunk time', next_time, time), parse_int('chunk offset', next_offset, offset + 1)
 end
 local is_state = state == 'pending' or state == 'scheduled' or state == 'dead'
 local is_score = string.find(due, '^[%d.e+-]+$') and tonumber(due) or string.find(due, '^%-?inf$')
@@ -49,6 +62,17 @@ local lane = group ~= '' and or_raise(load_lane(base, group)) or nil
 call('SET', receipt_key, '1')
 delete_at(receipt_key, now_ms() + 2592000000)
 call_in_chunks('HSET', job_key, fields)
+if #output > 1 then
+  delete_output(base, id)
+  for i = 2, #output, 2 do
+    call('XADD', job_key .. ':output', output[i], 'c', output[i + 1])
+  end
+  trim_output(base, id, math.huge, keep_ms)
+  redis.pcall('ZADD', base .. 'outputs', now_ms(), id)
+  redis.pcall('ZADD', base .. 'outputs:written', now_ms(), id)
+elseif keep_ms then -- The source has dropped the output.
+  mark_output_lost(base, id)
+end
 place_job(base, { id = id, key = job_key, state = state, due = due, group = lane and group, lane = lane })
 apply_options(job_key, parse_options(options))
 flush_lanes(base)

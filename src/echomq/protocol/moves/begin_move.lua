@@ -9,10 +9,14 @@
 --   copy_id  a new job id, or empty to only check the job
 --   target   the wire name of the queue that receives the copy
 -- Reply:
---   `[moved_to, [field, value, ...]]`: the copy, which is that of the first call if a move has already begun
+--   `[moved_to, [field, value, ...], output]`: the copy, which is that of the first call if a move has already begun
 --   `reason`: why the job stays, or "movable" after a check
 --
--- The reasons are "gone", "left_state", "locked", "workflow", "unique", "schedule", "limited", "steps" and "output".
+-- The reasons are "gone", "left_state", "locked", "workflow", "unique", "schedule", "limited", "steps" and "logs".
+-- `output` is empty if the job has written none, and otherwise `[keep_ms, chunk id, chunk, ...]`.
+--@use try_read
+--@use read_output_size
+--@use format_int
 --@use is_locked
 --@use load_lane
 --@use unlist_job
@@ -29,7 +33,7 @@ local TIES = {
   { 'schedule', 'schedule' },
   { 'limited', 'gate' },
   { 'steps', 'steps' },
-  { 'output', 'output_end', ':logs' },
+  { 'logs', ':logs' },
 }
 local SETS = { pending = 'pending', scheduled = 'schedule', dead = 'dead' }
 local NOT_COPIED = { state = true, moved_to = true, watchers = true, lock = true, last_error = true }
@@ -47,14 +51,25 @@ local function read_job()
       copied[#copied + 1], copied[#copied + 2] = row[i] == 'moved_error' and 'last_error' or row[i], row[i + 1]
     end
   end
-  return job, { job.moved_to, copied }
+  return job, copied
 end
 
-local job, copy = read_job()
+local function export_job(job, copied)
+  local output = {}
+  if string.find(job.output_end or '', '%-[1-9]%d*$') then
+    output[1] = format_int((select(2, read_output_size(base, id))))
+    for i, entry in ipairs(try_read('XRANGE', job_key .. ':output', '-', '+') or {}) do
+      output[2 * i], output[2 * i + 1] = entry[1], entry[2][2]
+    end
+  end
+  return { job.moved_to, copied, output }
+end
+
+local job, copied = read_job()
 if not job.attempts then
   return 'gone'
 elseif job.moved_to then
-  return copy
+  return export_job(job, copied)
 end
 check_sets(base)
 local lane = job.group and or_raise(load_lane(base, job.group))
@@ -89,4 +104,4 @@ if wait_gate(job) then
 end
 place_job(base, { id = id, key = job_key, state = 'dead' })
 flush_lanes(base)
-return (select(2, read_job()))
+return export_job(read_job())

@@ -1,5 +1,6 @@
 """The steps of a move, and the query that finds the copy of a moved job."""
 
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec import Struct
@@ -29,7 +30,8 @@ class JobCopy(Struct, frozen=True):
     job_id: JobId
     state: bytes
     due: bytes
-    fields: tuple[bytes, ...] = ()
+    fields: Sequence[bytes] = ()
+    output: Sequence[bytes] = ()
 
 
 # Each step must be as durable as the application's jobs before the next one runs, or a failover could undo only one.
@@ -62,16 +64,16 @@ def begin_move(
 
 def _decode_begin_move(reply: Reply) -> JobCopy | str:
     match reply:
-        case [moved_to, fields]:
-            return _decode_copy(moved_to, *decode_list(decode_bytes, fields))
+        case [moved_to, fields, output]:
+            return _decode_copy(moved_to, decode_list(decode_bytes, fields), decode_list(decode_bytes, output))
         case _:
             return decode_text(reply)
 
 
-def _decode_copy(moved_to: Reply, *fields: bytes) -> JobCopy:
+def _decode_copy(moved_to: Reply, fields: Sequence[bytes] = (), output: Sequence[bytes] = ()) -> JobCopy:
     match decode_bytes(moved_to).split():
         case [target, job_id, state, due]:
-            return JobCopy(QueueKeys.from_key(b"emq:{%b}:" % target), decode_job_id(job_id), state, due, fields)
+            return JobCopy(QueueKeys.from_key(b"emq:{%b}:" % target), decode_job_id(job_id), state, due, fields, output)
         case _:
             raise MalformedReplyError
 
@@ -79,7 +81,7 @@ def _decode_copy(moved_to: Reply, *fields: bytes) -> JobCopy:
 ACCEPT_MOVE = Transition(
     name="accept_move",
     keys=("job", "receipt", "base"),
-    args=("id", "state", "due", "group", "options", "read_at_ms"),
+    args=("id", "state", "due", "group", "options", "read_at_ms", "row_length"),
     more_args=("value",),
     idempotent=True,
     retry="resend",
@@ -95,8 +97,9 @@ def accept_move(copy: JobCopy, *, read_at_ms: int) -> Call[int]:
     """
     keys, job_id, row = copy.target, copy.job_id, dict(zip(copy.fields[::2], copy.fields[1::2], strict=False))
     args = (job_id, copy.state, copy.due, row.get(b"group", b""), encode_options(row.get(b"payload", b"")))
+    values: tuple[int | bytes, ...] = (len(copy.fields), *copy.fields, *copy.output)
     return ACCEPT_MOVE.for_job(
-        keys, job_id, (*args, read_at_ms, *copy.fields), decode_count_reply, receipt=keys.move_receipt(job_id)
+        keys, job_id, (*args, read_at_ms, *values), decode_count_reply, receipt=keys.move_receipt(job_id)
     )
 
 

@@ -40,6 +40,7 @@ def test_enqueue_sync() -> None:
     task = app.task(name="welcome")(welcome)
 
     assert task.enqueue(user_id=42, subject="a") == JobHandle(JOB_ID, task.definition)
+    assert not hasattr(JobHandle, "keys"), "dict() and serializers would take a handle for a mapping"
     assert app.backend.sent[0].payload() == b'{"task":"welcome","args":{"user_id":42,"subject":"a"}}'
 
 

@@ -20,7 +20,7 @@ CASES: tuple[CallCase, ...] = (
     call_case(
         accept_move(JobCopy(KEYS, JOB, b"dead", b"0", (b"group", b"red")), read_at_ms=7),
         f"$ moved_in:{JOB} .",
-        (JOB, b"dead", b"0", b"red", b"", 7, b"group", b"red"),
+        (JOB, b"dead", b"0", b"red", b"", 7, 2, b"group", b"red"),
         (1, 1),
     ),
     call_case(finish_move(KEYS, JOB, OTHER_JOB), "$ dead .", (JOB, OTHER_JOB), (1, 1)),

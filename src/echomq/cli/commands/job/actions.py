@@ -183,8 +183,11 @@ def move(
 ) -> None:
     """Move waiting and dead jobs to another queue, or one pending job from its lane to another.
 
-    In another queue, they get new ids and keep their state, lane and attempts. If the command is interrupted, run it
-    again: until then, some of the jobs may be dead.
+    In another queue, they get new ids and keep their state, lane, attempts and output. If the command is interrupted,
+    run it again: until then, some of the jobs may be dead.
+
+    Jobs that have begun durable steps are skipped, as are those with a workflow, schedule, limit or unique key. Keep a
+    worker on the old queue until they have finished, and retry the dead ones there.
     """
     with open_app(url, namespace) as app:
         if to is not None and to_lane is None:
