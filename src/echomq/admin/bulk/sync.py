@@ -73,7 +73,7 @@ class _Route(NamedTuple):
 
 
 _Batch = dict[JobId, JobRecord | str | None]
-"""Selected jobs, each with its lane for a move, or for a rerun its record, which may leave the history meanwhile."""
+"""Selected jobs, each with what `_needed_for_change` has kept of its record."""
 
 _Selected = defaultdict[_Route, _Batch]
 
@@ -210,11 +210,11 @@ class SyncBulkRunner:
             return progress
         deletes = request.action in (BulkAction.CANCEL, BulkAction.REMOVE)
         with self._audit_log.action(f"bulk_{request.action}", **request.audit_target) as action:
-            for route, records in selected.items():
+            for route, jobs in selected.items():
                 # Workers run meanwhile, so go oldest first. Delete newest first, or a deletion could unblock the next.
-                job_ids = sorted(records, reverse=deletes)
+                job_ids = sorted(jobs, reverse=deletes)
                 for start in range(0, len(job_ids), _BATCH_SIZE):
-                    batch = {job_id: records[job_id] for job_id in job_ids[start : start + _BATCH_SIZE]}
+                    batch = {job_id: jobs[job_id] for job_id in job_ids[start : start + _BATCH_SIZE]}
                     reasons = self._change(request, route, batch, rerun)
                     progress = after_changes(progress, reasons)
                     report(progress)
@@ -235,7 +235,7 @@ class SyncBulkRunner:
         for scan in self._scan(request):
             jobs = [job for job in scan.jobs if not request.is_too_recent(job)]
             routes = [self._route(job) for job in jobs]
-            reasons = self._check(request, jobs, routes, rerun)
+            reasons = self._skip_reasons(request, jobs, routes, rerun)
             chosen: list[ListedJob] = []
             skipped = [] if isinstance(request.jobs, JobFilter) else ["gone"] * (len(request.jobs) - len(jobs))
             for job, route, reason in zip(jobs, routes, reasons, strict=True):
@@ -244,7 +244,7 @@ class SyncBulkRunner:
                 if reason is not None:
                     skipped.append(reason)
                 elif job.record.job_id not in selected[route]:
-                    selected[route][job.record.job_id] = job.record if rerun else request.to and _lane_of(job.record)
+                    selected[route][job.record.job_id] = _needed_for_change(request, job.record)
                     chosen.append(job)
             progress = after_scan(progress, scan, chosen, skipped)
             tasks.update(job.record.task for job in jobs)
@@ -287,7 +287,7 @@ class SyncBulkRunner:
     def _route(self, job: ListedJob) -> _Route:
         return _Route(self._keys(job.record.queue, job.shard), _row_state(job.record))
 
-    def _check(
+    def _skip_reasons(
         self, request: BulkRequest, jobs: list[ListedJob], routes: list[_Route], rerun: SyncRerun | None
     ) -> list[str | None]:
         """Return why each job cannot be changed. Only the server knows what keeps a job from being moved."""
@@ -296,6 +296,7 @@ class SyncBulkRunner:
             return [reason or rerun.select(job.record) for job, reason in zip(jobs, reasons, strict=True)]
         if request.to is not None:
             indexes = [index for index, reason in enumerate(reasons) if reason is None]
+            # Without a target, `begin_move` changes nothing.
             checks = [begin_move(routes[at].source, jobs[at].record.job_id, routes[at].state) for at in indexes]
             for index, verdict in zip(indexes, self._runner.run_all(checks), strict=True):
                 reasons[index] = _reason_for(verdict)
@@ -337,8 +338,11 @@ class SyncBulkRunner:
                     raise verdict
 
 
-def _lane_of(job: JobRecord) -> str | None:
-    return job.lane if job.lane is not None and is_lane_name(job.lane) else None
+def _needed_for_change(request: BulkRequest, job: JobRecord) -> JobRecord | str | None:
+    """Return the record for a rerun (it may leave the history meanwhile), the lane for a move, and otherwise None."""
+    if request.action is BulkAction.RERUN:
+        return job
+    return job.lane if request.to and job.lane is not None and is_lane_name(job.lane) else None
 
 
 def _row_state(job: JobRecord) -> StoredState:

@@ -56,7 +56,7 @@ end
 
 -- SCAN can return more than COUNT, and its batches are not repeatable across COUNT values or rehashing. So halve COUNT
 -- until the batch fits, or leave it for the next page. Only split a batch if it is an entire small key, whose order is
--- stable, or larger than a page.
+-- stable, or larger than a page. A third result of true ends the page, because the batch was left for the next one.
 local function scan_key(key, from, count)
   local scan, offset = string.match(from, '^(%d+) (%d+)$')
   scan, offset = scan or '0', tonumber(offset or '0')
@@ -104,10 +104,10 @@ local function read_columns(groups)
   }
 end
 
--- Check whether the group appears in any of the source keys from `first` to `last`.
+-- Check whether the group at `index` of the columns appears in any key from SOURCES[first] to SOURCES[last].
 local function appears_in(first, last, columns, index)
-  for earlier = first, last do
-    local has = columns[SOURCES[earlier]][index]
+  for at = first, last do
+    local has = columns[SOURCES[at]][index]
     if has and has ~= 0 then
       return true
     end
@@ -119,10 +119,11 @@ local function parse_setting(text)
   return text and parse_counter(text) or ''
 end
 
+-- Return the lane's entry, and whether it is in use: it has waiting jobs, or is in a source besides `lanes` and `ring`.
 local function describe_lane(group, columns, index)
   local lane_key = base .. 'g:' .. group .. ':pending'
   local depth = try_read('ZCARD', lane_key) or 0
-  local _, _, oldest = priority_heads(lane_key, math.min(depth, 5) - 1)
+  local _, _, oldest = priority_heads(lane_key, math.min(depth, 5) - 1) -- Compares up to five priorities.
   return {
     group,
     depth,
@@ -131,24 +132,24 @@ local function describe_lane(group, columns, index)
     parse_setting(columns.gweight[index]),
     columns.paused[index] or 0,
     oldest or '',
-  }, depth
+  }, depth > 0 or appears_in(2, #SOURCES - 1, columns, index)
 end
 
 if single_lane then
   local columns = read_columns({ group })
-  local entry, depth = describe_lane(group, columns, 1)
-  local is_known = depth > 0 or appears_in(2, #SOURCES - 1, columns, 1)
-  return { 'lanes', '', is_known and { entry } or {} }
+  local entry, is_in_use = describe_lane(group, columns, 1)
+  return { 'lanes', '', is_in_use and { entry } or {} }
 end
 
-local page, known = {}, {}
+local page, seen = {}, {}
+-- A lane can be in several sources, and only the first of them lists it.
 local function add_to_page(groups)
   local columns = #groups > 0 and read_columns(groups)
   for index, name in ipairs(groups) do
-    if name ~= '' and not known[name] and not appears_in(1, source - 1, columns, index) then
-      known[name] = true
-      local entry, depth = describe_lane(name, columns, index)
-      if source > 1 or depth > 0 or appears_in(2, #SOURCES - 1, columns, index) then
+    if name ~= '' and not seen[name] and not appears_in(1, source - 1, columns, index) then
+      seen[name] = true
+      local entry, is_in_use = describe_lane(name, columns, index)
+      if SOURCES[source] ~= 'lanes' or is_in_use then
         page[#page + 1] = entry
       end
     end
@@ -158,11 +159,12 @@ end
 local budget = 1000
 while source <= #SOURCES and #page < max_count and budget > 0 do
   local key = SOURCES[source]
-  local groups, after, is_full = (READERS[key] or scan_key)(key, position, math.min(max_count - #page, budget))
-  budget = is_full and 0 or budget - #groups - 1
+  local read = READERS[key] or scan_key
+  local groups, next_position, ends_page = read(key, position, math.min(max_count - #page, budget))
+  budget = ends_page and 0 or budget - #groups - 1
   add_to_page(groups)
-  position = after or ''
-  if not after then
+  position = next_position or ''
+  if not next_position then
     source = source + 1
   end
 end

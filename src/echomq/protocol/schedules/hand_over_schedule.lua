@@ -23,26 +23,27 @@
 --@use delete_at
 --@use now_ms
 
-local call, own = redis.call, parse_int('epoch', epoch, 0)
-local last, state = string.match(call('GET', handover_key) or '', '^(%d+) (.*)$')
+local call, new_epoch = redis.call, parse_int('epoch', epoch, 0)
+local last_epoch, last_state = string.match(call('GET', handover_key) or '', '^(%d+) (.*)$')
 local row = or_raise(read_fields(record_key, 'source', 'epoch', unpack(handover_fields)))
-local score = call('ZSCORE', schedules_key, name)
-if tonumber(last or 0) > own or (parse_counter(row.epoch or '') or 0) >= own then
+local next_run = call('ZSCORE', schedules_key, name)
+if tonumber(last_epoch or 0) > new_epoch or (parse_counter(row.epoch or '') or 0) >= new_epoch then
   return ''
 end
 
 -- DEL first: it is allowed at maxmemory, and so is every write after the first.
 call('DEL', handover_key)
-state = tonumber(last or 0) == own and state or ''
+local is_retry = tonumber(last_epoch or 0) == new_epoch
+local state = is_retry and last_state or ''
 -- Only a schedule that is defined in code has a `source`.
 if row.source then
-  state = (score or '') .. '|'
+  state = (next_run or '') .. '|'
   for _, field in ipairs(handover_fields) do
     state = state .. (row[field] or '') .. '|'
   end
   call('ZREM', schedules_key, name)
   call('DEL', record_key)
 end
-call('SET', handover_key, format_int(own) .. ' ' .. state)
+call('SET', handover_key, format_int(new_epoch) .. ' ' .. state)
 delete_at(handover_key, now_ms() + 600000)
 return state

@@ -1,24 +1,26 @@
--- Like make_ready for jobs that have waited, with one ZADD per set. Each has `id`, `key`, `lane` and `priority`.
+-- Like make_ready for jobs that have waited, with one ZADD per set. Each has `id`, `key`, `priority` and `lane`.
+-- `lane` is nil for the flat set, or a table from load_lane, which lists them in `loaded_lanes`. Requires flush_lanes.
 --@use parse_priority
 --@use load_lane
 --@use add_many_to_lane
 --@use call_in_chunks
 --@use changes
 local function make_many_ready(base, jobs, ready_at)
-  local flat, by_lane, priorities = {}, {}, {}
+  local flat, ids_by_lane, priorities = {}, {}, {}
   for _, job in ipairs(jobs) do
     local priority = parse_priority(job.priority)
     if job.lane then
-      local ids = by_lane[job.lane] or {}
-      by_lane[job.lane], ids[#ids + 1], priorities[job.id] = ids, job.id, priority
+      local ids = ids_by_lane[job.lane] or {}
+      ids[#ids + 1], priorities[job.id] = job.id, priority
+      ids_by_lane[job.lane] = ids
     else
       flat[#flat + 1], flat[#flat + 2] = 0 - priority, job.id
     end
     redis.call('HSET', job.key, 'state', 'pending', 'ready_at', ready_at)
   end
   call_in_chunks('ZADD', base .. 'pending', flat)
-  changes.flat = changes.flat + #flat / 2
+  changes.flat = changes.flat + #flat / 2 -- `flat` has a score and an id for each job.
   for _, lane in ipairs(loaded_lanes) do
-    add_many_to_lane(lane, by_lane[lane] or {}, priorities)
+    add_many_to_lane(lane, ids_by_lane[lane] or {}, priorities)
   end
 end

@@ -7,7 +7,8 @@
 --   now          the server time
 --   rate, concurrency   the defaults for lanes
 --   reopened     the set of lanes that this script moves from `throttled` to the ring (see plan_reopen)
---   apply(lane)  sets `default_limit`, `throttle` (see load_throttle) and `throttled`, the lane's score in that key
+--   apply(lane)  sets the lane's `default_limit` (the default concurrency), `throttle` (its rate and timed pause, see
+--                load_throttle) and `throttled` (its stored score, or nil if it is not throttled)
 --   flush(lane, claimable)   writes the lane's bucket and score, and returns whether it now waits for an earlier time
 --
 -- Keys of the wrong type count as missing. Without a usable `throttled` key, no lane is limited.
@@ -54,6 +55,7 @@ local function load_lane_limits(base, now)
   end
 
   function limits.flush(lane, claimable)
+    -- The score stays nil for a lane that an untimed pause or its own concurrency limit already holds back.
     local score
     if claimable == 0 and lane.depth > 0 and not lane.paused and not (lane.limit and lane.in_flight >= lane.limit) then
       local is_at_default = not lane.limit and lane.default_limit and lane.in_flight >= lane.default_limit

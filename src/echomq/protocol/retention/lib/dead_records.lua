@@ -8,6 +8,7 @@ local function dead_records(base)
   local function read_at(position)
     local id = redis.call('ZRANGE', base .. 'dead', position, position)[1]
     local key = base .. 'job:' .. id
+    -- Besides the row, assume 100 bytes for the entry in `dead` and for each log line.
     return 100 + hash_bytes(key) + 100 * (try_read('LLEN', key .. ':logs') or 0), id
   end
   return estimate_total(count, read_at), count, read_at
