@@ -101,9 +101,9 @@ def test_full_server(app: EchoMQ, own_server: RealServer) -> None:
 def test_queue_without_workers(app: EchoMQ) -> None:
     notify = define(app, ran := list[str]())
     with worker(app):
-        job = notify.options(queue="emails").enqueue("lost")
+        notify.options(queue="emails").enqueue("lost")
         assert "no workers" in drill("A queue has no workers")
-        job.result(60)
+        wait_until(lambda: bool(ran))
     assert ran == ["lost"]
 
 
