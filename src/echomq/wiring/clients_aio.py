@@ -11,6 +11,8 @@ from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Final, Protocol, TypeVar
 
+from msgspec.structs import replace
+
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import task_mismatch_error
 from echomq._utils.interrupts import shield
@@ -483,9 +485,6 @@ class AsyncClients:
                 verdict = await self._apply_to_job(change)
         except WorkflowNotFoundError as error:
             verdict = error
-        except ResultNotFoundError as error:
-            _log.warning("Did not %s %s. %s", change.action, change.target, error)
-            return
         if isinstance(verdict, Locked | JournalFull):
             problem = "is locked or still in the outbox" if isinstance(verdict, Locked) else "has too many signals"
             raise EchoMQError(f"Cannot {change.action} {change.target}, which {problem}.")
@@ -498,10 +497,16 @@ class AsyncClients:
         definition = task.definition if task else registry.reference(change.task, queue=change.home, version=1)
         job_id = JobId.parse(change.target)
         handle = JobHandle[Any](job_id, definition.on_queue(change.home), is_new=False, backend=self._backend)
-        if change.action is Action.CANCEL:
-            return await self._cancel_now(handle, change.text)
-        with acting_as(change.sender or Actor.current()), within_action():
-            return await self._signal_now(handle, change.text, change.value, change.key)
+        try:
+            if change.action is Action.CANCEL:
+                return await self._cancel_now(handle, change.text)
+            with acting_as(change.sender or Actor.current()), within_action():
+                return await self._signal_now(handle, change.text, change.value, change.key)
+        except ResultNotFoundError as error:
+            if error.new_job_id is None:
+                return Gone(job_id)
+            # The job was moved, and no caller is left to repeat the change for its copy.
+            return await self._apply_to_job(replace(change, queue=error.new_queue, target=error.new_job_id))
 
     async def _change_job(
         self, handle: JobHandle[Any], change: Callable[[AsyncJobs, JobId], Awaitable[T]], *, cancels: bool = False

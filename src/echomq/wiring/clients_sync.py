@@ -12,6 +12,8 @@ from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Final, Protocol, TypeVar
 
+from msgspec.structs import replace
+
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import task_mismatch_error
 from echomq._utils.interrupts import shield
@@ -480,9 +482,6 @@ class SyncClients:
                 verdict = self._apply_to_job(change)
         except WorkflowNotFoundError as error:
             verdict = error
-        except ResultNotFoundError as error:
-            _log.warning("Did not %s %s. %s", change.action, change.target, error)
-            return
         if isinstance(verdict, Locked | JournalFull):
             problem = "is locked or still in the outbox" if isinstance(verdict, Locked) else "has too many signals"
             raise EchoMQError(f"Cannot {change.action} {change.target}, which {problem}.")
@@ -495,10 +494,16 @@ class SyncClients:
         definition = task.definition if task else registry.reference(change.task, queue=change.home, version=1)
         job_id = JobId.parse(change.target)
         handle = JobHandle[Any](job_id, definition.on_queue(change.home), is_new=False, backend=self._backend)
-        if change.action is Action.CANCEL:
-            return self._cancel_now(handle, change.text)
-        with acting_as(change.sender or Actor.current()), within_action():
-            return self._signal_now(handle, change.text, change.value, change.key)
+        try:
+            if change.action is Action.CANCEL:
+                return self._cancel_now(handle, change.text)
+            with acting_as(change.sender or Actor.current()), within_action():
+                return self._signal_now(handle, change.text, change.value, change.key)
+        except ResultNotFoundError as error:
+            if error.new_job_id is None:
+                return Gone(job_id)
+            # The job was moved, and no caller is left to repeat the change for its copy.
+            return self._apply_to_job(replace(change, queue=error.new_queue, target=error.new_job_id))
 
     def _change_job(
         self, handle: JobHandle[Any], change: Callable[[Jobs, JobId], T], *, cancels: bool = False

@@ -13,6 +13,7 @@ from echomq.protocol import StoredState, Taken
 from echomq.protocol.call import Call
 from echomq.protocol.moves.calls import begin_move
 from echomq.testing import MemoryApp, memory_app
+from echomq.transactions.rows import Action, Change
 from echomq.workflows import chain
 
 
@@ -207,6 +208,15 @@ def test_blocked_jobs_can_be_cancelled_and_moved(memory: MemoryApp, app: EchoMQ,
     memory.drain("slow")
     assert send.handle(copy.record.job_id, queue="slow").result(timeout=5) == 2
     assert app.inspector().queue_info("mail").blocked == 0
+
+
+def test_deferred_cancellation_reaches_the_copy(app: EchoMQ, send: Task[[int], int]) -> None:
+    job = send.enqueue(7)
+    app.bulk().move("queue:mail", to="wide")
+    app.bulk().move("queue:wide", to="slow")
+    assert len(app.inspector().jobs("queue:slow").jobs) == 1
+    state_of(app).backend.sync.apply_change(Change(Action.CANCEL, "mail", str(job.job_id), "send", "refunded"))
+    assert not app.inspector().jobs("queue:slow").jobs
 
 
 def test_moved_job_is_found_by_its_tag(app: EchoMQ, send: Task[[int], int]) -> None:
