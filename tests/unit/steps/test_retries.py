@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -379,3 +380,15 @@ def test_step_between_a_failure_and_its_raise_is_a_clean_up(jobs: MemoryApp) -> 
     job = enqueue(jobs, body)
     jobs.drain(raise_errors=False)
     assert str(job.status().error).startswith("compensated:")
+
+
+def test_stored_traceback_begins_in_the_function_of_the_step(jobs: MemoryApp) -> None:
+    def decline() -> None:
+        raise ValueError("declined")
+
+    def pay(ctx: Context) -> None:
+        ctx.step("charge", decline)
+
+    job = enqueue(jobs, pay, max_attempts=1)
+    jobs.drain(raise_errors=False)
+    assert re.findall(r"line \d+, in (\w+)", job.status().error or "") == ["decline"]

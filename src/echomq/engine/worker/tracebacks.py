@@ -19,6 +19,7 @@ from typing import Any, Final
 from echomq._utils import interrupts, signals
 from echomq._utils.event_loop import walk_awaits
 from echomq._utils.text import truncate
+from echomq.engine.session import waits
 from echomq.engine.tasks.retry import ControlFlow, Retry
 
 _MAX_MESSAGE_LENGTH: Final = 2_000
@@ -38,8 +39,9 @@ _MAX_STACK_LENGTH: Final = 4_000
 
 _UNQUALIFIED_MODULES: Final = ("builtins", "__main__", "__mp_main__")
 _EXECUTION_DIRS: Final = tuple(
-    f"{Path(__file__).parents[2] / name}{os.sep}" for name in ("engine/worker/execution", "processes")
+    f"{Path(__file__).parents[2] / name}{os.sep}" for name in ("engine/worker/execution", "processes", "steps")
 )
+_EXECUTION_FILES: Final = (contextlib.__file__, interrupts.__file__, waits.__file__)
 
 
 class _FormattedStack(traceback.StackSummary):
@@ -119,7 +121,7 @@ def _user_frames(frames: list[traceback.FrameSummary]) -> list[traceback.FrameSu
 
 
 def _is_internal(filename: str) -> bool:
-    return filename.startswith(_EXECUTION_DIRS) or filename in (contextlib.__file__, interrupts.__file__)
+    return filename.startswith(_EXECUTION_DIRS) or filename in _EXECUTION_FILES
 
 
 def _list_members(error: BaseException) -> tuple[BaseException, ...]:
