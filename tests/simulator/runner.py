@@ -124,6 +124,7 @@ class _Simulation:
         self._operations: list[asyncio.Future[None]] = []
         self._outage_ends = self._faults_end = 0.0
         self._run_ended = asyncio.Event()
+        self._reading = asyncio.Lock()
         self._stage = min(1, len(plan.keys) - 1)
         self._stages: dict[Process, int] = {}
         self._exposing: set[str] = set()
@@ -378,13 +379,16 @@ class _Simulation:
             action.verdict = await self._in_producer(_perform(request, action))
         else:
             app = self._app_without_tasks if "by_name" in event.options else self._app
+            async with self._reading:  # A remote action that has ended in this instant may be taking its snapshot.
+                pass
             action.verdict = await _perform(actions.Request(app, event, queue, target), action)
         action.end = self._kernel.now
         if event.do in ("workers.stop", "workers.drain") and action.verdict != "refused":
             stops_at = self._kernel.now if event.do == "workers.stop" else inf
             self._record_fault("shutdown", Process(target), inf, stops_at=stops_at)
         if event.do in actions.ON_JOBS:
-            action.after = (await self._observer.take_snapshot(self._kernel.now)).jobs
+            async with self._reading:
+                action.after = (await self._observer.take_snapshot(self._kernel.now)).jobs
 
     def _find_target(self, event: Event, jobs: dict[str, Listed]) -> tuple[str, str | None]:
         if event.do in actions.ON_WORKERS:

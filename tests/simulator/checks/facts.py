@@ -447,7 +447,9 @@ class Facts:
         """Return whether an ordered or debounced call may have been stored behind rows that wait in the outbox."""
         earlier = [each for each in self.enqueues.values() if each.route == "outbox" and each.start < enqueue.start]
         keeps_order = is_debounced(enqueue) or bool(enqueue.declared.get("limit", {}).get("ordered"))
-        return keeps_order and not all(map(self.is_certain, earlier))
+        # A row stays until a worker has relayed it, and a call behind it has to wait too if the server is full.
+        is_full = any(f.kind == "full" and f.start <= enqueue.end and enqueue.start <= f.end for f in self.faults)
+        return keeps_order and any(is_full or not self.is_certain(each) for each in earlier)
 
     def may_be_resent(self, job: Job) -> bool:
         """Return whether a resend may have created the job again, as it had left no trace. Limit: lost replies."""
