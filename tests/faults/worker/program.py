@@ -13,7 +13,7 @@ import time
 from unittest.mock import patch
 
 from echomq import Context, EchoMQ, Worker
-from echomq.schedules.aio import AsyncSchedules
+from echomq.schedules.firing_aio import AsyncScheduleFirer
 from echomq.worker import WorkerOptions, arun_until_signal
 
 
@@ -62,7 +62,7 @@ def die_at(moment: int) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
     if moment:
-        patch.object(AsyncSchedules, "_fire_call" if moment == 1 else "_retry_collisions", die).start()
+        patch.object(AsyncScheduleFirer, "_fire_call" if moment == 1 else "_retry_collisions", die).start()
 
 
 async def main(url: str, queue: str, options: dict[str, int]) -> None:
