@@ -178,11 +178,12 @@ class LaneRules(Machine):
             self.step(wake(self.keys, wakeups=wakeups, timekeeper=timekeeper))
             return
         servable = bool(view.ring() or view.members(self.keys.pending))
-        ahead = (self.keys.schedule, self.keys.active, self.keys.schedules, self.keys.repeat, self.keys.throttled)
+        ahead = (self.keys.schedule, self.keys.active, self.keys.schedules, self.keys.repeat)
         watched = any(view.members(key) for key in ahead)
         releases_watch = timekeeper is not None and view.timekeeper() == timekeeper.encode()
         leaves_jobs = timekeeper is not None and bool(view.members(self.keys.schedule))
-        wanted = self.keys.wake not in self.state and (servable or leaves_jobs or (releases_watch and watched))
+        has_timers = bool(view.members(self.keys.throttled)) or leaves_jobs or (releases_watch and watched)
+        wanted = self.keys.wake not in self.state and (servable or has_timers)
         assert self.step(wake(self.keys, wakeups=wakeups, timekeeper=timekeeper)) is wanted
         assert timekeeper is None or QueueView(self.keys, self.state).timekeeper() != timekeeper.encode()
 

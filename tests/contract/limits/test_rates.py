@@ -247,6 +247,12 @@ def test_watcher_role_is_passed_on_for_a_throttled_lane(case: Case) -> None:
     assert case.body.run(wake(case.keys, wakeups=1, timekeeper="w"))
 
 
+def test_busy_worker_passes_on_the_wakeup_for_a_throttled_lane(case: Case) -> None:
+    case.given(backlog(case).throttled(RED, until=1))
+    assert case.body.run(wake(case.keys, wakeups=5))
+    assert case.queued_wakeups() == (1,)
+
+
 def test_resuming_the_queue_wakes_a_worker_for_a_throttled_lane(case: Case) -> None:
     case.given(backlog(case).throttled(RED, until=1))
     case.body.run(pause(case.keys))

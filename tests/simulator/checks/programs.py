@@ -207,7 +207,9 @@ class _Program:
     def _find_error(self) -> str:
         last = self.stays[-1]
         seen = [(time, listed, listed.error) for time, listed in self.job.sightings]
-        seen += [(t, listed, each.error or "") for t, job, listed, each in self.facts.inspections() if job is self.job]
+        for time, life, listed, details in self.facts.inspections():
+            if life.id == self.job.id:
+                seen.append((time, listed, details.error or ""))
         errors = [error for time, listed, error in seen if listed.state == "dead" and last.start <= time <= last.end]
         return max(errors, key=len, default="")
 

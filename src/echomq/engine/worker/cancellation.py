@@ -56,6 +56,10 @@ class CancellationTracker:
     It handles two races. A request can arrive before the fetch reply that delivers its job, so unmatched requests
     are checked again a few times. A request can also arrive just after its job was retried or deferred. Such a job
     is found in `recently_scheduled` and promoted, so that its next claim dead-letters it without the delay.
+    In both cases the server has to confirm the request, because an operator may have retried the job since.
+
+    Attributes:
+        on_missed: Called when `apply_missed` has a running job to check.
     """
 
     def __init__(self, queue: QueueResources, executor: Executor) -> None:
@@ -65,6 +69,7 @@ class CancellationTracker:
         self._new_requests: dict[JobId, str] = {}
         self._missed: set[JobId] = set()
         self._pending_count = 0
+        self.on_missed: Callable[[], None] = lambda: None
 
     @property
     def channel(self) -> bytes:
@@ -73,7 +78,7 @@ class CancellationTracker:
 
     @property
     def has_missed(self) -> bool:
-        """Whether `promote_missed` has work to do."""
+        """Whether `apply_missed` has work to do."""
         return bool(self._missed)
 
     def handle_message(self, payload: bytes) -> None:
@@ -104,13 +109,21 @@ class CancellationTracker:
             if isinstance(verdict, AttemptInfo) and verdict.cancel_reason is not None:
                 self._cancel(job, verdict.cancel_reason)
 
-    async def promote_missed(self) -> None:
-        """Promote jobs that were retried or deferred just before their cancellation request arrived."""
-        if not self._missed:
-            return
+    async def apply_missed(self) -> None:
+        """Stop or promote the jobs that a request has missed, if it still applies to them."""
         missed, self._missed = self._missed, set()
-        for verdict in await self._queue.get_attempt_info(list(missed)):
-            if isinstance(verdict, AttemptInfo) and verdict.cancel_reason is not None and verdict.ending is None:
+        held = {job.job_id: job for job in self._unresolved_jobs()}
+        try:
+            verdicts = await self._queue.get_attempt_info(list(missed))
+        except EchoMQError:
+            self._missed |= missed
+            raise
+        for verdict in verdicts:
+            if not isinstance(verdict, AttemptInfo) or verdict.cancel_reason is None:
+                continue
+            if (job := held.get(verdict.job_id)) is not None and not job.is_resolved:
+                self._cancel(job, verdict.cancel_reason)
+            elif verdict.ending is None:
                 await self._queue.run(promote_now, verdict.job_id)
 
     def _apply_new_requests(self) -> None:
@@ -121,11 +134,14 @@ class CancellationTracker:
         self._pending_count -= len(requests)
         unmatched = dict(requests)
         for job in self._unresolved_jobs():
-            # Rechecks apply only to first attempts. A later attempt checks for itself when it starts, and may be a
-            # manual retry to which the old request no longer applies.
-            if job.job_id in requests and (rechecks == 0 or job.token == 1):
+            if job.job_id not in requests:
+                continue
+            unmatched.pop(job.job_id, None)
+            if rechecks == 0:
                 self._cancel(job, requests[job.job_id])
-                unmatched.pop(job.job_id, None)
+            else:
+                self._missed.add(job.job_id)
+                self.on_missed()
         self._missed |= unmatched.keys() & self._queue.recently_scheduled
         if unmatched and rechecks < len(_RECHECK_DELAYS_S):
             self._pending_count += len(unmatched)
@@ -236,21 +252,22 @@ class _Subscriber(Service):
 
     async def _listen(self, pubsub: AsyncPubSub) -> None:
         """Stay subscribed, and poll after each reconnect for requests that were published in between."""
+        has_work = asyncio.Event()
         for tracker in self._trackers:
+            tracker.on_missed = has_work.set
             pubsub.add_handler(tracker.channel, tracker.handle_message)
         if self._control is not None:
             pubsub.add_handler(self._control.channel, self._control.handle_message)
-        disconnected = asyncio.Event()
-        pubsub.add_disconnect_handler(disconnected.set)
+        pubsub.add_disconnect_handler(has_work.set)
         polled_generation = 0
         while True:
-            disconnected.clear()
+            has_work.clear()
             generation = await pubsub.subscribe()
             if generation != polled_generation and await self._poll():
                 polled_generation = generation
             if any(tracker.has_missed for tracker in self._trackers):
-                await self._for_each_tracker(CancellationTracker.promote_missed)
-            await wait_event(disconnected, _CHECK_INTERVAL_MS / 1000)
+                await self._for_each_tracker(CancellationTracker.apply_missed)
+            await wait_event(has_work, _CHECK_INTERVAL_MS / 1000)
 
     async def _poll_temporarily(self) -> None:
         """Poll until it is time to try pub/sub again, in case the server or its ACL has changed."""
