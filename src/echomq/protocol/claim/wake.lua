@@ -15,7 +15,10 @@
 -- Idle workers block on the list `wake`. One of them, the *timekeeper*, also ends its wait when the next job is due,
 -- and the key `watch` holds its name. If the caller is the timekeeper, it gives up that role, and another worker is
 -- woken to take over if anything can become due. Any other caller that gives its name may have just scheduled a job,
--- whose due time no other worker knows, so one is woken for that too. DEL comes first so that this works at maxmemory.
+-- whose due time no other worker knows, so one is woken for that too. While a lane is throttled, a wake-up is always
+-- passed on, because it may be the one that hands over the lane's opening time.
+--
+-- DEL comes first so that this works at maxmemory.
 --@use parse_int
 --@use or_raise
 --@use try_read
@@ -28,13 +31,16 @@ local idle = or_raise(try_read('LLEN', wake_key)) == 0
 local has_work = or_raise(try_read('LLEN', ring_key)) > 0 or or_raise(try_read('ZCARD', pending_key)) > 0
 
 local is_timekeeper = watching and string.match(watching, '^(%S+) ') == timekeeper
-if is_timekeeper and idle and not has_work then
-  local timers = or_raise(try_read('ZCARD', base_key .. 'schedule')) + or_raise(try_read('ZCARD', base_key .. 'active'))
-  local repeats = (try_read('ZCARD', base_key .. 'schedules') or 0) + (try_read('ZCARD', base_key .. 'repeat') or 0)
-  has_work = timers + repeats + (try_read('ZCARD', base_key .. 'throttled') or 0) > 0
-  count = 1
-elseif timekeeper and timekeeper ~= '' and idle and not has_work then
-  has_work, count = or_raise(try_read('ZCARD', base_key .. 'schedule')) > 0, 1
+if idle and not has_work then
+  local timers = try_read('ZCARD', base_key .. 'throttled') or 0
+  if timekeeper and timekeeper ~= '' then
+    timers = timers + or_raise(try_read('ZCARD', base_key .. 'schedule'))
+  end
+  if is_timekeeper then
+    timers = timers + or_raise(try_read('ZCARD', base_key .. 'active'))
+      + (try_read('ZCARD', base_key .. 'schedules') or 0) + (try_read('ZCARD', base_key .. 'repeat') or 0)
+  end
+  has_work, count = timers > 0, 1
 end
 
 if is_timekeeper then
