@@ -3,7 +3,7 @@
 -- Keys:
 --   base       the queue's key prefix
 -- Args:
---   {gate}     gate name, which may repeat, or empty for the gate in the job's row
+--   {gate}     gate name, which may repeat, or empty for the gates that the job's row names
 --   {id}       a job whose attempt has ended and that gives up any slot reserved for it there, or empty
 --   {group}    the lane of that job, or empty
 --   {used_ms}  the worker time of the attempt, which [its lane is charged](gates.md#lanes), or empty if it has not run
@@ -25,16 +25,28 @@ if (#ARGV - more_args_at + 1) / more_args_width > 100 then
   return redis.error_reply('ERR advance_gates takes at most 100 gates')
 end
 local names, ended = {}, {}
+
+local function add_attempt(name, attempt)
+  if name and ended[name] then
+    table.insert(ended[name], attempt)
+  elseif name then
+    names[#names + 1], ended[name] = name, { attempt }
+  end
+end
+
 for pos = more_args_at, #ARGV, more_args_width do
   local id, group, used_ms = unpack(ARGV, pos + 1, pos + 3)
   local attempt = {
     id = id, group = group ~= '' and group, used_ms = used_ms ~= '' and parse_int('used_ms', used_ms, 0),
   }
-  local name = ARGV[pos] ~= '' and ARGV[pos] or try_read('HGET', base_key .. 'job:' .. id, 'gate')
-  if name and ended[name] then
-    table.insert(ended[name], attempt)
-  elseif name then
-    names[#names + 1], ended[name] = name, { attempt }
+  if ARGV[pos] ~= '' then
+    add_attempt(ARGV[pos], attempt)
+  else
+    --@use wait_gate
+    local declared, wait = unpack(try_read('HMGET', base_key .. 'job:' .. id, 'gate', 'wait') or {})
+    local blocker = wait_gate({ wait = wait })
+    add_attempt(declared, attempt)
+    add_attempt(blocker ~= declared and blocker, attempt) -- An operator's limit has a gate of its own.
   end
 end
 check_gate_keys(base_key)
