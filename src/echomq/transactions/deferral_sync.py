@@ -104,7 +104,7 @@ class SyncJobDeferrer:
             # An original lets the producer replace an id that is taken. On a second try, our own job probably has it.
             unsent, is_first_try = [originals[index] if is_first_try else None for index in kept], False
             for index, sent in zip(kept, self._send_deferred([messages[index] for index in kept], unsent), strict=True):
-                if sent.job_id != handles[index].job_id:
+                if sent.job_id != id_of(messages[index]):
                     handles[index].resolve(sent)
             is_sent = True
 

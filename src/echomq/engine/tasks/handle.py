@@ -1,6 +1,8 @@
 """`JobHandle`: wait for, inspect or cancel an enqueued job."""
 
+import logging
 from collections.abc import AsyncGenerator, Awaitable, Generator
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, assert_never, cast
 
 import msgspec
@@ -41,7 +43,8 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
     queue within the last day, they raise a `ResultNotFoundError` that names its copy.
 
     Attributes:
-        job_id: The id of the job.
+        job_id: The id of the job. If a unique job waits for a commit, only store it afterwards, because a duplicate
+            then takes the id of the existing job.
         is_new: True if the call that returned this handle created the job, or found it after losing a reply. False
             for the duplicate of a unique job.
     """
@@ -221,11 +224,17 @@ class DeferredHandle(JobHandle[R], frozen=True, eq=False):
     """
 
     targets: list[JobHandle[R]] = []
+    read_ids: set[JobId] = set()  # The caller may have stored these.
 
     if not TYPE_CHECKING:  # To type checkers, these remain the read-only fields of the base class.
-        job_id = property(lambda self: self.targets[-1].job_id)
         is_new = property(lambda self: self.targets[-1].is_new)
         routed_to = property(lambda self: self.targets[-1].routed_to)
+
+        @property
+        def job_id(self) -> JobId:
+            """The id that the job has for now."""
+            self.read_ids.add(job_id := self.targets[-1].job_id)
+            return job_id
 
     @classmethod
     def expecting(cls, handle: JobHandle[R]) -> "DeferredHandle[R]":
@@ -234,11 +243,22 @@ class DeferredHandle(JobHandle[R], frozen=True, eq=False):
 
     def resolve(self, sent: JobHandle[R]) -> None:
         """Follow the handle that the send returned."""
+        if self.read_ids - {sent.job_id} and not sent.is_new:
+            _warn_of_stale_id(self.definition.name)
         self.targets.append(sent)
 
     def resolve_duplicate(self, job_id: JobId) -> None:
         """Follow the existing job that the send has found in this one's queue."""
         self.resolve(JobHandle(job_id, self.definition, is_new=False, backend=self.backend, routed_to=self.routed_to))
+
+
+@lru_cache
+def _warn_of_stale_id(task: str) -> None:
+    logging.getLogger("echomq.tasks").warning(
+        "A job of %s duplicated a unique job, so the `job_id` that it had before the commit belongs to no job."
+        " If you store that id, read it after the commit instead. This warning is logged once.",
+        task,
+    )
 
 
 class _HandleClient(Protocol[_Status_co, _Cancel_co]):

@@ -251,6 +251,28 @@ def test_deferred_duplicate_switches_to_the_existing_job(app: EchoMQ, test: Memo
     assert second.result() == 1
 
 
+def test_warns_once_if_the_id_of_a_duplicate_was_read_before_the_commit(
+    app: EchoMQ, test: MemoryApp, caplog: pytest.LogCaptureFixture
+) -> None:
+    pending: list[Callable[[], None]] = []
+
+    class Transaction(Middleware):
+        def on_enqueue(self, request: EnqueueRequest) -> None:
+            request.defer(pending.append)
+
+    app.add_middleware(Transaction())
+
+    @app.task(unique=True)
+    def refund() -> None: ...
+
+    for reads_id, warnings in ((True, 0), (False, 0), (True, 1), (True, 1)):
+        job = refund.enqueue()
+        if reads_id:
+            assert job.job_id
+        pending.pop()()
+        assert caplog.text.count(refund.name) == warnings
+
+
 def test_schedule_skips_ticks_while_the_key_is_held_and_continues(app: EchoMQ) -> None:
     runs: list[int] = []
 
