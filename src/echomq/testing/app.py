@@ -2,7 +2,7 @@
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM, Clock, RandomSource
 from echomq._utils.errors import DrainLimitError, not_under_test_error
@@ -47,6 +47,9 @@ class AppUnderTest:
         self._clock = clock
         self._rng = rng
         self._lifespans = KeptLifespans()
+
+    def __deepcopy__(self, memo: object) -> Self:
+        return self  # Django copies whatever `setUpTestData` assigns to the class.
 
     @property
     def dependency_overrides(self) -> DependencyOverrides:

@@ -165,6 +165,9 @@ class WorkflowHandle(Generic[R_co]):
         ready = AttributeHint("`handle.status().state` or `(await handle.astatus()).state`")
         revoke = AttributeHint("`handle.cancel()` or `await handle.acancel()`")
 
+    def __deepcopy__(self, memo: object) -> Self:
+        return self  # It only refers to the workflow, and connections cannot be copied.
+
     @blocking_wait
     def result(self, timeout: Duration | None = None) -> R_co:
         """Wait until every node has finished, and return the workflow's result.

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Generator
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, assert_never, cast
+from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, assert_never, cast
 
 import msgspec
 
@@ -199,6 +199,9 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         """Deserialize a stored result. Raises `DecodeError` if it does not match the task's return type."""
         value: R = self.definition.schema.results.decode(result)
         return value
+
+    def __deepcopy__(self, memo: object) -> Self:
+        return self  # It only refers to the job, and connections cannot be copied.
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, JobHandle):

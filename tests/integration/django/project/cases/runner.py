@@ -241,6 +241,17 @@ class OnCommitCases:
         assert await Note.objects.acount() == 4
 
 
+class ClassDataTests(TestCase):
+    @classmethod
+    def setUpTestData(cls):
+        cls.jobs = cls.enterClassContext(memory_app(app, eager=True))
+        cls.handles = [write.enqueue("job"), write.node("node").enqueue()]
+
+    def test_handles_survive_the_copy_for_each_test(self):
+        assert [handle.status().state for handle in self.handles] == ["completed", "completed"]
+        self.jobs.assert_enqueued_once(write, "job")
+
+
 class RealCommitTests(OnCommitCases, TransactionTestCase):
     def test_full_lane_does_not_discard_the_other_jobs_of_the_transaction(self):
         app.lanes(write.definition.queue).set_limits("full", max_backlog=1)
