@@ -88,7 +88,7 @@ class Task(Generic[P, R]):
         resolved_options: The task's defaults with `overrides` applied.
     """
 
-    if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
+    if not TYPE_CHECKING:  # Other queues' names, which type checkers should still report as missing.
         delay = AttributeHint("`task.enqueue(...)` or `await task.aenqueue(...)`")
         apply_async = AttributeHint("`task.options(...).enqueue(...)` or `await task.options(...).aenqueue(...)`")
         delay_on_commit = AttributeHint("`task.options(on_commit=True).enqueue(...)`")
@@ -98,6 +98,10 @@ class Task(Generic[P, R]):
         signature = AttributeHint("`task.options(...).node(...)` in a workflow, or `task.options(...).message(...)`")
         retry = AttributeHint("`raise echomq.Retry(delay)` in the task. Other exceptions are retried by default")
         request = AttributeHint("a first parameter `ctx: Context`")
+        send = AttributeHint("`task.enqueue(...)` or `await task.aenqueue(...)`")
+        send_with_options = AttributeHint("`task.options(...).enqueue(...)`, whose durations are in seconds")
+        schedule = AttributeHint("`task.options(delay=...).enqueue(...)`, or `app.schedule` to repeat it")
+        call_local = AttributeHint("`task(...)` to call the function. Only `task.enqueue(...)` creates a job")
         AsyncResult = AttributeHint("`task.handle(job_id)`")
 
     def __init__(self, definition: TaskDefinition, backend: TaskBackend) -> None:

@@ -55,8 +55,9 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
     backend: "HandleBackend | None" = None
     routed_to: QueueKeys | None = None  # Where a router has sent the job, which saves looking for it.
 
-    if not TYPE_CHECKING:  # Celery's names, which type checkers should still report as missing.
+    if not TYPE_CHECKING:  # Other queues' names, which type checkers should still report as missing.
         get = AttributeHint("`job.result()` or `await job.aresult()`")
+        get_result = AttributeHint("`job.result()` or `await job.aresult()`")
         id = AttributeHint("`job.job_id`")
         state = AttributeHint("`job.status().state` or `(await job.astatus()).state`")
         ready = AttributeHint("`job.status().state` or `(await job.astatus()).state`")

@@ -296,8 +296,8 @@ def test_handle_decodes_result() -> None:
     assert handle.decode(b'"welcome 1"') == "welcome 1"
 
 
-@pytest.mark.parametrize("method", ["delay", "apply_async"])
-def test_celery_method_suggests_enqueue(method: str) -> None:
+@pytest.mark.parametrize("method", ["delay", "apply_async", "send", "send_with_options", "schedule", "call_local"])
+def test_method_of_another_queue_suggests_enqueue(method: str) -> None:
     with pytest.raises(AttributeError, match="enqueue"):
         getattr(make_app().task(welcome), method)
 
