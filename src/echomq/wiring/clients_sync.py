@@ -354,6 +354,8 @@ class SyncClients:
             self.check_not_moved(awaited)
         if isinstance(outcome, str):
             assert timeout_ms is not None
+            if self._sessions.current.is_simulated:
+                outcome += ". In a test, delays, retries and sleeps only pass with `run_for(duration)`"
             raise ResultTimeoutError(str(handle.job_id), handle.definition.name, timeout_ms, outcome)
         return unwrap_result(handle, outcome)
 

@@ -92,7 +92,7 @@ def test_failure_is_reported_but_not_raised(test: MemoryApp, caplog: pytest.LogC
 
 def test_delays_and_retries_wait_for_the_clock(test: MemoryApp) -> None:
     for job in (divide.options(max_attempts=2).enqueue(0), divide.options(delay=60).enqueue(1)):
-        with pytest.raises(ResultTimeoutError):
+        with pytest.raises(ResultTimeoutError, match="run_for"):
             job.result()
     assert seen == [0]
     test.run_for(60, raise_errors=False)
