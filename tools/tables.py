@@ -186,9 +186,13 @@ EXTENSION_KEYS = [
     (
         "clock",
         "hash",
-        "After a [clock jump](../reference/clocks.md): their `total`, and `until` when nothing is purged",
+        "After [clock jumps](../reference/clocks.md): their `total`, and `until` when purging is suspended",
     ),
-    ("pause:<group>", "string", "`<duration> <end>` of a lane's timed pause, or without a name the queue's; expires"),
+    (
+        "pause:<group>",
+        "string",
+        "`<duration> <end>` of a lane's timed pause, or of the queue's if `<group>` is empty; expires",
+    ),
     (
         "retention",
         "hash",

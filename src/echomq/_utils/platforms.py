@@ -1,7 +1,7 @@
 """What Windows lacks, apart from signals, which are in `signals.py`. See docs/reference/platforms.md.
 
 Every module must be importable there. Code that only a supervisor, a task process or the embedded server runs may use
-POSIX freely inside its functions, because Windows refuses to start those.
+POSIX freely inside its functions, because echomq does not start those on Windows.
 """
 
 import os
@@ -19,5 +19,5 @@ def register_at_fork(**hooks: Callable[[], object]) -> None:
 
 
 def describe_unsupported(feature: str, alternative: str) -> str:
-    """Return the message with which Windows refuses a feature."""
+    """Return the error message for a feature that is not available on Windows."""
     return f"{feature} is not available on Windows. Use WSL or a container, or {alternative}."

@@ -80,7 +80,8 @@ def handle_signals_on_loop(
     try:
         yield
     finally:
-        with block_signals(handlers):  # A late one would trigger the default action, which the removal installs.
+        # Removing a handler installs the default action, which a signal must not trigger in the meantime.
+        with block_signals(handlers):
             for signum, previous in previous_handlers.items():
                 if not IS_WINDOWS:
                     loop.remove_signal_handler(signum)

@@ -21,9 +21,8 @@ _SERVER_URL: Final = re.compile(r"(redis|valkey|unix)[\w+]*://.*(@|password=)", 
 
 def run() -> None:
     """Run the command given in `sys.argv` and exit."""
-    for stream in (sys.stdout, sys.stderr):
-        if IS_WINDOWS and isinstance(stream, io.TextIOWrapper):  # A pipe or a file has a legacy code page there.
-            stream.reconfigure(encoding="utf-8", errors=stream.errors)
+    if IS_WINDOWS:
+        _use_utf8_output()
     if missing := [name for name in _REQUIRED_MODULES if find_spec(name) is None]:
         print(
             f'echomq: the command requires the "cli" extra (missing: {", ".join(missing)}).'
@@ -52,3 +51,10 @@ def run() -> None:
 
 if __name__ == "__main__":
     run()
+
+
+def _use_utf8_output() -> None:
+    """Replace the legacy code page that Windows uses for pipes and files."""
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(encoding="utf-8", errors=stream.errors)

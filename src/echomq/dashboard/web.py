@@ -77,7 +77,7 @@ ActionHandler = Callable[[Request, FormData], Awaitable[ActionResult]]
 
 def create_site(routes: Sequence[BaseRoute]) -> Starlette:
     """Create an application with these routes, the static files and the error pages."""
-    if IS_WINDOWS:  # The registry often says text/plain, which a browser refuses to run.
+    if IS_WINDOWS:  # The registry often maps .js to text/plain, which browsers do not run.
         mimetypes.add_type("text/javascript", ".js")
     site = Starlette(
         routes=[*routes, Mount("/static", StaticFiles(directory=_STATIC), name="static")],

@@ -117,7 +117,7 @@ class ForkServer:
         async with self._lock:
             with (
                 contextlib.ExitStack() as on_failure,
-                # They stay open until the reply, because macOS may shut down a socket that only exists in transit.
+                # Keep the child's ends open until the reply: macOS may shut down a socket that only exists in transit.
                 contextlib.ExitStack() as child_ends,
                 contextlib.suppress(ConnectionError),
             ):

@@ -37,7 +37,7 @@ from echomq.engine.worker.job_table import create_anonymous_file
 from echomq.engine.worker.log import LOG
 from echomq.engine.worker.stats import TASK_PROCESS_BYTES, private_bytes
 from echomq.errors import EXPIRED, EchoMQError, InvalidTaskError, TaskProcessExitedError, UsageError
-from echomq.processes import process_main
+from echomq.processes import process_main  # Its `TIMEOUT_SIGNAL` cannot be imported on Windows.
 from echomq.processes.fork_server import UNKNOWN_RETURNCODE, ForkedChild, ForkServer
 from echomq.processes.ipc import (
     SHARED_STACK,
@@ -94,11 +94,13 @@ def locate_app(app: object) -> str | None:
 def check_process_tasks(registry: TaskRegistry) -> None:
     """Raise `InvalidTaskError` if a subprocess would be unable to import a process task, or `UsageError` on Windows."""
     for task in registry:
-        if task.definition.kind is TaskKind.PROCESS and IS_WINDOWS:
+        if task.definition.kind is not TaskKind.PROCESS:
+            continue
+        if IS_WINDOWS:
             feature = f'executor="process", which task {task.name} uses,'
             raise UsageError(describe_unsupported(feature, "pass use_subprocesses=False to run it in a thread"))
         function = task.definition.function
-        if task.definition.kind is TaskKind.PROCESS and (module := sys.modules.get(function.__module__)) is not None:
+        if (module := sys.modules.get(function.__module__)) is not None:
             find_task(module, function.__qualname__, task.name)
 
 

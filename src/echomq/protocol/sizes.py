@@ -22,10 +22,10 @@ MAX_BATCH_BYTES: Final = 4 * 1024 * 1024
 """The maximum total payload size of a batch. A single larger item is sent on its own."""
 
 MAX_REQUEST_ARGS: Final = 3999
-"""The most arguments that ElastiCache Serverless accepts in a request. It is applied to every server."""
+"""The maximum number of arguments in a request. This limit of ElastiCache Serverless is applied to every server."""
 
 MAX_BATCH_ARGS: Final = 3900
-"""How many of those the items of a batch may take. The rest is for the command, its keys and its fixed arguments."""
+"""The maximum number of arguments for a batch's items. It leaves room for the command, keys and fixed arguments."""
 
 PIPELINE_SIZE: Final = 16
 """Batch calls per round trip: enough to hide latency, few enough to keep buffers small."""

@@ -306,10 +306,10 @@ def is_unauthenticated(payload: bytes | None) -> bool:
     """Return whether a job was enqueued without the encryption keys that this process requires, and may be forged.
 
     Args:
-        payload: The payload as a worker or a client has read it, which marks such an envelope.
+        payload: A payload that a worker or a client has read, such as `Context.payload`.
 
     Returns:
-        True if the envelope has that mark.
+        True if the payload was not encrypted although it had to be.
     """
     if payload is None or payload.find(b"unauthenticated") < 0:
         return False

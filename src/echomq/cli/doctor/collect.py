@@ -164,7 +164,7 @@ def _migrating_slots(prober: _Prober) -> tuple[int, ...]:
 
 
 def _script_restrictions(sender: CommandSender, permissions: AclPermissions) -> tuple[str, ...]:
-    """Try what managed servers may forbid in scripts. In a cluster, only the node that has the key answers."""
+    """Return the commands that the server forbids in scripts. A cluster node without the `{emq}` slot reports none."""
     if Permission.DENIED in (permissions.deployment, permissions.for_command("eval")):
         return ()
     try:
@@ -231,7 +231,7 @@ end
 return results
 """
 
-# A slot migration also makes the read of an undeclared key fail, but with another message.
+# The GET reads an undeclared key. A slot migration also makes that fail, but with another message.
 _RESTRICTIONS_SCRIPT: Final = """
 local refused = {}
 for _, command in ipairs({ { 'TIME' }, { 'SCAN', '0', 'COUNT', '1' }, { 'GET', ARGV[1] } }) do
@@ -357,7 +357,7 @@ def _acl_check(prober: _Prober, commands: Sequence[Sequence[str]]) -> list[Permi
     results: list[Permission] = []
     for batch in split_batches(commands, len, args_per_item=1 + max(map(len, commands))):
         args = [word for command in batch for word in (str(len(command)), *command)]
-        # Without a key, it runs on any node and for any user. ElastiCache Serverless, with its one node, needs a key.
+        # A script without keys runs on any node and for any user, but ElastiCache Serverless rejects it.
         reply = prober.send("EVAL", _ACL_CHECK_SCRIPT, 0, *args)
         if "without any input keys" in str(prober.errors.get("EVAL")):
             del prober.errors["EVAL"]

@@ -103,7 +103,7 @@ class ServerSnapshot:
     permissions: AclPermissions
     rejected_commands: tuple[str, ...]
     migrating_slots: tuple[int, ...] = ()
-    script_restrictions: tuple[str, ...] = ()  # The commands that a script has failed to run despite its permissions.
+    script_restrictions: tuple[str, ...] = ()  # Commands that the ACL allows, but that fail in a script.
 
     def info_int(self, name: str) -> int | None:
         """Return an INFO field as an integer, or None if it is missing or not numeric."""

@@ -122,6 +122,7 @@ class AsyncPubSub:
         return self._node.detach()
 
     async def _subscribe_in_batches(self, connection: AsyncConnection, channels: list[bytes], size: int) -> bool:
+        """Return False if the connection is lost before the server has confirmed every batch."""
         for start in range(0, len(channels), size):
             if start and connection.protocol.is_dead:
                 return False
@@ -146,7 +147,7 @@ class AsyncPubSub:
             return False
         reply = confirmed.result()
         if isinstance(reply, ErrorReply):
-            if reply.code == "CROSSSLOT" and len(channels) > 1:  # A proxy has turned it into SSUBSCRIBE.
+            if reply.code == "CROSSSLOT" and len(channels) > 1:  # Some managed servers shard all channels.
                 return not connection.protocol.is_dead and await self._subscribe_in_batches(connection, channels, 1)
             raise ServerError(reply.text, operation="SUBSCRIBE")
         self._subscribed.update(channels)

@@ -92,7 +92,7 @@ class SyncConnection:
         deadline = SYSTEM_CLOCK.monotonic() + options.connect_timeout_s
         self._socket = self._open_socket(deadline, tls)
         # The sockets of TLS, gevent and eventlet do their own waiting, so they ignore the kernel's timeouts.
-        # On Windows, those leave a socket unusable, and macOS refuses to set them once the peer has reset it.
+        # On Windows, such a timeout leaves the socket unusable. On macOS, setting one fails after a connection reset.
         self._uses_kernel_timeouts = sys.platform == "linux" and type(self._socket).__module__ == "socket"
         self._poll = _create_poller(self._socket)
         try:
@@ -462,7 +462,7 @@ class SyncConnection:
 
 def _create_poller(sock: socket.socket) -> Callable[[float], Sequence[object]]:
     """Return a function that waits some milliseconds for the socket to be readable, and is empty on timeout."""
-    if not hasattr(select, "poll"):  # On Windows and with eventlet, whose `select` takes any file descriptor.
+    if not hasattr(select, "poll"):  # Windows and eventlet lack it, but their `select` takes any file descriptor.
         return lambda timeout_ms: select.select([sock], [], [], timeout_ms / 1000)[0]
     poll = select.poll()
     poll.register(sock, select.POLLIN)

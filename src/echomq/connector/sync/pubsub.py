@@ -155,7 +155,7 @@ class SyncPubSub:
             if isinstance(reply, ErrorReply):
                 if reply.code != "CROSSSLOT" or len(batch) == 1:
                     raise ServerError(reply.text, operation="SUBSCRIBE")
-                self._subscribe_on(connection, batch, 1)  # A proxy has turned it into SSUBSCRIBE.
+                self._subscribe_on(connection, batch, 1)  # Some managed servers shard all channels.
 
     def _buffer(self, pushes: list[object]) -> bool:
         for push in pushes:

@@ -104,6 +104,7 @@ class EncryptingChannel(redis.Channel):  # type: ignore[misc]
         return None
 
     def _warn(self, message: str, *args: object) -> None:
+        """Log each kind of warning at most once per interval."""
         if time.monotonic() - self._warned_at.get(message, -math.inf) >= _LOG_INTERVAL_S:
             self._warned_at[message] = time.monotonic()
             _LOG.warning(message, *args)

@@ -104,17 +104,18 @@ def has_strategy(task: Task) -> bool:
 
 def parse_worker_command(words: list[str]) -> tuple[Celery, dict[str, Any]]:
     """Load the application of a `celery worker` command, and return it with the flags, without starting anything."""
-    group, found = _resolve("celery.bin.celery:celery"), list[tuple[Celery, dict[str, Any]]]()
+    group = _resolve("celery.bin.celery:celery")
+    found: list[tuple[Celery, dict[str, Any]]] = []
     programs = [word.rpartition("/")[2] for word in words]
-    unnamed = "it does not name the application. Replace a wrapper such as manage.py with `celery -A <module>`"
+    no_app_message = "it does not name the application. Replace a wrapper such as manage.py with `celery -A <module>`"
     if "celery" not in programs:
-        raise ValueError(unnamed)
+        raise ValueError(no_app_message)
     start = programs.index("celery") + 1
 
     def record(context: click.Context, /, **flags: Any) -> None:
-        # Otherwise this is Celery's empty default application, and not the one that a wrapper would have set up.
+        # Without these options, Celery loads an empty application instead of the one that a wrapper would set up.
         if not any(map(context.find_root().params.get, ("app", "config", "loader"))):
-            raise ValueError(unnamed)
+            raise ValueError(no_app_message)
         found.append((context.obj.app, flags))
 
     worker = copy(group.commands["worker"])
@@ -189,7 +190,7 @@ def build_message(consumer: Any, raw: RawMessage) -> Message:
 
 @lru_cache(maxsize=1)
 def _accepted_types(celery: Celery) -> Any:
-    """Reading a setting is slow, and Celery does not read this one for each message either."""
+    """Return the accepted content types. Celery also reads them only once, because reading a setting is slow."""
     return prepare_accept_content(celery.conf.accept_content)
 
 
@@ -302,10 +303,10 @@ def observe(
 
 @contextmanager
 def skipping_known_readers(hub: Any) -> Iterator[None]:
-    """Give the transport that registers with an event loop in this block an `add_reader` that ignores repetitions.
+    """Make the event loop's `add_reader` skip known readers, for a transport that stores that method in this block.
 
-    kombu's Redis transport adds each of its sockets again in every iteration, with a system call that fails. It needs
-    none for a new socket that reuses a number either, because it registers that with the poller itself.
+    kombu's Redis transport adds each of its sockets again in every iteration, with a system call that fails. Skipping
+    is also safe if a new socket reuses a file descriptor, because kombu registers new sockets with the poller itself.
     """
     add_reader = hub.add_reader
 

@@ -58,7 +58,7 @@ def _get_task(app: EchoMQ, name: str, queue: str, priority: int) -> Task[..., An
 
 
 def _job_options(message: RawMessage, options: BrokerOptions) -> EnqueueOptions:
-    """Return the further enqueue options that a message asks for."""
+    """Return the enqueue options in a message's headers."""
     headers = message["headers"]
     job: EnqueueOptions = {}
     if (lane := headers.get(options.lane_header)) not in (None, ""):

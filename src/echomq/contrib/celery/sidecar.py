@@ -83,7 +83,7 @@ _DEFAULT_OPTIONS: Final[dict[str, Any]] = {
     "shutdown_timeout": 7 * 86_400,  # Celery waits for running tasks without a limit.
     "failover_grace": 900,  # Celery's tasks are not affected by an outage of the broker.
 }
-_MAX_SMALL_POOL: Final = 7
+_MAX_SMALL_POOL: Final = 7  # Up to this concurrency, a worker fetches as soon as one slot is free.
 _SMALL_POOL_OPTIONS: Final[dict[str, Any]] = {"batch_window": 0.01}
 """Celery finishes about one task within the default window, so each would be acknowledged with a call of its own.
 
@@ -114,38 +114,38 @@ class _Receiver(asyncio.Protocol):
     """Passes on the messages of Celery's main process as they arrive, without the extra task that a stream needs.
 
     Attributes:
-        ended: Done once Celery is gone, or with the error that handling a message has raised.
+        closed: Done once Celery is gone, or with the error that handling a message has raised.
     """
 
     def __init__(self, frames: FrameBuffer) -> None:
-        self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._frames = frames
         self._handle: Callable[[ToSidecar], None] | None = None
 
     def deliver_to(self, handle: Callable[[ToSidecar], None]) -> None:
         self._handle = handle
-        self.data_received(b"")  # Some may be waiting.
+        self.data_received(b"")  # Handle the messages that are already in the buffer.
 
     def data_received(self, data: bytes) -> None:
         self._frames.feed(data)
         try:
-            while self._handle and not self.ended.done() and (frame := self._frames.pop()) is not None:
+            while self._handle and not self.closed.done() and (frame := self._frames.pop()) is not None:
                 self._handle(_decode(frame))
         except Exception as error:
-            self.ended.set_exception(error)
+            self.closed.set_exception(error)
 
     def connection_lost(self, _error: Exception | None) -> None:
-        if not self.ended.done():
-            self.ended.set_result(None)
+        if not self.closed.done():
+            self.closed.set_result(None)
 
 
 class _Channel(logging.Handler):
     """The connection to Celery's main process, which also receives the log."""
 
-    def __init__(self, writer: asyncio.WriteTransport) -> None:
+    def __init__(self, transport: asyncio.WriteTransport) -> None:
         super().__init__()
         self.numbers = count()
-        self._writer = writer
+        self._transport = transport
         self._unsent: list[bytes] = []
         self._loop = asyncio.get_running_loop()
         self._pending: dict[int, _Request] = {}
@@ -159,8 +159,8 @@ class _Channel(logging.Handler):
 
     def _write(self) -> None:
         frames, self._unsent = self._unsent, []
-        if not self._writer.is_closing():
-            self._writer.write(b"".join(frames))
+        if not self._transport.is_closing():
+            self._transport.write(b"".join(frames))
 
     def request(self, message: Run | Report) -> _Request:
         self._pending[message.number] = request = _Request(message)
@@ -303,17 +303,15 @@ class _Runner(Middleware):
         """Report the failures that Celery has not seen."""
         if (arguments := read_arguments(ctx.payload)) is None:
             return
+        number = next(self._channel.numbers)
         if is_unauthenticated(ctx.payload):
-            await self._channel.request(Report(next(self._channel.numbers), arguments, "refused", str(error))).wait()
+            await self._channel.request(Report(number, arguments, "refused", str(error))).wait()
             return
         await self._record_dead_letter(ctx)
         if not hasattr(error, _REPORTED_ATTRIBUTE):
-            number, is_unknown = next(self._channel.numbers), isinstance(error, UnknownTaskError)
-            await self._channel.request(
-                Report(
-                    number, arguments, "unknown" if is_unknown else "lost", repr(error), _DIED_AT_HEADER in ctx.headers
-                )
-            ).wait()
+            is_unknown, has_failed_before = isinstance(error, UnknownTaskError), _DIED_AT_HEADER in ctx.headers
+            report = Report(number, arguments, "unknown" if is_unknown else "lost", repr(error), has_failed_before)
+            await self._channel.request(report).wait()
 
     def on_discard(self, job: DiscardedJob) -> None:
         """Report a task that an operator has cancelled or deleted as revoked."""
@@ -423,10 +421,10 @@ class _Sidecar:
     async def serve(self, receiver: _Receiver, parent_pid: int) -> int:
         """Run until the workers have stopped or Celery is gone, and return the exit code."""
         receiver.deliver_to(self._handle)
-        reading, requested = receiver.ended, 0
+        closed, requested = receiver.closed, 0
         # Celery's pool inherits its end of the socket, which can therefore outlive it.
-        while (self._runs or not self._is_stopping) and not reading.done() and os.getppid() == parent_pid:
-            await asyncio.wait([reading, *self._runs], timeout=_POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
+        while (self._runs or not self._is_stopping) and not closed.done() and os.getppid() == parent_pid:
+            await asyncio.wait([closed, *self._runs], timeout=_POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
             if self._worker is not None and self._worker.concurrency != requested:
                 requested = self._worker.concurrency
                 if requested != self._runner.settings.concurrency:
@@ -434,8 +432,8 @@ class _Sidecar:
         if self._runs:  # Acknowledge what has finished. The leases of the other jobs expire, as after any crash.
             self._retire_worker()
             await asyncio.wait(self._runs, timeout=_FLUSH_TIMEOUT_S)
-        if reading.done():
-            reading.result()
+        if closed.done():
+            closed.result()
         return self._exit_code
 
     def _handle(self, message: ToSidecar) -> None:
@@ -509,8 +507,8 @@ def _load_app(setup: Setup) -> EchoMQ:
 async def _serve(
     app: EchoMQ, setup: Setup, sock: socket.socket, frames: FrameBuffer, guard_fd: int, parent_pid: int
 ) -> int:
-    writer, receiver = await asyncio.get_running_loop().create_connection(partial(_Receiver, frames), sock=sock)
-    channel, log = _Channel(writer), logging.getLogger("echomq")
+    transport, receiver = await asyncio.get_running_loop().create_connection(partial(_Receiver, frames), sock=sock)
+    channel, log = _Channel(transport), logging.getLogger("echomq")
     log.handlers, log.propagate = [channel], False
     log.setLevel(setup.log_level)
     logging.getLogger("echomq.worker.completed").setLevel(logging.WARNING)  # Celery logs each task itself.
@@ -524,7 +522,7 @@ async def _serve(
     finally:
         await asyncio.sleep(_SHORT_WAIT_S)  # Sends the last log records.
         if not channel.has_running_tasks():
-            writer.close()  # No further task may start.
+            transport.close()  # No further task may start.
             exit_guard.disarm(guard_fd)
 
 

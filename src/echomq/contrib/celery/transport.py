@@ -83,7 +83,7 @@ class Channel(EncryptingChannel):
             self._refuse_cluster()
 
     def _refuse_cluster(self) -> None:
-        """Fail early on a cluster node, where kombu's keys have to share a slot. All processes must agree on that."""
+        """Raise if the server is a cluster node. kombu's keys only share a slot with a cluster:// URL."""
         try:
             hello = self.client.execute_command("HELLO")
         except ResponseError:

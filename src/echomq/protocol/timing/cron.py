@@ -32,7 +32,8 @@ _MAX_LENGTH: Final = 256
 _EPOCH: Final = datetime(1970, 1, 1)  # noqa: DTZ001 - wall time has no zone
 _SECOND: Final = timedelta(seconds=1)
 _WEEKDAYS: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
-_WEEKS: Final = {number: set(range(1, 32)[7 * number - 7 : 7 * number]) for number in range(1, 6)}
+_WEEKS: Final = {number: {day for day in range(1, 32) if (day + 6) // 7 == number} for number in range(1, 6)}
+"""The days of the month on which a weekday can occur for the first time, the second time, and so on."""
 
 _ALIASES: Final = {
     "@HOURLY": "0 * * * *",
@@ -81,7 +82,7 @@ def normalize_expression(expression: str) -> str:
 
 
 def describe_day_conflict(expression: str) -> str | None:
-    """Return a warning if a normalized expression restricts both day fields, of which cron only requires one."""
+    """Return a warning if a normalized expression restricts both day fields, because cron fires if either matches."""
     minute, hour, day, month, weekday = expression.split()
     if day.startswith("*") or weekday.startswith("*"):
         return None

@@ -117,9 +117,8 @@ def draft_workflow(
     header = (truncate_utf8("name", name, _MAX_NAME_BYTES), check_bytes("output", output), _encode_indexes(roots))
     calls: list[Call[Submission]] = []
     first = 0
-    for batch in split_batches(
-        encoded, lambda parts: sum(map(len, parts)), args_per_item=len(DRAFT_WORKFLOW.more_args)
-    ):
+    batches = split_batches(encoded, lambda parts: sum(map(len, parts)), args_per_item=len(DRAFT_WORKFLOW.more_args))
+    for batch in batches:
         args: list[Arg] = [
             workflow_id,
             submission_id,

@@ -311,7 +311,8 @@ class SyncSurvey:
         for keys in plan.shards:
             if not wanted.states or JobState.COMPLETED in wanted.states:
                 completed = (run(metrics(keys, CountName.COMPLETED))).count
-                batches = read_items(self._runner, keys, "history")  # The index also lists those that were evicted.
+                # The count in the history's index would include the batches that the server has evicted.
+                batches = read_items(self._runner, keys, "history")
                 recorded = {number: len(ids.split()) for number, ids, records in batches if records}
                 plan.gaps["unrecorded"] += max(completed - sum(recorded.values()), 0)
             page = None

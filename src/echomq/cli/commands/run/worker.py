@@ -292,12 +292,12 @@ def worker(
         log_level=log_level.lower(),
         log_completed=log_completed,
     )
+    if IS_WINDOWS and not single_process:
+        notice(
+            "Windows implies --single-process, so process tasks run in threads and a blocked task outlasts its"
+            " timeout; use WSL for a supervised worker"
+        )
     if config.single_process:
-        if not single_process:
-            notice(
-                "Windows implies --single-process, so process tasks run in threads and a blocked task outlasts its"
-                " timeout; use WSL for a supervised worker"
-            )
         return run_command(lambda: run_single_process(config))
     if metrics_port is None:
         return run_command(lambda: run_supervisor(config))
