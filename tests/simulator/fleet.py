@@ -111,15 +111,13 @@ class Fleet:
         self.running -= 1
 
     def kill(self, process: Process) -> None:
-        process.is_alive = False
-        self._network.reset(process)
+        self._network.kill(process)
 
     def restart_server(self) -> None:
         """Refuse connections for a second. The data stays, and the scripts do not."""
         self.server.flush_scripts()
         for process in (self._producer, *self.workers):
-            self._network.routes[process].refused_until = self.kernel.now + 1
-            self._network.reset(process)
+            self._network.cut_off(process, self.kernel.now + 1)
 
     def reset_counts(self) -> None:
         self.server.calls.clear()

@@ -179,18 +179,22 @@ def generate(seed: int, *, only_programs: bool = False) -> Plan:
     if random.random() < 0.35:
         _add_encryption(plan, random)
     _add_erasure(plan, Random(f"erasure {seed}"))
-    plan.keeps_failures = Random(f"retention {seed}").random() < 0.25
-    plan.policies_conflict = plan.keeps_failures and Random(f"policies {seed}").random() < 0.5
+    _add_retention(plan, seed)
     _add_threads(plan, Random(f"threads {seed}"))
     _add_late_signals(plan, Random(f"late {seed}"))
-    plan.jump = plan_jump(Random(f"clock {seed}")) if seed % 25 == 24 else None
-    if plan.jump:
+    if seed % 25 == 24:
+        plan.jump = plan_jump(Random(f"clock {seed}"))
         plan.jump.faults = plan_faults(Random(f"clock faults {seed}"), plan.jump, FAULTS)
     _add_caps(plan, Random(f"caps {seed}"))
     _repeat_rate_limits(plan, Random(f"rate limits {seed}"))
-    plan.keeps_results = Random(f"results {seed}").random() < 0.25
     _erase_completed_jobs(plan, Random(f"completed {seed}"))
     return plan
+
+
+def _add_retention(plan: Plan, seed: int) -> None:
+    plan.keeps_failures = Random(f"retention {seed}").random() < 0.25
+    plan.policies_conflict = plan.keeps_failures and Random(f"policies {seed}").random() < 0.5
+    plan.keeps_results = Random(f"results {seed}").random() < 0.25
 
 
 def _add_late_signals(plan: Plan, random: Random) -> None:
@@ -200,7 +204,7 @@ def _add_late_signals(plan: Plan, random: Random) -> None:
 
 
 def _repeat_rate_limits(plan: Plan, random: Random) -> None:
-    """Have a few jobs refused more often than they may pause the others."""
+    """Make a few jobs raise `RateLimited` more often than `max_pauses`."""
     calls = [call for event in plan.events for call in event.calls if "rate_limited" in call.outcomes]
     for call in calls[:3]:
         call.outcomes = ["rate_limited"] * random.choice((0, 2, 3)) + call.outcomes

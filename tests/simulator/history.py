@@ -366,7 +366,7 @@ class Note(Record, kw_only=True):
     text: str
 
 
-class Kept(Record, kw_only=True):
+class KeptFailures(Record, kw_only=True):
     """The ids of the dead jobs and failed workflows, before and after processes without a policy have cleaned up."""
 
     before: list[str]

@@ -18,7 +18,7 @@ from echomq.testing.server.store import Store
 from tests.simulator.history import ClockTrial, History, Problem
 from tests.simulator.plan import JUMP_PERIOD, Event, Jump
 from tests.simulator.world.kernel import EPOCH, Kernel, Process, current_thread
-from tests.simulator.world.network import Network
+from tests.simulator.world.network import REPLY_LOSS_RATE, Network
 from tests.simulator.world.runtime import virtual_runtime
 from tests.simulator.world.server import Server
 
@@ -54,6 +54,8 @@ def plan_faults(random: Random, jump: Jump, kinds: Sequence[str]) -> list[Event]
 
 
 class JumpSimulation:
+    """Runs the activities through one jump, and adds a `ClockTrial` to the history."""
+
     def __init__(self, history: History, jump: Jump) -> None:
         self._history, self._jump, self._kernel = history, jump, Kernel()
         self._random = Random(history.plan.seed)
@@ -142,16 +144,13 @@ class JumpSimulation:
             self._lease_holder = None
             self._trial.lost_runs += 1
         if kills:
-            process.is_alive = False
-            self._network.reset(process)
+            self._network.kill(process)
         else:
             self._workers[process].shut_down(ShutdownPhase.GRACEFUL)
 
     def _inject(self, fault: Event) -> None:
-        end, slot = (
-            self._kernel.now + fault.seconds,
-            0 if fault.do in _REPLACING else (fault.worker or 0) % len(self._slots),
-        )
+        end = self._kernel.now + fault.seconds
+        slot = 0 if fault.do in _REPLACING else (fault.worker or 0) % len(self._slots)
         process, routes = self._slots[slot], self._network.routes
         match fault.do:
             case "kill" | "deploy":
@@ -162,12 +161,11 @@ class JumpSimulation:
             case "partition":
                 routes[process].silent_until = end
             case "lose_replies":
-                routes[process].lose_reply = lambda: self._kernel.now < end and self._random.random() < 0.15
+                routes[process].lose_reply = lambda: self._kernel.now < end and self._random.random() < REPLY_LOSS_RATE
             case "outage":
                 self._server.flush_scripts()
-                for each, route in routes.items():
-                    route.refused_until = end
-                    self._network.reset(each)
+                for each in routes:
+                    self._network.cut_off(each, end)
             case "full":
                 self._server.full_until = end
             case "evict":
@@ -179,49 +177,52 @@ class JumpSimulation:
         """Have a schedule catch up on the last hour, so that a clock that goes back meets ticks that have fired."""
         self._server.clock_offset = -3660
         async with self._create_app() as app:
-            [tick] = [task for task in app.registry if task.name == "tick"]
+            tick = app.registry.get("tick")
             await app.aschedule("old", tick.message("old"), every=60, misfire=MisfirePolicy.all(max_catch_up=61))
         self._server.clock_offset = 0
 
-    async def _direct(self) -> None:
-        await self._add_old_schedule()
-        app, jump, trial = self._create_app(), self._jump, self._trial
-        tasks = {task.name: task for task in app.registry}
-        plain = tasks["plain"]
+    async def _start_activities(self, app: EchoMQ) -> None:
+        plain = app.registry.get("plain")
         await app.ajobs(_LIMITED).set_limits(rate=_RATE)
         await app.alanes(_QUEUE).set_limits("limited", rate=_RATE)
         for _ in range(_BACKLOG):
             await plain.options(queue=_LIMITED).aenqueue("queue rate")
             await plain.options(lane="limited").aenqueue("lane rate")
-            await tasks["task_rate"].aenqueue("task rate")
-            await tasks["quota"].aenqueue("quota")
+            await app.registry.get("task_rate").aenqueue("task rate")
+            await app.registry.get("quota").aenqueue("quota")
         await plain.aenqueue("retry")
         await plain.aenqueue("lease")
         for activity in ("delay", "queue pause", "lane pause"):
-            await tasks["repeat"].aenqueue(activity)
-        await tasks["nap"].aenqueue()
-        await app.aschedule("interval", tasks["tick"].message("interval"), every=JUMP_PERIOD)
-        await app.aschedule("cron", tasks["tick"].message("cron"), cron="* * * * *")
-        date = SYSTEM_CLOCK.now() + timedelta(seconds=max(jump.seconds, 0) + 600)
+            await app.registry.get("repeat").aenqueue(activity)
+        await app.registry.get("nap").aenqueue()
+        await app.aschedule("interval", app.registry.get("tick").message("interval"), every=JUMP_PERIOD)
+        await app.aschedule("cron", app.registry.get("tick").message("cron"), cron="* * * * *")
+        date = SYSTEM_CLOCK.now() + timedelta(seconds=max(self._jump.seconds, 0) + 600)
         await plain.options(at=date).aenqueue("date")
+
+    async def _poll(self, app: EchoMQ) -> None:
+        """Repeat the activities that a client drives."""
+        while True:
+            with suppress(EchoMQError):  # An error that persists shows as a stall.
+                await app.registry.get("unique").aenqueue("unique")
+                if not await app.ashared().reserve_permit("permit", _RATE, max_wait=0):
+                    self._record("shared rate")
+                if (await app.ashared().campaign("election", f"at{self._kernel.now:.0f}", ttl=JUMP_PERIOD)).is_new:
+                    self._record("election")
+            await asyncio.sleep(4)
+
+    async def _direct(self) -> None:
+        await self._add_old_schedule()
+        app, jump, trial = self._create_app(), self._jump, self._trial
+        await self._start_activities(app)
+        plain = app.registry.get("plain")
         dead = await plain.aenqueue("dead")
         await plain.node("workflow").aenqueue()
-
-        async def poll() -> None:
-            while True:
-                with suppress(EchoMQError):  # A lasting one shows as a stall.
-                    await tasks["unique"].aenqueue("unique")
-                    if not await app.ashared().reserve_permit("permit", _RATE, max_wait=0):
-                        self._record("shared rate")
-                    if (await app.ashared().campaign("election", f"at{self._kernel.now:.0f}", ttl=JUMP_PERIOD)).is_new:
-                        self._record("election")
-                await asyncio.sleep(4)
-
-        polling = asyncio.create_task(poll())
+        polling = asyncio.create_task(self._poll(app))
         self._start_worker(0)
         await asyncio.sleep(2)
         if jump.kills or any(fault.do in _REPLACING for fault in jump.faults):
-            self._start_worker(1)  # It takes a worker from before a jump to tell it from a lasting skew.
+            self._start_worker(1)  # Only a worker that has run before a jump can distinguish it from a constant skew.
         for fault in jump.faults:
             asyncio.get_running_loop().call_later(jump.at + fault.at, self._inject, fault)
         await asyncio.sleep(jump.at)

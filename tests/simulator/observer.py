@@ -14,6 +14,7 @@ from tests.simulator.plan import DELAYED, TAG
 from tests.simulator.world.kernel import EPOCH
 
 _STATES = ("scheduled", "blocked", "pending", "active", "dead", "cancelled")
+_GROUPED_STATES = dict.fromkeys(DELAYED, "delayed") | {"cancelled": "dead"}
 
 
 class Observer:
@@ -88,8 +89,8 @@ class Observer:
                 if value and not rule.is_declared:
                     snapshot.task_rules[queue, rule.task, name] = value
 
-    async def _list_cancelled(self, queues: list[str]) -> list[Any]:
-        found = await self._app.ainspector().jobs(JobFilter(queues=queues, states=["cancelled"]), limit=1000)
+    async def _list_cancelled(self, queue: str) -> list[Any]:
+        found = await self._app.ainspector().jobs(JobFilter(queues=[queue], states=["cancelled"]), limit=1000)
         return [job.record for job in found.jobs]
 
     async def _count(self, queue: str) -> dict[str, int]:
@@ -100,7 +101,7 @@ class Observer:
             name: getattr(info, name)
             for name in (*names, "retrying", "sleeping", "awaiting_signal", "awaiting_children")
         }
-        cancelled = await self._list_cancelled([queue]) if info.cancellations or info.cancelled else []
+        cancelled = await self._list_cancelled(queue) if info.cancellations or info.cancelled else []
         assert info.cancelled == len(cancelled), (
             f"{queue} counts {info.cancelled} cancelled, and lists {len(cancelled)}"
         )
@@ -124,7 +125,7 @@ def _to_listed(job: Any) -> Listed:
         task=record.task,
         queue=record.queue,
         lane=record.lane,
-        state="delayed" if record.state in DELAYED else {"cancelled": "dead"}.get(record.state, record.state.value),
+        state=_GROUPED_STATES.get(record.state, record.state.value),
         listed_as=record.state.value,
         priority=record.priority or 0,
         due=job.due_at and round(job.due_at.timestamp() - EPOCH, 3),

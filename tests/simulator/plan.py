@@ -160,9 +160,14 @@ class Event(Struct, omit_defaults=True, repr_omit_defaults=True):
 
 
 class Jump(Struct, omit_defaults=True):
-    """The server's clock jumps by `seconds`, and returns after `lasts` unless that is 0. It then `kills` the leader.
+    """A jump of the server's clock.
 
-    The times of its `faults` count from the jump, and can be negative.
+    Attributes:
+        at: When it happens.
+        seconds: How far the clock jumps ahead, or back if negative.
+        lasts: How long it takes until the clock is corrected, or 0 if it never is.
+        kills: Whether the leading worker is killed at the last change of the clock.
+        faults: Other faults. Their times count from the jump, and can be negative.
     """
 
     at: float
@@ -189,7 +194,7 @@ class Plan(Struct, omit_defaults=True):
         obliterates: Whether the queues are obliterated in the end, instead of outlasting their retention periods.
         erases: Whether all jobs are erased once the work is done.
         jump: What happens to the additional deployment of `jumps.py`.
-        keeps_failures: Whether the worker in the first slot, and no other process, declares that they are kept forever.
+        keeps_failures: Whether the worker in the first slot, and no other, declares that failures are kept forever.
         keeps_results: Whether every worker that declares a policy, which includes the first, has `keep_results`.
         policies_conflict: With `keeps_failures`, whether the other workers declare a shorter period.
         latency: The longest time that data takes to or from the server.

@@ -41,7 +41,7 @@ from tests.simulator.history import (
     Exposure,
     Fault,
     History,
-    Kept,
+    KeptFailures,
     KeptResults,
     Leftovers,
     Listed,
@@ -71,7 +71,7 @@ from tests.simulator.plan import (
 )
 from tests.simulator.producer import ROUTES, Database, Producer
 from tests.simulator.world.kernel import Kernel, Process, current_thread
-from tests.simulator.world.network import Network
+from tests.simulator.world.network import REPLY_LOSS_RATE, Network
 from tests.simulator.world.runtime import deferred_collection, virtual_runtime
 from tests.simulator.world.server import Server, name_command
 from tests.simulator.world.stays import RecordingStore
@@ -265,7 +265,8 @@ class _Simulation:
             failover_grace=self._plan.failover_grace,
             name=process.name,
         )
-        if policy := self._policies[slot != 0]:
+        first_policy, other_policy = self._policies
+        if policy := first_policy if slot == 0 else other_policy:
             state_of(release.app).retention = check_policies({"*": policy})
         self._workers[process] = Worker(release.app, self._plan.queues, options=options)
         if self._kernel.now < self._outage_ends:
@@ -284,9 +285,8 @@ class _Simulation:
             self._start_worker(slot)
 
     def _end_process(self, process: Process) -> None:
-        process.is_alive = False
         self._workers.pop(process, None)
-        self._network.reset(process)
+        self._network.kill(process)
         calling = {each.serial for each in self._history.all(Effect) if min(each.end, each.interrupted_at) == inf}
         for run in self._history.all(Run):
             if run.worker == process.name:
@@ -355,14 +355,13 @@ class _Simulation:
         await self._observer.take_snapshot(self._kernel.now)
 
     def _loses_reply(self, process: Process) -> bool:
-        if is_lost := self._random.random() < 0.15:
+        if is_lost := self._random.random() < REPLY_LOSS_RATE:
             self._record_fault("lost_reply", process, self._kernel.now)
         return is_lost
 
     def _cut_off(self, process: Process) -> None:
         self._record_fault("outage", process, self._outage_ends)
-        self._network.routes[process].refused_until = self._outage_ends
-        self._network.reset(process)
+        self._network.cut_off(process, self._outage_ends)
 
     def _deploy(self, event: Event) -> None:
         """Start a new release, in which a task or the queue may have other options, and stop the old one later."""
@@ -439,7 +438,7 @@ class _Simulation:
             return {str(job.record.job_id): job.record.task for job in found.jobs if str(job.record.job_id) not in live}
 
         def list_keys() -> list[str]:
-            keys = self._server.keys_with(MARKER.encode(), b"encrypted")
+            keys = self._keys_with_data()
             return [key for key in keys if ":job:" in key and any(job_id in key for job_id in tasks)]
 
         async with self._reading:
@@ -448,6 +447,10 @@ class _Simulation:
             await self._app.abulk().erase(replace(completed, task=task))
             after = [*await list_records(), *list_keys()]
         self._history.add(TaskErasure(start=start, erased=job_ids, before=before, after=after))
+
+    def _keys_with_data(self) -> list[str]:
+        """Return the keys that hold a job's data, whether plain or encrypted."""
+        return self._server.keys_with(MARKER.encode(), b"encrypted")
 
     def _find_target(self, event: Event, jobs: dict[str, Listed]) -> tuple[str, str | None]:
         if event.do in actions.ON_WORKERS:
@@ -565,7 +568,7 @@ class _Simulation:
         result = await bulk.erase(JobFilter(queues=self._plan.queues))
         if any("erase them by id" in note for note in result.notes):
             await bulk.erase([stay.stored_id for stay in self._history.all(Stay) if stay.state == "active"])
-        keys = self._server.keys_with(MARKER.encode(), b"encrypted")
+        keys = self._keys_with_data()
         self._history.add(Erasure(start=start, skipped=dict(result.skipped), keys=keys))
 
     async def _try_to_drop_results(self) -> None:
@@ -598,7 +601,7 @@ class _Simulation:
         self._start_worker(1)
         current_thread().block(12)
         self._end_process(self._slots[1])
-        self._history.add(Kept(start=self._kernel.now, before=before, after=await self._list_failures()))
+        self._history.add(KeptFailures(start=self._kernel.now, before=before, after=await self._list_failures()))
 
     async def _list_failures(self) -> list[str]:
         ids = list(await self._observer.list_jobs())

@@ -19,7 +19,7 @@ from tests.simulator.history import (
     History,
     Hook,
     Interrupt,
-    Kept,
+    KeptFailures,
     KeptResults,
     Leftovers,
     Read,
@@ -245,7 +245,7 @@ BREAKS: dict[str, Callable[[Facts], object]] = {
     "completed_jobs_are_erased_exactly": lambda f: f.history.add(
         TaskErasure(start=0, erased=["a"], before=["a"], after=["a"])
     ),
-    "kept_failures_are_never_dropped": lambda f: f.history.add(Kept(start=0, before=["a"], after=[])),
+    "kept_failures_are_never_dropped": lambda f: f.history.add(KeptFailures(start=0, before=["a"], after=[])),
     "nothing_outlives_its_retention": lambda f: f.history.all(Leftovers)[-1].keys.append("emq:{main}:unique"),
     "details_match_the_history": lambda f: change(details(f, 13), attempts=9),
     "journals_list_what_happened": lambda f: details(f, 13).steps.reverse(),

@@ -1,3 +1,5 @@
+"""Jumps of the server's clock in each direction, alone and with another fault."""
+
 import pytest
 
 from tests.simulator.checker import check

@@ -27,7 +27,7 @@ def test_lanes_share_a_limit(seed: int) -> None:
         for call in calls:
             call.options = {"priority": random.choice((0, 0, 5))} | ({"lane": lane} if lane else {})
         events.append(Event(0.5 + index / 4, "enqueue_many", calls))
-    assert check(simulate(Plan(seed, {"a": {"limit": LIMITS[seed % len(LIMITS)]}}, events, workers=2))) == {}
+    assert check(simulate(Plan(seed, {"a": {"limit": LIMITS[seed]}}, events, workers=2))) == {}
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""What holds when the server's clock jumps. Times are those of the other clocks, which do not."""
+"""What holds when the server's clock jumps. All times are those of the clients' clocks, which do not jump."""
 
 from collections.abc import Iterator
 from itertools import pairwise

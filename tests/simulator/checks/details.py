@@ -25,8 +25,8 @@ from tests.simulator.checks.facts import (
 from tests.simulator.history import Action, Blocker, Details, Listed, Run, Snapshot
 from tests.simulator.plan import SIGNAL, Options
 
-_CIPHERTEXT_BYTES = 188
-"""What encryption adds to a value at most, besides 42% of its size. The bounds of a journal count that too."""
+_CIPHERTEXT_FACTOR, _CIPHERTEXT_BYTES = 1.42, 188
+"""Encryption grows a value by at most this factor plus these bytes. A journal's size includes that."""
 _ERRORS = {"error": "ConnectionError", "fail": "planned"}
 _WAITS = {"sleep": "sleep", "wait_for_signal": "signal"}
 
@@ -122,7 +122,7 @@ def journals_list_what_happened(facts: Facts) -> Iterator[str]:
             if [entry.number for entry in entries] != list(range(1, len(entries) + 1)):
                 yield f"the journal of {job} is misnumbered at {time:.3f}: {entries}"
             size = sum(entry.size for entry in entries)
-            max_size = 1.42 * size + _CIPHERTEXT_BYTES * len(entries) if facts.plan.keys else size
+            max_size = _CIPHERTEXT_FACTOR * size + _CIPHERTEXT_BYTES * len(entries) if facts.plan.keys else size
             if usage[0] != len(entries) or not size <= usage[1] <= max_size:
                 yield f"the journal of {job} counts {usage} for {entries}"
             if not all(job.origin.start - TICK <= entry.saved_at <= time + TICK for entry in entries):

@@ -1,4 +1,4 @@
-"""The promises of an erasure. One of unfinished jobs during the work is checked like any other removal."""
+"""The promises of an erasure. Erasing unfinished jobs during the work is checked like any other removal."""
 
 from collections.abc import Iterator
 

@@ -41,6 +41,7 @@ from tests.simulator.plan import (
     SIGNAL,
     SIGNAL_TIMEOUT,
     SYNC,
+    Call,
     Event,
     Options,
 )
@@ -127,6 +128,11 @@ def batch_wait(declared: Options) -> float:
 def parse_rate(rate: str) -> tuple[int, int]:
     per_second, burst, *_ = *map(int, re.findall(r"\d+", rate)), 1
     return per_second, burst
+
+
+def limit_key(limit: Options, call: Call, lane: str | None) -> tuple[object, ...]:
+    """Return the name, key and lane under which a limit counts a call."""
+    return limit.get("name", call.task), call.key if "key" in limit else None, lane if "per_lane" in limit else None
 
 
 def quotas(limit: Options) -> list[tuple[int, int, bool]]:
@@ -843,10 +849,8 @@ class Facts:
     def gate(self, number: int, lane: str | None) -> tuple[object, ...] | None:
         """Return a value that the calls under one `Limit` share."""
         enqueue = self.enqueues[number]
-        if not (limit := enqueue.declared.get("limit")):
-            return None
-        key = enqueue.call.key if "key" in limit else None
-        return limit.get("name", enqueue.call.task), key, lane if "per_lane" in limit else None
+        limit = enqueue.declared.get("limit")
+        return limit_key(limit, enqueue.call, lane) if limit else None
 
     def gate_of(self, job: Job) -> tuple[object, ...] | None:
         return self.gate(job.origin.call.number, option(job.origin, "lane"))

@@ -195,11 +195,11 @@ def repeated_pauses_are_bounded(facts: Facts) -> Iterator[str]:
     """`RateLimited` pauses others `max_pauses` times per job. Then the job waits alone, twice as long each time."""
     for job in facts.jobs.values():
         refused = [run for run in job.runs if run.outcome == "rate_limited"]
-        # The acknowledgements of the others may or may not have been counted.
+        # The server has certainly counted these runs. A fault may have lost the acknowledgement of any other.
         certain = [run for run in refused if facts.allowed_verdicts(run) == {"wait"} and facts.due_after(run)]
         for index, run in enumerate(certain):
-            least = sum(not job.underwent(REVIVALS, each.start, run.start) for each in certain[:index])
-            counts = range(least, refused.index(run) + 1)
+            min_count = sum(not job.underwent(REVIVALS, each.start, run.start) for each in certain[:index])
+            counts = range(min_count, refused.index(run) + 1)
             allowed = {None if count < MAX_PAUSES else PAUSE * 2 ** (count - MAX_PAUSES) for count in counts}
             if facts.lone_wait(run) not in allowed:
                 yield f"{job} waited alone for {facts.lone_wait(run)} at {run.end:.3f}, not for one of {allowed}"

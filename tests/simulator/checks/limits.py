@@ -19,6 +19,7 @@ from tests.simulator.checks.facts import (
     batch_wait,
     delay,
     is_debounced,
+    limit_key,
     option,
     overlaps,
     parse_rate,
@@ -75,11 +76,7 @@ def quotas_hold(facts: Facts) -> Iterator[str]:
     groups = defaultdict[tuple[object, int, bool], list[tuple[Run, int, int]]](list)
     for run in facts.runs:
         call, limit = facts.enqueues[run.number].call, run.declared.get("limit", {})
-        gate = (
-            limit.get("name", call.task),
-            call.key if "key" in limit else None,
-            run.lane if "per_lane" in limit else None,
-        )
+        gate = limit_key(limit, call, run.lane)
         # Limit: calls by name. Limit: changed rules. The producer's limit chooses the shard.
         if gate == facts.gate(run.number, run.lane) and not facts.was_refused(facts.jobs[run.job_id]):
             for count, period, is_cost in quotas(limit):
@@ -361,7 +358,7 @@ def _rank(facts: Facts, stay: Stay, time: float) -> tuple[int, str]:
 def limits_are_shared_by_weight(facts: Facts) -> Iterator[str]:
     """While a lane waits at a limit, no other gets more starts, cost or worker time per weight.
 
-    Each may be off by one job. Time is only known afterwards, so there it may also be off by one job for each slot.
+    Each lane may be off by one job. Worker time is only known afterwards, so it may be off by one more job per slot.
     """
     gates = defaultdict[tuple[str, str], list[Stay]](list)
     for stay in facts.stays:
@@ -378,12 +375,12 @@ def limits_are_shared_by_weight(facts: Facts) -> Iterator[str]:
             rivals = {stay: min(_charges(facts, stay, limits)) for stay in stays if stay.lane == other}
             turns = [(stay.end, -charge) for stay, charge in own.items()]
             turns += [(stay.end, charge) for stay, charge in rivals.items() if _run_of_turn(facts, stay)]
-            unsettled = sum(max(_unsettled(facts, stay, limits) for stay in each) for each in (own, rivals))
+            error = sum(max(_max_charge_error(facts, stay, limits) for stay in each) for each in (own, rivals))
             lead = 0.0
             for time, group in groupby(sorted(turns), key=lambda turn: turn[0]):
                 is_waiting = any(stay.start < time < stay.end for stay in own)
                 lead = max(lead + sum(charge for _, charge in group), 0) if is_waiting else 0
-                if lead > 1.01 * (max(own.values()) + max(rivals.values()) + unsettled):
+                if lead > 1.01 * (max(own.values()) + max(rivals.values()) + error):
                     yield f"lane {other} was {lead:.2f} ahead of lane {lane} at {gate} at {time:.3f}"
 
 
@@ -405,11 +402,11 @@ def _in_turns(seconds: float, limit: Options) -> float:
     """Return how many turns a run counts as at a limit that is shared by worker time."""
     quota_rate = max((count / period for count, period, _ in quotas(limit)), default=inf)
     rate = min(quota_rate, parse_rate(limit["rate"])[0] if "rate" in limit else inf)
-    least = max(_timed_slots(limit) / rate, 0.01)
-    return max(seconds, least) / max(1, least)
+    min_seconds = max(_timed_slots(limit) / rate, 0.01)
+    return max(seconds, min_seconds) / max(1, min_seconds)
 
 
-def _unsettled(facts: Facts, stay: Stay, limits: list[Options]) -> float:
+def _max_charge_error(facts: Facts, stay: Stay, limits: list[Options]) -> float:
     """Return how far the charges for the running jobs of a stay's lane can be from their worker time."""
     task = facts.jobs[stay.job_id].origin.call.task
     runs = [run for run in facts.runs if run.lane == stay.lane and run.end < inf]

@@ -33,7 +33,7 @@ from tests.simulator.history import (
     Deletion,
     Effect,
     Hook,
-    Kept,
+    KeptFailures,
     KeptResults,
     Leftovers,
     Listed,
@@ -108,7 +108,7 @@ def _is_true(facts: Facts, job: Job, wait: Wait) -> bool:
         if wait.answer == "failed":
             return any(not stay.is_cancelled for stay in deaths)
         return any(stay.is_cancelled for stay in deaths) or any(
-            _is_cancelled_waiting(stay) and stay.end <= wait.end for stay in job.last_stays
+            _was_cancelled_while_waiting(stay) and stay.end <= wait.end for stay in job.last_stays
         )
     if wait.answer == "error":
         return "was erased" in wait.value and facts.was_erased(job, wait.end)
@@ -118,14 +118,14 @@ def _is_true(facts: Facts, job: Job, wait: Wait) -> bool:
     return wait.answer == "gone" and (job.was_deleted(wait.end) or has_lost_result)
 
 
-def _is_cancelled_waiting(last: Stay) -> bool:
+def _was_cancelled_while_waiting(last: Stay) -> bool:
     return last.state != "dead" and last.ended_by in _CANCELLING
 
 
 def _was_only_cancelled(job: Job) -> bool:
     """Return whether a job has ended as cancelled, without a retry that could have failed."""
     return not job.underwent(REVIVALS) and any(
-        last.is_cancelled or _is_cancelled_waiting(last) for last in job.last_stays
+        last.is_cancelled or _was_cancelled_while_waiting(last) for last in job.last_stays
     )
 
 
@@ -203,21 +203,21 @@ def usage_matches_the_runs(facts: Facts) -> Iterator[str]:
     for usage in facts.history.all(Usage):
         faulty = {fault.process for fault in facts.worker_faults(0, inf)}
         for place in sorted({*usage.lanes, *((run.queue, run.lane) for run in facts.runs if run.lane)}):
-            least, most = [0.0] * 3, [0.0] * 3
+            minimum, maximum = [0.0] * 3, [0.0] * 3
             for claim in facts.stays:
                 if claim.state == "active" and (claim.queue, claim.lane) == place:
                     certain, possible = _usage_of(facts, claim, is_healthy=claim.process not in faulty)
-                    least, most = [*map(add, least, certain)], [*map(add, most, possible)]
+                    minimum, maximum = [*map(add, minimum, certain)], [*map(add, maximum, possible)]
             if facts.may_have_dropped_records(usage.start):
-                least = [0.0] * 3
+                minimum = [0.0] * 3
             reported = usage.lanes.get(place, (0, 0, 0))
-            for name, low, value, high in zip(("time", "completed", "failed"), least, reported, most, strict=True):
+            for name, low, value, high in zip(("time", "completed", "failed"), minimum, reported, maximum, strict=True):
                 if not low - TICK <= value <= high + TICK:
                     yield f"{place} reports {name} {value:.3f}, instead of {low:.3f} to {high:.3f}"
 
 
 def _usage_of(facts: Facts, claim: Stay, *, is_healthy: bool) -> tuple[Sequence[float], Sequence[float]]:
-    """Return the least and the most time, completions and failures that a claim adds."""
+    """Return the minimum and the maximum time, completions and failures that a claim adds."""
     is_cancelled = any(
         stay.is_cancelled and (stay.job_id, stay.token) == (claim.job_id, claim.token) for stay in facts.stays
     )
@@ -234,19 +234,19 @@ def _usage_of(facts: Facts, claim: Stay, *, is_healthy: bool) -> tuple[Sequence[
     may_have_failed = (claim.ended_by == "retry" or state == "dead") and not is_cancelled
     may_have_failed |= claim.ended_by == "suspend" and bool(wait == "backoff" or state != "scheduled" or effects)
 
-    least, most, end = 0.0, claim.end - claim.start, claim.end
+    minimum, maximum, end = 0.0, claim.end - claim.start, claim.end
     if run is not None:
         # A step can outlast the task's function, and a thread its worker. Limit: threads.
         size, end = len(run.batch) or 1, max(end, run.end, *(min(each.end, each.interrupted_at) for each in effects))
-        least = max(min(run.end, facts.shutdown_deadline(run), facts.given_up_at(run)) - run.start, 0) / size
+        minimum = max(min(run.end, facts.shutdown_deadline(run), facts.given_up_at(run)) - run.start, 0) / size
         is_exact = is_healthy and not (facts.steps[run.serial] or effects)
-        most = (run.end - run.start if is_exact else end - claim.start) / size + TICK
+        maximum = (run.end - run.start if is_exact else end - claim.start) / size + TICK
     if is_healthy:
-        return (least, completed, failed), (most, completed, may_have_failed)
+        return (minimum, completed, failed), (maximum, completed, may_have_failed)
     # A frozen worker is late to notice an end, and one that has lost a reply assumes that its failure was stored.
     faults = [fault for fault in facts.worker_faults(claim.start, end) if fault.process == claim.process]
-    most += sum(fault.end - fault.start for fault in faults)
-    return (0, 0, 0), (most, completed, may_have_failed or bool(faults))
+    maximum += sum(fault.end - fault.start for fault in faults)
+    return (0, 0, 0), (maximum, completed, may_have_failed or bool(faults))
 
 
 def waiting_jobs_are_listed_truthfully(facts: Facts) -> Iterator[str]:
@@ -438,9 +438,8 @@ def _is_bound(facts: Facts, job: Job, time: float) -> bool:
 
 def kept_failures_are_never_dropped(facts: Facts) -> Iterator[str]:
     """No process drops a dead job or a failed workflow that the policy of its queue keeps."""
-    for kept in facts.history.all(Kept):
-        for lost in sorted({*kept.before} - {*kept.after}):
-            yield f"{lost} is gone at {kept.start:.0f}"
+    for kept in facts.history.all(KeptFailures):
+        yield from _describe_losses(kept)
         for stay in facts.history.all(Stay):
             if stay.ended_by in ("purge", "drop_failures") and stay.end < kept.start:
                 yield f"{stay.ended_for} dropped {stay.job_id} at {stay.end:.3f}"
@@ -449,8 +448,11 @@ def kept_failures_are_never_dropped(facts: Facts) -> Iterator[str]:
 def kept_results_are_never_dropped(facts: Facts) -> Iterator[str]:
     """No process drops a result that the policy of its queue keeps."""
     for kept in facts.history.all(KeptResults):
-        for lost in sorted({*kept.before} - {*kept.after}):
-            yield f"{lost} is gone at {kept.start:.0f}"
+        yield from _describe_losses(kept)
+
+
+def _describe_losses(kept: KeptFailures | KeptResults) -> list[str]:
+    return [f"{lost} is gone at {kept.start:.0f}" for lost in sorted({*kept.before} - {*kept.after})]
 
 
 def nothing_outlives_its_retention(facts: Facts) -> Iterator[str]:

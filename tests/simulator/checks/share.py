@@ -37,7 +37,7 @@ def quiet_lanes_go_next(facts: Facts) -> Iterator[str]:
 
 
 class _Lane:
-    """What a lane has had of one shard, and when it had jobs that its own pauses and limits allowed. Limit: shards."""
+    """A lane's claims and runs in one shard, and when its own pauses and limits let a job start. Limit: shards."""
 
     def __init__(self, facts: Facts, shard: str, name: str | None) -> None:
         stays = [stay for stay in facts.stays if (stay.shard, stay.lane) == (shard, name)]
@@ -108,7 +108,7 @@ def _leads(lane: _Lane, other: _Lane) -> Iterator[tuple[float, float, float]]:
 
 
 def _bound(facts: Facts, shard: str, start: float, end: float) -> float:
-    """Return twice the longest job so far, for one more than the most jobs that workers have held at once."""
+    """Return the allowed lead: 2 * (the peak number of claimed jobs + 1) * the longest job so far."""
     claims = [claim for claim in facts.claims if claim.shard == shard and claim.start < end]
     runs: dict[object, Run] = {facts.claim_of(run): run for run in facts.runs}
     held = [(claim.start, runs.get(claim, claim).end) for claim in claims]

@@ -10,6 +10,8 @@ from typing import Any
 from tests.simulator.world.kernel import Kernel, Process, WaitQueue, current_thread
 from tests.simulator.world.server import Server
 
+REPLY_LOSS_RATE = 0.15
+"""The share of replies that the fault "lose_replies" drops."""
 _MAX_ITERATIONS_PER_INSTANT = 10_000
 
 
@@ -50,6 +52,16 @@ class Network:
     def reset(self, process: Process) -> None:
         for connection in self._connections.pop(process, []):
             connection.reset()
+
+    def cut_off(self, process: Process, until: float) -> None:
+        """Reset the connections of a process, and reject new ones for a time."""
+        self.routes[process].refused_until = until
+        self.reset(process)
+
+    def kill(self, process: Process) -> None:
+        """Stop a process and reset its connections."""
+        process.is_alive = False
+        self.reset(process)
 
     def arrival_time(self, route: Route) -> float:
         return self.kernel.now + (0 if route.is_instant else self._latency * self._random.uniform(0.2, 1))
