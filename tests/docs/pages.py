@@ -5,7 +5,6 @@ output, in which `…` matches any text. A block that starts with `# name.py` is
 A shell block after `<!-- test: worker -->` starts a worker for the page. `py` blocks are fragments and are not run.
 """
 
-import os
 import re
 import shlex
 import subprocess
@@ -14,6 +13,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+
+from tests.support.subprocesses import environ_without_settings
 
 __all__ = [
     "PAGES",
@@ -59,7 +60,7 @@ def expected_output(program: str) -> list[str]:
 
 def environment(home: Path) -> dict[str, str]:
     """Return an environment whose only echomq setting is the embedded server's state directory."""
-    environ = {key: value for key, value in os.environ.items() if not key.startswith("ECHOMQ_")}
+    environ = environ_without_settings()
     return {**environ, "ECHOMQ_HOME": str(home)}
 
 

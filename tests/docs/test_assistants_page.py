@@ -18,10 +18,12 @@ def test_page_stays_short() -> None:
     assert len(PAGE.split()) <= 3_000
 
 
-@pytest.mark.parametrize("option", re.findall(r"^\| `(\w+=.*?)` \|", PAGE, re.MULTILINE))
-def test_listed_option_is_valid(option: str) -> None:
-    names = {"app": echomq.EchoMQ(), "Backoff": echomq.Backoff, "Limit": echomq.Limit}
-    eval(f"app.task({option})", names)(ship)
+def test_listed_options_are_valid() -> None:
+    options = re.findall(r"^\| `(\w+=.*?)` \|", PAGE, re.MULTILINE)
+    assert options
+    for option in options:
+        names = {"app": echomq.EchoMQ(), "Backoff": echomq.Backoff, "Limit": echomq.Limit}
+        eval(f"app.task({option})", names)(ship)
 
 
 def ship(order_id: int) -> None: ...

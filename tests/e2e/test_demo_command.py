@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import os
 import re
 import signal
 import subprocess
@@ -15,7 +14,7 @@ import pytest
 from tests.e2e.helpers import SampleTree
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer
-from tests.support.subprocesses import wait_for_exit
+from tests.support.subprocesses import environ_without_settings, wait_for_exit
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +24,7 @@ TIMEOUT_S = 60.0
 @contextlib.contextmanager
 def start_demo(server: RealServer, *arguments: str) -> Iterator["subprocess.Popen[str]"]:
     command = [sys.executable, "-m", "examples.demo", "--url", server.url, *arguments]
-    environ = {name: value for name, value in os.environ.items() if not name.startswith("ECHOMQ_")}
+    environ = environ_without_settings()
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environ, start_new_session=True
     ) as process:

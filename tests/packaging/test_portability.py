@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-# The first import loads the dependencies, which would not survive the disguise.
+# The first import loads the dependencies, which would fail to import once the platform is faked.
 _IMPORT_WITHOUT_POSIX = """
 import importlib, os, pathlib, re, select, signal, socket, sys, time
 import echomq

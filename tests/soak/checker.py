@@ -1,4 +1,4 @@
-"""Derives the verdict of a soak from its events. No I/O."""
+"""Derives the result of a soak from its events. No I/O."""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
@@ -29,7 +29,7 @@ PRODUCER = "producer"
 WARM_UP_S = 1200
 MIN_DURATION_S = WARM_UP_S + 900
 """A shorter run accounts for its jobs, but says nothing about growth."""
-CHART_KINDS = ("series:*", "series:lanes:*")
+STATISTICS_KINDS = ("series:*", "series:lanes:*")
 """The statistics of each minute and hour. No setting shortens their 25 hours, so they must grow with time alone."""
 _ACKNOWLEDGE_S = 5  # How long after the end of a task a fault can still lose its outcome.
 _MIN_SAMPLES = 10
@@ -49,7 +49,7 @@ class Trend:
 
 @dataclass
 class Report:
-    """The result of a run. It has passed if `violations`, which has examples of each, is empty."""
+    """The result of a run. `violations` maps each failed check to its examples, and is empty if the run has passed."""
 
     counts: Counter[str] = field(default_factory=Counter)
     trends: dict[str, Trend] = field(default_factory=dict)
@@ -100,7 +100,7 @@ def _undone_ticks(events: Sequence[Event]) -> set[str]:
 
 
 def _check_jobs(report: Report, events: Sequence[Event], finished: Finished) -> None:
-    """The database says which jobs must exist, and the server says how each has ended."""
+    """Compare the jobs that the orders in the database require with the outcomes that the server has recorded."""
     jobs = {start.job_id: start for start in select(events, Started)}
     completed = Counter(job_id for stored in select(events, Stored) for job_id in stored.completed)
     dead = Counter(job_id for stored in select(events, Stored) for job_id in stored.dead)
@@ -137,7 +137,7 @@ def _check_jobs(report: Report, events: Sequence[Event], finished: Finished) -> 
 
 
 def _check_attempts(report: Report, events: Sequence[Event]) -> None:
-    """A job only runs again because the workload says so, or because a fault has hit its previous attempt."""
+    """A job only runs again because the workload plans it, or because a fault has hit its previous attempt."""
     faults = select(events, Fault)
     ends = {(end.job_id, end.token, end.pid): end for end in select(events, Ended)}
     attempts = defaultdict(list)
@@ -206,7 +206,7 @@ def _check_growth(report: Report, samples: Sequence[Sample], began: Began) -> No
     if min(map(len, windows)) < _MIN_SAMPLES:
         report.violations["too few samples"] = [len(window) for window in windows]
         return
-    kinds = sorted({kind for sample in samples for kind in sample.keys} - set(CHART_KINDS))
+    kinds = sorted({kind for sample in samples for kind in sample.keys} - set(STATISTICS_KINDS))
     tables = [[list(_quantities(sample, kinds)) for sample in window] for window in windows]
     for column, (name, _, share, margin) in enumerate(tables[0][0]):
         early, late = (median(row[column][1] for row in table) for table in tables)
@@ -215,20 +215,20 @@ def _check_growth(report: Report, samples: Sequence[Sample], began: Began) -> No
     for sample in samples:
         minutes = min((sample.at - began.at) / 60, 25 * 60)
         limit = len(workload.QUEUES) * (minutes + minutes / 60 + 6)  # The workers start before the load.
-        for kind in CHART_KINDS:
+        for kind in STATISTICS_KINDS:
             count = sample.keys.get(kind, 0)
             report.require(sample.keys_with_ttl.get(kind, 0) == count <= limit, "growth", (kind, count, sample.at))
 
 
-def chart_total(by_kind: dict[str, int]) -> int:
-    return sum(by_kind.get(kind, 0) for kind in CHART_KINDS)
+def statistics_total(by_kind: dict[str, int]) -> int:
+    return sum(by_kind.get(kind, 0) for kind in STATISTICS_KINDS)
 
 
 def _quantities(sample: Sample, kinds: Sequence[str]) -> Iterator[tuple[str, float, float, float]]:
     """Yield each quantity's name and value, and the share and the amount by which it may rise."""
-    memory = sample.server["used_memory"] - chart_total(sample.key_bytes)
+    memory = sample.server["used_memory"] - statistics_total(sample.key_bytes)
     yield "Server memory without statistics, KiB", memory / _KIB, 0.1, 0
-    yield "Keys without statistics", sum(sample.keys.values()) - chart_total(sample.keys), 0.05, 0
+    yield "Keys without statistics", sum(sample.keys.values()) - statistics_total(sample.keys), 0.05, 0
     yield "Server connections", sample.server["connected_clients"], 0, 4
     yield "Database connections", sample.database_connections, 0, 6
     yield "Outbox rows", sample.outbox_rows, 0, 10

@@ -10,7 +10,7 @@ from importlib import import_module
 from pathlib import Path
 from statistics import median, quantiles
 
-from tests.soak.checker import WARM_UP_S, Report, chart_total, check
+from tests.soak.checker import WARM_UP_S, Report, check, statistics_total
 from tests.soak.events import Began, Event, Fault, Placing, Sample, Started, event_file, select
 
 PAGE = Path(__file__).parents[2] / "docs" / "reference" / "soak.md"
@@ -49,7 +49,8 @@ def describe(events: Sequence[Event], report: Report, image: str) -> str:
     faults = Counter(fault.kind for fault in select(events, Fault))
     loads = [sample.load_average for sample in samples]
     latencies = list(_latencies_ms(events).values())
-    verdict = f"failed these checks: {', '.join(report.violations)}" if report.violations else "passed every check"
+    result = f"failed these checks: {', '.join(report.violations)}" if report.violations else "passed every check"
+    fault_counts = " and ".join(", ".join(f"{count} {kind}s" for kind, count in faults.items()).rsplit(", ", 1))
     trends = [
         (name, trend.early, trend.late, trend.limit)
         for name, trend in report.trends.items()
@@ -58,8 +59,8 @@ def describe(events: Sequence[Event], report: Report, image: str) -> str:
     paragraphs = [
         (
             f"A run of {began.duration_s / 60:.0f} minutes on {time.strftime('%Y-%m-%d', time.gmtime(began.at))} "
-            f"**{verdict}**. It used {began.description}.\n"
-            f"It went through {', '.join(f'{count} {kind}s' for kind, count in faults.items()) or 'no faults'}."
+            f"**{result}**. It used {began.description}.\n"
+            f"It went through {fault_counts or 'no faults'}."
         ),
         _table(("What was counted", "Number"), report.counts.items()),
         f"![Charts of memory, keys, connections, latency and load during the run]({image})",
@@ -70,8 +71,8 @@ def describe(events: Sequence[Event], report: Report, image: str) -> str:
             f"whose load average had a median of {median(loads):.1f} and a maximum of {max(loads):.1f}."
         ),
         (
-            f"The statistics had grown to {chart_total(samples[-1].keys):,} keys and "
-            f"{chart_total(samples[-1].key_bytes) / 1024:,.0f} KiB by the end. "
+            f"The statistics had grown to {statistics_total(samples[-1].keys):,} keys and "
+            f"{statistics_total(samples[-1].key_bytes) / 1024:,.0f} KiB by the end. "
             "The table omits the smallest kinds of keys."
         ),
         _table(("Median after the warm-up", "First third", "Last third", "Limit"), trends),
@@ -119,7 +120,7 @@ def _panels(events: Sequence[Event]) -> dict[str, dict[str, dict[float, float]]]
         "Memory of the primary, MiB": {
             "total": {s.at: s.server["used_memory"] / _MIB for s in samples},
             "all keys": {s.at: sum(s.key_bytes.values()) / _MIB for s in samples},
-            "statistics": {s.at: chart_total(s.key_bytes) / _MIB for s in samples},
+            "statistics": {s.at: statistics_total(s.key_bytes) / _MIB for s in samples},
         },
         "Resident memory of each command with its subprocesses, MiB": {
             name: {s.at: s.processes[name].rss / _MIB for s in samples} for name in samples[0].processes
@@ -127,7 +128,7 @@ def _panels(events: Sequence[Event]) -> dict[str, dict[str, dict[float, float]]]
         "Keys": {
             "total": {s.at: sum(s.keys.values()) for s in samples},
             **{kind: {s.at: s.keys.get(kind, 0) for s in samples} for kind in kinds},
-            "statistics": {s.at: chart_total(s.keys) for s in samples},
+            "statistics": {s.at: statistics_total(s.keys) for s in samples},
         },
         "Connections": {
             "primary": {s.at: s.server["connected_clients"] for s in samples},

@@ -26,6 +26,7 @@ from tests.soak.events import DIRECTORY_VARIABLE, Began, Error, Fault, Finished,
 from tests.soak.observer import OutcomeReader, take_sample, unfinished_work
 from tests.soak.workload import QUEUES, TICK_S
 from tests.support.postgres import postgres_cluster
+from tests.support.subprocesses import environ_without_settings
 from tests.support.topologies import sentinel_deployment, wait_until
 
 _SAMPLE_INTERVAL_S = 15
@@ -82,7 +83,7 @@ class Soak:
                     break
                 time.sleep(random.uniform(0, TICK_S))  # Otherwise every fault meets the load in the same phase.
                 began_at = time.time()
-                _say(kind)
+                _log(kind)
                 with self._recording_errors():
                     pids = inject()
                     self.events.append(Fault(kind, time.time(), pids, at=began_at))
@@ -90,19 +91,18 @@ class Soak:
 
     def _deploy(self) -> list[int]:
         self._release += 1
-        name = _REPLACED_WORKER
-        old = self._workers[name]
-        self._workers[name] = self._start_worker(name)
+        old = self._workers[_REPLACED_WORKER]
+        self._workers[_REPLACED_WORKER] = self._start_worker(_REPLACED_WORKER)
         pids = [process.pid for process in old.processes(recursive=True)]
         old.send_signal(signal.SIGTERM, tree=False)
-        wait_until(lambda: not old.is_alive, f"{name} to stop", timeout_s=_TIMEOUT_S)
+        wait_until(lambda: not old.is_alive, "the old worker to stop", timeout_s=_TIMEOUT_S)
         return pids
 
     def _kill_worker(self) -> list[int]:
-        name = _REPLACED_WORKER
-        pids = [process.pid for process in self._workers[name].processes(recursive=True)]
-        self._workers[name].kill()
-        self._workers[name] = self._start_worker(name)
+        old = self._workers[_REPLACED_WORKER]
+        pids = [process.pid for process in old.processes(recursive=True)]
+        old.kill()
+        self._workers[_REPLACED_WORKER] = self._start_worker(_REPLACED_WORKER)
         return pids
 
     def _kill_producer(self) -> list[int]:
@@ -181,7 +181,7 @@ class Soak:
         return worker
 
     def _start_module(self, module: str, *arguments: str) -> "subprocess.Popen[bytes]":
-        environ = {name: value for name, value in os.environ.items() if not name.startswith("ECHOMQ_")} | self._environ
+        environ = environ_without_settings() | self._environ
         with (self._directory / f"{module.rpartition('.')[2]}.log").open("a") as log:
             process = subprocess.Popen([sys.executable, "-m", module, *arguments], env=environ, stdout=log, stderr=log)
         self._stack.callback(process.wait)
@@ -207,15 +207,15 @@ def main() -> int:
     options = parser.parse_args()
     directory = (options.directory or Path("build/soak", time.strftime("%Y%m%d-%H%M%S"))).absolute()
     directory.mkdir(parents=True)
-    _say(f"Writing to {directory}")
+    _log(f"Writing to {directory}")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with ExitStack() as stack:
         soak = Soak(stack, directory)
         soak.run(options.minutes * 60, options.fault_interval)
     report = check(soak.events.read())
-    _say(str(report))
+    _log(str(report))
     return int(bool(report.violations))
 
 
-def _say(text: str) -> None:
+def _log(text: str) -> None:
     print(time.strftime("%H:%M:%S"), text, flush=True)

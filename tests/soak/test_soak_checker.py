@@ -140,7 +140,7 @@ def test_leak_fails(violation: str, fields: list[str], entry: str, value: Callab
 
 
 @pytest.mark.parametrize(("key", "violations"), [("key-50", set()), ("other", {"lost", "wrong ticks"})])
-def test_undone_tick_is_told_from_a_lost_job(key: str, violations: set[str]) -> None:
+def test_undone_tick_is_distinguished_from_a_lost_job(key: str, violations: set[str]) -> None:
     undone = [Fault("failover", 60, [], at=49), *run_of("undone", "tick", 0, at=50), Ticked("undone", 50, key, at=50)]
     again = [*run_of("tick-50", "tick", 0, at=60), Stored(["tick-50"], [], at=70)]
 
@@ -168,8 +168,9 @@ def test_page_names_the_failed_checks() -> None:
     assert "wrong ticks" in page.describe(events, check(events), "soak.svg")
 
 
-def test_short_run_is_not_published(tmp_path: Path) -> None:
+def test_short_run_is_not_published(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     event_file(tmp_path).append(*healthy())
 
     with pytest.raises(SystemExit):
         page.main([str(tmp_path)])
+    assert "90 minutes" in capsys.readouterr().err

@@ -15,6 +15,7 @@ import psutil
 __all__ = [
     "WAIT_TIMEOUT_S",
     "Subprocess",
+    "environ_without_settings",
     "is_running",
     "restore_default_signals",
     "run_python",
@@ -52,6 +53,11 @@ def is_running(pid: int) -> bool:
 def wait_for_exit(*pids: int) -> None:
     """Block until processes have exited. They need not be children of this one."""
     wait_until(lambda: not any(map(is_running, pids)))
+
+
+def environ_without_settings() -> dict[str, str]:
+    """Return this process's environment without the variables that configure echomq."""
+    return {name: value for name, value in os.environ.items() if not name.startswith("ECHOMQ_")}
 
 
 def run_python(*arguments: str, **environ: str) -> list[str]:

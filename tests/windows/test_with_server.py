@@ -52,7 +52,7 @@ def test_client_command_prints_json(command: str) -> None:
 @pytest.mark.parametrize("command", ["dashboard", "exporter"])
 def test_web_command_serves_its_page(command: str) -> None:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPCookieProcessor())
-    with running(*command.split(), "--port", "0", "--json") as process:
+    with running(command, "--port", "0", "--json") as process:
         assert process.stdout is not None
         with opener.open(json.loads(process.stdout.readline())["url"], timeout=TIMEOUT_S) as response:
             assert b"echomq" in response.read()

@@ -11,6 +11,8 @@ from pathlib import Path
 
 from tests.support.servers import valkey_server
 
+_INSTALL = "install --quiet --no-index --no-compile --no-deps --no-build-isolation --no-warn-script-location ."
+
 
 def main(directory: Path, arguments: list[str]) -> int:
     environ = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "ECHOMQ_", "PIP_"))}
@@ -30,20 +32,10 @@ def main(directory: Path, arguments: list[str]) -> int:
                 shutil.copyfileobj(process.stdout, output)
         return process.returncode
 
-    install = [
-        "install",
-        "--quiet",
-        "--no-index",
-        "--no-compile",
-        "--no-deps",
-        "--no-build-isolation",
-        "--no-warn-script-location",
-        ".",
-    ]
     with valkey_server(tcp=True, persistent=True) as server:
         return (
             wine("winecfg", "-v", "win10")
-            or wine(python, "-m", "pip", *install, ECHOMQ_BUILD_ASSETS="no")
+            or wine(python, "-m", "pip", *_INSTALL.split(), ECHOMQ_BUILD_ASSETS="no")
             or wine(python, "-m", "pytest", "tests/windows", *arguments, ECHOMQ_TEST_URL=server.tcp_url)
         )
 

@@ -14,7 +14,7 @@ import psutil
 
 from echomq.protocol.ids import JobId
 from tests.support.servers import RealServer
-from tests.support.subprocesses import WAIT_TIMEOUT_S, Subprocess
+from tests.support.subprocesses import WAIT_TIMEOUT_S, Subprocess, environ_without_settings
 
 __all__ = [
     "ROOT",
@@ -74,7 +74,7 @@ async def start_worker(
     **environ: str,
 ) -> AsyncIterator[WorkerCommand]:
     """Start `echomq worker`, optionally under a `wrapper` command. Kills it and its children on exit."""
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("ECHOMQ_")}
+    inherited = environ_without_settings()
     process = await asyncio.create_subprocess_exec(
         *wrapper,
         python,

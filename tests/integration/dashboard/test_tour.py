@@ -1,7 +1,6 @@
 """The protocol tour: its recordings, its pages and the command."""
 
 import asyncio
-import os
 import re
 import signal
 import subprocess
@@ -34,7 +33,7 @@ from tests.support.acl import role_rules
 from tests.support.cli import cli
 from tests.support.connection import RawConnection
 from tests.support.servers import RealServer, free_port, valkey_server
-from tests.support.subprocesses import WAIT_TIMEOUT_S, Subprocess
+from tests.support.subprocesses import WAIT_TIMEOUT_S, Subprocess, environ_without_settings
 from tests.support.tour import EXPECTED_STEPS, assert_every_chapter_works, run_chapter, summarize
 
 
@@ -415,7 +414,7 @@ async def test_free_play_is_bounded(client: httpx.AsyncClient, monkeypatch: pyte
 
 @asynccontextmanager
 async def tour_process(**environ: str) -> AsyncIterator[tuple[Subprocess, httpx.AsyncClient]]:
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("ECHOMQ_")}
+    inherited = environ_without_settings()
     command = [sys.executable, "-m", "echomq", "tour", "--port", "0", "--no-open"]
     process = Subprocess(
         await asyncio.create_subprocess_exec(

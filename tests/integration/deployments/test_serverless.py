@@ -50,7 +50,7 @@ def test_proxy_enforces_the_limits(serverless: ServerlessProxy) -> None:
 
 
 def test_batches_are_split(serverless: ServerlessProxy, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dispatch, "_join_args", list)
+    monkeypatch.setattr(dispatch, "_join_args", list)  # Joining would hide a batch that is too large.
     with EchoMQ(serverless.url) as app:
         task = app.task(echo)
         assert len(task.enqueue_many([(number,) for number in range(799)])) == 799
@@ -182,7 +182,9 @@ def test_celery_runs_tasks(serverless: ServerlessProxy, server: RealServer, pool
     ("scheme", "advice"),
     [pytest.param("redis", "with cluster://", marks=pytest.mark.extended), ("cluster", '"fanout_patterns": False')],
 )
-def test_celery_says_what_to_set(serverless: ServerlessProxy, server: RealServer, scheme: str, advice: str) -> None:
+def test_celery_names_the_missing_setting(
+    serverless: ServerlessProxy, server: RealServer, scheme: str, advice: str
+) -> None:
     serverless.node.is_exclusive = True
     with (
         celery_project(server, events_url=server.url, broker_url=serverless.url.replace("valkey", scheme)) as project,

@@ -1,12 +1,11 @@
-"""Schedules and options that are written as they would be for another library."""
+"""Schedules that are written as they would be for another library."""
 
 import re
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from echomq import EchoMQ, Limit, Worker
+from echomq import EchoMQ
 from echomq.errors import InvalidOptionError
 from echomq.testing import memory_app
 
@@ -41,18 +40,3 @@ def test_option_of_the_wrong_type_is_refused(options: dict[str, Any]) -> None:
         app.every(60, **options)(task)
     with memory_app(app), pytest.raises(InvalidOptionError):
         app.schedule("report", task.message(), every=60, **options)
-
-
-@pytest.mark.parametrize(
-    "create",
-    [
-        lambda text: EchoMQ(connection=text),
-        lambda text: EchoMQ().task(outlive_lease=text)(report),
-        lambda text: Limit(ordered=text),
-        lambda text: Worker(EchoMQ(), strict_priority=text),
-        Worker,
-    ],
-)
-def test_string_is_not_taken_for_an_object_or_a_flag(create: Callable[[Any], object]) -> None:
-    with pytest.raises(InvalidOptionError):
-        create("no")

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import os
 import subprocess
 import sys
 from datetime import UTC, datetime, timedelta
@@ -21,11 +20,12 @@ from echomq.protocol.timing import Cron
 from tests.faults.embedded.harness import StateDir
 from tests.support.errors import raises
 from tests.support.servers import valkey_server
+from tests.support.subprocesses import environ_without_settings
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, wait_for_counts
 
 
 def run_python(*arguments: str, **environ: str) -> subprocess.CompletedProcess[str]:
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("ECHOMQ_")}
+    inherited = environ_without_settings()
     return subprocess.run(
         [sys.executable, *arguments], env=inherited | environ, capture_output=True, text=True, check=False
     )
