@@ -7,13 +7,19 @@ import sys
 import time
 import tracemalloc
 from collections.abc import Awaitable, Callable, Iterator
+from datetime import UTC, datetime
 from itertools import pairwise
+from typing import cast
 
 import pytest
 
 from echomq import EchoMQ
 from echomq.protocol import Completed, Completion, Finished, Taken
+from echomq.protocol.keys import QueueKeys
+from echomq.protocol.monitoring.calls import check_continuity, record_series, record_usage
 from echomq.queues.jobs_sync import Jobs
+from echomq.testing.clock import ManualClock
+from echomq.testing.server.memory import MemoryServer
 from echomq.worker import Worker, WorkerOptions
 from tests.support.connection import execute
 from tests.support.servers import RealServer, valkey_server
@@ -66,6 +72,35 @@ def test_stored_results_expire(server: RealServer) -> None:
         while count_keys(server) > baseline:
             assert time.monotonic() < deadline
             time.sleep(0.05)  # Key expiry can only be polled.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step", [30, pytest.param(1, marks=pytest.mark.extended)])
+def test_statistics_level_off_after_26_hours(step: int) -> None:
+    """The scripts run in memory, because the clock of a real server cannot be advanced."""
+    clock = ManualClock(datetime(2026, 1, 1, tzinfo=UTC))
+    server, keys = MemoryServer(clock), QueueKeys("q")
+    hourly = []
+    for minute in range(0, 3 * 24 * 60, step):
+        now_ms = clock.unix_ms()
+        lanes = {f"new-{minute}": b"1 1 1 0", "*": b"0 1 1 0"}
+        assert server.reply(record_series(keys, {"task": b"2 1", "*": b"2 1"}, at_ms=now_ms)) == 2
+        assert server.reply(record_usage(keys, lanes, since_ms=now_ms, at_ms=now_ms)) == 2
+        if minute % 60 == 0:
+            _, names = cast("list[list[bytes]]", server.command([b"SCAN", 0, b"COUNT", 100_000]))
+            hourly.append((len(names), sum(cast("int", server.command([b"HLEN", name])) for name in names)))
+        clock.advance(60 * step)
+    assert set(hourly[25:]) == {max(hourly)}
+    task_minutes, lane_minutes, hours = 25 * 60 // step, 60 // step + 1, 2 * 26
+    assert hourly[-1][0] == task_minutes + lane_minutes + hours
+
+
+def test_continuity_record_levels_off() -> None:
+    server, call = MemoryServer(ManualClock()), check_continuity(None, 0)
+    for _ in range(1_100):
+        server.reply(call)
+        server.clock.advance(10)
+    assert server.command([b"ZCARD", call.keys[0]]) == 1_000
 
 
 @pytest.mark.slow
