@@ -13,7 +13,7 @@ from echomq.protocol.jobs.calls import cancel, cancel_in_state, remove, remove_i
 from echomq.protocol.jobs.records import Removed, StateChanged
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.maintenance.calls import purge, repair, sweep_expired
-from echomq.protocol.moves.calls import MOVABLE, JobCopy, accept_move, begin_move, finish_move, get_move, list_moves
+from echomq.protocol.moves.calls import JobCopy, Movable, accept_move, begin_move, finish_move, get_move, list_moves
 from echomq.protocol.output.calls import read_output
 from echomq.protocol.queries.calls import get_state
 from echomq.protocol.records import Token
@@ -187,7 +187,7 @@ def test_malformed_output_is_refused(case: Case, chunks: list[bytes]) -> None:
 
 def test_check_changes_nothing(case: Case) -> None:
     case.given(case.seed().dead(J1))
-    case.assert_no_change(begin_move(case.keys, J1, StoredState.DEAD), MOVABLE)
+    case.assert_no_change(begin_move(case.keys, J1, StoredState.DEAD), Movable())
 
 
 def test_actions_leave_a_job_that_has_changed_its_state(case: Case) -> None:

@@ -50,7 +50,7 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.calls import cancel_in_state, promote_now, remove_in_state, reprocess
 from echomq.protocol.jobs.records import StateChanged
 from echomq.protocol.keys import QueueKeys, is_lane_name
-from echomq.protocol.moves.calls import MOVABLE, begin_move
+from echomq.protocol.moves.calls import Movable, begin_move
 from echomq.protocol.states import StoredState
 from echomq.queues.advance_aio import apply_change
 from echomq.queues.base_aio import router_of
@@ -322,8 +322,8 @@ class AsyncBulkRunner:
             # Without a target, `begin_move` changes nothing.
             checks = [begin_move(routes[at].source, jobs[at].record.job_id, routes[at].state) for at in indexes]
             for index, verdict in zip(indexes, await self._runner.run_all(checks), strict=True):
-                if isinstance(verdict, str) and verdict.startswith(MOVABLE):
-                    has_keys = {*verdict.split()[1:]} <= {*self._registry.keyring.key_ids}
+                if isinstance(verdict, Movable):
+                    has_keys = verdict.key_ids.issubset(self._registry.keyring.key_ids)
                     reasons[index] = None if has_keys else "encrypted"
                 else:
                     reasons[index] = _reason_for(verdict)

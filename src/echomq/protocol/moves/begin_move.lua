@@ -10,7 +10,8 @@
 --   target   the wire name of the queue that receives the copy
 -- Reply:
 --   `[moved_to, [field, value, ...], output]`: the copy, which is that of the first call if a move has already begun
---   `reason`: why the job stays, or after a check "movable" and the ids of the keys that encrypt its values, separated by spaces
+--   `["movable", [key id, ...]]`: a check has found no obstacle, and these keys encrypt the job's values
+--   `reason`: why the job stays
 --
 -- The reasons are "gone", "left_state", "locked", "workflow", "unique", "schedule", "limited", "steps" and "logs".
 -- `output` is empty if the job has written none, and otherwise `[keep_ms, chunk id, chunk, ...]`.
@@ -68,19 +69,19 @@ end
 -- The caller has to encrypt these values again for the copy's id, so it must not begin without their keys. It checks
 -- the payload itself.
 local function describe_movable(copy)
-  local words, seen = { 'movable' }, {}
+  local key_ids, seen = {}, {}
   for _, values in ipairs({ copy[2], copy[3] }) do
     for i, value in ipairs(values) do
       if values[i - 1] ~= 'payload' then
         for key_id in string.gmatch(value, '{"%$echomq":"encrypted","value":"(%x%x%x%x%x%x%x%x):') do
           if not seen[key_id] then
-            words[#words + 1], seen[key_id] = key_id, true
+            key_ids[#key_ids + 1], seen[key_id] = key_id, true
           end
         end
       end
     end
   end
-  return table.concat(words, ' ')
+  return { 'movable', key_ids }
 end
 
 local job, copied = read_job()

@@ -1,7 +1,6 @@
 """The steps of a move, and the queries that find unfinished moves and the copy of a moved job."""
 
 from collections.abc import Sequence
-from typing import Final
 
 from msgspec import Struct
 
@@ -19,8 +18,11 @@ from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
 from echomq.protocol.states import StoredState
 
-MOVABLE: Final = "movable"
-"""The verdict of a check for a job that nothing keeps in its queue. The ids of its encryption keys follow it."""
+
+class Movable(Struct, frozen=True):
+    """Nothing keeps the job in its queue. `key_ids` names the keys that encrypt its values, apart from the payload."""
+
+    key_ids: frozenset[str] = frozenset()
 
 
 class JobCopy(Struct, frozen=True):
@@ -47,7 +49,7 @@ BEGIN_MOVE = Transition(
 
 def begin_move(
     keys: QueueKeys, job_id: JobId, state: StoredState, to: tuple[QueueKeys, JobId] | None = None
-) -> Call[JobCopy | str]:
+) -> Call[JobCopy | Movable | str]:
     """Stop a job that is in `state` from running, and return its copy, or else the reason why it stays.
 
     Safe to retry: once a move has begun, every call returns the same copy.
@@ -56,14 +58,16 @@ def begin_move(
         keys: The queue's keys.
         job_id: The job to move.
         state: Pending, scheduled or dead.
-        to: The queue and the id of the copy. Without them, nothing is changed and `MOVABLE` replaces a new copy.
+        to: The queue and the id of the copy. Without them, nothing is changed and `Movable` replaces a new copy.
     """
     copy = (to[1], to[0].wire_name.encode()) if to else (b"", b"")
     return BEGIN_MOVE.for_job(keys, job_id, (job_id, state.encode(), *copy), _decode_begin_move)
 
 
-def _decode_begin_move(reply: Reply) -> JobCopy | str:
+def _decode_begin_move(reply: Reply) -> JobCopy | Movable | str:
     match reply:
+        case [b"movable", key_ids]:
+            return Movable(frozenset(decode_list(decode_text, key_ids)))
         case [moved_to, fields, output]:
             return _decode_copy(moved_to, decode_list(decode_bytes, fields), decode_list(decode_bytes, output))
         case _:

@@ -4,7 +4,7 @@ from echomq.protocol import Cancelled
 from echomq.protocol.jobs.calls import cancel_in_state, remove_in_state
 from echomq.protocol.jobs.records import Removed, StateChanged
 from echomq.protocol.keys import QueueKeys
-from echomq.protocol.moves.calls import JobCopy, accept_move, begin_move, finish_move, get_move, list_moves
+from echomq.protocol.moves.calls import JobCopy, Movable, accept_move, begin_move, finish_move, get_move, list_moves
 from echomq.protocol.states import StoredState
 from tests.unit.protocol.cases.base import JOB, KEYS, OTHER_JOB, CallCase, call_case
 
@@ -16,6 +16,7 @@ CASES: tuple[CallCase, ...] = (
         "$ .",
         (JOB, b"dead", OTHER_JOB, b"shop..slow"),
         (b"unique", "unique"),
+        ([b"movable", [b"0123abcd"]], Movable(frozenset({"0123abcd"}))),
     ),
     call_case(
         accept_move(JobCopy(KEYS, JOB, b"dead", b"0", (b"group", b"red"))),
