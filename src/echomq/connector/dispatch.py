@@ -12,6 +12,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Final, Protocol, TypeAlias, cast
 
 from echomq._utils.clock import SYSTEM_CLOCK
@@ -93,10 +94,10 @@ def _join_bulks(values: list[bytes]) -> bytes:
     return b"*%d%b\r\n" % (len(values), b"".join(pieces))
 
 
-def _pack_call(name: Sequence[bytes], call: AnyCall) -> bytes:
-    if len(call.args) > MAX_SMALL_ARGS:
-        return pack_large(name, call.keys, call.args)
-    return pack((*name, *call.keys, *call.args))
+def _pack_call(name: Sequence[bytes], keys: Sequence[bytes], args: Sequence[Arg]) -> bytes:
+    if len(args) > MAX_SMALL_ARGS:
+        return pack_large(name, keys, args)
+    return pack((*name, *keys, *args))
 
 
 MAX_RESENDS: Final = 16
@@ -136,6 +137,12 @@ def _join_args(args: Sequence[Arg]) -> list[bytes]:
     return [b"".join(prefixed[start : start + step]) for start in range(0, len(args), step)]
 
 
+@cache
+def _for_joined_args(script: Script) -> Script:
+    text = _SPLIT_ARGS + script.text
+    return Script(text, hashlib.sha1(text, usedforsecurity=False).hexdigest().encode(), script.origins)
+
+
 class LuaDispatcher:
     """Runs calls with EVALSHA.
 
@@ -144,13 +151,13 @@ class LuaDispatcher:
     script, so the rest of the pipeline follows as EVALSHA.
     """
 
-    __slots__ = ("_digests", "_is_standalone", "_loaded", "resends")
+    __slots__ = ("_is_standalone", "_loaded", "_scripts", "resends")
 
     def __init__(self) -> None:
         # Keyed by id(), because hashing a transition costs more than encoding the call. The values keep the transitions
         # alive so that ids are not reused.
         self._loaded: dict[int, Transition] = {}
-        self._digests: dict[int, tuple[Transition, bytes]] = {}
+        self._scripts: dict[int, tuple[Transition, Script]] = {}
         self._is_standalone = False
         self.resends: dict[str, _Resends] = {}  # By transition, until its next SCRIPT LOAD.
 
@@ -173,16 +180,17 @@ class LuaDispatcher:
         if reply != self._script(transition).sha1:
             raise ProtocolError(f"SCRIPT LOAD returned the wrong SHA-1 digest for {transition.name}: {reply!r:.60}")
 
-    def encode(self, call: AnyCall) -> bytes:
-        """Return EVALSHA with the call's keys and arguments, which are joined if there are too many."""
+    def encode(self, call: AnyCall, *, with_source: bool = False) -> bytes:
+        """Return EVALSHA, or EVAL `with_source`. The call's arguments are joined if there are too many."""
         transition = call.transition
-        if len(call.keys) + len(call.args) > _MAX_SCRIPT_ARGS:
-            digest = hashlib.sha1(_SPLIT_ARGS + self._script(transition).text, usedforsecurity=False).hexdigest()
-            return pack((b"EVALSHA", digest.encode(), len(call.keys), *call.keys, *_join_args(call.args)))
-        cached = self._digests.get(id(transition))
+        cached = self._scripts.get(id(transition))
         if cached is None:
-            cached = self._digests[id(transition)] = (transition, self._script(transition).sha1)
-        return _pack_call((b"EVALSHA", cached[1], b"%d" % len(call.keys)), call)
+            cached = self._scripts[id(transition)] = (transition, self._script(transition))
+        script, keys, args = cached[1], call.keys, call.args
+        if len(keys) + len(args) > _MAX_SCRIPT_ARGS:
+            script, args = _for_joined_args(script), _join_args(args)
+        command, body = (b"EVAL", script.text) if with_source else (b"EVALSHA", script.sha1)
+        return _pack_call((command, body, b"%d" % len(keys)), keys, args)
 
     def fallback(self, call: AnyCall, reply: ErrorReply) -> bytes | None:
         """Return the command to resend after a NOSCRIPT error."""
@@ -195,14 +203,7 @@ class LuaDispatcher:
         if not self.resends[call.transition.name].add(call):
             return self.encode(call)
         self._loaded.pop(id(call.transition), None)  # Servers may evict EVAL scripts, so load it again.
-        return self.encode_eval(call)
-
-    def encode_eval(self, call: AnyCall) -> bytes:
-        """Return EVAL with the full script source."""
-        text, args = self._script(call.transition).text, call.args
-        if len(call.keys) + len(args) > _MAX_SCRIPT_ARGS:
-            text, args = _SPLIT_ARGS + text, _join_args(args)
-        return pack((b"EVAL", text, len(call.keys), *call.keys, *args))
+        return self.encode(call, with_source=True)
 
     def annotate_error(self, call: AnyCall, reply: ErrorReply) -> ErrorReply:
         """Map a line number in the assembled script to its source file and line."""
@@ -264,7 +265,7 @@ class ModuleDispatcher:
             return self._lua.encode(call)
         if self._declined and SYSTEM_CLOCK.monotonic() < self._declined.get(_decline_scope(call), -math.inf):
             return self._lua.encode(call)
-        return _pack_call((f"EMQ.{transition.name.upper()}".encode(),), call)
+        return _pack_call((f"EMQ.{transition.name.upper()}".encode(),), call.keys, call.args)
 
     def fallback(self, call: AnyCall, reply: ErrorReply) -> bytes | None:
         """Return the script if the native command has declined or is unavailable, or after NOSCRIPT."""
@@ -289,7 +290,7 @@ class ModuleDispatcher:
         scope = _decline_scope(call)
         is_repeated = scope in self._declined  # The first EVAL has cached the script for the rest of a pipeline.
         self._declined[scope] = SYSTEM_CLOCK.monotonic() + _DECLINE_TTL_S
-        return self._lua.encode(call) if is_repeated else self._lua.encode_eval(call)
+        return self._lua.encode(call, with_source=not is_repeated)
 
 
 def _decline_scope(call: AnyCall) -> tuple[str, bytes]:

@@ -108,5 +108,5 @@ def test_only_a_standalone_server_gets_scripts_without_the_slot_check(*, is_stan
     script = load_script(ENQUEUE, standalone=is_standalone)
     assert (b"check_slot_stable" in script.text) != is_standalone
     assert parse_command(dispatcher.encode(call()))[1] == script.sha1
-    assert parse_command(dispatcher.encode_eval(call()))[1] == script.text
+    assert parse_command(dispatcher.encode(call(), with_source=True))[1] == script.text
     dispatcher.on_prepared(ENQUEUE, script.sha1)
