@@ -5,7 +5,7 @@ from importlib import metadata
 from typing import Final
 
 from echomq.cli.base import command, command_group
-from echomq.cli.doctor.module_checks import REBUILD_ADVICE
+from echomq.cli.doctor.module_checks import advise_build
 from echomq.cli.exit_codes import CommandError
 from echomq.cli.options import JsonOption
 from echomq.cli.output import print_json, print_lines, print_record
@@ -46,7 +46,7 @@ def show_module_path(*, json: JsonOption = False) -> None:
     if path is None:
         raise CommandError(
             f"this installation does not include the native module: {missing_module_reason()}."
-            f" All features work without it. {REBUILD_ADVICE}"
+            f" All features work without it. {advise_build()}"
         )
     if json:
         print_json({"path": str(path)})

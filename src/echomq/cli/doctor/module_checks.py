@@ -5,6 +5,7 @@ import shlex
 from pathlib import Path
 from typing import Final
 
+from echomq._utils.platforms import IS_WINDOWS
 from echomq.cli.doctor.snapshot import Facts, Finding, Permission, ServerSnapshot, join_words, note, ok
 from echomq.cli.permissions import native_commands
 from echomq.connector.dispatch import MODULE_VERSION, NATIVE_COMMANDS
@@ -12,19 +13,26 @@ from echomq.connector.dispatch import MODULE_VERSION, NATIVE_COMMANDS
 SCRIPT_COST: Final = "two to seven times as much server time"
 """The cost of the Lua scripts relative to the native commands."""
 
-REBUILD_ADVICE: Final = (
-    "Install a C compiler if needed, then reinstall echomq from source (pip install --force-reinstall --no-cache-dir)"
-)
-
 _GUIDE: Final = "docs/protocol/native-module.md"
 _INSTALL_PATH: Final = "/usr/lib/valkey/emq.so"
 _PYTHON_ENV_DIRS: Final = frozenset({"site-packages", "dist-packages", "venv", ".venv", "virtualenv"})
+_BUILD_STEP: Final = "Copy the `module` source directory to the server host and run:  make -C module"
 _CONFIG_STEP: Final = f"Add to valkey.conf:  loadmodule {_INSTALL_PATH}"
 _OPTIONAL_NOTE: Final = f"The module is optional: skip this if your provider does not allow modules (see {_GUIDE})"
 _ACL_WARNING: Final = (
     "Remove these ACL rules before removing the module. Otherwise Valkey cannot unload it, Redis 7.0 crashes after"
     f" unloading it, and a server without it fails to start (see {_GUIDE})"
 )
+
+
+def advise_build() -> str:
+    """Return how to get the module if this installation lacks it. It cannot be built on Windows."""
+    if IS_WINDOWS:
+        return _BUILD_STEP
+    return (
+        "Install a C compiler if needed, then reinstall echomq from source"
+        " (pip install --force-reinstall --no-cache-dir)"
+    )
 
 
 def check_dispatch(snapshot: ServerSnapshot) -> Finding:
@@ -155,11 +163,10 @@ def _not_loaded_finding(snapshot: ServerSnapshot, facts: Facts) -> Finding:
     bundled, server_platform = snapshot.bundled_module, _server_platform(snapshot)
     if bundled.path is None:
         message = f"This installation does not include the native module: {bundled.missing_reason}."
-        return note("module", message, REBUILD_ADVICE, _OPTIONAL_NOTE, **facts)
+        return note("module", message, advise_build(), _OPTIONAL_NOTE, **facts)
     if server_platform not in (None, bundled.system):
         message = f"The bundled module is built for {bundled.system}, but the server runs on {server_platform}."
-        build_step = "Copy the `module` source directory to the server host and run:  make -C module"
-        return note("module", message, build_step, *_install_steps(snapshot, Path("module/emq.so")), **facts)
+        return note("module", message, _BUILD_STEP, *_install_steps(snapshot, Path("module/emq.so")), **facts)
     verb = "must match" if server_platform is None else "matches"
     message = f"The bundled module is {bundled.path}, built for {bundled.system}, which {verb} the server."
     return note("module", message, *_install_steps(snapshot, bundled.path), **facts)

@@ -175,6 +175,14 @@ def test_installation_without_module() -> None:
     )
 
 
+def test_windows_is_not_told_to_install_a_compiler(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("echomq.cli.doctor.module_checks.IS_WINDOWS", True)
+    bundled = BundledModule(path=None, system="Windows AMD64", missing_reason="unsupported")
+    finding = check_module(replace(NO_MODULE, bundled_module=bundled))
+    assert_finding(finding, Level.NOTE, "unsupported", "server host", "optional")
+    assert "compiler" not in repr(finding)
+
+
 def test_embedded_server_only_needs_restart() -> None:
     finding = check_module(replace(NO_MODULE, location=replace(NO_MODULE.location, is_embedded=True)))
     assert_finding(finding, Level.NOTE, str(BUNDLED_PATH), "when it next starts", "state directory")
