@@ -37,6 +37,8 @@ MEMBERS = {
     "aio_writer": "sync_writer",
     "aapply": "apply",
     "anow_ms": "now_ms",
+    "aon_wait": "on_wait",
+    "aon_write": "on_write",
     "await_": "wait",
     "await_finished": "wait_finished",
 }

@@ -223,8 +223,8 @@ class MemoryApp(AppUnderTest):
         self._server = server
         server.expires_results = False
         self._eager_jobs: dict[JobId, EnqueuedJob] = {}
+        self._session = state_of(app).session
         self._eager = EagerRunner(
-            state_of(app).backend,
             lambda sent: self._drain((), raise_errors=False, limit=DEFAULT_DRAIN_LIMIT + sent, options=_ONE_AT_A_TIME),
         )
 
@@ -237,14 +237,14 @@ class MemoryApp(AppUnderTest):
         The clock does not move, so delays and retries still need `run_for`. A task's exception is logged instead of
         raised. `result()` raises `ResultTimeoutError` at once if its job cannot finish yet.
         """
-        return self._eager.is_enabled
+        return self._session.hook is not None
 
     @eager.setter
     def eager(self, value: bool) -> None:
         if check_flag("eager", value):
-            self._eager.enable()
+            self._session.hook = self._eager
         else:
-            self._eager.disable()
+            self._session.hook = None
             self._eager_jobs.clear()
         self._server.enforces_rates = not value
 

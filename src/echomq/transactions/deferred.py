@@ -9,13 +9,14 @@ import asyncio
 import threading
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
+from echomq._utils.event_loop import running_task
 from echomq._utils.interrupts import limit_wait
 from echomq.engine.tasks.options.on_commit import Deferral
 from echomq.errors import ResultTimeoutError, UsageError
@@ -25,6 +26,9 @@ from echomq.protocol.keys import QueueKeys
 from echomq.transactions.rows import OutboxRow
 
 T = TypeVar("T")
+
+CALLER_LOOP: Final = ContextVar[asyncio.AbstractEventLoop | None]("echomq_caller_loop", default=None)
+"""During a deferred send, which a commit may make from another thread, the event loop of the original call."""
 
 _POLL_INTERVAL_S: Final = 0.01
 
@@ -110,6 +114,8 @@ class DeferredSend:
         forget: Callable[[], None] = lambda: None,
     ) -> None:
         self._context = copy_context()  # By the time of the send, the caller may have left its span or request.
+        if (task := running_task()) is not None:
+            self._context.run(CALLER_LOOP.set, task.get_loop())
         self._send = send
         self._to_outbox = to_outbox
         self._on_begin = on_begin

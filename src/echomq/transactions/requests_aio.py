@@ -17,6 +17,7 @@ from echomq._utils.errors import task_mismatch_error
 from echomq.audit.entries import Actor, acting_as, within_action
 from echomq.engine.session.results.common import TerminalState
 from echomq.engine.session.runner_aio import AsyncSessionRunner
+from echomq.engine.session.session import SessionManager
 from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.handle import CancelResult, HandleBackend, JobHandle
@@ -47,6 +48,7 @@ _log: Final = logging.getLogger("echomq.outbox")
 class AsyncRequestBackend(HandleBackend, Protocol):
     """The parts of `ClientBackend` that the requests use."""
 
+    sessions: SessionManager
     deferred_jobs: DeferredSends[JobStatus]
 
     def get_outbox(self) -> Outbox | None:
@@ -186,12 +188,13 @@ class AsyncJobRequests:
     ) -> T | RowOutcome:
         """Change a job wherever it is."""
         verdict = await change(self._clients.jobs_for(handle), handle.job_id)
-        if not isinstance(verdict, Gone) or (found := await self.find_missing(handle, cancels=cancels)) is None:
-            return verdict
-        if isinstance(found, RowOutcome):
-            return found
-        if isinstance(verdict := await change(self._clients.jobs_for(found), found.job_id), Gone):
-            await self._clients.check_not_moved(found)
+        if isinstance(verdict, Gone) and (found := await self.find_missing(handle, cancels=cancels)) is not None:
+            if isinstance(found, RowOutcome):
+                return found
+            if isinstance(verdict := await change(self._clients.jobs_for(found), found.job_id), Gone):
+                await self._clients.check_not_moved(found)
+        if hook := self._backend.sessions.current.hook:
+            await hook.aon_write()
         return verdict
 
     async def find_missing(

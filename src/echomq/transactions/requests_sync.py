@@ -18,6 +18,7 @@ from echomq._utils.errors import task_mismatch_error
 from echomq.audit.entries import Actor, acting_as, within_action
 from echomq.engine.session.results.common import TerminalState
 from echomq.engine.session.runner_sync import SyncSessionRunner
+from echomq.engine.session.session import SessionManager
 from echomq.engine.session.waits import SyncWaits
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.handle import CancelResult, HandleBackend, JobHandle
@@ -48,6 +49,7 @@ _log: Final = logging.getLogger("echomq.outbox")
 class SyncRequestBackend(HandleBackend, Protocol):
     """The parts of `ClientBackend` that the requests use."""
 
+    sessions: SessionManager
     deferred_jobs: DeferredSends[JobStatus]
 
     def get_outbox(self) -> Outbox | None:
@@ -187,12 +189,13 @@ class SyncJobRequests:
     ) -> T | RowOutcome:
         """Change a job wherever it is."""
         verdict = change(self._clients.jobs_for(handle), handle.job_id)
-        if not isinstance(verdict, Gone) or (found := self.find_missing(handle, cancels=cancels)) is None:
-            return verdict
-        if isinstance(found, RowOutcome):
-            return found
-        if isinstance(verdict := change(self._clients.jobs_for(found), found.job_id), Gone):
-            self._clients.check_not_moved(found)
+        if isinstance(verdict, Gone) and (found := self.find_missing(handle, cancels=cancels)) is not None:
+            if isinstance(found, RowOutcome):
+                return found
+            if isinstance(verdict := change(self._clients.jobs_for(found), found.job_id), Gone):
+                self._clients.check_not_moved(found)
+        if hook := self._backend.sessions.current.hook:
+            hook.on_write()
         return verdict
 
     def find_missing(self, handle: JobHandle[Any], *, cancels: bool = False) -> JobHandle[Any] | RowOutcome | None:

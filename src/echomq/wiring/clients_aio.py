@@ -175,6 +175,7 @@ class AsyncClients:
             self.workflows,
             settings.middleware,
             settings.registry,
+            sessions=sessions,
             producer=self.producer,
             check_placement=lambda node: check_placement(node, directory.declared_count(node.definition.queue) or 1),
             references=self.references,
@@ -346,6 +347,8 @@ class AsyncClients:
 
     async def result(self, handle: JobHandle[Any], timeout_ms: int | None) -> Any:
         """Wait for the job to finish and return its result."""
+        if hook := self._sessions.current.hook:
+            timeout_ms = await hook.aon_wait(timeout_ms)
         remaining_ms = await self._backend.deferred_jobs.await_(handle.job_id, timeout_ms)
         started, awaited = SYSTEM_CLOCK.monotonic(), handle
         outcome = await self._backend.await_finished(handle, remaining_ms)

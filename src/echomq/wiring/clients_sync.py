@@ -176,6 +176,7 @@ class SyncClients:
             self.workflows,
             settings.middleware,
             settings.registry,
+            sessions=sessions,
             producer=self.producer,
             check_placement=lambda node: check_placement(node, directory.declared_count(node.definition.queue) or 1),
             references=self.references,
@@ -345,6 +346,8 @@ class SyncClients:
 
     def result(self, handle: JobHandle[Any], timeout_ms: int | None) -> Any:
         """Wait for the job to finish and return its result."""
+        if hook := self._sessions.current.hook:
+            timeout_ms = hook.on_wait(timeout_ms)
         remaining_ms = self._backend.deferred_jobs.wait(handle.job_id, timeout_ms)
         started, awaited = SYSTEM_CLOCK.monotonic(), handle
         outcome = self._backend.wait_finished(handle, remaining_ms)

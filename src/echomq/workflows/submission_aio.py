@@ -10,6 +10,7 @@ from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import NoPermissionError, WrongTypeError, invalid_workflow_error
 from echomq.engine.producer.aio import AsyncProducer
 from echomq.engine.session.encryption import encrypt_call
+from echomq.engine.session.session import SessionManager
 from echomq.engine.session.waits import AsyncWaits
 from echomq.engine.tasks.message import Message, with_options
 from echomq.engine.tasks.middleware import id_of
@@ -74,6 +75,7 @@ class AsyncGraphClient:
         get_workflows: Returns the workflows client of a queue.
         middleware: The application's middleware.
         registry: The application's tasks, whose return types decode the results.
+        sessions: Holds the current session.
         producer: Mints the ids, and subscribes to discarded nodes.
         check_placement: Refuses a node that would be routed past its limit.
         references: Checks the nodes that only name their task.
@@ -94,6 +96,7 @@ class AsyncGraphClient:
         middleware: TransactionalStack,
         registry: TaskRegistry,
         *,
+        sessions: SessionManager,
         producer: AsyncProducer,
         check_placement: Callable[[Message[Any]], None],
         references: AsyncReferenceChecker,
@@ -110,6 +113,7 @@ class AsyncGraphClient:
         self._get_workflows = get_workflows
         self._middleware = middleware
         self._registry = registry
+        self._sessions = sessions
         self._producer = producer
         self._check_placement = check_placement
         self._references = references
@@ -173,6 +177,8 @@ class AsyncGraphClient:
             is_duplicate = not is_new and request.workflow_id is not None
             sent_ids.extend(workflow_id if is_duplicate else id_of(message) for message in messages)
         await self._subscribe_to_discards(request, messages)
+        if hook := self._sessions.current.hook:
+            await hook.aon_write(len(messages))
 
     def _to_outbox(
         self, request: WorkflowRequest, workflow_id: JobId, messages: Sequence[Message[Any]], cancel_reason: str | None
@@ -229,6 +235,8 @@ class AsyncGraphClient:
 
     async def result(self, handle: WorkflowHandle[Any], timeout_ms: int | None) -> Any:
         """Implement `WorkflowHandle.result`."""
+        if hook := self._sessions.current.hook:
+            timeout_ms = await hook.aon_wait(timeout_ms)
         workflow_id = handle.workflow_id
         timeout_ms = await self._deferred.await_(workflow_id, timeout_ms)
         if (entry := self._deferred.find(workflow_id)) and entry.cancel_reason is not None:
@@ -293,8 +301,12 @@ class AsyncGraphClient:
         workflow_id = JobId.parse(change.target)
         workflows = self._get_workflows((await self.get(change.queue, workflow_id)).queue)
         if change.action is Action.RETRY_WORKFLOW:
-            return await workflows.retry(workflow_id)
-        return await workflows.cancel(workflow_id, change.text)
+            has_changed = await workflows.retry(workflow_id)
+        else:
+            has_changed = await workflows.cancel(workflow_id, change.text)
+        if hook := self._sessions.current.hook:
+            await hook.aon_write()
+        return has_changed
 
     def children(
         self, keys: QueueKeys, job_id: JobId, draft: Callable[[Workflow[Any]], Awaitable[Draft]]

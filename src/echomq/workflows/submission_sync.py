@@ -11,6 +11,7 @@ from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.errors import NoPermissionError, WrongTypeError, invalid_workflow_error
 from echomq.engine.producer.sync import SyncProducer
 from echomq.engine.session.encryption import encrypt_call
+from echomq.engine.session.session import SessionManager
 from echomq.engine.session.waits import SyncWaits
 from echomq.engine.tasks.message import Message, with_options
 from echomq.engine.tasks.middleware import id_of
@@ -75,6 +76,7 @@ class SyncGraphClient:
         get_workflows: Returns the workflows client of a queue.
         middleware: The application's middleware.
         registry: The application's tasks, whose return types decode the results.
+        sessions: Holds the current session.
         producer: Mints the ids, and subscribes to discarded nodes.
         check_placement: Refuses a node that would be routed past its limit.
         references: Checks the nodes that only name their task.
@@ -95,6 +97,7 @@ class SyncGraphClient:
         middleware: TransactionalStack,
         registry: TaskRegistry,
         *,
+        sessions: SessionManager,
         producer: SyncProducer,
         check_placement: Callable[[Message[Any]], None],
         references: SyncReferenceChecker,
@@ -111,6 +114,7 @@ class SyncGraphClient:
         self._get_workflows = get_workflows
         self._middleware = middleware
         self._registry = registry
+        self._sessions = sessions
         self._producer = producer
         self._check_placement = check_placement
         self._references = references
@@ -174,6 +178,8 @@ class SyncGraphClient:
             is_duplicate = not is_new and request.workflow_id is not None
             sent_ids.extend(workflow_id if is_duplicate else id_of(message) for message in messages)
         self._subscribe_to_discards(request, messages)
+        if hook := self._sessions.current.hook:
+            hook.on_write(len(messages))
 
     def _to_outbox(
         self, request: WorkflowRequest, workflow_id: JobId, messages: Sequence[Message[Any]], cancel_reason: str | None
@@ -230,6 +236,8 @@ class SyncGraphClient:
 
     def result(self, handle: WorkflowHandle[Any], timeout_ms: int | None) -> Any:
         """Implement `WorkflowHandle.result`."""
+        if hook := self._sessions.current.hook:
+            timeout_ms = hook.on_wait(timeout_ms)
         workflow_id = handle.workflow_id
         timeout_ms = self._deferred.wait(workflow_id, timeout_ms)
         if (entry := self._deferred.find(workflow_id)) and entry.cancel_reason is not None:
@@ -290,8 +298,12 @@ class SyncGraphClient:
         workflow_id = JobId.parse(change.target)
         workflows = self._get_workflows((self.get(change.queue, workflow_id)).queue)
         if change.action is Action.RETRY_WORKFLOW:
-            return workflows.retry(workflow_id)
-        return workflows.cancel(workflow_id, change.text)
+            has_changed = workflows.retry(workflow_id)
+        else:
+            has_changed = workflows.cancel(workflow_id, change.text)
+        if hook := self._sessions.current.hook:
+            hook.on_write()
+        return has_changed
 
     def children(self, keys: QueueKeys, job_id: JobId, draft: Callable[[Workflow[Any]], Draft]) -> "SyncChildWorkflows":
         """Return the client for the workflows that a job in this queue waits for."""

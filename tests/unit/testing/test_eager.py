@@ -12,6 +12,7 @@ from echomq.contrib.sqlalchemy import install
 from echomq.errors import JobFailedError, ResultTimeoutError
 from echomq.testing import MemoryApp, memory_app
 from echomq.workflows import chain
+from tests.support.encryption_stages import STAGES
 
 app = EchoMQ(task_defaults={"max_attempts": 1}, shards={"wide": 2})
 seen: list[int] = []
@@ -139,6 +140,34 @@ def test_assertions_see_each_job_once_whether_or_not_it_has_run(test: MemoryApp)
     assert len(test.enqueued(queue="wide")) == 1
     test.eager = False
     test.assert_not_enqueued(note)
+
+
+def test_workflow_runs_again_when_it_is_retried() -> None:
+    assert divide.node(0).enqueue().retry()
+    assert seen == [0, 0]
+
+
+async def test_encrypted_jobs_run_and_are_seen_by_assertions() -> None:
+    other = EchoMQ(encryption_keys=STAGES["on"])
+
+    @other.task(name="double")
+    def double(ctx: Context, number: int) -> int:
+        seen.append(ctx.step("double", lambda: 2 * number))
+        return seen[-1]
+
+    @other.task(name="listen")
+    def listen(ctx: Context) -> None:
+        if signal := ctx.wait_for_signal("number", timeout=60):
+            seen.append(signal.value)
+
+    with memory_app(other, eager=True) as test:
+        job = await double.aenqueue(1)
+        workflow = await chain(double.node(3), double.node()).aenqueue()
+        await (await listen.aenqueue()).asignal("number", 7)
+        assert seen == [2, 6, 12, 7]
+        assert (await job.aresult(), await workflow.aresult()) == (2, 12)
+        for number in (1, 3, 6):
+            test.assert_enqueued_once(double, number)
 
 
 def test_can_be_turned_off(test: MemoryApp) -> None:

@@ -197,7 +197,10 @@ class AsyncProducer(AsyncJobWriter):
         """Enqueue or defer one job."""
         if self._middleware.has_producer_hooks or message.options.on_commit:
             return (await self._enqueue_with_hooks([message], is_bulk=False))[0]
-        return await self._write_message(message)
+        handle = await self._write_message(message)
+        if hook := self._sessions.current.hook:
+            await hook.aon_write(1)
+        return handle
 
     async def enqueue_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         """Enqueue or defer jobs after validating all of them, one queue after another.
@@ -210,7 +213,10 @@ class AsyncProducer(AsyncJobWriter):
             return []
         if self._middleware.has_producer_hooks or any(message.options.on_commit for message in messages):
             return await self._enqueue_with_hooks(messages, is_bulk=True)
-        return await self._write_messages(messages)
+        handles = await self._write_messages(messages)
+        if hook := self._sessions.current.hook:
+            await hook.aon_write(len(handles))
+        return handles
 
     async def _enqueue_with_hooks(self, originals: Sequence[Message[R]], *, is_bulk: bool) -> list[JobHandle[R]]:
         """Give each job its id, run `on_enqueue`, and defer or send the jobs. An unsupported `on_commit` raises."""
@@ -257,6 +263,8 @@ class AsyncProducer(AsyncJobWriter):
             queues = {queue for message in messages if due_at.get(queue := message.definition.queue, 0) <= now}
             due_at.update(dict.fromkeys(queues, now + _RESUBSCRIBE_S))
             await self.subscribe_to_discards(queues)
+        if hook := self._sessions.current.hook:
+            await hook.aon_write(len(handles))
         return handles
 
     async def subscribe_to_discards(self, queues: Iterable[str]) -> None:

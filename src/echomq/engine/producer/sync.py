@@ -194,7 +194,10 @@ class SyncProducer(SyncJobWriter):
         """Enqueue or defer one job."""
         if self._middleware.has_producer_hooks or message.options.on_commit:
             return (self._enqueue_with_hooks([message], is_bulk=False))[0]
-        return self._write_message(message)
+        handle = self._write_message(message)
+        if hook := self._sessions.current.hook:
+            hook.on_write(1)
+        return handle
 
     def enqueue_many(self, messages: Sequence[Message[R]]) -> list[JobHandle[R]]:
         """Enqueue or defer jobs after validating all of them, one queue after another.
@@ -207,7 +210,10 @@ class SyncProducer(SyncJobWriter):
             return []
         if self._middleware.has_producer_hooks or any(message.options.on_commit for message in messages):
             return self._enqueue_with_hooks(messages, is_bulk=True)
-        return self._write_messages(messages)
+        handles = self._write_messages(messages)
+        if hook := self._sessions.current.hook:
+            hook.on_write(len(handles))
+        return handles
 
     def _enqueue_with_hooks(self, originals: Sequence[Message[R]], *, is_bulk: bool) -> list[JobHandle[R]]:
         """Give each job its id, run `on_enqueue`, and defer or send the jobs. An unsupported `on_commit` raises."""
@@ -250,6 +256,8 @@ class SyncProducer(SyncJobWriter):
             queues = {queue for message in messages if due_at.get(queue := message.definition.queue, 0) <= now}
             due_at.update(dict.fromkeys(queues, now + _RESUBSCRIBE_S))
             self.subscribe_to_discards(queues)
+        if hook := self._sessions.current.hook:
+            hook.on_write(len(handles))
         return handles
 
     def subscribe_to_discards(self, queues: Iterable[str]) -> None:

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
 from functools import cached_property, partial
-from typing import Final
+from typing import Final, Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -80,6 +80,26 @@ class EnqueuePolicy(Struct, frozen=True):
     durability: Durability | None = None
 
 
+class ClientHook(Protocol):
+    """Lets a test run jobs in place of a worker. Tasks, workflows and their handles call it."""
+
+    def on_write(self, new_jobs: int = 0) -> None:
+        """Run after a write that can make a job ready, and after the middleware around that write."""
+        ...
+
+    async def aon_write(self, new_jobs: int = 0) -> None:
+        """Asynchronous version of `on_write`."""
+        ...
+
+    def on_wait(self, timeout_ms: int | None) -> int | None:
+        """Run before a wait for a result, and return the timeout to use."""
+        ...
+
+    async def aon_wait(self, timeout_ms: int | None) -> int | None:
+        """Asynchronous version of `on_wait`."""
+        ...
+
+
 class Session:
     """The connections, node id lease, server clock and result waiters for one server. Connects lazily."""
 
@@ -119,6 +139,7 @@ class Session:
         self.references_due_at: dict[tuple[str, str], float] = {}
         # The monotonic time before which a producer does not look for records to drop on a full server again.
         self.make_room_at = 0.0
+        self.hook: ClientHook | None = None
         self.is_simulated = fakes is not None
         self.is_closed = False
         # Each waiter is listed with the key that its subscription follows, because addresses change in a failover.
