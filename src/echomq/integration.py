@@ -15,7 +15,6 @@ from echomq.engine.worker.shutdown import ShutdownPhase
 from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.scripts import load_script
 from echomq.serialization.envelope import is_unauthenticated
-from echomq.steps.attempt import astore_checkpoint, store_checkpoint
 from echomq.wiring.worker import ManagedWorker
 
 __all__ = [
@@ -26,11 +25,9 @@ __all__ = [
     "ManagedWorker",
     "SharedState",
     "ShutdownPhase",
-    "astore_checkpoint",
     "check_breaker",
     "is_unauthenticated",
     "load_script",
-    "store_checkpoint",
 ]
 
 

@@ -7,20 +7,17 @@ one `Replay`, their state in memory, and read and write the job's *journal*, the
 import threading
 from abc import ABC, abstractmethod
 from functools import partial
-from typing import Final, cast
+from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
-from echomq._utils.blocking import blocking
-from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.retry import Backoff, RetryPolicy
 from echomq.engine.worker.ack.history import RecordedSteps
 from echomq.engine.worker.attempt.outcome import (
     DeferAction,
     EndAttempt,
 )
-from echomq.engine.worker.job import ActiveJob, QueueResources
+from echomq.engine.worker.job import ActiveBatch, ActiveJob, QueueResources
 from echomq.output.chunks import encode_chunk_value
 from echomq.output.writer import OutputChange, OutputChannel, OutputWriter
 from echomq.protocol.ids import JobId
@@ -87,6 +84,31 @@ class StepBackend(ABC):
         children = partial(self._workflow_backend.achildren, self.keys, job.job_id)
         request = partial(self.arequest_journal, job)
         return async_steps.AsyncStepRunner(self._replay(job), request, children, lambda: self.stopping)
+
+    def checkpoint(self, job: ActiveJob, data: bytes) -> None:
+        """Replace the checkpoint. A lost lease only shows in `Context.cancelled`."""
+        record, owner = self._begin_checkpoint(job, data)
+        self.request_journal(job, record)
+        self._end_checkpoint(job, record, owner)
+
+    async def acheckpoint(self, job: ActiveJob, data: bytes) -> None:
+        """Asynchronous version of `checkpoint`."""
+        record, owner = self._begin_checkpoint(job, data)
+        await self.arequest_journal(job, record)
+        self._end_checkpoint(job, record, owner)
+
+    def _begin_checkpoint(self, job: ActiveJob, data: bytes) -> tuple[NewRecord, str]:
+        """Return the record, and the owner whose output it makes final. A `Replay` would slow down a short job."""
+        if self._workflow_backend.middleware.transactions.list_open():
+            self._replay(job).check_committed("checkpoint")
+        record, replay = build_checkpoint(job, data), _find_replay(job)
+        owner = "" if replay is None else replay.output.find_checkpoint_owner()
+        self._change_output(job, OutputChange("checkpoint", owner, record.value))
+        return record, owner
+
+    def _end_checkpoint(self, job: ActiveJob, record: NewRecord, owner: str) -> None:
+        job.checkpoint_data, job.has_saved_checkpoint = record.value, True
+        self._change_output(job, OutputChange("keep", owner))
 
     def conclude(self, job: ActiveJob, error: BaseException) -> BaseException:
         """Return the exception that decides the outcome of an attempt whose handler has raised `error`."""
@@ -182,7 +204,8 @@ class LocalStepBackend(StepBackend):
                 await writer.amake_room()
 
     def _change_output(self, job: ActiveJob, change: OutputChange) -> None:
-        self._output.apply(job, change)
+        if job.attachments or isinstance(job, ActiveBatch):  # Any other job has no output to change.
+            self._output.apply(job, change)
 
     def request_journal(self, job: ActiveJob, record: NewRecord | None) -> JournalReply:
         """Store a record, or load the journal if given None."""
@@ -213,33 +236,6 @@ class LocalStepBackend(StepBackend):
                 member.lease.reject_update()
             self._record_journal(member, record, reply)
         return reply
-
-
-@blocking
-def store_checkpoint(ctx: Context, value: int | str) -> None:
-    """Save a checkpoint for a job in a worker, without the cost of preparing it for durable steps.
-
-    Unlike `Context.checkpoint`, this neither makes the job's output final nor checks for an open transaction.
-
-    Args:
-        ctx: The context of the running job. A lost lease only shows in its `cancelled`.
-        value: What later attempts find in `checkpoint_value`.
-
-    Raises:
-        EchoMQError: The checkpoint could not be stored.
-    """
-    job, backend = cast("tuple[ActiveJob, StepBackend]", (ctx._job, ctx._backend))  # noqa: SLF001
-    record = build_checkpoint(job, msgspec.json.encode(value))
-    backend.request_journal(job, record)
-    job.checkpoint_data = record.value
-
-
-async def astore_checkpoint(ctx: Context, value: int | str) -> None:
-    """Asynchronous version of `store_checkpoint`."""
-    job, backend = cast("tuple[ActiveJob, StepBackend]", (ctx._job, ctx._backend))  # noqa: SLF001
-    record = build_checkpoint(job, msgspec.json.encode(value))
-    await backend.arequest_journal(job, record)
-    job.checkpoint_data = record.value
 
 
 async def end_steps(queue: QueueResources, workflows: AsyncWorkflows, job: ActiveJob) -> bool:

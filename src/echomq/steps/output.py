@@ -75,11 +75,10 @@ class OutputOwners:
         """Whether the caller is in an item of an iteration that has not finished."""
         return (running := self._running.get(self._current)) is not None and not running.is_step
 
-    def announce_checkpoint(self, data: bytes) -> str:
-        """Call this before storing a checkpoint, and `keep` with the returned owner afterwards."""
+    def find_checkpoint_owner(self) -> str:
+        """Return the owner whose chunks become final if the caller stores a checkpoint."""
         owners = self._find_owners()
-        self._apply(OutputChange("checkpoint", owner := owners[0] if len(owners) == 1 else self._current, data))
-        return owner
+        return owners[0] if len(owners) == 1 else self._current
 
     def keep(self, owner: str) -> None:
         """Record that the work of an owner so far is stored, and will not be repeated."""

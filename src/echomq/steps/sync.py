@@ -48,7 +48,7 @@ from echomq.serialization.durable import OVERSIZED_RESULT, describe_shape, retur
 from echomq.serialization.values import ValueCodec
 from echomq.steps.exceptions import FailedCalls
 from echomq.steps.iteration import create_iteration, identify_item
-from echomq.steps.replay import JournalReply, Replay, build_checkpoint, may_finish_steps
+from echomq.steps.replay import JournalReply, Replay, may_finish_steps
 from echomq.steps.undo import StepCall
 from echomq.workflows.submission_sync import SyncChildWorkflows
 
@@ -296,16 +296,6 @@ class SyncStepRunner:
                 replay.output.finish(owner)
         for record in iteration.finish():
             self._save(record)
-
-    def checkpoint(self, data: bytes) -> None:
-        """Replace the checkpoint. A lost lease only shows in `Context.cancelled`."""
-        self._replay.check_committed("checkpoint")
-        attempt, output = self._replay.attempt, self._replay.output
-        record = build_checkpoint(attempt, data)
-        owner = output.announce_checkpoint(record.value)
-        self._request(record)
-        attempt.checkpoint_data = record.value
-        output.keep(owner)
 
     def conclude(self, error: BaseException) -> BaseException:
         """Let the other branches finish after the task has raised, and return the exception to act on."""

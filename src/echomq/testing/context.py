@@ -142,6 +142,12 @@ class _RecordingBackend:
     def asteps(self, _job: FakeJob) -> StepRunner:
         return cast("StepRunner", _AsyncSteps(self._steps))
 
+    async def acheckpoint(self, job: FakeJob, data: bytes) -> None:
+        self.checkpoint(job, data)
+
+    def checkpoint(self, job: FakeJob, data: bytes) -> None:
+        job.checkpoint = msgspec.json.decode(data)
+
     async def aupdate(self, job: FakeJob, data: bytes) -> None:
         self.update(job, data)
 
@@ -205,9 +211,6 @@ class _FakeSteps:
         check_iterable(items, key)
         self.claim(name)
         yield from items
-
-    def checkpoint(self, data: bytes) -> None:
-        self.job.checkpoint = msgspec.json.decode(data)
 
     def claim(self, name: str) -> None:
         if check_step_name(name) in self._used:

@@ -19,8 +19,8 @@ from echomq.app import state_of
 from echomq.engine.tasks.chunk import Chunk
 from echomq.errors import InvalidOptionError, PayloadTooLargeError, ValidationError
 from echomq.protocol.output.calls import sweep_output
+from echomq.steps.attempt import StepBackend
 from echomq.steps.output import OutputOwners
-from echomq.steps.sync import SyncStepRunner
 from echomq.testing import FakeJob, MemoryApp, memory_app
 from echomq.workflows import chain, group
 from tests.support.output import shown
@@ -199,8 +199,6 @@ def test_only_the_unfinished_item_is_reset(test: MemoryApp, items: list[int]) ->
 def test_chunks_are_final_exactly_if_their_checkpoint_was_saved(
     test: MemoryApp, monkeypatch: pytest.MonkeyPatch, crash: str
 ) -> None:
-    def announce_only(runner: SyncStepRunner, data: bytes) -> None:
-        runner._replay.output.announce_checkpoint(data)
 
     def task(ctx: Context) -> None:
         for row in range(int(str(ctx.checkpoint_value or 0)), 4):
@@ -209,7 +207,7 @@ def test_chunks_are_final_exactly_if_their_checkpoint_was_saved(
                 with monkeypatch.context() as patch:
                     patch.setattr(OutputOwners, "keep", lambda *_: None)
                     if crash == "before the save":
-                        patch.setattr(SyncStepRunner, "checkpoint", announce_only)
+                        patch.setattr(StepBackend, "checkpoint", StepBackend._begin_checkpoint)
                     if crash != "between checkpoints":
                         ctx.checkpoint(row + 1)
                 raise Retry

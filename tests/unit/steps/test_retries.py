@@ -16,7 +16,6 @@ import pytest
 
 from echomq import Backoff, Context, Fail, JobHandle, JobState, Middleware, Retry
 from echomq.errors import StepFailedError
-from echomq.integration import store_checkpoint
 from echomq.protocol import Compensated
 from echomq.serialization.durable import codec_for
 from echomq.serialization.tags import TypeRegistry
@@ -150,8 +149,6 @@ def test_each_step_starts_with_the_first_backoff(jobs: MemoryApp, start: Start) 
         (lambda ctx: ctx.checkpoint(ctx.attempt), 5),
         (lambda ctx: ctx.step("same", int), 2),
         (lambda ctx: ctx.checkpoint("same"), 2),
-        (lambda ctx: store_checkpoint(ctx, ctx.attempt), 5),
-        (lambda ctx: store_checkpoint(ctx, "same"), 2),
     ],
 )
 def test_progress_restores_the_attempts_of_the_job(

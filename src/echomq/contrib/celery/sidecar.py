@@ -67,7 +67,7 @@ from echomq.contrib.celery.ipc import (
 from echomq.contrib.celery.jobs import CHORD_POLLER, read_arguments
 from echomq.contrib.celery.revocation import EXPORTED, REPORTED, RevocationChecker
 from echomq.errors import TaskProcessExitedError, UnknownTaskError
-from echomq.integration import Cancel, ControlFlow, ManagedWorker, ShutdownPhase, astore_checkpoint, is_unauthenticated
+from echomq.integration import Cancel, ControlFlow, ManagedWorker, ShutdownPhase, is_unauthenticated
 
 _LOG: Final = logging.getLogger("echomq.celery")
 _DIED_AT_HEADER: Final = "celery-died-at"
@@ -240,7 +240,7 @@ class _Runner(Middleware):
         reply = await self._run_in_pool(ctx, run, records_start=not task.acks_late and not run.was_cut_off)
         if reply.must_not_repeat:
             with suppress(EchoMQError):
-                await astore_checkpoint(ctx, _FINISHED)
+                await ctx.acheckpoint(_FINISHED)
         _conclude(ctx, reply)
 
     async def _admit(self, ctx: Context, arguments: dict[str, str]) -> None:
@@ -278,12 +278,12 @@ class _Runner(Middleware):
             if not run.was_cut_off:
                 await _retry_request(ctx, partial(self._admit, ctx, run.arguments))
             if records_start:
-                await _retry_request(ctx, partial(astore_checkpoint, ctx, ctx.token))
+                await _retry_request(ctx, partial(ctx.acheckpoint, ctx.token))
             reply = await self._wait_for_reply(ctx, run)
         finally:
             self._running -= 1
         if records_start and reply.outcome is Outcome.NOT_STARTED:
-            await _retry_request(ctx, partial(astore_checkpoint, ctx, 0))
+            await _retry_request(ctx, partial(ctx.acheckpoint, 0))
         return reply
 
     async def _wait_for_reply(self, ctx: Context, run: Run) -> Reply:

@@ -109,9 +109,6 @@ class StepRunner(Protocol):
     def iterate(self, name: str, items: Any, key: Callable[[Any], object] | None, /) -> Any:
         """Return an iterator over the remaining items."""
 
-    def checkpoint(self, data: bytes, /) -> Any:
-        """Replace the checkpoint."""
-
 
 class _HasResult(Protocol[T_co]):
     def result(self) -> T_co: ...
@@ -218,6 +215,14 @@ class ContextBackend(Protocol):
 
     async def aemit(self, job: Any, type_name: str, value: object) -> None:
         """Asynchronous version of `emit`."""
+        ...
+
+    def checkpoint(self, job: Any, data: bytes) -> None:
+        """Replace the job's checkpoint."""
+        ...
+
+    async def acheckpoint(self, job: Any, data: bytes) -> None:
+        """Asynchronous version of `checkpoint`."""
         ...
 
     def steps(self, job: Any) -> StepRunner:
@@ -449,11 +454,11 @@ class Context:
             InvalidOptionError: `value` is not JSON-serializable.
             EchoMQError: The checkpoint could not be stored.
         """
-        self._backend.steps(self._job).checkpoint(_encode_checkpoint(value))
+        self._backend.checkpoint(self._job, _encode_checkpoint(value))
 
     async def acheckpoint(self, value: object) -> None:
         """Asynchronous version of `checkpoint`."""
-        await self._backend.asteps(self._job).checkpoint(_encode_checkpoint(value))
+        await self._backend.acheckpoint(self._job, _encode_checkpoint(value))
 
     def options(
         self,

@@ -230,6 +230,7 @@ class ActiveJob(AttemptState):
     max_attempts: int | None = None
     timeout_ms: int | None = None
     checkpoint_data: bytes | None = None
+    has_saved_checkpoint: bool = False
     start_deadline: float | None = None
     """The event loop time at which the job expires unless it has started."""
     attachments: list[Attachment] = field(default_factory=list)

@@ -118,7 +118,8 @@ class ActionChooser:
     def for_stuck(self, job: ActiveJob, action: AckAction) -> AckAction:
         """Discard the action of a handler that has exited too late, unless it leaves its work to a later attempt."""
         is_postponed = type(action) is DeferAction or (type(action) is RetryAction and action.wait is not None)
-        return action if is_postponed and any(each.is_resumable() for each in job.attachments) else self.for_stop(job)
+        is_resumable = job.has_saved_checkpoint or any(each.is_resumable() for each in job.attachments)
+        return action if is_postponed and is_resumable else self.for_stop(job)
 
     def apply_stop(self, job: ActiveJob, action: AckAction) -> AckAction:
         """Revise an action that a thread or task process chose without knowing of the job's stop reason."""
