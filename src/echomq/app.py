@@ -284,10 +284,8 @@ class EchoMQ:
         retry_timeout_s = to_ms("enqueue_retry_timeout", enqueue_retry_timeout) / 1000
         self._shards = _check_shards(shards, self._namespace)
         check_number("max_payload_bytes", max_payload_bytes, minimum=1)
-        if not isinstance(history, bool):
-            raise InvalidOptionError("history", history, "True or False (its limits belong in `retention`)")
-        if not isinstance(events, bool | None):
-            raise InvalidOptionError("events", events, "True, False or None")
+        check_type("history", history, bool, "True or False (its limits belong in `retention`)")
+        check_type("events", events, bool | None, "True, False or None")
         publishes_events = bool(read_flag(environ, "ECHOMQ_EVENTS")) if events is None else events
         self._registry = MutableTaskRegistry(task_defaults, Keyring.from_setting(encryption_keys, environ))
         self._limit_declarations: dict[str, Declaration] = {}
@@ -882,8 +880,7 @@ def _check_shards(
 ) -> Mapping[str, int] | Literal["stored"] | None:
     if shards is None or shards == "stored":
         return shards
-    if not isinstance(shards, Mapping):
-        raise InvalidOptionError("shards", shards, "a mapping of queue names to counts, such as {'emails': 12}")
+    check_type("shards", shards, Mapping, "a mapping of queue names to counts, such as {'emails': 12}")
     for queue, count in shards.items():
         for shard in range(check_number(f"shards[{queue!r}]", count, minimum=1, maximum=MAX_SHARDS)):
             QueueKeys(queue, namespace, shard)  # Validates the name and its length.

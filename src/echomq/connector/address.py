@@ -28,9 +28,8 @@ from msgspec import Struct
 from echomq._utils.errors import InvalidUrlError
 from echomq._utils.lazy import LazyModule
 from echomq._utils.platforms import IS_WINDOWS
-from echomq._utils.validation import read_flag
+from echomq._utils.validation import check_type, read_flag
 from echomq.connector.options import DEFAULT_URL, MAX_DURATION_S, ConnectionOptions
-from echomq.errors import InvalidOptionError
 
 if TYPE_CHECKING:
     import ssl
@@ -202,8 +201,7 @@ def select_url(url: str | None, *, embedded: bool | None, environ: Mapping[str, 
         InvalidUrlError: The URL is invalid, or there is none and the embedded server is not allowed.
         InvalidOptionError: `embedded` or its environment variable is invalid.
     """
-    if not isinstance(embedded, bool | None):
-        raise InvalidOptionError("embedded", embedded, "True, False or None")
+    check_type("embedded", embedded, bool | None, "True, False or None")
     if url is not None:
         parse_endpoint(url)
     elif (url := environ.get(_URL_VARIABLE)) is not None:

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Final, Literal, TypedDict
 
-from echomq._utils.validation import Duration, check_number, to_ms
+from echomq._utils.validation import Duration, check_flag, check_number, to_ms
 from echomq.errors import InvalidOptionError
 from echomq.protocol.declarations.calls import digest
 from echomq.protocol.declarations.records import Declared
@@ -58,8 +58,7 @@ def _check_policy(name: str, options: RetentionOptions) -> RetentionPolicy:
     budget = None
     if "budget_bytes" in options:
         budget = check_number(f"{name}['budget_bytes']", options["budget_bytes"], minimum=_MIN_BUDGET_BYTES)
-    if not isinstance(keeps_results := options.get("keep_results", False), bool):
-        raise InvalidOptionError(f"{name}['keep_results']", keeps_results, "True or False")
+    keeps_results = check_flag(f"{name}['keep_results']", options.get("keep_results", False))
     return RetentionPolicy(_check_failed(name, options), budget, _check_history(name, options), keeps_results)
 
 

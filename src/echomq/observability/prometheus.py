@@ -13,7 +13,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
-from echomq._utils.validation import Duration, check_number, to_ms
+from echomq._utils.validation import Duration, check_number, check_type, to_ms
 from echomq.admin.inspection.queues import count_by_state
 from echomq.app import EchoMQ, state_of, with_stored_shards
 from echomq.engine.worker.metrics import Histogram
@@ -70,8 +70,7 @@ class QueueCollector(Collector):
         cache: Duration = 5,
         timeout: Duration = 3,
     ) -> None:
-        if not isinstance(app, EchoMQ):
-            raise InvalidOptionError("app", app, "an EchoMQ instance")
+        check_type("app", app, EchoMQ, "an EchoMQ instance")
         if queues is None:
             queues = sorted(state_of(app).registry.queues)
         names = list(dict.fromkeys(map(check_queue, [queues] if isinstance(queues, str) else queues)))

@@ -5,6 +5,7 @@ from typing import Unpack, cast
 
 from msgspec import Struct
 
+from echomq._utils.validation import check_type
 from echomq.engine.producer.aio import AsyncJobWriter, AsyncPublisher
 from echomq.engine.producer.minter_aio import AsyncMinter
 from echomq.engine.session.node_id_lease import NodeIdLease
@@ -206,8 +207,7 @@ class AsyncEnqueuer(AsyncQueueBase):
             if len(todo) > MAX_BATCH_SIZE:
                 hint = "Use a workflow for larger graphs."
                 raise InvalidOptionError("root", len(todo), f"a flow of at most {MAX_BATCH_SIZE} jobs", hint=hint)
-            if not isinstance(job, FlowJob):
-                raise InvalidOptionError("job", job, "a FlowJob")
+            check_type("job", job, FlowJob, "a FlowJob")
             check_size("payload", job.payload, self._max_payload_bytes)
             job_id = await self.mint() if job.job_id is None else JobId.parse(job.job_id)
             if job_id in placements:

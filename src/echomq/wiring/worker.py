@@ -160,8 +160,7 @@ class Worker:
     ) -> None:
         check_type("app", app, EchoMQ, "an `EchoMQ` application")
         check_type("queues", queues, Iterable | None, "a name, a list of names or a mapping of names to weights")
-        if not isinstance(options, WorkerOptions):
-            raise InvalidOptionError("options", options, "a WorkerOptions instance")
+        check_type("options", options, WorkerOptions, "a WorkerOptions instance")
         if max_jobs is not None:
             check_number("max_jobs", max_jobs, minimum=1)
         Redactor()  # Reject an invalid ECHOMQ_REDACT now, instead of when a job fails.

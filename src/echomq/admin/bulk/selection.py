@@ -9,7 +9,7 @@ from typing import Final, TypeAlias, TypedDict
 
 from echomq._utils.redaction import Redactor
 from echomq._utils.text import pluralize
-from echomq._utils.validation import check_number
+from echomq._utils.validation import check_number, check_type
 from echomq.admin.search.filters import JobFilter, mask_filter
 from echomq.admin.search.results import JobScan, ListedJob
 from echomq.engine.tasks.states import LISTED_STATES, SCHEDULED_STATES, JobState
@@ -221,8 +221,7 @@ class BulkRequest:
             check_number("limit", self.limit, minimum=1)
         if self.to is not None:
             check_queue(self.to)
-        if not isinstance(self.reason, str):
-            raise InvalidOptionError("reason", self.reason, "a string")
+        check_type("reason", self.reason, str, "a string")
 
     @property
     def filter(self) -> JobFilter | None:

@@ -14,7 +14,7 @@ import msgspec
 from echomq._utils.paths import get_path, parse_path
 from echomq._utils.redaction import REDACTED, Redactor, is_sensitive
 from echomq._utils.text import did_you_mean, format_duration_ms
-from echomq._utils.validation import Duration, check_number, parse_duration_ms, to_ms
+from echomq._utils.validation import Duration, check_number, check_type, parse_duration_ms, to_ms
 from echomq.engine.tasks.options.job_tags import to_text
 from echomq.engine.tasks.states import LISTED_STATES, SCHEDULED_STATES, JobState
 from echomq.errors import DecodeError, InvalidOptionError
@@ -134,8 +134,7 @@ class JobFilter:
         """
         if isinstance(text, JobFilter):
             return text
-        if not isinstance(text, str):
-            raise InvalidOptionError("the filter", text, f"a JobFilter or text such as `{_EXAMPLE}`")
+        check_type("the filter", text, str, f"a JobFilter or text such as `{_EXAMPLE}`")
         lists: dict[str, Any] = {"queues": [], "states": [], "tags": []}
         arguments: dict[str, Any] = {}
         others: dict[str, Any] = {}
@@ -210,8 +209,7 @@ def _check_each(name: str, values: Iterable[str], check: Callable[[str], T]) -> 
 
 
 def _check_arguments(arguments: Mapping[str, object]) -> dict[str, str]:
-    if not isinstance(arguments, Mapping):
-        raise InvalidOptionError("args", arguments, 'a mapping such as {"order_id": 12345}')
+    check_type("args", arguments, Mapping, 'a mapping such as {"order_id": 12345}')
     texts = {}
     for path, value in arguments.items():
         if any(map(is_sensitive, parse_path(path))):

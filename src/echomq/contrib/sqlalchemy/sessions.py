@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from sqlalchemy import Connection, Engine
 from sqlalchemy.orm import Session, scoped_session
 
+from echomq._utils.validation import check_flag, check_type
 from echomq.app import EchoMQ, state_of
 from echomq.contrib.sqlalchemy.outbox import RelayDatabase
 from echomq.contrib.sqlalchemy.transactions import (
@@ -57,12 +58,10 @@ def install(app: EchoMQ, engine: "Engine | AsyncEngine", *, outbox: bool = False
         InvalidOptionError: An argument has the wrong type.
     """
     sync_engine = getattr(engine, "sync_engine", engine)
-    if not isinstance(app, EchoMQ):
-        raise InvalidOptionError("app", app, "an EchoMQ instance")
+    check_type("app", app, EchoMQ, "an EchoMQ instance")
     if not isinstance(sync_engine, Engine):
         raise InvalidOptionError("engine", engine, "the result of `create_engine` or `create_async_engine`")
-    if not isinstance(outbox, bool):
-        raise InvalidOptionError("outbox", outbox, "True or False")
+    check_flag("outbox", outbox)
     middleware = next((item for item in state_of(app).middleware if isinstance(item, _SessionMiddleware)), None)
     if middleware is None:
         app.add_middleware(middleware := _SessionMiddleware())

@@ -4,10 +4,9 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Self, overload
 
 from msgspec import Struct
 
-from echomq._utils.validation import Duration, check_number, to_ms
+from echomq._utils.validation import Duration, check_flag, check_number, check_type, to_ms
 from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.retry import Fail, Retry
-from echomq.errors import InvalidOptionError
 from echomq.protocol.sizes import MAX_BATCH_SIZE
 
 if TYPE_CHECKING:
@@ -96,8 +95,7 @@ class BatchItem(Generic[T, R]):
         Raises:
             InvalidOptionError: `error` is not an exception.
         """
-        if not isinstance(error, BaseException):
-            raise InvalidOptionError("error", error, "an exception instance")
+        check_type("error", error, BaseException, "an exception instance")
         self.is_completed, self.result, self.error = False, None, error
 
 
@@ -111,8 +109,7 @@ class BatchPolicy(Struct, frozen=True, kw_only=True):
     @classmethod
     def create(cls, *, max_size: int = 100, max_wait: Duration = 1, per_lane: bool = False) -> Self:
         """Validate the options, or raise `InvalidOptionError`."""
-        if not isinstance(per_lane, bool):
-            raise InvalidOptionError("per_lane", per_lane, "True or False")
+        check_flag("per_lane", per_lane)
         return cls(
             max_size=check_number("max_size", max_size, minimum=1, maximum=MAX_BATCH_SIZE),
             max_wait_ms=to_ms("max_wait", max_wait),

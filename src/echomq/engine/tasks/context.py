@@ -16,7 +16,7 @@ import msgspec
 from echomq._utils.blocking import blocking, blocking_wait
 from echomq._utils.clock import SYSTEM_CLOCK
 from echomq._utils.interrupts import shielded_iterator
-from echomq._utils.validation import Duration, to_ms, to_unix_ms
+from echomq._utils.validation import Duration, check_type, to_ms, to_unix_ms
 from echomq.engine.tasks.retry import Backoff, Fail, RetryPolicy
 from echomq.errors import InvalidOptionError
 from echomq.protocol.ids import JobId
@@ -762,8 +762,7 @@ def _signal_names(step: str, signals: Sequence[str]) -> tuple[str, ...]:
 
 
 def _check_log_line(line: str) -> str:
-    if not isinstance(line, str):
-        raise InvalidOptionError("line", line, "a string")
+    check_type("line", line, str, "a string")
     return line.encode("utf-8", "replace").decode()
 
 

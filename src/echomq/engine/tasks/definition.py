@@ -15,7 +15,7 @@ from echomq._utils.lazy import cached_attribute
 from echomq._utils.paths import parse_path
 from echomq._utils.redaction import ALL_ARGUMENTS
 from echomq._utils.text import did_you_mean
-from echomq._utils.validation import Duration, check_flag, check_number, check_parameter_names, to_ms
+from echomq._utils.validation import Duration, check_flag, check_number, check_parameter_names, check_type, to_ms
 from echomq.engine.tasks.arguments import ArgumentCodec, Arguments
 from echomq.engine.tasks.batch import BATCH_OPTIONS, BatchPolicy
 from echomq.engine.tasks.options.job_tags import check_tag_templates, template_parameters
@@ -491,8 +491,7 @@ def define_reference(
 
 def check_defaults(defaults: TaskDefaults) -> TaskDefaults:
     """Return a copy of an application's task defaults, or raise `ValidationError`."""
-    if not isinstance(defaults, Mapping):
-        raise InvalidOptionError("task_defaults", defaults, 'a mapping of task options, such as {"timeout": 300}')
+    check_type("task_defaults", defaults, Mapping, 'a mapping of task options, such as {"timeout": 300}')
     check_options(defaults)
     for name, value in defaults.items():
         if name not in TaskDefaults.__annotations__:
@@ -534,8 +533,7 @@ def check_options(options: Mapping[str, object], *, extra_names: Sequence[str] =
 
 def _check_limit(options: TaskOptions, batch: BatchPolicy | None) -> Limit | None:
     limit = options.get("limit")
-    if not isinstance(limit, Limit | None):
-        raise InvalidOptionError("limit", limit, 'a limit such as Limit(concurrency=1, key="order_id")')
+    check_type("limit", limit, Limit | None, 'a limit such as Limit(concurrency=1, key="order_id")')
     if limit is not None and limit.ordered and options.get("unique"):
         hint = "Use `Limit(concurrency=1)` instead, or debounce the task so that its latest call runs last."
         raise InvalidOptionError("unique", options["unique"], "omitted when the limit is `ordered`", hint=hint)

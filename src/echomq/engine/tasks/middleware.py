@@ -12,6 +12,7 @@ from echomq._utils.clock import SYSTEM_CLOCK, SYSTEM_RANDOM
 from echomq._utils.declaration import Declaration
 from echomq._utils.introspection import get_signature
 from echomq._utils.redaction import HeuristicLogFilter
+from echomq._utils.validation import check_type
 from echomq.engine.tasks.context import Context
 from echomq.engine.tasks.message import Message, resolve_options, with_options
 from echomq.engine.tasks.options.on_commit import Deferral, OnCommit, missing_integration_error
@@ -287,8 +288,7 @@ class MiddlewareStack:
 
     def add(self, middleware: Middleware) -> None:
         """Add middleware, or raise `InvalidOptionError` if one of its hooks is invalid."""
-        if not isinstance(middleware, Middleware):
-            raise InvalidOptionError("middleware", middleware, "an instance of a `Middleware` subclass")
+        check_type("middleware", middleware, Middleware, "an instance of a `Middleware` subclass")
         for name in _HOOK_PARAMETERS:
             if _overrides(middleware, name):
                 _check_hook(middleware, name)

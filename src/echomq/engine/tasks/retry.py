@@ -14,7 +14,7 @@ from msgspec.structs import asdict
 from echomq._utils.clock import SYSTEM_CLOCK, RandomSource
 from echomq._utils.errors import MissingKeyError
 from echomq._utils.lazy import LazyModule
-from echomq._utils.validation import Duration, check_number, to_ms
+from echomq._utils.validation import Duration, check_number, check_type, to_ms
 from echomq.errors import CANCELLED, DecodeError, InvalidOptionError, InvalidResultError, JobTimeoutError
 from echomq.protocol.limits.calls import MAX_PAUSE_MS
 from echomq.protocol.validation import check_max_attempts
@@ -257,8 +257,7 @@ class RetryPolicy(Struct, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         if self.max_attempts is not None:
             check_max_attempts(self.max_attempts)
-        if self.backoff is not None and not isinstance(self.backoff, Backoff):
-            raise InvalidOptionError("backoff", self.backoff, "a Backoff, a number of seconds or a timedelta")
+        check_type("backoff", self.backoff, Backoff | None, "a Backoff, a number of seconds or a timedelta")
         for name, types in (("retry_on", self.retry_on or ()), ("never_retry", self.never_retry)):
             if not isinstance(types, tuple) or not all(map(_is_exception_type, types)):
                 raise InvalidOptionError(name, types, "an exception type or a tuple of exception types")
@@ -404,6 +403,5 @@ def _check_range(name: str, value: object, minimum: int, maximum: int) -> None:
 
 
 def _check_reason(reason: str) -> str:
-    if not isinstance(reason, str):
-        raise InvalidOptionError("reason", reason, "a string")
+    check_type("reason", reason, str, "a string")
     return reason

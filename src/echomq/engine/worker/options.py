@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from echomq._utils.validation import MAX_CONCURRENCY, Duration, check_number, to_ms
+from echomq._utils.validation import MAX_CONCURRENCY, Duration, check_flag, check_number, check_type, to_ms
 from echomq.engine.tasks.retry import Backoff
 from echomq.errors import InvalidOptionError
 from echomq.protocol.sizes import MAX_BATCH_SIZE
@@ -129,15 +129,12 @@ class WorkerOptions:
         for name, minimum in _MIN_OPTIONAL_NUMBERS.items():
             if (value := getattr(self, name)) is not None:
                 check_number(name, value, minimum=minimum)
-        if not isinstance(self.record_metrics, bool):
-            raise InvalidOptionError("record_metrics", self.record_metrics, "True or False")
-        if not isinstance(self.name, str | None):
-            raise InvalidOptionError("name", self.name, "a string or None")
+        check_flag("record_metrics", self.record_metrics)
+        check_type("name", self.name, str | None, "a string or None")
         object.__setattr__(
             self, "release", _check_release(self.release or os.environ.get("ECHOMQ_RELEASE", "").strip())
         )
-        if not isinstance(self.backoff, Backoff):
-            raise InvalidOptionError("backoff", self.backoff, "a Backoff instance")
+        check_type("backoff", self.backoff, Backoff, "a Backoff instance")
 
         for name, minimum_ms in _MIN_DURATIONS_MS.items():
             object.__setattr__(self, f"{name}_ms", to_ms(name, getattr(self, name), minimum=minimum_ms))
@@ -151,8 +148,7 @@ class WorkerOptions:
 
 
 def _check_caps(caps: Mapping[str, int]) -> dict[str, int]:
-    if not isinstance(caps, Mapping):
-        raise InvalidOptionError("queue_concurrency", caps, "a mapping such as {'bulk': 2}")
+    check_type("queue_concurrency", caps, Mapping, "a mapping such as {'bulk': 2}")
     return {
         queue: check_number(f"the concurrency of queue {queue}", cap, minimum=1, maximum=MAX_CONCURRENCY)
         for queue, cap in caps.items()

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from echomq._utils.validation import check_number
+from echomq._utils.validation import check_number, check_type
 from echomq.errors import InvalidOptionError
 from echomq.protocol.call import Arg, Call, Reply, Transition
 from echomq.protocol.decoding import (
@@ -94,8 +94,7 @@ def _set_key(keys: QueueKeys, name: SetName, lane: LaneName | None) -> bytes:
 def _encode_browse_cursor(after: BrowsedJob | None) -> tuple[Arg, Arg]:
     if after is None:
         return b"", b""
-    if not isinstance(after, BrowsedJob):
-        raise InvalidOptionError("after", after, "None or the `after` value of the previous page")
+    check_type("after", after, BrowsedJob, "None or the `after` value of the previous page")
     job_id = JobId.parse(after.job_id)
     if after.score is not None:
         return after.score, job_id

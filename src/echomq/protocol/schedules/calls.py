@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar, assert_never
 
-from echomq._utils.validation import check_number
+from echomq._utils.validation import check_number, check_type
 from echomq.errors import InvalidOptionError, ValidationError
 from echomq.protocol.call import Arg, Call, Reply, Transition
 from echomq.protocol.decoding import (
@@ -303,8 +303,7 @@ def list_schedules(keys: QueueKeys, *, limit: int = 100, after: ScheduleCursor |
     A page can be short; continue until its `after` is None. A schedule that fires between pages may appear twice.
     Read-only.
     """
-    if after is not None and not isinstance(after, ScheduleCursor):
-        raise InvalidOptionError("after", after, "None or the `after` value of the previous page")
+    check_type("after", after, ScheduleCursor | None, "None or the `after` value of the previous page")
     cursor = (b"", b"") if after is None else (after.score, after.name)
     return LIST_SCHEDULES.for_queue(keys, (check_limit(limit), *cursor), _decode_list_schedules)
 
