@@ -46,6 +46,11 @@ jobs:
           - { name: aarch64, os: ubuntu-24.04-arm, module: require, files: "*.whl" }
           # The sdist, and the wheel for macOS, Windows, Alpine and every other platform.
           - { name: pure, os: ubuntu-24.04, module: "no", files: "*" }
+    # Each run of the matrix sets its own output. An empty value does not replace another.
+    outputs:
+      x86_64: ${{ matrix.name == 'x86_64' && steps.upload.outputs.artifact-id || '' }}
+      aarch64: ${{ matrix.name == 'aarch64' && steps.upload.outputs.artifact-id || '' }}
+      pure: ${{ matrix.name == 'pure' && steps.upload.outputs.artifact-id || '' }}
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
@@ -56,7 +61,8 @@ jobs:
       - run: make dist PYTHON=python3.13 MODULE=${{ matrix.module }}
       - name: Check that the sources are still those of the commit
         run: git diff --exit-code HEAD
-      - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
+      - id: upload
+        uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with:
           name: dist-${{ matrix.name }}
           path: dist/${{ matrix.files }}
@@ -79,7 +85,7 @@ jobs:
           python-version: "3.13"
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
-          pattern: dist-*
+          artifact-ids: ${{ needs.build.outputs.x86_64 }},${{ needs.build.outputs.aarch64 }},${{ needs.build.outputs.pure }}
           merge-multiple: true
           path: dist
       - name: Install the wheel that pip chooses, without compiling anything
@@ -93,9 +99,10 @@ jobs:
         run: python -m examples.demo
 
   # Only this job can obtain a token from PyPI, so it runs none of the project's code or dependencies.
+  # It selects artifacts by id, because any job, and so any dependency of the tests, can upload one under any name.
   publish:
     if: github.event_name == 'push'
-    needs: [test, install]
+    needs: [test, build, install]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     environment:
@@ -106,7 +113,7 @@ jobs:
     steps:
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
-          pattern: dist-*
+          artifact-ids: ${{ needs.build.outputs.x86_64 }},${{ needs.build.outputs.aarch64 }},${{ needs.build.outputs.pure }}
           merge-multiple: true
           path: dist
       - uses: pypa/gh-action-pypi-publish@dc37677b2e1c63e2034f94d8a5b11f265b73ba33 # v1.14.2

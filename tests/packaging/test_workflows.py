@@ -20,3 +20,10 @@ def test_only_job_with_permissions_runs_no_project_code() -> None:
     [job] = [job for workflow in workflows for job in workflow["jobs"].values() if "permissions" in job]
     actions = [step["uses"].partition("@")[0] for step in job["steps"]]
     assert actions == ["actions/download-artifact", "pypa/gh-action-pypi-publish"]
+
+
+def test_only_artifacts_of_the_build_are_published() -> None:
+    jobs = yaml.safe_load(WORKFLOWS[0].with_name("release.yml").read_text())["jobs"]
+    names = [entry["name"] for entry in jobs["build"]["strategy"]["matrix"]["include"]]
+    ids = jobs["publish"]["steps"][0]["with"]["artifact-ids"]
+    assert re.findall(r"needs\.build\.outputs\.(\w+)", ids) == list(jobs["build"]["outputs"]) == names
