@@ -57,7 +57,7 @@ class EchoMQError(Exception):
         is_transient: The same call may succeed later without anyone's intervention, for example after a failover.
         is_unreachable: The server could not be reached, and nothing was executed.
         is_outcome_unknown: The server may have applied the call despite the error.
-        is_fatal: No call can succeed, because the client is closed or the server rejected the handshake.
+        is_fatal: No call can succeed, because the client is closed or the server refuses the handshake or scripts.
     """
 
     is_transient = False

@@ -26,6 +26,20 @@ _UNLISTED = "asking module unwatch waitaof watch"  # Neither restricted nor supp
 _REFUSED = frozenset(f"{_RESTRICTED} {_UNLISTED}".encode().split())
 # The fields are not documented, so nothing may depend on more than these.
 _INFO = b"redis_version:7.1\r\nredis_mode:cluster\r\nrole:master\r\ncluster_enabled:1\r\n"
+# Precedes a script, on its first line. It takes a condition on the words of a command, and an error message.
+_RESTRICTION = """
+    local server, declared = redis, {} for _, key in ipairs(KEYS) do declared[key] = true end
+    local function is_refused(name, ...)
+        for index, word in ipairs({ name, ... }) do
+            local is_key = (index == 2 or name == 'EXISTS') and string.find(tostring(word), '^{?emq')
+            local undeclared = is_key and not declared[word]
+            if %s then return true end
+        end
+    end
+    local redis, message = setmetatable({}, { __index = server }), %r
+    function redis.pcall(...) if is_refused(...) then return { err = message } end return server.pcall(...) end
+    function redis.call(...) if is_refused(...) then error(message, 2) end return server.call(...) end
+""".replace("\n", " ")
 
 
 class ServerlessProxy(FaultProxy):
@@ -33,11 +47,13 @@ class ServerlessProxy(FaultProxy):
 
     Attributes:
         refused: The limits that clients have run into, even if they have ignored the error.
+        restriction: The arguments of `_RESTRICTION`, to imitate what users have reported of scripts.
     """
 
     def __init__(self, node: Node) -> None:
         self.node = node
         self.refused: set[str] = set()
+        self.restriction: tuple[str, str] | None = None
         super().__init__(node.unix_path)
 
     def create_filter(self) -> Callable[[bytes], bytes]:
@@ -61,6 +77,10 @@ class ServerlessProxy(FaultProxy):
         if name.startswith(b"eval") and request[2] == b"0":
             self.refused.add("keyless script")
             return _fail(b"ERR Lua scripts without any input keys are not supported.")
+        if self.restriction and name == b"evalsha" and b"emq" in request[3]:  # kombu does not fall back to EVAL.
+            return _fail(b"NOSCRIPT No matching script.")
+        if self.restriction and name == b"eval":
+            return [name, (_RESTRICTION % self.restriction).encode() + request[1], *request[2:]]
         if name == b"subscribe" and len({*map(key_slot, request[1:])}) > 1:
             return [b"SSUBSCRIBE", *request[1:]]  # The service uses sharded pub/sub, where this is an error.
         return [b"ECHO", _INFO] if name == b"info" else request

@@ -137,6 +137,17 @@ class OutOfMemoryError(ServerError):
     )
 
 
+class ScriptsRestrictedError(ServerError):
+    """The server does not let scripts read the clock or use undeclared keys, so no job can run on it."""
+
+    is_fatal = True
+    is_server_wide = True
+    advice = (
+        "echomq's scripts have to run TIME and to use undeclared keys. Use a server that allows both, such as a"
+        " node-based service instead of a serverless one, and check it with `echomq doctor`."
+    )
+
+
 class NoPermissionError(ServerError):
     """The ACL user lacks permission for a command, key or channel.
 

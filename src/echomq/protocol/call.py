@@ -14,6 +14,7 @@ from echomq._utils.errors import (
     CorruptCounterError,
     NoPermissionError,
     OutOfMemoryError,
+    ScriptsRestrictedError,
     UnexpectedReplyError,
     WrongTypeError,
 )
@@ -71,6 +72,8 @@ _KEY_ATTRIBUTES: Final = {
 _ERRORS_BY_TEXT: Final = (
     (re.compile(r"^ERR (ACL failure in script|The user executing the script can't)"), NoPermissionError),
     (re.compile(r"^ERR .* is not a valid integer"), CorruptCounterError),
+    (re.compile(r"^ERR .*(not allowed|called) from script.*\[at lib/now_ms\.lua"), ScriptsRestrictedError),
+    (re.compile(r"^ERR (?!.*rehashing).*undeclared key"), ScriptsRestrictedError),
 )
 
 _ADVICE_BY_CODE: Final = {
@@ -213,6 +216,6 @@ def reply_error(transition: Transition, subject: object, reply: Reply) -> EchoMQ
     by_text = (error_type for pattern, error_type in _ERRORS_BY_TEXT if pattern.search(reply.text))
     error_type = next(by_text, None) or _ERRORS_BY_CODE.get(reply.code, ServerError)
     advice = _RETRY_ADVICE if error_type is ServerError and transition.idempotent else None
-    if "not allowed from script" in reply.text:
+    if error_type is ServerError and "not allowed from script" in reply.text:
         advice = "This server restricts the commands of scripts. Use one that does not, such as a node-based service."
     return error_type(reply.text, operation=operation, advice=_ADVICE_BY_CODE.get(reply.code, advice))

@@ -16,7 +16,7 @@ import msgspec
 import psutil
 
 from echomq._utils.clock import SYSTEM_CLOCK
-from echomq._utils.errors import CredentialsError
+from echomq._utils.errors import CredentialsError, ScriptsRestrictedError
 from echomq._utils.event_loop import new_event_loop, run_in_thread
 from echomq._utils.signals import (
     CONTROL_SIGNALS,
@@ -39,6 +39,7 @@ from echomq.engine.worker.stats import rss_bytes
 from echomq.errors import EchoMQError, InvalidOptionError
 from echomq.processes.fork_server import ForkServer, TaskProcessExit
 from echomq.processes.subprocesses import exit_with_parent, kill_on_hangup
+from echomq.protocol.declarations.calls import declare
 from echomq.protocol.ids import JobId
 from echomq.protocol.records import Token
 from echomq.supervisor.config import RuntimeConfig
@@ -65,6 +66,7 @@ from echomq.wiring.worker import Supervision
 
 _TASK_CANCEL_TIMEOUT_S: Final = 1.0
 _TICK_S: Final = 0.25
+_SCRIPT_CHECK_TIMEOUT_MS: Final = 2_000
 _METRICS_INTERVAL_S: Final = 1.0
 _GC_OBJECTS_PER_SLOT: Final = 20
 
@@ -237,12 +239,24 @@ class _WorkerProcess:
         if (limit := self._config.max_memory_bytes) is not None and (used := rss_bytes()) > limit:
             expected = f"more than the {used} bytes that a worker process and its task processes have used at startup"
             raise InvalidOptionError("--max-memory", limit, expected)
+        await self._check_scripts()
         options = state_of(self._app).session.sync.resolve_options()
         await self._send_credentials(options)  # Before the first job, which may never release the GIL.
         connection, has_callback = replace(options, credentials=None), options.credentials is not None
         prefixes = [keys.base for keys in consumed_keys(self._app, self._queues)]
         self._channel.send(WorkerReady(connection, prefixes, has_callback))
         await self._handed_over.wait()
+
+    async def _check_scripts(self) -> None:
+        """Fail the startup on a server that can run no job. Once this process is ready, it would be restarted."""
+        if (session := state_of(self._app).session).is_connected:
+            call = declare(self._app.namespace, [])  # It only reads, including the clock.
+            try:
+                await session.aio.run_within(call, _SCRIPT_CHECK_TIMEOUT_MS)
+            except ScriptsRestrictedError:
+                raise
+            except EchoMQError:
+                pass  # The worker's services report it.
 
     async def _share_credentials(self) -> None:
         options = state_of(self._app).session.sync.resolve_options()

@@ -29,6 +29,7 @@ def shared_serverless() -> Iterator[ServerlessProxy]:
 @pytest.fixture
 def serverless(shared_serverless: ServerlessProxy) -> Iterator[ServerlessProxy]:
     """An empty imitation of ElastiCache Serverless. A test fails if it leaves anything in `refused`."""
+    shared_serverless.restriction = None
     shared_serverless.node.call("FLUSHALL")
     shared_serverless.refused.clear()
     yield shared_serverless

@@ -1,6 +1,9 @@
 """Features within the limits of ElastiCache Serverless. The tours of all calls and commands also run there."""
 
 import asyncio
+import socket
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -9,15 +12,20 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from echomq import Context, EchoMQ, Fail, Worker
+from echomq._utils.errors import ScriptsRestrictedError
 from echomq.app import state_of
 from echomq.cli.doctor.snapshot import Level
 from echomq.connector import dispatch
+from echomq.connector.resp import pack
 from echomq.dashboard import Dashboard
 from echomq.errors import DurabilityError, ServerError
 from echomq.protocol import Completion, FlowJob
 from echomq.protocol.declarations.calls import declare
 from echomq.protocol.declarations.records import Declared
+from echomq.protocol.keys import DATA_VERSION_KEY, VERSION_KEY
+from echomq.protocol.nodes.calls import lease_node
 from echomq.protocol.records import Token
+from echomq.protocol.scripts import load_script
 from echomq.workflows import group
 from tests.browser.deployment import seed_workflows, seeded_deployment
 from tests.integration.cli.test_doctor import problems, run_doctor
@@ -146,6 +154,53 @@ def test_doctor_finds_a_command_that_scripts_may_not_run(command: str) -> None:
     with valkey_server("--rename-command", command, "") as server:
         finding = run_doctor(server.url, code=1)["scripts"]
     assert (finding.level, finding.facts["refused"]) == (Level.PROBLEM, [command])
+
+
+@pytest.mark.parametrize(
+    "restriction",
+    [
+        ("name == 'TIME'", "ERR This Redis command is not allowed from script"),
+        ("undeclared", "ERR script tried accessing undeclared key"),
+    ],
+)
+async def test_server_that_restricts_scripts_is_refused(
+    serverless: ServerlessProxy, restriction: tuple[str, str]
+) -> None:
+    serverless.restriction = restriction
+    async with EchoMQ(serverless.url) as app:
+        task = app.task(echo)
+        with pytest.raises(ScriptsRestrictedError):
+            await task.aenqueue(1)
+        with pytest.raises(ScriptsRestrictedError):
+            await asyncio.wait_for(Worker(app).arun(), WAIT_TIMEOUT_S)
+    assert set(serverless.node.call("KEYS", "*")) == {VERSION_KEY, DATA_VERSION_KEY}
+
+
+@pytest.mark.extended
+def test_worker_command_exits_if_scripts_cannot_read_the_clock(tmp_path: Path) -> None:
+    with valkey_server("--rename-command", "TIME", "") as server:
+        source = f"import echomq\napp = echomq.EchoMQ({server.url!r})\n@app.task\ndef ship(): ..."
+        (tmp_path / "tasks.py").write_text(source)
+        command = [sys.executable, "-m", "echomq", "worker", "tasks:app"]
+        result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+    assert result.returncode == 1
+    assert ScriptsRestrictedError.advice in result.stderr
+
+
+def test_migration_is_not_taken_for_a_restriction(serverless: ServerlessProxy) -> None:
+    """Some versions of the server also speak of undeclared keys then."""
+    message = "ERR undeclared keys were accessed during rehashing of the slot"
+    serverless.restriction = ("undeclared", message)
+    call = lease_node(b"me", node=None, mark_ms=1, lease_ms=1)
+    with socket.create_connection(("127.0.0.1", int(serverless.url.rpartition(":")[2]))) as peer:
+        peer.sendall(pack((b"EVAL", load_script(call.transition).text, 2, *call.keys, *call.args)))
+        assert peer.recv(1000).startswith(b"-TRYAGAIN")
+
+
+def test_doctor_finds_refused_keys_whatever_the_message(serverless: ServerlessProxy) -> None:
+    serverless.restriction = ("undeclared", "ERR internal error")
+    assert run_doctor(serverless.url, code=1)["scripts"].facts["refused"] == ["GET"]
+    serverless.refused -= {"config", "keyless script"}
 
 
 @pytest.mark.extended

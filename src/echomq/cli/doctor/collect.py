@@ -231,13 +231,13 @@ end
 return results
 """
 
-# The GET reads an undeclared key. A slot migration also makes that fail, but with another message.
+# The GET reads an undeclared key. A slot migration also makes that fail, but with a known message.
 _RESTRICTIONS_SCRIPT: Final = """
 local refused = {}
 for _, command in ipairs({ { 'TIME' }, { 'SCAN', '0', 'COUNT', '1' }, { 'GET', ARGV[1] } }) do
     local known, granted = pcall(function() return redis.acl_check_cmd(unpack(command)) end)
     local reply = (granted or not known) and redis.pcall(unpack(command))
-    if type(reply) == 'table' and reply.err and (command[1] ~= 'GET' or string.find(reply.err, 'declared')) then
+    if type(reply) == 'table' and reply.err and not string.find(reply.err, 'non local key') then
         refused[#refused + 1] = command[1]
     end
 end

@@ -34,7 +34,7 @@ def can_read_queues(findings: Sequence[Finding]) -> bool:
     has_keys = all(
         finding.facts["keys"] == Permission.GRANTED for finding in findings if finding.check == "permissions"
     )
-    return has_keys and failed.isdisjoint({"connection", "version", "permissions"})
+    return has_keys and failed.isdisjoint({"connection", "version", "permissions", "scripts"})
 
 
 def check_health(app: EchoMQ, queue: str | None) -> Iterator[Finding]:

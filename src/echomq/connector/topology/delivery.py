@@ -161,7 +161,10 @@ class Delivery:
         """Return the error to raise if time runs out after this reply."""
         prefix, topology = f"{call.description} was not executed", self._router.topology
         if reply.code in ("TRYAGAIN", "ASK", "MOVED"):
-            return SlotMigratingError(f"{prefix}: its hash slot is moving to another node ({reply.text})")
+            return SlotMigratingError(
+                f"{prefix}: its hash slot is moving to another node ({reply.text})."
+                " If this persists, run `echomq doctor`, because a server that restricts scripts can look the same."
+            )
         if reply.code == "CLUSTERDOWN" and isinstance(topology, Cluster):
             return ClusterDownError(f"{prefix}: {topology.describe_outage(reply)}")
         return DisconnectedError(f"{prefix}: {node} is not accepting writes ({reply.text})")

@@ -8,8 +8,9 @@ local function check_slot_stable(key)
   if type(probe) ~= 'table' then
     return nil
   end
-  -- The server's message has no error code and depends on its version, so rule out the only other cause.
-  if not redis.acl_check_cmd('EXISTS', key, absent_key) then
+  -- The server's message has no error code and depends on its version, so rule out the other causes.
+  local forbids_undeclared = string.find(probe.err, 'undeclared key') and not string.find(probe.err, 'rehashing')
+  if forbids_undeclared or not redis.acl_check_cmd('EXISTS', key, absent_key) then
     return probe
   end
   return redis.error_reply("TRYAGAIN the queue's slot is migrating or is on another node; no changes were made")
