@@ -8,10 +8,13 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from echomq.audit.entries import ACTOR
 from echomq.engine.producer.minter_aio import AsyncMinter
 from echomq.engine.session.runner_aio import AsyncCallRunner
 from echomq.engine.session.waits import AsyncWaits
+from echomq.engine.tasks.handle import JobHandle
 from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.options.on_commit import Deferral, OnCommit, check_on_commit, missing_integration_error
 from echomq.errors import EchoMQError
@@ -70,8 +73,11 @@ class AsyncChangeDeferrer:
         self._apply = apply
         self._namespace = namespace
 
-    async def defer(self, change: Change, on_commit: OnCommit) -> bool:
-        """Return whether a valid change will be made later. If not, the caller makes it now, as operators always do."""
+    async def defer(self, change: Change, on_commit: OnCommit, job: JobHandle[Any] | None = None) -> bool:
+        """Return whether a valid change will be made later. If not, the caller makes it now, as operators always do.
+
+        The change follows `job`, whose id changes if the same commit finds it to be a duplicate.
+        """
         if check_on_commit(on_commit) is False or ACTOR.get() is not None:
             return False
         if (deferral := self._find_transaction(on_commit)) is None and (outbox := self._get_outbox()) is not None:
@@ -79,7 +85,7 @@ class AsyncChangeDeferrer:
         if deferral is None:
             return False
         send = DeferredSend(
-            partial(self._apply, change),
+            lambda: self._apply(change if job is None else replace(change, target=str(job.job_id))),
             lambda: [OutboxEntry(change_row(change.encrypted(self._keyring), self._namespace))],
         )
         await deferral.aapply(send)

@@ -86,11 +86,11 @@ class AsyncJobDeferrer:
         with self._middleware.reporting_unsent(messages):
             payloads = [message.payload() for message in messages]
             check_sizes("payload", payloads, self._max_payload_bytes)
-            handles = [await self._deferred_handle(message) for message in messages]
-        entries = {
-            id_of(message): _describe_unsent(message, payload)
-            for message, payload in zip(messages, payloads, strict=True)
-        }
+            entries = {
+                id_of(message): _describe_unsent(message, payload)
+                for message, payload in zip(messages, payloads, strict=True)
+            }
+            handles = [await self._deferred_handle(message, entries[id_of(message)]) for message in messages]
         is_first_try, is_sent = True, False
 
         def find_kept() -> list[int]:
@@ -128,14 +128,15 @@ class AsyncJobDeferrer:
         await deferral.aapply(self._deferred.add(entries, send, to_outbox))
         return [*handles]
 
-    async def _deferred_handle(self, message: Message[R]) -> DeferredHandle[R]:
+    async def _deferred_handle(self, message: Message[R], entry: Unsent[JobStatus]) -> DeferredHandle[R]:
         queue, job = message.definition.queue, build_job(message, id_of(message), b"")
         if self._get_outbox() is None:
             await self._references.check([message.definition])
             await self._router.find_destination(queue, job)  # Raises now what the send would.
         keys = self._router.expected_keys(queue, job)
         return DeferredHandle.expecting(
-            JobHandle[R](job.job_id, message.definition, backend=self._backend, routed_to=keys)
+            JobHandle[R](job.job_id, message.definition, backend=self._backend, routed_to=keys),
+            None if job.unique is None else lambda: self._deferred.find(job.job_id) is entry,
         )
 
 

@@ -87,11 +87,11 @@ class SyncJobDeferrer:
         with self._middleware.reporting_unsent(messages):
             payloads = [message.payload() for message in messages]
             check_sizes("payload", payloads, self._max_payload_bytes)
-            handles = [self._deferred_handle(message) for message in messages]
-        entries = {
-            id_of(message): _describe_unsent(message, payload)
-            for message, payload in zip(messages, payloads, strict=True)
-        }
+            entries = {
+                id_of(message): _describe_unsent(message, payload)
+                for message, payload in zip(messages, payloads, strict=True)
+            }
+            handles = [self._deferred_handle(message, entries[id_of(message)]) for message in messages]
         is_first_try, is_sent = True, False
 
         def find_kept() -> list[int]:
@@ -129,14 +129,15 @@ class SyncJobDeferrer:
         deferral.apply(self._deferred.add(entries, send, to_outbox))
         return [*handles]
 
-    def _deferred_handle(self, message: Message[R]) -> DeferredHandle[R]:
+    def _deferred_handle(self, message: Message[R], entry: Unsent[JobStatus]) -> DeferredHandle[R]:
         queue, job = message.definition.queue, build_job(message, id_of(message), b"")
         if self._get_outbox() is None:
             self._references.check([message.definition])
             self._router.find_destination(queue, job)  # Raises now what the send would.
         keys = self._router.expected_keys(queue, job)
         return DeferredHandle.expecting(
-            JobHandle[R](job.job_id, message.definition, backend=self._backend, routed_to=keys)
+            JobHandle[R](job.job_id, message.definition, backend=self._backend, routed_to=keys),
+            None if job.unique is None else lambda: self._deferred.find(job.job_id) is entry,
         )
 
 

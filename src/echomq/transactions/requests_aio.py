@@ -157,7 +157,7 @@ class AsyncJobRequests:
         check_signal(name, encoded, key)
         target = handle.queue, str(handle.job_id), handle.definition.name
         change = Change(Action.SIGNAL, *target, name, encoded, key or SYSTEM_RANDOM.token_hex(16), Actor.current())
-        if await self._changes.defer(change, on_commit):
+        if await self._changes.defer(change, on_commit, handle):
             return Deferred()
         await self._backend.deferred_jobs.await_(handle.job_id)
         return await self._signal_now(handle, name, encoded, key)

@@ -158,7 +158,7 @@ class SyncJobRequests:
         check_signal(name, encoded, key)
         target = handle.queue, str(handle.job_id), handle.definition.name
         change = Change(Action.SIGNAL, *target, name, encoded, key or SYSTEM_RANDOM.token_hex(16), Actor.current())
-        if self._changes.defer(change, on_commit):
+        if self._changes.defer(change, on_commit, handle):
             return Deferred()
         self._backend.deferred_jobs.wait(handle.job_id)
         return self._signal_now(handle, name, encoded, key)

@@ -9,10 +9,13 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from echomq.audit.entries import ACTOR
 from echomq.engine.producer.minter_sync import SyncMinter
 from echomq.engine.session.runner_sync import SyncCallRunner
 from echomq.engine.session.waits import SyncWaits
+from echomq.engine.tasks.handle import JobHandle
 from echomq.engine.tasks.message import Message
 from echomq.engine.tasks.options.on_commit import Deferral, OnCommit, check_on_commit, missing_integration_error
 from echomq.errors import EchoMQError
@@ -71,8 +74,11 @@ class SyncChangeDeferrer:
         self._apply = apply
         self._namespace = namespace
 
-    def defer(self, change: Change, on_commit: OnCommit) -> bool:
-        """Return whether a valid change will be made later. If not, the caller makes it now, as operators always do."""
+    def defer(self, change: Change, on_commit: OnCommit, job: JobHandle[Any] | None = None) -> bool:
+        """Return whether a valid change will be made later. If not, the caller makes it now, as operators always do.
+
+        The change follows `job`, whose id changes if the same commit finds it to be a duplicate.
+        """
         if check_on_commit(on_commit) is False or ACTOR.get() is not None:
             return False
         if (deferral := self._find_transaction(on_commit)) is None and (outbox := self._get_outbox()) is not None:
@@ -80,7 +86,7 @@ class SyncChangeDeferrer:
         if deferral is None:
             return False
         send = DeferredSend(
-            partial(self._apply, change),
+            lambda: self._apply(change if job is None else replace(change, target=str(job.job_id))),
             lambda: [OutboxEntry(change_row(change.encrypted(self._keyring), self._namespace))],
         )
         deferral.apply(send)

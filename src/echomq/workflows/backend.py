@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from echomq._utils.blocking import BlockingCallGuard
 from echomq.engine.tasks.chunk import Chunk
-from echomq.engine.tasks.handle import DeferredHandle, JobHandle
+from echomq.engine.tasks.handle import DeferredHandle, JobHandle, unguarded
 from echomq.engine.tasks.registry import TaskRegistry
 from echomq.protocol.ids import JobId
 from echomq.protocol.keys import QueueKeys
@@ -61,6 +61,7 @@ class ClientWorkflowBackend:
         """Extend `types` with the handles of jobs and workflows, so that a durable step can return and store one."""
 
         def encode_job(job: JobHandle[Any]) -> object:
+            job = unguarded(job)
             return {"id": str(job.job_id), "task": job.definition.name, "queue": job.queue, "is_new": job.is_new}
 
         def decode_job(stored: Any) -> JobHandle[Any]:

@@ -27,7 +27,7 @@ from echomq.admin.inspection.queues import sum_scheduled
 from echomq.app import state_of
 from echomq.connector.options import ConnectionOptions
 from echomq.contrib.sqlalchemy import install
-from echomq.errors import ConnectionFailedError, InvalidOptionError
+from echomq.errors import ConnectionFailedError, InvalidOptionError, UsageError
 from echomq.observability.prometheus import QueueCollector
 from echomq.protocol.catalog import TRANSITIONS
 from echomq.protocol.enqueue.calls import ENQUEUE
@@ -168,7 +168,9 @@ def test_duplicate_of_a_unique_job_stays_one_after_the_holder_has_completed(shop
     shop.app.add_middleware(recorder := Recorder())
     with shop.transaction():
         holder, duplicate = (shop.ship.options(unique=True).enqueue(1) for _ in range(2))
-        own_id = duplicate.job_id
+        own_id = duplicate.status().job_id
+        with pytest.raises(UsageError):
+            _ = duplicate.job_id
     assert (duplicate.job_id, duplicate.is_new) == (holder.job_id, False)
     assert b'"trace":"abc"' in getattr(shop.app.jobs("default").get_job(holder.job_id), "payload", b"")
     assert shop.complete_jobs() == [1]

@@ -26,6 +26,7 @@ from echomq._utils.errors import InvalidIdError
 from echomq._utils.introspection import get_signature
 from echomq.app import state_of
 from echomq.contrib.django.conf import APP_NAME, get_app
+from echomq.engine.tasks.handle import unguarded
 from echomq.engine.tasks.middleware import EnqueueRequest
 from echomq.engine.tasks.states import JobState
 from echomq.protocol.ids import JobId
@@ -91,7 +92,7 @@ class EchoMQBackend(BaseTaskBackend):
             at = task.run_after if timezone.is_aware(task.run_after) else timezone.make_aware(task.run_after)
         configured = _REGISTRATIONS[task.module_path].task.options(queue=task.queue_name, priority=priority, at=at)
         handle = configured.enqueue(**call)
-        return _enqueued_result(task, call, handle.job_id)
+        return _enqueued_result(task, call, unguarded(handle).job_id)  # Django requires an id at once.
 
     def get_result(self, result_id: str) -> "base.TaskResult[Any]":
         """Return the current state of a task. One that waits for a commit in this process is `READY`.

@@ -1,8 +1,6 @@
 """`JobHandle`: wait for, inspect or cancel an enqueued job."""
 
-import logging
-from collections.abc import AsyncGenerator, Awaitable, Generator
-from functools import lru_cache
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, assert_never, cast
 
 import msgspec
@@ -14,7 +12,7 @@ from echomq._utils.validation import Duration, to_ms, to_timeout_ms
 from echomq.engine.tasks.chunk import Chunk
 from echomq.engine.tasks.definition import TaskDefinition
 from echomq.engine.tasks.options.on_commit import OnCommit
-from echomq.errors import JobCancelledError, JobFailedError, ResultNotFoundError, ending_detail
+from echomq.errors import JobCancelledError, JobFailedError, ResultNotFoundError, UsageError, ending_detail
 from echomq.protocol import AlreadyDead, Cancelled, CancelRequested, Deferred, Failed, Finished, Gone, Locked
 from echomq.protocol.ids import JobId
 from echomq.protocol.jobs.records import Removed
@@ -43,8 +41,8 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
     queue within the last day, they raise a `ResultNotFoundError` that names its copy.
 
     Attributes:
-        job_id: The id of the job. If a unique job waits for a commit, only store it afterwards, because a duplicate
-            then takes the id of the existing job.
+        job_id: The id of the job. Reading it raises `UsageError` while a unique job waits for a commit, because a
+            duplicate then takes the id of the existing job.
         is_new: True if the call that returned this handle created the job, or found it after losing a reply. False
             for the duplicate of a unique job.
     """
@@ -91,20 +89,20 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             UsageError: The job is waiting for the caller's own transaction.
             DecodeError: The stored result does not match the task's return type.
         """
-        return cast("R", self._require_backend().sync.result(self, to_timeout_ms(timeout)))
+        return cast("R", self._require_backend().sync.result(unguarded(self), to_timeout_ms(timeout)))
 
     async def aresult(self, timeout: Duration | None = None) -> R:  # noqa: ASYNC109 - the error reports the job's status
         """Asynchronous version of `result`."""
-        return cast("R", await self._require_backend().aio.result(self, to_timeout_ms(timeout)))
+        return cast("R", await self._require_backend().aio.result(unguarded(self), to_timeout_ms(timeout)))
 
     @blocking
     def status(self) -> "JobStatus":
         """Return the job's current state, progress and position in the queue."""
-        return self._require_backend().sync.status(self)
+        return self._require_backend().sync.status(unguarded(self))
 
     async def astatus(self) -> "JobStatus":
         """Asynchronous version of `status`."""
-        return await self._require_backend().aio.status(self)
+        return await self._require_backend().aio.status(unguarded(self))
 
     @blocking
     def cancel(self, reason: str = "", *, on_commit: OnCommit = None) -> CancelResult:
@@ -120,11 +118,11 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             client implementation has locked it, or `Deferred` if the call waits for a commit or in the transactional
             outbox.
         """
-        return self._require_backend().sync.cancel(self, reason, on_commit)
+        return self._require_backend().sync.cancel(unguarded(self), reason, on_commit)
 
     async def acancel(self, reason: str = "", *, on_commit: OnCommit = None) -> CancelResult:
         """Asynchronous version of `cancel`."""
-        return await self._require_backend().aio.cancel(self, reason, on_commit)
+        return await self._require_backend().aio.cancel(unguarded(self), reason, on_commit)
 
     @blocking
     def signal(
@@ -149,14 +147,17 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             ValidationError: The name is invalid, or the value cannot be serialized or is too large.
             UsageError: The job is waiting for the caller's own transaction, and the signal is not.
         """
-        return cast("SignalResult | Deferred", self._require_backend().sync.signal(self, name, value, key, on_commit))
+        return cast(
+            "SignalResult | Deferred", self._require_backend().sync.signal(unguarded(self), name, value, key, on_commit)
+        )
 
     async def asignal(
         self, name: str, value: object = None, *, key: str | None = None, on_commit: OnCommit = None
     ) -> "SignalResult | Deferred":
         """Asynchronous version of `signal`."""
         return cast(
-            "SignalResult | Deferred", await self._require_backend().aio.signal(self, name, value, key, on_commit)
+            "SignalResult | Deferred",
+            await self._require_backend().aio.signal(unguarded(self), name, value, key, on_commit),
         )
 
     @shielded_iterator
@@ -167,11 +168,11 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
         they are missed while disconnected, over RESP2, or without ACL access to the queue's channels. Use
         `contextlib.closing` if you might stop iterating early, because each stream has its own connection.
         """
-        return self._require_backend().events(self)
+        return self._require_backend().events(unguarded(self))
 
     def aevents(self) -> AsyncGenerator["JobEvent", None]:
         """Asynchronous version of `events`. The streams of an event loop share one connection."""
-        return self._require_backend().aevents(self)
+        return self._require_backend().aevents(unguarded(self))
 
     @shielded_iterator
     def output(self, *, after: str | None = None, keepalive: Duration | None = None) -> Generator[Chunk, None, None]:
@@ -190,11 +191,11 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
             InvalidOptionError: `after` is not a cursor. This is raised by the call, not by the iteration.
             DecodeError: A chunk is encrypted with a key that the application lacks.
         """
-        return self._require_backend().output(self, check_cursor(after), to_keepalive_ms(keepalive))
+        return self._require_backend().output(unguarded(self), check_cursor(after), to_keepalive_ms(keepalive))
 
     def aoutput(self, *, after: str | None = None, keepalive: Duration | None = None) -> AsyncGenerator[Chunk, None]:
         """Asynchronous version of `output`. The readers of an event loop share their connections."""
-        return self._require_backend().aoutput(self, check_cursor(after), to_keepalive_ms(keepalive))
+        return self._require_backend().aoutput(unguarded(self), check_cursor(after), to_keepalive_ms(keepalive))
 
     def decode(self, result: bytes) -> R:
         """Deserialize a stored result. Raises `DecodeError` if it does not match the task's return type."""
@@ -207,13 +208,13 @@ class JobHandle(msgspec.Struct, Generic[R], frozen=True, eq=False, gc=False, rep
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, JobHandle):
             return NotImplemented
-        return self.job_id == other.job_id and self.definition.queue == other.definition.queue
+        return unguarded(self).job_id == unguarded(other).job_id and self.queue == other.queue
 
     def __hash__(self) -> int:
-        return hash(self.job_id)
+        return hash(unguarded(self).job_id)
 
     def __repr__(self) -> str:
-        return f"JobHandle({self.definition.name}, {self.job_id}, queue={self.definition.queue!r})"
+        return f"JobHandle({self.definition.name}, {unguarded(self).job_id}, queue={self.definition.queue!r})"
 
     def _require_backend(self) -> "HandleBackend":
         assert self.backend is not None, "This handle is not bound to an application. Create it with `Task.handle`."
@@ -228,7 +229,7 @@ class DeferredHandle(JobHandle[R], frozen=True, eq=False):
     """
 
     targets: list[JobHandle[R]] = []
-    read_ids: set[JobId] = set()  # The caller may have stored these.
+    is_id_provisional: Callable[[], bool] | None = None  # Only unique jobs have this.
 
     if not TYPE_CHECKING:  # To type checkers, these remain the read-only fields of the base class.
         is_new = property(lambda self: self.targets[-1].is_new)
@@ -236,19 +237,31 @@ class DeferredHandle(JobHandle[R], frozen=True, eq=False):
 
         @property
         def job_id(self) -> JobId:
-            """The id that the job has for now."""
-            self.read_ids.add(job_id := self.targets[-1].job_id)
-            return job_id
+            """The id of the job, unless the commit has yet to decide it."""
+            if self.is_id_provisional is not None and self.is_id_provisional():
+                raise UsageError(
+                    f"Cannot read the `job_id` of a unique job of {self.definition.name} before its transaction"
+                    " commits, because a duplicate then takes the id of the existing job. Store it after the commit"
+                    " (with Django, in a `transaction.on_commit` callback that you add after the enqueue), or drop"
+                    " `unique`."
+                )
+            return self.targets[-1].job_id
 
     @classmethod
-    def expecting(cls, handle: JobHandle[R]) -> "DeferredHandle[R]":
+    def expecting(
+        cls, handle: JobHandle[R], is_id_provisional: Callable[[], bool] | None = None
+    ) -> "DeferredHandle[R]":
         """Return a handle that stands for `handle` until it is resolved."""
-        return cls(handle.job_id, handle.definition, backend=handle.backend, targets=[handle])
+        return cls(
+            handle.job_id,
+            handle.definition,
+            backend=handle.backend,
+            targets=[handle],
+            is_id_provisional=is_id_provisional,
+        )
 
     def resolve(self, sent: JobHandle[R]) -> None:
         """Follow the handle that the send returned."""
-        if self.read_ids - {sent.job_id} and not sent.is_new:
-            _warn_of_stale_id(self.definition.name)
         self.targets.append(sent)
 
     def resolve_duplicate(self, job_id: JobId) -> None:
@@ -256,13 +269,11 @@ class DeferredHandle(JobHandle[R], frozen=True, eq=False):
         self.resolve(JobHandle(job_id, self.definition, is_new=False, backend=self.backend, routed_to=self.routed_to))
 
 
-@lru_cache
-def _warn_of_stale_id(task: str) -> None:
-    logging.getLogger("echomq.tasks").warning(
-        "A job of %s duplicated a unique job, so the `job_id` that it had before the commit belongs to no job."
-        " If you store that id, read it after the commit instead. This warning is logged once.",
-        task,
-    )
+def unguarded(handle: JobHandle[R]) -> JobHandle[R]:
+    """Return a handle that follows the same job, and whose `job_id` can be read even while it is provisional."""
+    if isinstance(handle, DeferredHandle):
+        return msgspec.structs.replace(handle, is_id_provisional=None)
+    return handle
 
 
 class _HandleClient(Protocol[_Status_co, _Cancel_co]):

@@ -8,8 +8,8 @@ import pydantic
 import pytest
 
 from echomq import Context, DiscardedJob, EchoMQ, EnqueueRequest, Fail, Limit, Middleware, Snooze, Unique
-from echomq.errors import InvalidOptionError
-from echomq.protocol import Duplicate
+from echomq.errors import InvalidOptionError, UsageError
+from echomq.protocol import Cancelled, Duplicate, Gone
 from echomq.testing import MemoryApp, memory_app
 
 
@@ -251,9 +251,8 @@ def test_deferred_duplicate_switches_to_the_existing_job(app: EchoMQ, test: Memo
     assert second.result() == 1
 
 
-def test_warns_once_if_the_id_of_a_duplicate_was_read_before_the_commit(
-    app: EchoMQ, test: MemoryApp, caplog: pytest.LogCaptureFixture
-) -> None:
+@pytest.mark.usefixtures("test")
+def test_id_is_refused_until_the_transaction_ends(app: EchoMQ) -> None:
     pending: list[Callable[[], None]] = []
 
     class Transaction(Middleware):
@@ -265,12 +264,27 @@ def test_warns_once_if_the_id_of_a_duplicate_was_read_before_the_commit(
     @app.task(unique=True)
     def refund() -> None: ...
 
-    for reads_id, warnings in ((True, 0), (False, 0), (True, 1), (True, 1)):
-        job = refund.enqueue()
-        if reads_id:
-            assert job.job_id
-        pending.pop()()
-        assert caplog.text.count(refund.name) == warnings
+    first, second, cancelled, plain = refund.enqueue_many([(), (), (), refund.options(unique=False).message()])
+    rolled_back = refund.enqueue()
+    for job in (first, second, rolled_back):
+        with pytest.raises(UsageError, match="on_commit"):
+            _ = job.job_id
+        with pytest.raises(UsageError, match="Cannot wait"):
+            job.result()
+        assert job.status().awaits_commit
+        assert type(next(job.events())).__name__ == "JobChanged"
+        assert next(job.output(keepalive=0.001)).type == "idle"
+        assert refund.name in repr(job)
+    assert plain.job_id
+    assert first != second
+    assert len({first, second}) == 2
+    assert isinstance(cancelled.cancel(), Cancelled)
+
+    pending[0]()
+    pending.clear()
+
+    assert second.job_id == first.job_id
+    assert rolled_back.cancel() == Gone(rolled_back.job_id)
 
 
 def test_schedule_skips_ticks_while_the_key_is_held_and_continues(app: EchoMQ) -> None:

@@ -1,6 +1,7 @@
 """The `django.tasks` backend. Run by `manage.py test`."""
 
 from datetime import timedelta
+from unittest import mock
 
 from django.db import transaction
 from django.test import TestCase
@@ -41,6 +42,13 @@ class BackendTests(TestCase):
         result = add.enqueue({1: 2}, b={"$echomq": "uuid"})
         stored = add.get_result(result.id)
         assert (stored.args, stored.kwargs) == (result.args, result.kwargs)
+
+    def test_unique_task_has_a_result_inside_a_transaction(self):
+        registered = app.registry.get(add.module_path)
+        unique = registered.options(unique=True)
+        with mock.patch.object(registered, "options", unique.options), transaction.atomic():
+            result = add.enqueue(1)
+        assert self.jobs.assert_enqueued_once(unique).job_id == result.id
 
     def test_declared_secret_is_hidden(self):
         results = [standard.unlock.enqueue("visa", "TopSecret"), standard.unlock.enqueue("visa", code="TopSecret")]

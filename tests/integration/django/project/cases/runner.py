@@ -42,6 +42,11 @@ def in_one_transaction(ctx: Context):
         ctx.step("uncommitted", create, "uncommitted")
 
 
+@app.task(unique=True)
+def refund(ctx: Context):
+    return ctx.wait_for_signal("approved", timeout=60).value
+
+
 class OnCommitCases:
     databases = frozenset({"default", "other"})
 
@@ -53,6 +58,25 @@ class OnCommitCases:
             handle = write.enqueue("a")
             self.jobs.assert_not_enqueued(write)
         assert self.jobs.assert_enqueued_once(write, "a").job_id == handle.job_id
+
+    def test_id_of_a_unique_job_is_stored_after_the_commit(self):
+        @transaction.atomic
+        def click():
+            job = refund.enqueue()
+            self.assertRaises(UsageError, lambda: job.job_id)
+            transaction.on_commit(lambda: Note.objects.create(text=job.job_id))
+
+        with TestCase.captureOnCommitCallbacks(execute=True):
+            click()
+            click()
+        assert [note.text for note in Note.objects.all()] == [self.jobs.assert_enqueued_once(refund).job_id] * 2
+
+    def test_signal_follows_a_duplicate_of_the_same_transaction(self):
+        existing = refund.enqueue()
+        with transaction.atomic():
+            refund.enqueue().signal("approved", "yes")
+        self.jobs.drain()
+        assert existing.result(0) == "yes"
 
     def test_job_that_is_cancelled_before_the_commit_is_never_sent(self):
         with transaction.atomic():

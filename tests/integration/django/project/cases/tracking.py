@@ -66,7 +66,7 @@ class TrackingTests(TransactionTestCase):
 
     def test_duplicate_is_discarded_at_the_commit(self):
         with transaction.atomic():
-            first, second = once.enqueue().job_id, once.enqueue().job_id
+            first, second = once.enqueue().status().job_id, once.enqueue().status().job_id
         self.jobs.drain("default")
         assert self.rows() == [(first, "done"), (second, "duplicate")]
 
