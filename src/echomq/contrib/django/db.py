@@ -386,7 +386,25 @@ def _manage_connections(*, keep_open: bool) -> Iterator[None]:
 
         release_all()
         stack.callback(release_all)
+        for connection in foreign:
+            if not connection.needs_rollback:
+                vars(connection)["rollback_exc"] = None  # Django keeps that of an earlier test.
+                stack.callback(_explain_broken_test, connection)
         yield
+
+
+def _explain_broken_test(connection: BaseDatabaseWrapper) -> None:
+    """Add advice to the error of a job's query, which Django shows as the cause when the test's next query fails.
+
+    A savepoint around the job would keep the transaction usable, but undo earlier writes that a worker would keep.
+    """
+    if connection.needs_rollback:
+        error = getattr(connection, "rollback_exc", None) or Error("A query failed.")
+        error.add_note(
+            "echomq: This query of a job broke the test's transaction, which jobs share. Wrap the query in"
+            " `transaction.atomic()`, or use `TransactionTestCase` or `django_db(transaction=True)`."
+        )
+        vars(connection)["rollback_exc"] = error
 
 
 def _check_pools() -> None:

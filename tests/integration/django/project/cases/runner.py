@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from unittest import mock
 
 from asgiref.sync import async_to_sync, sync_to_async
-from django.db import connection, transaction
+from django.db import IntegrityError, connection, transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase
 from django.utils import timezone, translation
 
@@ -45,6 +45,16 @@ def in_one_transaction(ctx: Context):
 @app.task(unique=True)
 def refund(ctx: Context):
     return ctx.wait_for_signal("approved", timeout=60).value
+
+
+@app.task
+def insert_twice(how):
+    note = Note.objects.create(text="earlier")
+    with transaction.atomic(savepoint=how == "atomic"):
+        if how == "bulk":
+            Note.objects.bulk_create([note])
+        else:
+            note.save(force_insert=True)
 
 
 class OnCommitCases:
@@ -333,6 +343,20 @@ class TestCaseTests(OnCommitCases, TestCase):
             self.jobs.drain()
         self.jobs.assert_enqueued_once(write)
         self.jobs.assert_enqueued(write, "manual")
+
+    def test_failed_query_in_an_atomic_block_keeps_earlier_writes(self):
+        insert_twice.enqueue("atomic")
+        self.assertRaises(IntegrityError, self.jobs.drain)
+        assert Note.objects.get().text == "earlier"
+
+    def test_job_that_breaks_the_transaction_is_named_as_the_cause(self):
+        self.jobs.eager = True
+        for how in ("bulk", "save"):
+            with transaction.atomic():
+                insert_twice.options(on_commit=False).enqueue(how)
+                with self.assertRaises(transaction.TransactionManagementError) as caught:
+                    Note.objects.count()
+            assert "TransactionTestCase" in caught.exception.__cause__.__notes__[0]
 
     def test_drain_keeps_the_connection_open(self):
         raw = connection.connection
