@@ -234,8 +234,8 @@ class MemoryApp(AppUnderTest):
 
         Rate limits and quotas are ignored, and `enqueued` and the assertions also see the jobs that have run.
 
-        The clock does not move, so delays and retries still need `run_for`. A task's exception is logged instead of
-        raised. `result()` raises `ResultTimeoutError` at once if its job cannot finish yet.
+        The clock does not move, so delays and retries still need `run_for`. A task's exception is only raised with
+        `raise_errors`. `result()` raises `ResultTimeoutError` at once if its job cannot finish yet.
         """
         return self._session.hook is not None
 
@@ -247,6 +247,18 @@ class MemoryApp(AppUnderTest):
             self._session.hook = None
             self._eager_jobs.clear()
         self._server.enforces_rates = not value
+
+    @property
+    def raise_errors(self) -> bool:
+        """Whether a call that runs jobs because of `eager` then raises their first exception. A test can turn this on.
+
+        `pytest.fail` and `pytest.skip` are always raised. `drain` and `run_for` only follow their own argument.
+        """
+        return self._eager.raise_errors
+
+    @raise_errors.setter
+    def raise_errors(self, value: bool) -> None:
+        self._eager.raise_errors = check_flag("raise_errors", value)
 
     @property
     def eager_report(self) -> DrainReport:

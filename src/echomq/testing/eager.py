@@ -8,11 +8,16 @@ from contextvars import Context, ContextVar
 from typing import Final
 
 from echomq._utils.event_loop import run_coroutine
+from echomq.engine.tasks.retry import ControlFlow
+from echomq.errors import JobTimeoutError
 from echomq.testing.drain import DrainReport, hide_event_loop
 from echomq.transactions.deferred import CALLER_LOOP
 
 _DEPTH: Final = ContextVar("echomq_drain_depth", default=0)
 """How many drains enclose the caller."""
+
+_JOB_ERRORS: Final = (Exception, ControlFlow, JobTimeoutError, asyncio.CancelledError, SystemExit)
+"""How jobs fail in a worker. Anything else, such as `pytest.fail` or Ctrl-C, is meant for the test runner."""
 
 _log: Final = logging.getLogger("echomq.testing")
 
@@ -26,6 +31,7 @@ class EagerRunner:
 
     def __init__(self, drain: Callable[[int], Awaitable[DrainReport]]) -> None:
         self.report = DrainReport()
+        self.raise_errors = False
         self._drain = drain
         self._draining_loops: list[asyncio.AbstractEventLoop] = []
 
@@ -86,7 +92,16 @@ class EagerRunner:
         report = await asyncio.create_task(drain(), context=Context())
         self.report += report
         for attempt in report:
-            if isinstance(attempt.error, KeyboardInterrupt):
-                raise attempt.error
             if attempt.error is not None:
                 _log.error("%s", attempt, exc_info=attempt.error)
+        for error in report.errors:
+            if _is_for_test_runner(error):
+                raise error
+        if self.raise_errors and report.errors:
+            raise report.errors[0]
+
+
+def _is_for_test_runner(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(_is_for_test_runner, error.exceptions))
+    return not isinstance(error, _JOB_ERRORS)

@@ -3,13 +3,14 @@
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from echomq import Context, EchoMQ, Limit
 from echomq.contrib.sqlalchemy import install
-from echomq.errors import JobFailedError, ResultTimeoutError
+from echomq.errors import JobFailedError, JobTimeoutError, ResultTimeoutError
 from echomq.testing import MemoryApp, memory_app
 from echomq.workflows import chain
 from tests.support.encryption_stages import STAGES
@@ -89,6 +90,35 @@ def test_failure_is_reported_but_not_raised(test: MemoryApp, caplog: pytest.LogC
     assert caplog.text.count("Traceback") == 1
     with pytest.raises(JobFailedError):
         failed.result()
+
+
+def test_raise_errors_passes_a_failure_to_the_caller(test: MemoryApp) -> None:
+    test.raise_errors = True
+    with pytest.raises(ZeroDivisionError):
+        divide.enqueue_many([(0,), (1,)])
+    assert test.eager_report.outcomes == {"dead": 1, "completed": 1}
+    with pytest.raises(ZeroDivisionError):
+        asyncio.run(ask_async.aenqueue(0))
+    assert divide.enqueue(2).result() == 6
+
+
+@pytest.mark.parametrize("outcome", [pytest.fail.Exception, pytest.skip.Exception])
+def test_outcome_of_the_test_is_always_raised(outcome: type[BaseException]) -> None:
+    with mock.patch(f"{__name__}.seen") as broken:
+        broken.append.side_effect = outcome
+        for task in (divide, note, ask):
+            with pytest.raises(outcome):
+                task.enqueue(1)
+        broken.append.side_effect = BaseExceptionGroup("tasks", [ValueError(), outcome()])
+        with pytest.raises(BaseExceptionGroup):
+            asyncio.run(note.aenqueue(1))
+
+
+@pytest.mark.parametrize("error", [SystemExit(1), JobTimeoutError(1)])
+def test_exit_or_timeout_only_fails_the_job(error: BaseException) -> None:
+    with mock.patch(f"{__name__}.seen") as broken:
+        broken.append.side_effect = error
+        assert divide.enqueue(1).status().state == "dead"
 
 
 def test_delays_and_retries_wait_for_the_clock(test: MemoryApp) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from asgiref.sync import AsyncToSync, ThreadSensitiveContext, sync_to_async
-from django.db import DEFAULT_DB_ALIAS, Error, connections, reset_queries, transaction
+from django.db import DEFAULT_DB_ALIAS, DatabaseError, Error, connections, reset_queries, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
@@ -292,9 +292,14 @@ def _commit_in_test(execute: Callable[..., Any], sql: Any, params: Any, many: bo
     connection = context["connection"]
     is_release = isinstance(sql, str) and sql.startswith("RELEASE SAVEPOINT")
     if is_release and _test_depth(connection) and not _will_commit(connection):
-        for _, callback, _ in list(connection.run_on_commit):
-            if isinstance(callback, _CommitCallback):
-                callback()
+        try:
+            for _, callback, _ in list(connection.run_on_commit):
+                if isinstance(callback, _CommitCallback):
+                    callback()
+        except DatabaseError:  # Django takes a job's error for a failed release, and rolls back to the savepoint.
+            with suppress(Error):
+                execute(sql.removeprefix("RELEASE "), params, many, context)
+            raise
     return result
 
 

@@ -252,6 +252,13 @@ class OnCommitCases:
                 transaction.set_rollback(text == "dropped")
         assert [note.text for note in Note.objects.all()] == ["kept"] * 5
 
+    def test_eager_job_can_raise_at_the_commit(self):
+        self.jobs.eager = self.jobs.raise_errors = True
+        with self.assertRaises(IntegrityError), transaction.atomic():
+            Note.objects.create(text="view")
+            insert_twice.enqueue("atomic")
+        assert Note.objects.count() == 2
+
     async def test_eager_jobs_run_under_asgi(self):
         self.jobs.eager = True
         for path, total in (("/sync/?rollback", 0), ("/sync/", 1), ("/async/", 2), ("/blocking/", 3)):
