@@ -445,7 +445,7 @@ class Facts:
     def given_up_at(self, run: Run) -> float:
         """Return the earliest time at which a shutdown may end without a run. It does not wait for a stuck one."""
         deadline = self.shutdown_deadline(run)
-        stuck_at = min(deadline, run.start + self.timeout(run)) + CANCEL_TIMEOUT
+        stuck_at = min(deadline, run.start + self.timeout(run), self.cancelled_at(run)) + CANCEL_TIMEOUT
         return max(deadline - SHUTDOWN_TIMEOUT, stuck_at)
 
     def is_acknowledged(self, run: Run) -> bool:
