@@ -49,12 +49,12 @@ def run() -> None:
         sys.exit(failure.code)
 
 
-if __name__ == "__main__":
-    run()
-
-
 def _use_utf8_output() -> None:
     """Replace the legacy code page that Windows uses for pipes and files."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(encoding="utf-8", errors=stream.errors)
+
+
+if __name__ == "__main__":
+    run()
