@@ -1,11 +1,8 @@
 """Shared fixtures, markers and command-line options. See CONTRIBUTING.md for the test tiers."""
 
-import contextlib
 import gc
 import itertools
-import socket
 import sys
-import threading
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import partial
@@ -25,6 +22,7 @@ from tests.support.case import Case  # noqa: E402
 from tests.support.connection import RawConnection  # noqa: E402
 from tests.support.features import server_version, skip_reason  # noqa: E402
 from tests.support.randomness import configure_randomness  # noqa: E402
+from tests.support.script_flusher import ScriptFlusher  # noqa: E402
 from tests.support.servers import RealServer, built_module, valkey_server  # noqa: E402
 from tests.support.subprocesses import restore_default_signals  # noqa: E402
 
@@ -45,7 +43,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--script-flush-hz",
         type=float,
         default=0.0,
-        help="flush the script cache of every test server this many times per second, so any call may get NOSCRIPT",
+        help="flush the script cache of each server in use this many times per second, so any call may get NOSCRIPT",
     )
 
 
@@ -53,6 +51,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     restore_default_signals()
     config.pluginmanager.import_plugin("tests.support.tiers")
+    if hz := config.getoption("--script-flush-hz"):
+        config.pluginmanager.register(ScriptFlusher(hz))
     for marker in (
         "needs(feature): skip unless the server has the feature; see tests/support/features.py",
         "extended: run only with --extended",
@@ -113,41 +113,6 @@ def refreeze_gc() -> Iterator[None]:
     gc.collect()  # Frozen garbage would never raise its ResourceWarning.
     yield
     gc.freeze()
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _script_flusher(request: pytest.FixtureRequest) -> Iterator[None]:
-    hz: float = request.config.getoption("--script-flush-hz")
-    if not hz:
-        yield
-        return
-    started: list[RealServer] = []
-    original_start = RealServer.start
-
-    def start(self: RealServer, *arguments: float) -> None:
-        original_start(self, *arguments)
-        started.append(self)
-
-    done = threading.Event()
-    thread = threading.Thread(target=_flush_all, args=(started, done, 1.0 / hz), name="script-flusher")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(RealServer, "start", start)
-        thread.start()
-        try:
-            yield
-        finally:
-            done.set()
-            thread.join()
-
-
-def _flush_all(servers: list[RealServer], done: threading.Event, period_s: float) -> None:
-    while not done.wait(period_s):
-        for server in [candidate for candidate in servers if candidate.is_running and not candidate.is_exclusive]:
-            with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as peer:  # stopped or frozen by its test
-                peer.settimeout(0.2)
-                peer.connect(server.unix_path)
-                peer.sendall(b"SCRIPT FLUSH SYNC\r\n")
-                peer.recv(64)
 
 
 @pytest.fixture(scope="module")

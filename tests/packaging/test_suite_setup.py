@@ -1,4 +1,4 @@
-"""The suite repeats its random choices, and covers every extra on its lowest versions."""
+"""The suite repeats its random choices, flushes scripts, and covers every extra on its lowest versions."""
 
 import re
 import subprocess
@@ -7,6 +7,9 @@ import tomllib
 from pathlib import Path
 
 import pytest
+
+from tests.support.servers import RealServer
+from tests.support.subprocesses import wait_until
 
 ROOT = Path(__file__).parents[2]
 DRAWING_TEST = """
@@ -42,3 +45,11 @@ def test_only_an_exploring_run_draws_new_values(tmp_path: Path) -> None:
     fixed = run()
     assert run() == fixed
     assert all(new != old for new, old in zip(run("--explore"), fixed, strict=True))
+
+
+def test_scripts_are_flushed_on_shared_and_private_servers(request: pytest.FixtureRequest, server: RealServer) -> None:
+    if not request.config.getoption("--script-flush-hz"):
+        pytest.skip("needs --script-flush-hz")
+    servers = [server, request.getfixturevalue("real_server")]
+    (sha,) = {each.execute("SCRIPT", "LOAD", "return 1").split()[1].decode() for each in servers}
+    wait_until(lambda: all(each.execute("SCRIPT", "EXISTS", sha).endswith(b":0\r\n") for each in servers))

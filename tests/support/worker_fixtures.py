@@ -32,8 +32,9 @@ def server_arguments(with_module: bool) -> tuple[str, ...]:
     return ("--loadmodule", str(built_module())) if with_module else ()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def server(server_arguments: tuple[str, ...]) -> Iterator[RealServer]:
+    """A server for one test file. With a wider scope, each importing folder would keep its own running to the end."""
     with valkey_server(*server_arguments) as started:
         yield started
 
