@@ -140,8 +140,15 @@ async def test_documented_acl_role_suffices(app: EchoMQ, server: RealServer, rol
 
 async def test_no_page_shows_redacted_data(app: EchoMQ) -> None:
     dashboard = Dashboard(app, auth="none", redact=lambda _, values: {k: v for k, v in values.items() if k != "to"})
+    pages: list[str] = []
+
+    async def keep_page(response: httpx.Response) -> None:
+        await response.aread()
+        pages.append(response.text)
+
     async with asgi_client(dashboard) as client:
-        pages = [(await example.send(client)).text for example in await crawl(client) if example.method == "GET"]
+        client.event_hooks["response"].append(keep_page)
+        await crawl(client)
     await dashboard.aclose()
     assert any("order_id" in page for page in pages)
     assert not [match for page in pages for match in re.findall(r".{0,80}(?:4242424242424242|@example\.com)", page)]

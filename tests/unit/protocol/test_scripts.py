@@ -1,6 +1,7 @@
 """Script assembly: the generated prologue, hashing, and mapping errors back to source lines."""
 
 import hashlib
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -26,6 +27,11 @@ def test_script_is_hashed_and_cached(transition: Transition) -> None:
     assert load_script(transition) is script
 
 
+@cache
+def read_lines(file: str) -> list[str]:
+    return LUA_FILES[Path(file).name].read_text(encoding="utf-8").splitlines()
+
+
 @every_transition
 @pytest.mark.slow
 def test_every_script_line_maps_to_its_source_line(transition: Transition) -> None:
@@ -35,8 +41,7 @@ def test_every_script_line_maps_to_its_source_line(transition: Transition) -> No
         assert origin is not None
         file, _, source_line = origin.rpartition(":")
         if "(prologue)" not in file:
-            text = LUA_FILES[Path(file).name].read_text(encoding="utf-8")
-            assert text.splitlines()[int(source_line) - 1] == line
+            assert read_lines(file)[int(source_line) - 1] == line
 
 
 def test_locate_error_returns_none_without_a_valid_line() -> None:
