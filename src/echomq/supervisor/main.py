@@ -2,6 +2,7 @@
 
 import asyncio
 import faulthandler
+import gc
 import io
 import os
 import signal
@@ -55,6 +56,7 @@ def run_supervisor(config: RuntimeConfig, entry_point: Callable[[str], int] | No
 
 def main(config_json: str, render_metrics: MetricsRenderer | None = None) -> int:
     """Supervise worker processes until shutdown, print the exit report and return the exit code."""
+    gc.freeze()  # Collecting the imported modules would only delay the exit. No application code runs here.
     _reserve_standard_fds()
     config = msgspec.json.decode(config_json, type=RuntimeConfig)
     try:
