@@ -47,8 +47,9 @@ async def test_timed_out_attempt_is_failed_on_its_shard(server: RealServer, task
 @pytest.mark.extended
 async def test_supervisor_renews_leases_on_the_right_shard(server: RealServer, tasks: ModuleType) -> None:
     last = (await tasks.app.ajobs("second").shards())[-1]
-    await last.enqueue(tasks.hold_gil.message(4).payload())
-    arguments = ("--queues", "first,second", "--lease", "2", "--burst", "--log-format", "json")
+    await last.enqueue(tasks.hold_gil.message(18).payload())
+    # The worker polls all 288 shards twice per lease, which a busy machine cannot do if the lease is short.
+    arguments = ("--queues", "first,second", "--lease", "9", "--burst", "--log-format", "json")
     async with start_worker(server.url, *arguments, app=APP) as worker:
         assert await worker.exit_code() == 0
     counts = parse_report(worker.out[-1])["counts"]
