@@ -49,11 +49,11 @@ class Application:
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.history = History(Path(settings.directory))
+        # The default history holds a whole run. With other limits, the module would leave every completion to Lua.
         self.app = EchoMQ(
             settings.url,
             shards=settings.shards,
             durability=settings.durability,
-            retention={"*": {"history_jobs": 1_000_000, "history_bytes": 1 << 30}},
             connection=ConnectionOptions(reply_timeout=settings.reply_timeout_s),
         )
 
