@@ -856,6 +856,13 @@ SAMPLES: Final = (
         ),
     ),
     Sample("cancel_workflow", lambda c: (_workflow(c), workflows.cancel_workflow(c.keys, WORKFLOW, "why"))),
+    Sample(
+        "cancel_workflow again",
+        lambda c: (
+            _workflow(c, workflows.cancel_workflow(c.keys, WORKFLOW, "why")),
+            workflows.cancel_workflow(c.keys, WORKFLOW, "again"),
+        ),
+    ),
     Sample("retry_workflow", lambda c: (_failed_workflow(c), workflows.retry_workflow(c.keys, WORKFLOW))),
     Sample("delete_workflow", lambda c: (_failed_workflow(c), workflows.delete_workflow(c.keys, WORKFLOW))),
     Sample("sweep_workflows", lambda c: (_overdue_workflow(c), workflows.sweep_workflows(c.keys))),

@@ -99,10 +99,12 @@ local function save_workflow(workflow)
   end
   call_in_chunks('HDEL', workflow.key, deleted)
   call_in_chunks('HSET', workflow.key, written)
+  -- A repeated call may have written nothing so far, and ZADD is only allowed at maxmemory after another write.
+  if depth <= 0 or count == 0 then
+    redis.call('ZREM', busy_key, workflow.id)
+  end
   if depth > 0 then
     redis.call('ZADD', busy_key, 0, workflow.id)
-  else
-    redis.call('ZREM', busy_key, workflow.id)
   end
 end
 
