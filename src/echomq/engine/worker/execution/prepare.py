@@ -182,11 +182,15 @@ class JobPreparer:
             return False
         if job.token > 1 or job.request is None or job.start_deadline is not None:
             return True
-        has_stalled = job.lease.deadline_ms <= SYSTEM_CLOCK.monotonic_ms()
-        return has_stalled or job.max_attempts == 1 or self._options.max_crashes == 1
+        return _has_stalled(job) or job.max_attempts == 1 or self._options.max_crashes == 1
 
     async def _mark_started(self, job: ActiveJob) -> None:
         jobs = [member for member in job.members if member.lease.is_provisional]
+        await self._confirm_start(job, jobs)
+        if any(map(_has_stalled, jobs)):  # The reply may be older than the expiry.
+            await self._confirm_start(job, jobs)
+
+    async def _confirm_start(self, job: ActiveJob, jobs: Sequence[ActiveJob]) -> None:
         if not all(
             await retry_request(job, "record the start", lambda: asyncio.gather(*map(self._start_reporter.add, jobs)))
         ):
@@ -411,6 +415,10 @@ def _check_expiry(job: ActiveJob, remaining_ms: int) -> None:
     if remaining <= 0:
         raise EndAttempt(BuryAction(f"{EXPIRED}: missed its start deadline by {abs(remaining):.3f}s"))
     job.start_deadline = asyncio.get_running_loop().time() + remaining
+
+
+def _has_stalled(job: ActiveJob) -> bool:
+    return job.lease.deadline_ms <= SYSTEM_CLOCK.monotonic_ms()
 
 
 def _may_have_run(job: ActiveJob, info: AttemptInfo | None) -> bool:
