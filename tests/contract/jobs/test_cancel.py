@@ -244,6 +244,7 @@ def test_oldest_tombstone_makes_room(case: Case) -> None:
     case.given(seed)
     case.body.run(cancel(case.keys, J1))
     assert case.body.run(overview(case.keys)).cancelled == 1000
+    assert case.body.run(overview(case.keys, exact=True)).cancelled == 1  # The others have no key, as if evicted.
     assert b"%b:%b" % (index, J2.encode()) not in case.body.dump()
 
 

@@ -301,7 +301,7 @@ class AsyncMergedQueue:
         return found[:limit], found[limit].info.lane if len(found) > limit else None
 
     async def _overviews(self) -> list[Overview]:
-        return await run_or_raise(self._runner, [overview(keys) for keys in await self.list_keys()])
+        return await run_or_raise(self._runner, [overview(keys, exact=True) for keys in await self.list_keys()])
 
     async def _load_layout(self) -> ShardLayout:
         self._layout = self._layout or await self._directory.load_stored(self._queue)

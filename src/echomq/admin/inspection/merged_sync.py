@@ -301,7 +301,7 @@ class SyncMergedQueue:
         return found[:limit], found[limit].info.lane if len(found) > limit else None
 
     def _overviews(self) -> list[Overview]:
-        return run_or_raise(self._runner, [overview(keys) for keys in self.list_keys()])
+        return run_or_raise(self._runner, [overview(keys, exact=True) for keys in self.list_keys()])
 
     def _load_layout(self) -> ShardLayout:
         self._layout = self._layout or self._directory.load_stored(self._queue)

@@ -152,14 +152,17 @@ def _decode_lanes_ahead(reply: Reply) -> int:
     raise MalformedReplyError
 
 
-OVERVIEW = Transition(name="overview", keys=("base",), args=(), idempotent=True)
+OVERVIEW = Transition(name="overview", keys=("base",), args=("exact",), optional_args=1, idempotent=True)
 
 _OVERVIEW_COUNTS: Final = 13
 
 
-def overview(keys: QueueKeys) -> Call[Overview]:
-    """Read a queue's settings and sizes, and how much of its work is due. Read-only."""
-    return OVERVIEW.for_queue(keys, (), _decode_overview)
+def overview(keys: QueueKeys, *, exact: bool = False) -> Call[Overview]:
+    """Read a queue's settings and sizes, and how much of its work is due. Read-only.
+
+    With `exact`, it does not count the cancelled jobs that the server has evicted, which takes longer.
+    """
+    return OVERVIEW.for_queue(keys, (1,) if exact else (), _decode_overview)
 
 
 def _decode_overview(reply: Reply) -> Overview:

@@ -2,6 +2,8 @@
 --
 -- Keys:
 --   base  the queue's key prefix
+-- Args:
+--   [exact]  1 to leave out the cancelled jobs that the server has evicted, which checks up to 1000 keys
 -- Reply:
 --   `["overview", now, paused, concurrency, since, [count, ...], startable]`: unset values are empty strings
 --
@@ -30,6 +32,18 @@ end
 
 local function count_due(name)
   return try_read('ZCOUNT', base_key .. name, '-inf', now) or 0
+end
+
+local function count_tombstones()
+  local index_key = base_key .. 'cancelled'
+  if exact ~= '1' then
+    return try_read('ZCOUNT', index_key, now, '+inf') or 0
+  end
+  local keys = {}
+  for i, id in ipairs(try_read('ZRANGE', index_key, now, '+inf', 'BYSCORE', 'LIMIT', 0, 1000) or {}) do
+    keys[i] = index_key .. ':' .. id
+  end
+  return keys[1] and redis.call('EXISTS', unpack(keys)) or 0
 end
 
 local function read_counter(name, field)
@@ -64,6 +78,6 @@ return { 'overview', now, paused and 1 or 0, concurrency > 0 and concurrency or 
   size('lanes'),
   count_due('schedules') + count_due('repeat') + count_due('gates'),
   blocked,
-  stopped + (cancellations and try_read('ZCOUNT', base_key .. 'cancelled', now, '+inf') or 0),
+  stopped + (cancellations and count_tombstones() or 0),
   cancellations or 0,
 }, throttle and count_startable(throttle) or '' }
