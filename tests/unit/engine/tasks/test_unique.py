@@ -229,7 +229,8 @@ async def test_enqueue_many_drops_duplicates_among_its_items(app: EchoMQ, test: 
     assert (status.duplicates, status.reasons[-1].code) == (2, "unique")
 
 
-def test_deferred_duplicate_switches_to_the_existing_job(app: EchoMQ, test: MemoryApp) -> None:
+def defer_sends(app: EchoMQ) -> list[Callable[[], None]]:
+    """Hold back every enqueue, as a transaction does, and return the sends."""
     pending: list[Callable[[], None]] = []
 
     class Transaction(Middleware):
@@ -237,6 +238,11 @@ def test_deferred_duplicate_switches_to_the_existing_job(app: EchoMQ, test: Memo
             request.defer(pending.append)
 
     app.add_middleware(Transaction())
+    return pending
+
+
+def test_deferred_duplicate_switches_to_the_existing_job(app: EchoMQ, test: MemoryApp) -> None:
+    pending = defer_sends(app)
 
     @app.task(unique=True)
     def work() -> int:
@@ -253,13 +259,7 @@ def test_deferred_duplicate_switches_to_the_existing_job(app: EchoMQ, test: Memo
 
 @pytest.mark.usefixtures("test")
 def test_id_is_refused_until_the_transaction_ends(app: EchoMQ) -> None:
-    pending: list[Callable[[], None]] = []
-
-    class Transaction(Middleware):
-        def on_enqueue(self, request: EnqueueRequest) -> None:
-            request.defer(pending.append)
-
-    app.add_middleware(Transaction())
+    pending = defer_sends(app)
 
     @app.task(unique=True)
     def refund() -> None: ...
