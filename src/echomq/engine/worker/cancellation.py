@@ -111,6 +111,8 @@ class CancellationTracker:
 
     async def apply_missed(self) -> None:
         """Stop or promote the jobs that a request has missed, if it still applies to them."""
+        if not self._missed:
+            return
         missed, self._missed = self._missed, set()
         held = {job.job_id: job for job in self._unresolved_jobs()}
         try:

@@ -18,7 +18,6 @@
 -- but each `used_ms` counts, so a worker does not send it again after a lost reply.
 --@use now_ms
 --@use parse_int
---@use try_read
 --@use open_gates
 
 if (#ARGV - more_args_at + 1) / more_args_width > 100 then
@@ -42,11 +41,12 @@ for pos = more_args_at, #ARGV, more_args_width do
   if ARGV[pos] ~= '' then
     add_attempt(ARGV[pos], attempt)
   else
+    --@use read_fields
     --@use wait_gate
-    local declared, wait = unpack(try_read('HMGET', base_key .. 'job:' .. id, 'gate', 'wait') or {})
-    local blocker = wait_gate({ wait = wait })
-    add_attempt(declared, attempt)
-    add_attempt(blocker ~= declared and blocker, attempt) -- An operator's limit has a gate of its own.
+    local job = read_fields(base_key .. 'job:' .. id, 'gate', 'wait')
+    local blocker = wait_gate(job)
+    add_attempt(job.gate, attempt)
+    add_attempt(blocker ~= job.gate and blocker, attempt) -- An operator's limit has a gate of its own.
   end
 end
 check_gate_keys(base_key)
