@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 
 import pytest
 
@@ -117,6 +118,21 @@ async def test_timeout_fails_all_in_flight_calls() -> None:
             for error in (*results, await outcome(slow[0])):  # The deadline of the slow call has not passed.
                 assert isinstance(error, OutcomeUnknownError)
                 assert error.reason.startswith("Timed out")
+
+
+@pytest.mark.slow
+async def test_call_that_a_blocked_loop_sends_late_still_gets_its_reply(server: RealServer) -> None:
+    async with await AsyncConnector.connect(options(server.url, reply_timeout=2)) as client:
+        asyncio.get_running_loop().call_soon(time.sleep, 4)  # Runs before the call is written.
+        assert await client.command("BLPOP", "late", "0.2") is None
+
+
+async def test_call_still_times_out_after_a_blocked_loop() -> None:
+    with scripted_server(ScriptedConnection.stop_replying) as peer:
+        async with await AsyncConnector.connect(options(peer.url, reply_timeout=0.1)) as client:
+            asyncio.get_running_loop().call_soon(time.sleep, 0.3)
+            with pytest.raises(OutcomeUnknownError):
+                await client.command("PING")
 
 
 @pytest.mark.slow

@@ -116,7 +116,7 @@ Pending = PendingCall | PendingBatchItem | PendingInternal
 
 _PING: Final = pack((b"PING",))
 
-# If the timer fires this late, the event loop was blocked and replies may be waiting unread.
+# If the timer fires this late, the event loop was blocked. Replies may be unread, and calls only just sent.
 _LOOP_LAG_S: Final = 0.05
 
 _READ_ITERATIONS: Final = 2
@@ -458,9 +458,9 @@ class AsyncConnection(asyncio.Protocol):
         earliest = min(pending.deadline for pending in outstanding)
         if now < earliest:
             self._set_timer(earliest)
-        elif now - was_due_at > _LOOP_LAG_S and not self._in_grace_period:
+        elif (lag := now - was_due_at) > _LOOP_LAG_S and not self._in_grace_period:
             self._in_grace_period = True
-            self._set_timer(now + _LOOP_LAG_S)
+            self._set_timer(now + min(lag, self._reply_timeout))
         else:
             self.abort(DisconnectedError(f"Timed out waiting for a reply from {self._name}"))
 
