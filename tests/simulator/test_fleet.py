@@ -48,18 +48,18 @@ def test_each_queue_is_swept_once_also_after_the_leader_has_died() -> None:
     run_fleet(10, scenario)
 
 
-@pytest.mark.parametrize("dies_after", [1, 7, 14])
-def test_job_of_a_dead_leader_is_recovered_within_its_lease(dies_after: int) -> None:
+@pytest.mark.parametrize(("dies_after", "jobs"), [(1, 1), (7, 1), (14, 1), (1, 10)])
+def test_job_of_a_dead_leader_is_recovered_within_its_lease(dies_after: int, jobs: int) -> None:
     """The other worker is idle, and polls each queue only once a minute."""
 
     async def scenario(fleet: Fleet) -> None:
         await fleet.start_workers(1)
-        await fleet.tasks[7].aenqueue(HOUR)
+        await fleet.tasks[7].aenqueue_many([(HOUR,)] * jobs)
         await fleet.start_workers(1)
         await asyncio.sleep(dies_after)
         fleet.kill(fleet.workers[0])
         await asyncio.sleep(LEASE)
-        assert [process for _, process in fleet.starts] == fleet.workers
+        assert [process for _, process in fleet.starts] == [worker for worker in fleet.workers for _ in range(jobs)]
 
     run_fleet(30, scenario)
 

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from echomq import EchoMQ
-from echomq.app import state_of
 from echomq.protocol import Claimed, Failed, Finished
 from echomq.protocol.ids import JobId
 from echomq.tasks import Task
@@ -44,7 +43,7 @@ def count_events(worker: WorkerProcess, event: str) -> Counter[str]:
 async def test_hundred_jobs_of_killed_worker_each_complete_once(
     server: RealServer, app: EchoMQ, queue: str, repetition: int
 ) -> None:
-    """Recovery takes one lease plus a poll on the server clock. Half a lease is added for busy machines."""
+    """How soon jobs are recovered is tested in virtual time, in tests/simulator/test_fleet.py."""
     options = {**OPTIONS, "lease": 2 * LEASE_MS / 1000, "concurrency": 100}
     jobs = app.ajobs(queue)
     job_ids = await enqueue(app, queue, samples.async_task, "first-waits", times=100)
@@ -52,14 +51,11 @@ async def test_hundred_jobs_of_killed_worker_each_complete_once(
         await victim.wait_for_line("start", times=100)
         async with task_worker_process(server.url, queue, **options) as survivor:
             victim.kill()
-            killed_ms = await state_of(app).session.server_clock.anow_ms()
             await survivor.wait_for_line("end", times=100)
             await wait_for_counts(jobs, completed=100, pending=0, active=0, schedule=0, dead=0)
             assert count_events(survivor, "end") == Counter(map(str, job_ids))
     outcomes = [outcome for outcome in await jobs.get_results(job_ids) if isinstance(outcome, Finished)]
     assert [outcome.attempts for outcome in outcomes] == [2] * 100
-    recovery_ms = max(outcome.completed_at_ms for outcome in outcomes) - killed_ms
-    assert recovery_ms / 1000 < 1.5 * options["lease"] + options["poll_interval"] / 2
 
 
 @pytest.mark.extended
