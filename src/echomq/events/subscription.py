@@ -248,12 +248,13 @@ class Subscription(_Subscription):
         """Whether the connection was up at the end of the last `get`."""
         return self._pubsub is not None and self._pubsub.is_connected
 
-    @shielded
     def __enter__(self) -> Self:
         if self._pubsub is None:
-            self._session = self._sessions.current
-            self._channels = {keys.events: queue for queue in self._queues for keys in self._list_keys(queue)}
-            self._pubsub = self._session.sync.connector().subscribe(*self._channels).__enter__()
+            try:
+                self._connect()
+            except BaseException:  # A job's timeout is only raised once the connection is open.
+                self.close()
+                raise
         return self
 
     def __exit__(self, *exc_info: object) -> None:
@@ -301,6 +302,12 @@ class Subscription(_Subscription):
         pubsub, self._pubsub = self._pubsub, None
         if pubsub is not None:
             pubsub.close()
+
+    @shielded
+    def _connect(self) -> None:
+        self._session = self._sessions.current
+        self._channels = {keys.events: queue for queue in self._queues for keys in self._list_keys(queue)}
+        self._pubsub = self._session.sync.connector().subscribe(*self._channels).__enter__()
 
 
 def _deadline(timeout: Duration | None) -> float:

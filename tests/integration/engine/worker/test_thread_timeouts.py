@@ -19,6 +19,7 @@ import pytest
 import echomq
 from echomq import BatchItem, Context, EchoMQ, JobFailedError, JobHandle, JobTimeoutError, Middleware
 from echomq._utils import blocking, interrupts
+from echomq.protocol.keys import QueueKeys
 from echomq.worker import Worker
 from echomq.workflows import chain
 from tests.support.server_probe import ServerProbe
@@ -56,6 +57,21 @@ async def test_timeout_ends_a_wait_inside_echomq(app: EchoMQ, queue: str, wait: 
     async with running_worker(Worker(app, queue, options=fast_options())):
         with pytest.raises(JobFailedError, match="JobTimeoutError"):
             await job.aresult(timeout=WAIT_TIMEOUT_S)
+
+
+async def test_timeout_while_subscribing_closes_the_connection(
+    app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    subscription, interrupt = app.events(queue), interrupts.Interrupt(deadline=0)
+
+    def list_keys(name: str) -> list[QueueKeys]:
+        interrupt.request(TimeoutError())
+        return [QueueKeys(name)]
+
+    monkeypatch.setattr(subscription, "_list_keys", list_keys)
+    with pytest.raises(TimeoutError), interrupt:
+        interrupts.interruptible(subscription.__enter__)()
+    assert not subscription.is_connected
 
 
 async def test_next_job_does_not_get_the_thread_local_state_of_an_interrupted_one(app: EchoMQ, queue: str) -> None:
