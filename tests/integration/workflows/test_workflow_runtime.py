@@ -13,6 +13,7 @@ from echomq.protocol.claim.calls import take
 from echomq.protocol.workflows.records import WorkflowState
 from echomq.workflows import NodeFailure, chain, group
 from echomq.workflows.queue_sync import store_draft
+from echomq.workflows.submission_aio import AsyncGraphClient, Draft
 from tests.integration.engine.worker.helpers import wait_for_result
 from tests.support.servers import valkey_server
 from tests.support.workers import WAIT_TIMEOUT_S, eventually, fast_options, running_worker, wait_for_counts
@@ -193,6 +194,44 @@ async def test_release_of_a_resumed_job_does_not_retry_its_failed_workflow(app: 
         await release_unstarted()
         async with running_worker(Worker(app, queue, options=fast_options())):
             await job.aresult(WAIT_TIMEOUT_S)
+    assert calls == ["child"]
+
+
+async def test_job_whose_claim_was_undone_starts_one_workflow(
+    app: EchoMQ, queue: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls: list[str] = []
+    both_attempts, draft_child = asyncio.Barrier(2), AsyncGraphClient.draft_child
+    keys, command = app.ajobs(queue).keys, state_of(app).session.aio.command
+
+    async def draft_together(*arguments: Any) -> Draft:
+        draft = await draft_child(*arguments)
+        await both_attempts.wait()
+        return draft
+
+    async def has_drafted() -> bool:
+        return both_attempts.n_waiting == 1
+
+    @app.task(name="child", queue=queue)
+    async def child() -> int:
+        calls.append("child")
+        return 7
+
+    @app.task(name="parent", queue=queue, max_attempts=1)
+    async def parent(ctx: Context) -> int:
+        return await ctx.await_for("children", child.node())
+
+    monkeypatch.setattr(AsyncGraphClient, "draft_child", draft_together)
+    job = await parent.aenqueue()
+    async with running_worker(Worker(app, queue, options=fast_options(concurrency=1, max_prefetch=0))):
+        await eventually(has_drafted)
+        # This is what a replica has if it did not receive the claim.
+        await command("HSET", keys.job(job.job_id), "attempts", 0, key=keys.base)
+        await command("ZREM", keys.active, job.job_id, key=keys.base)
+        await command("ZADD", keys.pending, 0, job.job_id, key=keys.base)
+        async with running_worker(Worker(app, queue, options=fast_options())):
+            assert await job.aresult(WAIT_TIMEOUT_S) == 7
+            await wait_for_counts(app.ajobs(queue), pending=0, active=0)
     assert calls == ["child"]
 
 

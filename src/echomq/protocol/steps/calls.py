@@ -79,13 +79,15 @@ def save_step(
         max(check_number("max_bytes", max_bytes), MIN_STEP_BYTES),
         *((record.undo.encode(),) if record.undo else ()),
     )
-    return SAVE_STEP.for_job(keys, job_id, (*args, *options), partial(decode_save_step, job_id, record))
+    return SAVE_STEP.for_job(keys, job_id, (*args, *options), partial(decode_save_step, job_id, record.name, value))
 
 
-def decode_save_step(job_id: JobId, sent: NewRecord, reply: Reply) -> Journal | Updated | JournalFull | Gone | Stale:
-    """Decode the reply to the write of a step."""
+def decode_save_step(
+    job_id: JobId, name: str, omitted: bytes, reply: Reply
+) -> Journal | Updated | JournalFull | Gone | Stale:
+    """Decode the reply to the write of a step. `omitted` is the record's value, if the reply leaves that out."""
     match reply:
-        case [b"saved", bytes(header)] if record := parse_record(sent.name, header + sent.value):
+        case [b"saved", bytes(stored)] if record := parse_record(name, stored + omitted):
             return Journal(record.saved_at_ms, (record,))
         case [b"saved"]:
             return Updated(job_id)

@@ -219,10 +219,13 @@ START_CHILD = Transition(
 def start_child(
     keys: QueueKeys, job_id: JobId, token: Token, record: NewRecord
 ) -> Call[Journal | Updated | JournalFull | Gone | Stale]:
-    """Like `save_step`, and also start the draft workflow that the record names. Safe to retry."""
+    """Like `save_step`, and also start the draft workflow that the record names. Safe to retry.
+
+    If the step has a workflow already, the draft is not started, and the returned record names that workflow.
+    """
     name, submission = check_step_name(record.name).encode(), check_bytes("submission", record.submission or b"")
     args = (job_id, check_token(token), name, check_bytes("value", record.value), submission)
-    return START_CHILD.for_job(keys, job_id, args, partial(decode_save_step, job_id, record))
+    return START_CHILD.for_job(keys, job_id, args, partial(decode_save_step, job_id, record.name, b""))
 
 
 CANCEL_WORKFLOW = Transition(name="cancel_workflow", keys=("base",), args=("id", "reason"), idempotent=True)
