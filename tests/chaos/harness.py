@@ -76,7 +76,9 @@ class Run:
         return server
 
     def sentinel(self, *, replicas: int = 1) -> SentinelDeployment:
-        deployment = self.stack.enter_context(sentinel_deployment(replicas=replicas, module=self.module))
+        deployment = self.stack.enter_context(
+            sentinel_deployment(replicas=replicas, failure_timeout_ms=1000, module=self.module)
+        )
         self._adopt(deployment.servers, deployment.sentinels)
         return deployment
 

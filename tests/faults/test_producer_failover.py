@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 async def test_replicated_enqueues_survive_a_failover(freeze: bool) -> None:
     accepted = []
     is_done = False
-    with sentinel_deployment(replicas=1) as deployment:
+    with sentinel_deployment(failure_timeout_ms=1000) as deployment:
         async with EchoMQ(deployment.url, durability="replicated", enqueue_retry_timeout=PATIENT) as app:
             task = define_double(app, "q")
 

@@ -48,7 +48,7 @@ class Soak:
         self._serials = itertools.count(1)
         self._database = stack.enter_context(postgres_cluster())
         self._servers = stack.enter_context(
-            sentinel_deployment("--repl-backlog-size", "1mb", replicas=2, failure_timeout_ms=60_000, port_range=_PORTS)
+            sentinel_deployment("--repl-backlog-size", "1mb", replicas=2, port_range=_PORTS)
         )
         self._configure_sentinels("failover-timeout", 15_000)
         for sentinel in self._servers.sentinels:  # The periods for short tests cost too much CPU time.

@@ -1,6 +1,6 @@
 """Sentinel and Cluster deployments on the loopback interface.
 
-    with sentinel_deployment() as deployment:
+    with sentinel_deployment(failure_timeout_ms=1000) as deployment:
         app = EchoMQ(deployment.url)
         new_primary = deployment.fail(deployment.primary)
 
@@ -441,7 +441,7 @@ def sentinel_deployment(
     *arguments: str,
     replicas: int = 1,
     service: str = "echomq",
-    failure_timeout_ms: int = 1000,
+    failure_timeout_ms: int = 60_000,
     password: str | None = None,
     sentinel_username: str | None = None,
     sentinel_password: str | None = None,
@@ -456,7 +456,8 @@ def sentinel_deployment(
         *arguments: Extra command-line arguments for the data nodes.
         replicas: The number of replicas.
         service: The name under which the sentinels monitor the primary.
-        failure_timeout_ms: How long a primary must be unreachable before it is replaced.
+        failure_timeout_ms: How long a primary must be unreachable before it is replaced. The default is long, so that a
+            busy machine does not cause a failover, which can repeat jobs.
         password: The password of the default user on the data nodes.
         sentinel_username: The ACL user on the sentinels. Requires `sentinel_password`.
         sentinel_password: The password on the sentinels.

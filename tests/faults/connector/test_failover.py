@@ -111,7 +111,7 @@ class TestDiscovery:
     ["freeze", pytest.param("kill", marks=pytest.mark.extended), pytest.param("manual", marks=pytest.mark.extended)],
 )
 async def test_every_connection_moves_to_the_promoted_replica(fault: str) -> None:
-    with sentinel_deployment() as deployment:
+    with sentinel_deployment(failure_timeout_ms=1000) as deployment:
         first, second = open_both(deployment.url)
         async with (
             first as one,
@@ -160,7 +160,9 @@ async def test_last_known_primary_is_used_while_no_sentinel_responds(caplog: pyt
 
 @pytest.mark.extended
 async def test_failover_with_tls(tmp_path: Path) -> None:
-    with sentinel_deployment(tls=make_certificates(tmp_path), password="data", sentinel_password="other") as deployment:
+    with sentinel_deployment(
+        tls=make_certificates(tmp_path), password="data", sentinel_password="other", failure_timeout_ms=1000
+    ) as deployment:
         first, second = open_both(deployment.url)
         async with first as one, second as other:
             await asyncio.gather(write(one), write(other))

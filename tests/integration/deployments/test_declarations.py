@@ -37,7 +37,7 @@ async def test_schedule_and_limits_are_restored_after_a_sentinel_failover(monkey
         return (await app.ajobs("a").get_limits()).concurrency == 5
 
     monkeypatch.setattr(declarations, "_INTERVAL_MS", 30)
-    with sentinel_deployment() as deployment:
+    with sentinel_deployment(failure_timeout_ms=1000) as deployment:
         async with AsyncExitStack() as stack:
             releases = Releases(deployment.url, stack)
             app = await releases.release("same")

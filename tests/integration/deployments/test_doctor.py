@@ -48,7 +48,7 @@ def test_reports_a_failed_primary_and_checks_the_others(cluster: ClusterDeployme
 
 @pytest.mark.extended
 def test_reports_failed_sentinels_and_a_lost_quorum() -> None:
-    with sentinel_deployment(sentinel_password="sentinel") as deployment:
+    with sentinel_deployment(sentinel_password="sentinel", failure_timeout_ms=1000) as deployment:
         url, (first, second, last) = deployment.url, deployment.sentinels
         findings = run_doctor(url)
         assert findings["sentinel"].facts["sentinels"] == 3

@@ -95,7 +95,7 @@ async def test_jobs_do_not_wait_for_the_node_of_the_registries(
 
 @pytest.mark.extended
 async def test_registries_follow_a_sentinel_failover() -> None:
-    with sentinel_deployment() as deployment:
+    with sentinel_deployment(failure_timeout_ms=1000) as deployment:
         async with EchoMQ(deployment.url) as app:
             await app.ajobs("mail").enqueue(b"x")
             async with running_worker(Worker.raw(app, "mail", lambda _: None, options=OPTIONS)):

@@ -142,10 +142,10 @@ async def test_status_counts_the_workers_of_a_queue_on_any_node(cluster: Cluster
     ],
 )
 async def test_waits_resume_after_a_failover_that_loses_their_registration(
-    start: Callable[[], AbstractContextManager[Deployment]], freeze: bool
+    start: Callable[..., AbstractContextManager[Deployment]], freeze: bool
 ) -> None:
     keys = QueueKeys("mail")
-    with start() as deployment:
+    with start(failure_timeout_ms=1000) as deployment:
         async with EchoMQ(deployment.url) as app, asyncio.timeout(WAIT_TIMEOUT_S * 0.9):
             handle = await enqueue(app, "mail")
             waits, events = start_waits(handle), handle.aevents()

@@ -246,7 +246,7 @@ async def test_closing_the_application_ends_the_iteration(server: RealServer) ->
 async def test_subscriptions_cover_all_shards_and_follow_a_failover(topology: str) -> None:
     with ExitStack() as stack:
         deployment: Deployment = stack.enter_context(
-            cluster_deployment(replicas=1) if topology == "cluster" else sentinel_deployment()
+            cluster_deployment(replicas=1) if topology == "cluster" else sentinel_deployment(failure_timeout_ms=1000)
         )
         app, send = create_app(deployment.url, namespace="shop", shards={"mail": 6})
         async with app, subscribe(app, "mail") as first, subscribe(app, "mail", is_sync=True) as second:

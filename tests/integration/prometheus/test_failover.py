@@ -53,7 +53,7 @@ def test_a_failed_node_hides_only_its_own_queues(fault: str) -> None:
 @pytest.mark.extended
 def test_follows_a_sentinel_failover() -> None:
     with (
-        sentinel_deployment() as deployment,
+        sentinel_deployment(failure_timeout_ms=1000) as deployment,
         EchoMQ(deployment.url) as app,
         closing(QueueCollector(app, (), cache=0)) as collector,
     ):

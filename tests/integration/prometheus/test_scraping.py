@@ -9,7 +9,6 @@ import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import AsyncIterator, Callable, Iterator
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -100,9 +99,7 @@ async def prometheus(tmp_path: Path) -> AsyncIterator[Prometheus]:
 
 @pytest.fixture(params=["standalone", "sentinel", "cluster"])
 def url(request: pytest.FixtureRequest) -> Iterator[str]:
-    # A busy machine must not cause a failover, which can repeat jobs.
-    sentinel = partial(sentinel_deployment, failure_timeout_ms=60_000)
-    start: Any = {"standalone": valkey_server, "sentinel": sentinel, "cluster": cluster_deployment}
+    start: Any = {"standalone": valkey_server, "sentinel": sentinel_deployment, "cluster": cluster_deployment}
     with start[request.param]() as deployment:
         yield deployment.url
 
