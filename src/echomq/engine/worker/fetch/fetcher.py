@@ -199,8 +199,10 @@ class Fetcher(Service):
                 # The loop cannot fetch now. An open long poll receives the jobs that maintenance makes pending.
                 self._is_due = False
                 self._maintenance.trigger()
-                if self._state is _State.WAITING_FOR_SLOTS and self.status.is_idle and not self._run_queue.has_capacity:
-                    # A batch or another queue has taken the timekeeper's slot, and a rate limit wakes nobody.
+                is_full = self._state is _State.WAITING_FOR_SLOTS and not self._run_queue.has_capacity
+                if is_full and self._due_timer.is_fetch_owed:
+                    # A rate limit wakes nobody when it admits a job, so another worker must fetch for the timekeeper.
+                    self._due_timer.is_fetch_owed = False
                     self._wakeups.add(b"1")
                     self._capacity.notify()
 

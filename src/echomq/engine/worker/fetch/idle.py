@@ -233,15 +233,19 @@ class DueTimer:
 
     A time that the server has assigned stays until it assigns another, even if that job is gone: the other workers
     rely on this one to fetch then.
+
+    Attributes:
+        is_fetch_owed: Whether that time has come, and this worker has neither fetched nor woken another since.
     """
 
     def __init__(self, on_due: Callable[[], None]) -> None:
         self._on_due = on_due
         self._loop = asyncio.get_running_loop()
-        self._assigned_s = -inf
+        self._assigned_s = inf
         self._due_s = inf  # Not read from the timer: for very short delays, uvloop returns one that has no `when()`.
         self._added_since_fetch_s = [inf]  # A heap, which is never empty.
         self._handle: asyncio.Handle | None = None
+        self.is_fetch_owed = False
 
     @property
     def remaining_ms(self) -> float | None:
@@ -260,19 +264,22 @@ class DueTimer:
     def fetch_started(self) -> None:
         """Record that a fetch is being sent. Its reply will account for all times added so far."""
         self._added_since_fetch_s = [inf]
+        self.is_fetch_owed = False
 
     def fetch_finished(self, delay_ms: float | None) -> None:
         """Record the next due time from a fetch reply, or None if the server assigned none to this worker."""
         now = self._loop.time()
         if delay_ms is not None:
             self._assigned_s = now + delay_ms / 1000
-        due_s = min(self._assigned_s if self._assigned_s >= now else inf, self._added_since_fetch_s[0])
+        elif self._assigned_s < now:
+            self._assigned_s = inf
+        due_s = min(self._assigned_s, self._added_since_fetch_s[0])
         if due_s != self._due_s:
             self._set(due_s)
 
     def cancel(self) -> None:
         """Forget all due times."""
-        self._assigned_s = -inf
+        self._assigned_s = inf
         self._added_since_fetch_s = [inf]
         self._set(inf)
 
@@ -284,9 +291,9 @@ class DueTimer:
 
     def _fire(self) -> None:
         if self._assigned_s <= self._due_s:  # A timer can fire slightly early.
-            self._assigned_s = -inf
+            self._assigned_s, self.is_fetch_owed = inf, True
         while self._added_since_fetch_s[0] <= max(self._due_s, self._loop.time()):
             heappop(self._added_since_fetch_s)
         self._handle = None
-        self._set(self._added_since_fetch_s[0])
+        self._set(min(self._assigned_s, self._added_since_fetch_s[0]))
         self._on_due()

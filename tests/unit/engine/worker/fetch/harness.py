@@ -136,6 +136,7 @@ class FetchHarness:
                 capacity=self.capacity,
                 share=ShareMeter(cast("QueueResources", self.queue), ()),
                 is_blocked=False,
+                has_capacity=False,  # Only read while the fetcher waits for slots.
                 add=self._on_claimed,
                 send_acks=AsyncMock(),
             ),

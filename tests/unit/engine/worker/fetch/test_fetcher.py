@@ -290,7 +290,10 @@ async def test_due_timer_triggers_maintenance_when_all_slots_are_busy() -> None:
     await harness.stop()
 
 
-async def test_timekeeper_keeps_due_time_after_slots_fill_up(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("retries_ms", [(), (10,), (70,)], ids=["alone", "earlier retry", "later retry"])
+async def test_full_timekeeper_wakes_another_worker_at_its_time(
+    monkeypatch: pytest.MonkeyPatch, retries_ms: tuple[int, ...]
+) -> None:
     time = ManualLoopTime(monkeypatch)
     harness = FetchHarness(ready=0, slots=1)
     harness.queue.scripted = [taken(wait_ms=50)]
@@ -299,8 +302,13 @@ async def test_timekeeper_keeps_due_time_after_slots_fill_up(monkeypatch: pytest
     harness.queue.ready = 1
     harness.connection.end_park(b"1")
     await wait_until(lambda: harness.running == 1)
-    await time.advance(51)
-    assert harness.maintenance.triggers == 1
+    for delay_ms in retries_ms:
+        harness.fetcher.job_scheduled(delay_ms)
+    for wakeups in (0, 1, 1):
+        await time.advance(30)
+        await harness.run_pending()
+        assert len(harness.queue.wake_calls) == wakeups
+    assert harness.maintenance.triggers == 1 + len(retries_ms)
     await harness.stop()
 
 
