@@ -219,6 +219,13 @@ def test_worker_that_will_not_park_wakes_another_to_watch(case: Case, lane: str 
         assert case.queued_wakeups() == wakeups
 
 
+@pytest.mark.parametrize("wakeups", [b"", b"1"])
+def test_take_that_reopens_a_lane_wakes_a_worker_for_the_job_that_it_leaves(case: Case, wakeups: bytes) -> None:
+    case.given(backlog(case, count=1).throttled(RED, until=-1).pending(J6))
+    assert run_take(case, 1, wakeups=wakeups).more
+    assert case.queued_wakeups() == (1,)
+
+
 def test_empty_queue_does_not_wake_for_its_next_permit(case: Case) -> None:
     case.given(backlog(case, None, 1).fields(case.keys.meta, rate=HOURLY.encode()))
     case.body.run(take(case.keys, lease_ms=9 * HOUR, size=5, timekeeper="w", park_ms=HOUR))

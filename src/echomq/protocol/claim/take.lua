@@ -144,6 +144,9 @@ end
 -- If jobs are left, wake other workers for them.
 local status = capacity <= 0 and 'full' or jobs[1] and 'taken' or 'empty'
 if has_room and has_backlog then
+  if reopened and reopened[1] and jobs[1] then
+    wakeups = 'beat' -- No wake-up has counted the jobs of these lanes, so the whole backlog must be estimated.
+  end
   if wakeups and wakeups ~= '' then
     --@use forward_wakeups
     forward_wakeups(base, wakeups, #jobs, count_lane_jobs)
