@@ -14,7 +14,8 @@ class FaultProxy:
     """Forwards loopback connections to a Unix socket."""
 
     def __init__(self, unix_path: str, *, records: bool = False) -> None:
-        self._unix_path = unix_path
+        self.unix_path = unix_path
+        """Where new connections go."""
         self.traffic: list[bytearray] | None = [] if records else None
         """The data of each connection and direction, if it is recorded."""
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -59,7 +60,7 @@ class FaultProxy:
         with contextlib.suppress(OSError):
             while True:
                 client = self._listener.accept()[0]
-                self._links.append(_Link(client, self._unix_path, self._is_open, self.traffic, self.create_filter()))
+                self._links.append(_Link(client, self.unix_path, self._is_open, self.traffic, self.create_filter()))
 
 
 @contextlib.contextmanager
