@@ -250,12 +250,14 @@ class DurabilityError(EchoMQError):
 
     Attributes:
         level: The durability level.
+        reason: What is missing, and how to provide it.
         is_transient: Too few replicas are connected and up to date. This is normal for a while after a failover.
     """
 
     def __init__(self, level: str, server: str, reason: str, *, is_transient: bool = False) -> None:
         super().__init__(f"{server} cannot provide durability={level!r}: {reason}. Nothing was written.")
         self.level = level
+        self.reason = reason
         self.is_transient = is_transient
 
 

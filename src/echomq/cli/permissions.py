@@ -59,6 +59,7 @@ SENTINEL_RULES: Final = (
     "-@all",
     "+ping",
     "+sentinel|get-master-addr-by-name",
+    "+sentinel|replicas",
     "+sentinel|ckquorum",
     "+sentinel|master",
 )

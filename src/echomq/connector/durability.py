@@ -11,6 +11,8 @@ wait here, has confirmed it:
 3. A call can find that its job already exists and write nothing. That job may have been written by another connection,
    which a wait does not cover since Redis 7.2. The connection then writes a small key, the barrier, before the wait.
    Writes are persisted and replicated in order, so confirming the barrier also confirms the job.
+
+`replicas.py` explains how many replicas a wait asks for.
 """
 
 import re
@@ -18,8 +20,12 @@ from collections.abc import Generator, Iterable
 from dataclasses import dataclass, fields
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
+from echomq._utils.clock import SYSTEM_CLOCK
+from echomq.connector.address import Address
 from echomq.connector.commands import command_call
 from echomq.connector.options import ConnectionOptions, Durability
+from echomq.connector.replicas import INFO_REPLICATION, RecentReplicas
+from echomq.connector.topology.router import Router
 from echomq.errors import DurabilityError, OutcomeUnknownError
 from echomq.protocol.call import Call, ErrorReply, Reply
 from echomq.protocol.keys import QueueKeys
@@ -40,17 +46,34 @@ _NOT_PRIMARY: Final = re.compile(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DurableOptions(ConnectionOptions):
-    """The options of a connector that confirms every call, except raw commands, before it returns."""
+    """The options of a connector that confirms every call, except raw commands, before it returns.
+
+    Attributes:
+        durability: The level.
+        is_embedded: Whether the server is echomq's own, which may be reconfigured.
+        needs_replica: Whether "replicated" refuses a primary without replicas. If not, it waits for those that exist,
+            as far as the server and the sentinels reveal them.
+    """
 
     durability: Durability
     is_embedded: bool = False
+    needs_replica: bool = True
 
 
-def durable_options(options: ConnectionOptions, durability: Durability, *, is_embedded: bool = False) -> DurableOptions:
+def counts_replicas(options: ConnectionOptions) -> bool:
+    """Return whether a connector has to find out how many replicas to wait for."""
+    if not isinstance(options, DurableOptions):
+        return False
+    return options.durability.level == "replicated" and options.durability.replicas is None
+
+
+def durable_options(
+    options: ConnectionOptions, durability: Durability, *, is_embedded: bool = False, needs_replica: bool = True
+) -> DurableOptions:
     """Add a durability level to options, leaving enough time for a call that is queued behind a wait."""
     values = {option.name: getattr(options, option.name) for option in fields(options) if option.init}
     values["reply_timeout"] = max(options.reply_timeout_s, 2.5 * durability.timeout_ms / 1000)
-    return DurableOptions(**values, durability=durability, is_embedded=is_embedded)
+    return DurableOptions(**values, durability=durability, is_embedded=is_embedded, needs_replica=needs_replica)
 
 
 class Confirmation(NamedTuple):
@@ -79,33 +102,93 @@ class Confirmer:
         is_available: Whether the last wait succeeded. If not, `check` must precede the next write.
     """
 
-    def __init__(self, options: ConnectionOptions, server: str) -> None:
-        assert isinstance(options, DurableOptions)
+    def __init__(self, options: DurableOptions, node: Address, router: Router) -> None:
         self.is_available = False
-        self._server = server
-        self._durability = durability = options.durability
-        wait = (b"WAITAOF", 1, 0) if durability.level == "fsync" else (b"WAIT", durability.replicas)
-        self._wait = command_call((*wait, durability.timeout_ms))
+        self._node = node
+        self._server = str(node)
+        self._router = router
+        self._durability = options.durability
+        self._needs_replica = options.needs_replica
+        self._recent_replicas = RecentReplicas(SYSTEM_CLOCK.monotonic)
+        self._reads_info = counts_replicas(options)
         policy = (b"SET", b"appendfsync", b"always") if options.is_embedded else (b"GET", b"appendfsync")
         self._policy = command_call((b"CONFIG", *policy))
 
     def check(self) -> Steps[DurabilityError | None]:
         """Return an error if the server cannot provide the level."""
         reads_policy = self._durability.level == "fsync" and (yield [_MAY_READ_POLICY]) == [1]
-        *policy, reply = yield [self._policy, self._wait] if reads_policy else [self._wait]
-        error = _check_available(self._durability, reply, self._server)
+        try:
+            policy, reply, replicas = yield from self._wait([self._policy] if reads_policy else [])
+        except DurabilityError as uncounted:
+            return uncounted
+        error = _check_available(self._durability, reply, replicas, self._server)
         if error is None and policy:
             error = _check_policy(policy[0], self._server)
-        self.is_available = error is None and _check_confirmed(self._durability, reply) is None
+        self.is_available = error is None and _check_confirmed(self._durability, reply, replicas) is None
         return error
 
     def confirm(self, writes: Iterable[tuple[Call[object], Reply]]) -> Steps[Confirmation]:
         """Wait for calls that have their final replies."""
         no_ops = [call for call, reply in writes if _needs_barrier(call, reply)]
-        *barrier, reply = yield [*map(_barrier_call, no_ops[-1:]), self._wait]
-        problem = _check_confirmed(self._durability, reply)
+        try:
+            barrier, reply, replicas = yield from self._wait([*map(_barrier_call, no_ops[-1:])])
+        except DurabilityError as uncounted:
+            self.is_available = False
+            return Confirmation(uncounted.reason, None)
+        problem = _check_confirmed(self._durability, reply, replicas)
         self.is_available = problem is None
         return Confirmation(problem, barrier[0] if barrier else None)
+
+    def _wait(self, before: list[Call[object]]) -> Steps[tuple[list[Reply], Reply, int]]:
+        """Send commands and a wait. Return their replies, its reply, and how many replicas that must have counted.
+
+        The replicas are counted again afterwards, because one may have been declared down or have joined meanwhile.
+
+        Raises:
+            DurabilityError: The number of replicas is not known.
+        """
+        timeout_ms = self._durability.timeout_ms
+        if self._durability.level == "fsync":
+            *replies, reply = yield [*before, command_call((b"WAITAOF", 1, 0, timeout_ms))]
+            return replies, reply, 0
+        try:
+            required = self._count_replicas()
+        except DurabilityError:
+            required = 0  # Steps send at least one command. The next count raises the error, if it remains.
+        while True:
+            asked = required
+            commands = [*before, command_call((b"WAIT", asked, timeout_ms))]
+            if self._reads_info:
+                *replies, reply, info = yield [*commands, INFO_REPLICATION]
+                if isinstance(info, bytes):
+                    self._recent_replicas.update(info)
+                elif _is_blocked(info):
+                    self._reads_info = False
+                elif isinstance(reply, int):
+                    return replies, info, asked  # The connection or the server has failed since the wait.
+            else:
+                *replies, reply = yield commands
+            required = self._count_replicas()
+            if required == 0 and _is_blocked(reply):
+                reply = 0  # Without replicas, it does not matter that WAIT is blocked.
+            if not (isinstance(reply, int) and asked <= reply < required):  # Each repetition asks for more replicas.
+                return replies, reply, required
+
+    def _count_replicas(self) -> int:
+        if self._durability.replicas is not None:
+            return self._durability.replicas
+        try:
+            listed = self._router.topology.count_replicas(self._node)
+        except DurabilityError as error:
+            if error.is_transient or self._needs_replica:
+                raise
+            listed = 0
+        return max(listed, self._recent_replicas.count(), 1 if self._needs_replica else 0)
+
+
+def _is_blocked(reply: Reply) -> bool:
+    """Return whether a working primary has refused a command, as its provider or its ACL rules may demand."""
+    return isinstance(reply, ErrorReply) and not _NOT_PRIMARY.match(reply.text)
 
 
 def _check_policy(reply: Reply, server: str) -> DurabilityError | None:
@@ -132,10 +215,10 @@ def _barrier_call(call: Call[object]) -> Call[object]:
     return command_call((b"SET", QueueKeys.from_key(call.keys[0]).barrier, 1, b"PX", _BARRIER_TTL_MS))
 
 
-def _check_available(durability: Durability, reply: Reply, server: str) -> DurabilityError | None:
+def _check_available(durability: Durability, reply: Reply, replicas: int, server: str) -> DurabilityError | None:
     """Return an error if the reply to a wait shows that the server cannot provide the level."""
     if not isinstance(reply, ErrorReply):
-        if durability.level == "replicated" and (problem := _check_confirmed(durability, reply)):
+        if durability.level == "replicated" and (problem := _check_confirmed(durability, reply, replicas)):
             reason = f"{problem}. Add a replica or repair replication"
             return DurabilityError(durability.level, server, reason, is_transient=True)
         return None
@@ -154,12 +237,12 @@ def _check_available(durability: Durability, reply: Reply, server: str) -> Durab
     return DurabilityError(durability.level, server, reason)
 
 
-def _check_confirmed(durability: Durability, reply: Reply) -> str | None:
+def _check_confirmed(durability: Durability, reply: Reply, replicas: int) -> str | None:
     """Return why the reply to a wait does not confirm the writes before it, or None if it does."""
     within = f"within {durability.timeout_ms / 1000:g}s"
     match reply:
-        case int(count) if count < durability.replicas:
-            return f"only {count} of {durability.replicas} required replicas responded {within}"
+        case int(count) if count < replicas:
+            return f"only {count} of {replicas} required replicas responded {within}"
         case [0, _]:
             return f"the server did not sync its append-only file {within}"
         case int() | [1, _]:

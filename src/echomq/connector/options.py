@@ -131,8 +131,10 @@ class Durability:
 
     Attributes:
         level: "memory" returns once the primary has the job, "fsync" once the job is on the primary's disk, and
-            "replicated" once replicas have it.
-        replicas: How many replicas must have the job at the "replicated" level.
+            "replicated" once the replicas have it.
+        replicas: Exactly how many replicas to wait for at the "replicated" level. By default, it is every replica that
+            is not known to be down, and at least one. Leave it out with Sentinel or Cluster. Behind a single address,
+            a promoted replica looks like a dead one, so set it to the number of replicas if there are several.
         timeout: Limit for one wait for the confirmation, in seconds or as a timedelta. After that the enqueue is
             retried, until `enqueue_retry_timeout`.
 
@@ -141,7 +143,7 @@ class Durability:
     """
 
     level: DurabilityLevel
-    replicas: int = field(default=1, kw_only=True)
+    replicas: int | None = field(default=None, kw_only=True)
     timeout: Duration = field(default=2, kw_only=True)
 
     timeout_ms: int = field(init=False, repr=False)
@@ -149,8 +151,10 @@ class Durability:
     def __post_init__(self) -> None:
         if self.level not in get_args(DurabilityLevel):
             raise InvalidOptionError("durability", self.level, "'memory', 'fsync', 'replicated' or a Durability")
-        if check_number("replicas", self.replicas, minimum=1) != 1 and self.level != "replicated":
-            raise InvalidOptionError("replicas", self.replicas, "left out unless the level is 'replicated'")
+        if self.replicas is not None:
+            check_number("replicas", self.replicas, minimum=1)
+            if self.level != "replicated":
+                raise InvalidOptionError("replicas", self.replicas, "left out unless the level is 'replicated'")
         object.__setattr__(self, "timeout_ms", to_ms("timeout", self.timeout, minimum=1))
         if self.timeout_ms > _MAX_DURABILITY_TIMEOUT_MS:
             raise InvalidOptionError("timeout", self.timeout, "at most one hour")

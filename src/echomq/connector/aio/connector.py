@@ -15,6 +15,7 @@ from echomq.connector.aio.pubsub import AsyncPubSub
 from echomq.connector.aio.reconnect import ReconnectingConnection
 from echomq.connector.commands import CommandArg, command_call, decode_or_error
 from echomq.connector.dispatch import AnyCall, DispatcherFactory, ModuleDispatcher
+from echomq.connector.durability import counts_replicas
 from echomq.connector.options import ConnectionOptions
 from echomq.connector.topology.delivery import Delivery, Hop
 from echomq.connector.topology.router import NotSentError, Router
@@ -53,7 +54,9 @@ class AsyncConnector:
         self._rng = rng
         self._reply_timeout = options.reply_timeout_s
         self._tls_context = cache(tls_context)
-        self._router = Router(endpoint, connect_timeout_s=options.connect_timeout_s, rng=rng)
+        self._router = Router(
+            endpoint, connect_timeout_s=options.connect_timeout_s, rng=rng, counts_replicas=counts_replicas(options)
+        )
         self._discovery = self._new_discovery()
         self._nodes: dict[Address, ReconnectingConnection] = {}
         self._retired: list[ReconnectingConnection] = []

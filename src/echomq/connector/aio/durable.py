@@ -24,9 +24,9 @@ _Write = PendingCall | PendingBatchItem
 class AsyncDurableConnection(AsyncConnection):
     """Holds back replies until a *wait* (`WAIT` or `WAITAOF`) confirms them. All calls share one wait at a time."""
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, confirmer: Confirmer, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._confirmer = Confirmer(self._options, self._name)
+        self._confirmer = confirmer
         self._is_waiting = False
         self._unsent: list[tuple[list[_Write], Callable[[], None]]] = []  # Calls that await the availability check.
         self._held: list[tuple[_Write, Reply]] = []

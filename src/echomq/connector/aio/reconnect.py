@@ -17,7 +17,7 @@ from echomq.connector.aio.connection import AsyncConnection
 from echomq.connector.aio.durable import AsyncDurableConnection
 from echomq.connector.commands import handshake_settings
 from echomq.connector.dispatch import MODULE_VERSION, DispatcherFactory
-from echomq.connector.durability import DurableOptions
+from echomq.connector.durability import Confirmer, DurableOptions
 from echomq.connector.handshake import HandshakeSettings, auth_error
 from echomq.connector.options import ConnectionOptions, reconnect_backoff
 from echomq.connector.resp import pack
@@ -233,7 +233,10 @@ class ReconnectingConnection:
 
     async def _connect_once(self) -> AsyncConnection:
         settings = await _with_current_credentials(handshake_settings(self.address, self._options))
-        connection_type = AsyncDurableConnection if isinstance(self._options, DurableOptions) else AsyncConnection
+        connection_type: Callable[..., AsyncConnection] = AsyncConnection
+        if isinstance(self._options, DurableOptions) and self._router is not None:
+            confirmer = Confirmer(self._options, self.address, self._router)
+            connection_type = partial(AsyncDurableConnection, confirmer=confirmer)
         connection = connection_type(
             self.loop,
             settings,

@@ -16,7 +16,7 @@ from echomq._utils.locks import NonReentrantLock
 from echomq.connector.address import Address, apply_url, tls_context
 from echomq.connector.commands import CommandArg, command_call, decode_or_error
 from echomq.connector.dispatch import AnyCall, DispatcherFactory, ModuleDispatcher
-from echomq.connector.durability import DurableOptions
+from echomq.connector.durability import Confirmer, DurableOptions, counts_replicas
 from echomq.connector.options import ConnectionOptions, reconnect_backoff
 from echomq.connector.sync.connection import StaleConnectionError, SyncConnection
 from echomq.connector.sync.discovery import SyncDiscovery
@@ -87,7 +87,9 @@ class SyncConnector:
         self._sleep = sleep or SYSTEM_CLOCK.sleep
         self._reply_timeout = options.reply_timeout_s
         self._tls_context = cache(tls_context)
-        self._router = Router(endpoint, connect_timeout_s=options.connect_timeout_s, rng=rng)
+        self._router = Router(
+            endpoint, connect_timeout_s=options.connect_timeout_s, rng=rng, counts_replicas=counts_replicas(options)
+        )
         self._discovery = SyncDiscovery(self._router, self._open_connection, self._apply_topology)
         self._nodes: dict[Address, _Node] = {}
         self._recent: _Node | None = None
@@ -441,7 +443,9 @@ class SyncConnector:
             remaining_s = max(deadline - SYSTEM_CLOCK.monotonic(), 0.001)
             if remaining_s < options.connect_timeout_s:
                 options = replace(options, connect_timeout=remaining_s)
-        connection_type = SyncDurableConnection if isinstance(options, DurableOptions) else SyncConnection
+        connection_type: Callable[..., SyncConnection] = SyncConnection
+        if isinstance(options, DurableOptions):
+            connection_type = partial(SyncDurableConnection, confirmer=Confirmer(options, address, self._router))
         return connection_type(address, options, self._dispatcher_factory(), tls, is_replaced)
 
     def _apply_topology(self) -> None:

@@ -5,7 +5,6 @@ An *exchange* sends some calls and reads their replies. `connector/durability.py
 
 import threading
 from collections.abc import Callable, Sequence
-from functools import cached_property
 from typing import Any, TypeVar
 
 from echomq._utils.clock import SYSTEM_CLOCK
@@ -22,9 +21,9 @@ T = TypeVar("T")
 class SyncDurableConnection(SyncConnection):
     """Ends every exchange with `WAIT` or `WAITAOF`."""
 
-    @cached_property
-    def _confirmer(self) -> Confirmer:
-        return Confirmer(self._options, str(self.address))
+    def __init__(self, *args: Any, confirmer: Confirmer) -> None:
+        super().__init__(*args)
+        self._confirmer = confirmer
 
     def exchange(
         self, calls: Sequence[AnyCall], deadline: float, timeout_s: float, *, is_raw: bool, asking: bool = False

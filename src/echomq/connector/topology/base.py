@@ -4,6 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 
 from echomq.connector.address import Address
+from echomq.errors import DurabilityError
 from echomq.protocol.call import Reply
 
 
@@ -24,6 +25,16 @@ class Topology:
     def is_member(self, node: Address) -> bool:
         """Return whether calls can be routed to a node."""
         return node in self.primaries
+
+    def count_replicas(self, primary: Address) -> int:
+        """Return how many replicas of a node are listed and not declared down, including one that has replaced it.
+
+        Raises:
+            DurabilityError: The number is not known, or the node is no longer a primary.
+        """
+        if not self.is_member(primary):
+            raise DurabilityError("replicated", str(primary), "it is no longer a primary", is_transient=True)
+        return 0
 
 
 class Standalone(Topology):

@@ -28,6 +28,7 @@ class Cluster(DynamicTopology):
         self._owners: list[Address | None] = [None] * SLOT_COUNT
         self._importers: dict[int, Address] = {}
         self._nodes: dict[tuple[str, int], Address] = {}
+        self._replica_counts: dict[Address, int] = {}
 
     def owner(self, key: bytes) -> Address | None:
         """Return the node that owns the key's slot, or None if the slot is not assigned."""
@@ -37,6 +38,10 @@ class Cluster(DynamicTopology):
         """Return whether a node owns a slot or is importing one."""
         return node in self.primaries or node in list(self._importers.values())
 
+    def count_replicas(self, primary: Address) -> int:
+        """Count the replicas in the slot map, which omits those that a majority of the primaries has declared down."""
+        return self._replica_counts.get(primary) or super().count_replicas(primary)
+
     def update(self, source: Address, reply: Reply) -> None:
         """Replace the slot map."""
         if isinstance(reply, ErrorReply):
@@ -44,19 +49,20 @@ class Cluster(DynamicTopology):
         if not reply:
             raise ClusterDownError(f"{source} does not know the owner of any hash slot. {_REPAIR_ADVICE}")
         owners: list[Address | None] = [None] * SLOT_COUNT
-        primaries: dict[Address, None] = {}
+        primaries: dict[Address, int] = {}  # With the number of their replicas.
         nodes: dict[tuple[str, int], Address] = {}
         for slots, members in _parse_ranges(source, reply):
             for host, port, hostname in members:
                 if (host, port) not in nodes:
                     nodes[host, port] = self._address(host, port, hostname)
             primary = nodes[members[0][:2]]
-            primaries[primary] = None
+            primaries[primary] = len(members) - 1
             owners[slots.start : slots.stop] = [primary] * len(slots)
         # A redirect does not include the hostname that a TLS connection may need, so prefer the listed address.
         importers = [(slot, nodes.get((node.host, node.port), node)) for slot, node in list(self._importers.items())]
         self._importers = {slot: node for slot, node in importers if owners[slot] != node}
         self._owners, self._nodes, self.primaries = owners, nodes, tuple(primaries)
+        self._replica_counts = primaries
         self.sources = list(dict.fromkeys([*primaries, *nodes.values(), *self._seeds]))
 
     def redirect(self, source: Address, reply: ErrorReply) -> Address | None:

@@ -8,6 +8,7 @@ If no source responds, the last known topology stays in use.
 import logging
 import math
 from collections.abc import Callable, Generator
+from contextlib import suppress
 from typing import Final, TypeAlias
 
 from msgspec import Struct
@@ -52,7 +53,8 @@ Discovery: TypeAlias = Generator[Query, Reply | EchoMQError, None]
 class Router:
     """Maps keys to nodes, and tracks their health from handshakes, error replies and connection failures.
 
-    Threads can share a router if only one of them runs `discover` at a time.
+    Threads can share a router if only one of them runs `discover` at a time. `counts_replicas` makes a discovery ask
+    sentinels for the replicas too, which `Topology.count_replicas` needs.
 
     Attributes:
         topology: The current topology. A standalone one becomes a cluster if its server turns out to be a cluster node.
@@ -69,6 +71,7 @@ class Router:
         connect_timeout_s: float,
         rng: RandomSource,
         clock: Callable[[], float] | None = None,
+        counts_replicas: bool = False,
     ) -> None:
         self.endpoint = endpoint
         self.topology: Topology
@@ -84,6 +87,7 @@ class Router:
         self._fixed_node = None if self.is_dynamic else endpoint.seeds[0]
         self._connect_timeout_s = connect_timeout_s
         self._rng = rng
+        self._counts_replicas = counts_replicas
         self._clock = clock or SYSTEM_CLOCK.monotonic
         self._source: Address | None = None
         self._failing: dict[Address, float] = {}  # With the time of the last failure.
@@ -215,6 +219,8 @@ class Router:
                 if error is None:
                     self._source = source
                     self._failing.pop(source, None)
+                    if self._counts_replicas and isinstance(topology, Sentinel):
+                        yield from self._survey_replicas(topology, source, timeout_s)
                     return
                 errors[source] = error
                 self._failing[source] = self._clock()
@@ -224,6 +230,17 @@ class Router:
             if self.is_known:
                 del sources[1:]  # Waiting for each one would hide a source that comes back meanwhile.
         raise _discovery_error(topology.source_name, list(errors.values()))
+
+    def _survey_replicas(self, sentinel: Sentinel, source: Address, timeout_s: float) -> Discovery:
+        others = sorted((node for node in sentinel.sources if node != source), key=self._failed_at)
+        survey = sentinel.survey_replicas(source, others)
+        with suppress(StopIteration):
+            node = next(survey)
+            while True:
+                result = yield Query(node, sentinel.replicas_command, timeout_s)
+                if isinstance(result, EchoMQError):
+                    self._failing[node] = self._clock()
+                node = survey.send(result)
 
     def _ordered_sources(self, topology: DynamicTopology) -> list[Address]:
         """Start with the last source. While a node is failing, move on regularly, in case that source is cut off.
@@ -236,7 +253,10 @@ class Router:
             start += 1
             self._has_new_failure = False
             self._rotate_at = now + topology.refresh_interval_s
-        return sorted(sources[start:] + sources[:start], key=lambda node: self._failing.get(node, -math.inf))
+        return sorted(sources[start:] + sources[:start], key=self._failed_at)
+
+    def _failed_at(self, node: Address) -> float:
+        return self._failing.get(node, -math.inf)
 
     def _join_cluster(self, cluster: Cluster) -> Discovery:
         """Check the protocol version, which only one node stores, and choose a random source to spread the load."""

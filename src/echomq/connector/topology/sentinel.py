@@ -1,15 +1,21 @@
-"""Find the primary of a service that is monitored by Sentinel."""
+"""Find the primary of a service that is monitored by Sentinel, and count its replicas."""
 
+from collections import Counter
+from collections.abc import Generator, Sequence
 from dataclasses import replace
 
 from echomq.connector.address import Address, Endpoint
 from echomq.connector.topology.base import DynamicTopology
-from echomq.errors import ConnectionFailedError
+from echomq.errors import ConnectionFailedError, DurabilityError
 from echomq.protocol.call import ErrorReply, Reply
 
 
 class Sentinel(DynamicTopology):
-    """One primary, whose address the sentinels in the URL report."""
+    """One primary, whose address the sentinels in the URL report.
+
+    Attributes:
+        replicas_command: The command that `survey_replicas` needs the replies to.
+    """
 
     # After a manual failover, the old primary accepts writes for several more seconds and then discards them. No error
     # reveals this, so the interval bounds the loss.
@@ -18,9 +24,13 @@ class Sentinel(DynamicTopology):
 
     def __init__(self, endpoint: Endpoint, service: str) -> None:
         self.command = (b"SENTINEL", b"GET-MASTER-ADDR-BY-NAME", service.encode())
+        self.replicas_command = (b"SENTINEL", b"REPLICAS", service.encode())
         self.sources = endpoint.seeds
         self._template = endpoint.template
         self._service = service
+        self._replica_counts: dict[Address, int] = {}  # Only has the primary that was surveyed last.
+        self._declared_down: set[bytes] = set()
+        self._rejection: str | None = None
 
     def update(self, source: Address, reply: Reply) -> None:
         """Record the primary that a sentinel reports."""
@@ -43,3 +53,67 @@ class Sentinel(DynamicTopology):
                 raise ConnectionFailedError(
                     f"{source} is not a sentinel. List the sentinels in the URL; their default port is 26379."
                 )
+
+    def count_replicas(self, primary: Address) -> int:
+        """Return the result of the last survey."""
+        super().count_replicas(primary)
+        if (count := self._replica_counts.get(primary)) is not None:
+            return count
+        reason = self._rejection or "the sentinels have not listed its replicas yet"
+        raise DurabilityError("replicated", str(primary), reason, is_transient=self._rejection is None)
+
+    def survey_replicas(self, source: Address, others: Sequence[Address]) -> Generator[Address, Reply, None]:
+        """Yield the sentinels to send `replicas_command` to, and receive their replies or errors.
+
+        A sentinel that is cut off with the old primary sees the promoted replica as down. So a replica keeps counting
+        until half of the sentinels agree. The `others` are only asked while that is undecided.
+        """
+        primary = self.primaries[0]
+        reply = yield source
+        self._rejection = _describe_rejection(source, reply)
+        if (replicas := _parse_replicas(reply, primary)) is None:
+            return
+        down = {name for name, is_up in replicas.items() if not is_up}
+        declared_down = down & self._declared_down if primary in self._replica_counts else set()
+        votes, quorum = Counter(down - declared_down), len(self.sources) / 2
+        for other in others:
+            if all(count >= quorum for count in votes.values()):
+                break
+            if (view := _parse_replicas((yield other), primary)) is not None:
+                # A sentinel that started after a replica died has never heard of it.
+                votes.update([name for name in votes if not view.get(name)])
+        self._declared_down = declared_down | {name for name, count in votes.items() if count >= quorum}
+        self._replica_counts = {primary: len(replicas) - len(self._declared_down)}
+
+
+def _parse_replicas(reply: Reply, primary: Address) -> dict[bytes, bool] | None:
+    """Return whether each replica is up, by name, or None if the reply is an error or is about another primary.
+
+    A replica that is still copying the data, and an old primary that has not rejoined, have no working link. They count
+    as down, because they can confirm nothing. A promoted replica keeps the link status that it had before.
+    """
+    if not isinstance(reply, list):
+        return None
+    replicas: dict[bytes, bool] = {}
+    for entry in reply:
+        if isinstance(entry, list):  # RESP2 flattens maps.
+            entry = dict(zip(entry[::2], entry[1::2], strict=False))  # noqa: PLW2901
+        match entry:
+            case {b"ip": bytes(host), b"port": bytes(port), b"flags": bytes(flags), b"master-link-status": link}:
+                name = b"%b:%b" % (host, port)
+            case _:
+                return None
+        if name.decode(errors="replace") != f"{primary.host}:{primary.port}":
+            replicas[name] = link == b"ok" and b"s_down" not in flags
+        elif b"promoted" not in flags:  # The leader of a failover lists the new primary until the failover ends.
+            return None
+    return replicas
+
+
+def _describe_rejection(source: Address, reply: Reply) -> str | None:
+    if not isinstance(reply, ErrorReply):
+        return None
+    return (
+        f"the sentinel at {source} does not list its replicas ({reply.text})."
+        " Grant +sentinel|replicas to the sentinels' user, or state their number with `Durability(replicas=...)`"
+    )
