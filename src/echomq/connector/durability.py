@@ -147,38 +147,44 @@ class Confirmer:
         Raises:
             DurabilityError: The number of replicas is not known.
         """
-        timeout_ms = self._durability.timeout_ms
         if self._durability.level == "fsync":
-            *replies, reply = yield [*before, command_call((b"WAITAOF", 1, 0, timeout_ms))]
+            *replies, reply = yield [*before, command_call((b"WAITAOF", 1, 0, self._durability.timeout_ms))]
             return replies, reply, 0
         try:
-            required = self._count_replicas()
+            asked = self._count_replicas()
         except DurabilityError:
-            required = 0  # Steps send at least one command. The next count raises the error, if it remains.
+            asked = 0  # Steps send at least one command. The next count raises the error, if it remains.
         while True:
-            asked = required
-            commands = [*before, command_call((b"WAIT", asked, timeout_ms))]
-            if self._reads_info:
-                *replies, reply, info = yield [*commands, INFO_REPLICATION]
-                if isinstance(info, bytes):
-                    self._recent_replicas.update(info)
-                elif _is_blocked(info):
-                    self._reads_info = False
-                elif isinstance(reply, int):
-                    return replies, info, asked  # The connection or the server has failed since the wait.
-            else:
-                *replies, reply = yield commands
+            *replies, reply = yield from self._wait_for_replicas(before, asked)
             required = self._count_replicas()
-            if required == 0 and _is_blocked(reply):
+            if isinstance(reply, int) and asked <= reply < required:
+                asked = required
+                continue
+            if isinstance(reply, int) and reply < required:
+                self._router.report_failure(self._node)  # It may have been replaced, unknown to the current source.
+            elif required == 0 and _is_blocked(reply):
                 reply = 0  # Without replicas, it does not matter that WAIT is blocked.
-            if not (isinstance(reply, int) and asked <= reply < required):  # Each repetition asks for more replicas.
-                return replies, reply, required
+            return replies, reply, required
+
+    def _wait_for_replicas(self, before: list[Call[object]], count: int) -> Steps[list[Reply]]:
+        """Send commands and a `WAIT`, and return their replies. The same round trip reads the primary's replicas."""
+        commands = [*before, command_call((b"WAIT", count, self._durability.timeout_ms))]
+        if not self._reads_info:
+            return (yield commands)
+        *replies, info = yield [*commands, INFO_REPLICATION]
+        if isinstance(info, bytes):
+            self._recent_replicas.update(info)
+        elif _is_blocked(info):
+            self._reads_info = False
+        elif isinstance(replies[-1], int):
+            replies[-1] = info  # The connection or the server has failed since the wait.
+        return replies
 
     def _count_replicas(self) -> int:
         if self._durability.replicas is not None:
             return self._durability.replicas
         try:
-            listed = self._router.topology.count_replicas(self._node)
+            listed = self._router.topology.count_replicas(self._node, self._recent_replicas.connected)
         except DurabilityError as error:
             if error.is_transient or self._needs_replica:
                 raise

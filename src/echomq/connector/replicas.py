@@ -24,21 +24,27 @@ INFO_REPLICATION: Final = command_call((b"INFO", b"replication"))
 _MAX_SILENCE_S: Final = 5.0
 """How long a replica counts after the primary last heard from it. Even an idle one reports once a second."""
 
-_ONLINE_REPLICA_LAG: Final = re.compile(rb",state=online,offset=\d+,lag=(\d+)")
+_ONLINE_REPLICA: Final = re.compile(rb"ip=([^,]*),port=(\d+),state=online,offset=\d+,lag=(\d+)")
 
 
 class RecentReplicas:
-    """Counts the replicas that one primary has recently heard from."""
+    """Counts the replicas that one primary has recently heard from.
+
+    Attributes:
+        connected: The `host:port` of those that were still connected at the last update.
+    """
 
     def __init__(self, clock: Callable[[], float]) -> None:
+        self.connected: set[bytes] = set()
         self._clock = clock
         # Item n is the last time at which more than n replicas were alive. Their addresses need not be distinct.
         self._alive_at: list[float] = []
 
     def update(self, info: bytes) -> None:
         """Record the primary's reply to `INFO_REPLICATION`."""
-        now = self._clock()
-        heard_at = sorted((now - int(lag) for lag in _ONLINE_REPLICA_LAG.findall(info)), reverse=True)
+        now, online = self._clock(), _ONLINE_REPLICA.findall(info)
+        self.connected = {b"%b:%b" % (host, port) for host, port, lag in online if int(lag) < _MAX_SILENCE_S}
+        heard_at = sorted((now - int(lag) for _, _, lag in online), reverse=True)
         self._alive_at = [max(times) for times in zip_longest(heard_at, self._alive_at, fillvalue=float("-inf"))]
 
     def count(self) -> int:

@@ -1,7 +1,7 @@
 """The topology interface and its standalone implementation."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from echomq.connector.address import Address
 from echomq.errors import DurabilityError
@@ -26,12 +26,17 @@ class Topology:
         """Return whether calls can be routed to a node."""
         return node in self.primaries
 
-    def count_replicas(self, primary: Address) -> int:
+    def count_replicas(self, primary: Address, connected: Collection[bytes]) -> int:
         """Return how many replicas of a node are listed and not declared down, including one that has replaced it.
+
+        Args:
+            primary: The node.
+            connected: The `host:port` of the replicas that it hears from.
 
         Raises:
             DurabilityError: The number is not known, or the node is no longer a primary.
         """
+        del connected
         if not self.is_member(primary):
             raise DurabilityError("replicated", str(primary), "it is no longer a primary", is_transient=True)
         return 0

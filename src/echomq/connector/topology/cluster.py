@@ -1,6 +1,7 @@
 """The slot map of a Valkey or Redis cluster."""
 
 import ipaddress
+from collections.abc import Collection
 from dataclasses import replace
 from typing import Final
 
@@ -38,9 +39,9 @@ class Cluster(DynamicTopology):
         """Return whether a node owns a slot or is importing one."""
         return node in self.primaries or node in list(self._importers.values())
 
-    def count_replicas(self, primary: Address) -> int:
+    def count_replicas(self, primary: Address, connected: Collection[bytes]) -> int:
         """Count the replicas in the slot map, which omits those that a majority of the primaries has declared down."""
-        return self._replica_counts.get(primary) or super().count_replicas(primary)
+        return self._replica_counts.get(primary) or super().count_replicas(primary, connected)
 
     def update(self, source: Address, reply: Reply) -> None:
         """Replace the slot map."""

@@ -1,13 +1,22 @@
 """Find the primary of a service that is monitored by Sentinel, and count its replicas."""
 
 from collections import Counter
-from collections.abc import Generator, Sequence
+from collections.abc import Collection, Generator, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from echomq.connector.address import Address, Endpoint
 from echomq.connector.topology.base import DynamicTopology
 from echomq.errors import ConnectionFailedError, DurabilityError
 from echomq.protocol.call import ErrorReply, Reply
+
+
+class _Survey(NamedTuple):
+    """The replicas of a primary, by `host:port`."""
+
+    primary: Address
+    listed: Collection[bytes]
+    declared_down: set[bytes]
 
 
 class Sentinel(DynamicTopology):
@@ -28,8 +37,7 @@ class Sentinel(DynamicTopology):
         self.sources = endpoint.seeds
         self._template = endpoint.template
         self._service = service
-        self._replica_counts: dict[Address, int] = {}  # Only has the primary that was surveyed last.
-        self._declared_down: set[bytes] = set()
+        self._survey: _Survey | None = None
         self._rejection: str | None = None
 
     def update(self, source: Address, reply: Reply) -> None:
@@ -54,11 +62,15 @@ class Sentinel(DynamicTopology):
                     f"{source} is not a sentinel. List the sentinels in the URL; their default port is 26379."
                 )
 
-    def count_replicas(self, primary: Address) -> int:
-        """Return the result of the last survey."""
-        super().count_replicas(primary)
-        if (count := self._replica_counts.get(primary)) is not None:
-            return count
+    def count_replicas(self, primary: Address, connected: Collection[bytes]) -> int:
+        """Count the replicas of the last survey.
+
+        A replica that the primary still hears from counts even if the sentinels cannot reach it. Otherwise its
+        confirmation would pass for that of the replica which they promote.
+        """
+        super().count_replicas(primary, connected)
+        if (survey := self._survey) is not None and survey.primary == primary:
+            return len(survey.listed) - len(survey.declared_down.difference(connected))
         reason = self._rejection or "the sentinels have not listed its replicas yet"
         raise DurabilityError("replicated", str(primary), reason, is_transient=self._rejection is None)
 
@@ -68,13 +80,13 @@ class Sentinel(DynamicTopology):
         A sentinel that is cut off with the old primary sees the promoted replica as down. So a replica keeps counting
         until half of the sentinels agree. The `others` are only asked while that is undecided.
         """
-        primary = self.primaries[0]
+        primary, last = self.primaries[0], self._survey
         reply = yield source
         self._rejection = _describe_rejection(source, reply)
         if (replicas := _parse_replicas(reply, primary)) is None:
             return
         down = {name for name, is_up in replicas.items() if not is_up}
-        declared_down = down & self._declared_down if primary in self._replica_counts else set()
+        declared_down = down & last.declared_down if last is not None and last.primary == primary else set()
         votes, quorum = Counter(down - declared_down), len(self.sources) / 2
         for other in others:
             if all(count >= quorum for count in votes.values()):
@@ -82,8 +94,8 @@ class Sentinel(DynamicTopology):
             if (view := _parse_replicas((yield other), primary)) is not None:
                 # A sentinel that started after a replica died has never heard of it.
                 votes.update([name for name in votes if not view.get(name)])
-        self._declared_down = declared_down | {name for name, count in votes.items() if count >= quorum}
-        self._replica_counts = {primary: len(replicas) - len(self._declared_down)}
+        declared_down.update(name for name, count in votes.items() if count >= quorum)
+        self._survey = _Survey(primary, replicas, declared_down)
 
 
 def _parse_replicas(reply: Reply, primary: Address) -> dict[bytes, bool] | None:

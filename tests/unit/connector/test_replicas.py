@@ -1,0 +1,156 @@
+"""How many replicas a write waits for, given what the primary and the sentinels report."""
+
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+
+import pytest
+
+from echomq import ConnectionOptions, Durability
+from echomq._utils.clock import SYSTEM_RANDOM
+from echomq.connector.address import parse_endpoint
+from echomq.connector.durability import Confirmer, durable_options
+from echomq.connector.replicas import RecentReplicas
+from echomq.connector.topology.router import Router
+from echomq.errors import DisconnectedError, DurabilityError
+from echomq.protocol.call import ErrorReply, Reply
+
+UNREACHABLE = DisconnectedError("refused")
+BLOCKED = ErrorReply("ERR unknown command")
+
+
+def info(*lags: int) -> bytes:
+    lines = [b"slave0:ip=10.0.0.1,port=6379,state=online,offset=7,lag=%d,type=replica" % lag for lag in lags]
+    return b"\r\n".join([b"role:master", *lines, b"slave9:ip=10.0.0.9,port=6379,state=wait_bgsave,offset=0,lag=0"])
+
+
+def test_replica_counts_until_the_primary_has_not_heard_from_it_for_a_while() -> None:
+    now = 0
+    replicas = RecentReplicas(lambda: now)
+    counts = []
+    for now, lags in [(0, (0, 0)), (4, (0,)), (5, (0,)), (6, (1, 0)), (9, (4, 0)), (10, (5, 0))]:  # noqa: B007
+        replicas.update(info(*lags))
+        counts.append(replicas.count())
+    assert counts == [2, 2, 1, 2, 2, 1]
+
+
+def replica(host: str, flags: str = "slave", link: str = "ok") -> dict[bytes, bytes]:
+    return {b"ip": host.encode(), b"port": b"1", b"flags": flags.encode(), b"master-link-status": link.encode()}
+
+
+HEALTHY = [replica("x"), replica("y")]
+X_DOWN = [replica("x", "s_down,slave,disconnected"), replica("y")]
+
+
+class Sentinels:
+    """A router for the sentinels a, b and c."""
+
+    def __init__(self) -> None:
+        endpoint = parse_endpoint("sentinel://a,b,c/main")
+        self.router = Router(endpoint, connect_timeout_s=5, rng=SYSTEM_RANDOM, counts_replicas=True)
+        self.asked = ""
+
+    def count(self, views: Mapping[str, Reply], primary: bytes = b"p", connected: Collection[bytes] = ()) -> int:
+        """Refresh the router, with each sentinel's list of replicas."""
+        self.asked = ""
+        discovery = self.router.discover()
+        with suppress(StopIteration):
+            next(discovery)
+            query = discovery.send([primary, b"1"])
+            while True:
+                self.asked += query.node.host
+                query = discovery.send(views.get(query.node.host, UNREACHABLE))
+        return self.router.topology.count_replicas(self.router.topology.primaries[0], connected)
+
+
+@pytest.mark.parametrize(
+    ("views", "count", "asked"),
+    [
+        ({"a": HEALTHY}, 2, "a"),
+        ({"a": X_DOWN, "b": X_DOWN}, 1, "ab"),
+        ({"a": X_DOWN, "c": X_DOWN}, 1, "abc"),
+        ({"a": X_DOWN, "b": [replica("y")]}, 1, "ab"),
+        ({"a": [replica("x", link="err"), replica("y")], "b": X_DOWN}, 1, "ab"),
+        ({"a": [replica("p", "slave,promoted"), replica("y")]}, 1, "a"),
+        ({"a": X_DOWN}, 2, "abc"),
+        ({"a": X_DOWN, "b": HEALTHY, "c": HEALTHY}, 2, "abc"),
+        ({"a": X_DOWN, "b": [replica("p", link="err"), replica("y")]}, 2, "abc"),
+    ],
+    ids=["healthy", "down", "sentinel down", "never seen", "copying", "leader", "cut off", "outvoted", "promoted"],
+)
+def test_replica_counts_until_half_of_the_sentinels_give_it_up(views: dict[str, Reply], count: int, asked: str) -> None:
+    sentinels = Sentinels()
+    assert (sentinels.count(views), sentinels.asked) == (count, asked)
+
+
+def test_other_sentinels_are_asked_once_for_each_outage_and_primary() -> None:
+    sentinels = Sentinels()
+    assert sentinels.count({"a": X_DOWN, "b": X_DOWN}) == 1
+    assert (sentinels.count({"a": X_DOWN}), sentinels.asked) == (1, "a")
+    assert sentinels.count({"a": HEALTHY}) == 2
+    assert sentinels.count({"a": X_DOWN}) == 2
+    assert sentinels.count({"a": X_DOWN, "b": X_DOWN}) == 1
+    assert sentinels.count({"a": X_DOWN}, primary=b"q") == 2
+
+
+@pytest.mark.parametrize(("lag", "count"), [(0, 2), (5, 1)])
+def test_replica_that_only_the_sentinels_cannot_reach_still_counts(lag: int, count: int) -> None:
+    replicas = RecentReplicas(lambda: 0)
+    replicas.update(b"slave0:ip=x,port=1,state=online,offset=7,lag=%d" % lag)
+    assert Sentinels().count({"a": X_DOWN, "b": X_DOWN}, connected=replicas.connected) == count
+
+
+def test_nothing_is_confirmed_without_a_list_for_the_current_primary() -> None:
+    sentinels = Sentinels()
+    assert sentinels.count({"a": HEALTHY}) == sentinels.count({}) == 2
+    [old] = sentinels.router.topology.primaries
+    for views in ({}, {"a": HEALTHY}):  # The second list is from before the failover.
+        with pytest.raises(DurabilityError) as caught:
+            sentinels.count(views, primary=b"x")
+        assert caught.value.is_transient
+    with pytest.raises(DurabilityError):
+        sentinels.router.topology.count_replicas(old, ())
+
+
+def new_confirmer(*, needs_replica: bool = True, replicas: int | None = None) -> Confirmer:
+    endpoint = parse_endpoint("valkey://p")
+    durability = Durability("replicated", replicas=replicas)
+    options = durable_options(ConnectionOptions(), durability, needs_replica=needs_replica)
+    return Confirmer(options, endpoint.seeds[0], Router(endpoint, connect_timeout_s=5, rng=SYSTEM_RANDOM))
+
+
+def confirm(confirmer: Confirmer, *round_trips: list[Reply]) -> tuple[list[object], bool]:
+    """Reply to a confirmer. Return the number that each `WAIT` asked for, and whether the writes are confirmed."""
+    steps, asked = confirmer.confirm([]), []
+    commands = next(steps)
+    for replies in round_trips:
+        assert len(commands) == len(replies)
+        asked.append(commands[0].args[1])
+        try:
+            commands = steps.send(replies)
+        except StopIteration as stop:
+            return list(asked), stop.value.problem is None
+    raise AssertionError("the confirmer sent more commands")
+
+
+def test_wait_is_only_repeated_for_a_replica_that_has_joined() -> None:
+    confirmer = new_confirmer()
+    assert confirm(confirmer, [1, info(0)]) == ([1], True)
+    assert confirm(confirmer, [1, info(0, 0)], [2, info(0, 0)]) == ([1, 2], True)
+    assert confirm(confirmer, [2, info(0, 0)]) == ([2], True)
+    assert confirm(confirmer, [2, UNREACHABLE]) == ([2], False)
+
+
+def test_blocked_info_is_not_sent_again() -> None:
+    confirmer = new_confirmer()
+    assert confirm(confirmer, [1, BLOCKED]) == confirm(confirmer, [1]) == ([1], True)
+
+
+def test_stated_number_is_exact() -> None:
+    confirmer = new_confirmer(replicas=2)
+    assert [confirm(confirmer, [count]) for count in (1, 2)] == [([2], False), ([2], True)]
+
+
+def test_optional_replicas_are_waited_for_if_they_exist() -> None:
+    confirmer = new_confirmer(needs_replica=False)
+    assert confirm(confirmer, [0, info()]) == confirm(confirmer, [BLOCKED, info()]) == ([0], True)
+    assert confirm(confirmer, [0, info(0)], [0, info(0)]) == ([0, 1], False)
