@@ -64,18 +64,18 @@ def collect_deployment(
 
 
 def _probe_sentinel(node: Address, service: str) -> SentinelSnapshot:
-    calls = [command_call(("SENTINEL", subcommand, service)) for subcommand in ("MASTER", "CKQUORUM")]
+    calls = [command_call(("SENTINEL", subcommand, service)) for subcommand in ("MASTER", "CKQUORUM", "REPLICAS")]
     options = ConnectionOptions(connect_timeout=_SENTINEL_TIMEOUT_S)
     try:
         tls = None if node.tls is None else tls_context(node.tls)
         with closing(SyncConnection(node, options, LuaDispatcher(), tls)) as connection:
             deadline = SYSTEM_CLOCK.monotonic() + _SENTINEL_TIMEOUT_S
-            details, quorum = connection.exchange(calls, deadline, _SENTINEL_TIMEOUT_S, is_raw=True)
+            details, quorum, replicas = connection.exchange(calls, deadline, _SENTINEL_TIMEOUT_S, is_raw=True)
     except StaleConnectionError as stale:
-        details = quorum = stale.error
+        details = quorum = replicas = stale.error
     except EchoMQError as error:
-        details = quorum = error
-    # Clients do not need these commands, so a sentinel that denies them is healthy.
+        details = quorum = replicas = error
+    # Finding the primary needs none of these commands, so a sentinel that denies them is healthy.
     if isinstance(details, EchoMQError) or (isinstance(details, ErrorReply) and details.code != "NOPERM"):
         reason = details.text if isinstance(details, ErrorReply) else str(details)
         return SentinelSnapshot(name=node.location, error=reason.rstrip("."))
@@ -86,4 +86,5 @@ def _probe_sentinel(node: Address, service: str) -> SentinelSnapshot:
         group_size=int(others) + 1 if isinstance(others, bytes) else None,
         lacks_quorum=isinstance(quorum, ErrorReply) and quorum.code == "NOQUORUM",
         down_after_ms=int(down_after) if isinstance(down_after, bytes) else None,
+        hides_replicas=isinstance(replicas, ErrorReply),
     )

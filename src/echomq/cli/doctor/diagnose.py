@@ -12,6 +12,7 @@ _TOPOLOGY_CHECKS: Final[tuple[Callable[[DeploymentSnapshot], Finding | None], ..
     topology_checks.check_sentinels,
     topology_checks.check_failover_time,
     topology_checks.check_replicas,
+    topology_checks.check_durability,
     topology_checks.check_coverage,
     topology_checks.check_migration,
     topology_checks.check_module_nodes,

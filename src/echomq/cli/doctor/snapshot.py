@@ -122,6 +122,7 @@ class SentinelSnapshot:
     group_size: int | None = None  # The number of sentinels that it knows, including itself.
     lacks_quorum: bool = False
     down_after_ms: int | None = None  # How long the primary must be unreachable before a failover starts.
+    hides_replicas: bool = False  # Whether it denies SENTINEL REPLICAS to the user.
     error: str | None = None
 
 

@@ -66,6 +66,26 @@ def check_replicas(deployment: DeploymentSnapshot) -> Finding | None:
     return ok("replicas", "Every primary has a replica.", without_replicas=[])
 
 
+def check_durability(deployment: DeploymentSnapshot) -> Finding | None:
+    """Check that clients at the "replicated" level can find out which replicas may be promoted."""
+    if names := [sentinel.name for sentinel in deployment.sentinels if sentinel.hides_replicas]:
+        message = f'With durability="replicated", writes fail: SENTINEL REPLICAS is denied on {join_words(names)}.'
+        action = "Grant +sentinel|replicas to the sentinels' user, as `echomq acl sentinel` does"
+        return note("durability", message, action, sentinels=names)
+    replicas = max(snapshot.info_int("connected_slaves") or 0 for snapshot in deployment.primaries.values())
+    if deployment.is_cluster or deployment.sentinels or replicas < 2:
+        return None
+    message = (
+        f"The primary has {replicas} replicas. Behind a single address, a promoted replica looks like a dead one,"
+        ' so with durability="replicated" the others can confirm writes that a failover discards.'
+    )
+    actions = (
+        f'Set durability=Durability("replicated", replicas={replicas}). Writes then stop while a replica is down',
+        "If sentinels monitor this server, use a valkey+sentinel:// URL instead",
+    )
+    return note("durability", message, *actions, replicas=replicas)
+
+
 def check_module_nodes(deployment: DeploymentSnapshot) -> Finding | None:
     """Check that the native module is loaded on all primaries or on none."""
     nodes = [name for name, snapshot in deployment.primaries.items() if snapshot.loaded_module is None]
